@@ -26,34 +26,34 @@ from functools import partial
 from pathlib import Path
 
 from bench import fast_paths, growth, links, over_http, products, rewind, sql, transfers
-from bench.calls import REPETITIONS, measured
+from bench.calls import REPETITIONS, call_report
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import PATCHES
 from bench.plots import can_plot, write_plots
-from bench.profiling import Load, profiled
+from bench.profiling import ProfiledLoad, profile_report
 from bench.pysyncobj_peer import measure as measure_pysyncobj
 from bench.report import Result, failures, markdown
 from bench.scenarios import (
     FAILURES,
     KINDS,
-    Plan,
+    RoundPlan,
     attempt,
     check_perf,
     cold_start_s,
     failover_times_s,
-    loaded_round,
+    measure_loads,
 )
 from tests.kit.products import Dqlite, Product
 
-LOADED = {"throughput": "rotating", "h2load": "h2load"}
-SCENARIOS = (*LOADED, "watch", "start", "failover", "check-perf", "pysyncobj")
+LOAD_GENERATORS = {"throughput": "rotating", "h2load": "h2load"}
+SCENARIOS = (*LOAD_GENERATORS, "watch", "start", "failover", "check-perf", "pysyncobj")
 
 
-def say(text: str) -> None:
+def log_progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def heading(settings: str) -> Result:
+def result_header(settings: str) -> Result:
     return {
         "when": datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC"),
         "machine": f"{os.cpu_count()} cores, Linux {platform.release()}, loopback",
@@ -66,7 +66,7 @@ def heading(settings: str) -> Result:
 
 def empty_results(arguments: argparse.Namespace, titles: dict[str, str]) -> Result:
     names = list(titles)
-    return heading(
+    return result_header(
         f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, 256-byte random values,"
         " one connection to each member asked"
     ) | {
@@ -91,27 +91,31 @@ def measure(arguments: argparse.Namespace, chosen: list[Product], results: Resul
     for product in chosen:
         if "failover" in only:
             work = partial(kill_leaders, product, arguments, results)
-            guarded(product.name, "failover", results, work)
+            run_recording_failure(product.name, "failover", results, work)
         if "check-perf" in only:
-            found = attempt(partial(check_perf, product, arguments.check_load))
-            results["check_perf"][product.name] = found
-            say(f"{product.name}: check perf: {found.get('verdicts') or found['failed']}")
+            result = attempt(partial(check_perf, product, arguments.check_load))
+            results["check_perf"][product.name] = result
+            log_progress(
+                f"{product.name}: check perf: {result.get('verdicts') or result['failed']}"
+            )
     if "pysyncobj" in only:
-        guarded("pysyncobj", "puts", results, partial(measure_pysyncobj_too, arguments, results))
+        run_recording_failure(
+            "pysyncobj", "puts", results, partial(measure_pysyncobj_puts, arguments, results)
+        )
     results["took_s"] = round(time.monotonic() - began)
 
 
-def widths(arguments: argparse.Namespace) -> tuple[int, ...]:
-    return tuple(int(width) for width in arguments.concurrency.split(","))
+def concurrencies(arguments: argparse.Namespace) -> tuple[int, ...]:
+    return tuple(int(concurrency) for concurrency in arguments.concurrency.split(","))
 
 
 def measure_round(
     product: Product, number: int, only: list[str], arguments: argparse.Namespace, results: Result
 ) -> None:
     """Measure one product once and add the measurements to ``results``."""
-    plan = Plan(
-        generators=tuple(LOADED[name] for name in LOADED if name in only),
-        concurrencies=widths(arguments),
+    plan = RoundPlan(
+        generators=tuple(LOAD_GENERATORS[name] for name in LOAD_GENERATORS if name in only),
+        concurrencies=concurrencies(arguments),
         seconds=arguments.seconds,
         idle_s=arguments.idle_seconds if number == 0 else 0.0,
         watches="watch" in only,
@@ -120,42 +124,42 @@ def measure_round(
         results["rounds"].append({"product": product.name, "round": number, "points": []})
 
         def loaded() -> None:
-            results["rounds"][-1] |= loaded_round(product, plan, say)
+            results["rounds"][-1] |= measure_loads(product, plan, log_progress)
 
-        guarded(product.name, "three members", results, loaded)
+        run_recording_failure(product.name, "three members", results, loaded)
     if "start" in only:
 
         def start() -> None:
             cold, again = cold_start_s(product)
             results["cold_start_s"][product.name].append(cold)
             results["restart_s"][product.name].append(again)
-            say(f"{product.name}: cold start {cold} s, restart {again} s")
+            log_progress(f"{product.name}: cold start {cold} s, restart {again} s")
 
-        guarded(product.name, "start", results, start)
+        run_recording_failure(product.name, "start", results, start)
 
 
 def kill_leaders(product: Product, arguments: argparse.Namespace, results: Result) -> None:
-    results["failover_s"][product.name] = failover_times_s(product, arguments.kills, say)
+    results["failover_s"][product.name] = failover_times_s(product, arguments.kills, log_progress)
 
 
-def measure_pysyncobj_too(arguments: argparse.Namespace, results: Result) -> None:
-    for width in widths(arguments):
-        results["pysyncobj"][str(width)] = measure_pysyncobj(width, arguments.seconds)
+def measure_pysyncobj_puts(arguments: argparse.Namespace, results: Result) -> None:
+    for concurrency in concurrencies(arguments):
+        results["pysyncobj"][str(concurrency)] = measure_pysyncobj(concurrency, arguments.seconds)
 
 
-def guarded(name: str, what: str, results: Result, work: Callable[[], None]) -> None:
+def run_recording_failure(name: str, what: str, results: Result, work: Callable[[], None]) -> None:
     """Run ``work``; record a failure in ``results`` instead of aborting the benchmark."""
     try:
         work()
     except FAILURES as error:
         text = f"{name}: {what}: {type(error).__name__}: {error}"
         results["failed"].append(text)
-        say(f"FAILED: {text}")
+        log_progress(f"FAILED: {text}")
 
 
-def write_report(results: Result, folder: Path) -> None:
+def write_report(results: Result, directory: Path) -> None:
     """Write the results as JSON, Markdown and plots, and print the Markdown."""
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     stem = results["when"].replace(" UTC", "").replace(":", "").replace(" ", "-")
     if "rows_per_s" in results:
         stem += "-sql"
@@ -179,12 +183,12 @@ def write_report(results: Result, folder: Path) -> None:
         stem += "-growth"
         text = growth.markdown(results)
     else:
-        plots = write_plots(results, folder, stem) if can_plot() else []
+        plots = write_plots(results, directory, stem) if can_plot() else []
         if not can_plot():
-            say("no plots: matplotlib is not installed (pip install -e '.[bench]')")
+            log_progress("no plots: matplotlib is not installed (pip install -e '.[bench]')")
         text = markdown(results, plots)
-    (folder / f"{stem}.json").write_text(json.dumps(results, indent=1) + "\n")
-    (folder / f"{stem}.md").write_text(text)
+    (directory / f"{stem}.json").write_text(json.dumps(results, indent=1) + "\n")
+    (directory / f"{stem}.md").write_text(text)
     print(text)
 
 
@@ -195,12 +199,14 @@ def run(arguments: argparse.Namespace) -> int:
     ):
         unknown = set(given.split(",")) - set(known)
         if unknown:
-            say(f"{flag}: there is no {', '.join(sorted(unknown))}, only {', '.join(known)}")
+            log_progress(
+                f"{flag}: there is no {', '.join(sorted(unknown))}, only {', '.join(known)}"
+            )
             return 2
     try:
-        chosen = products.chosen(arguments.products, arguments.python, arguments.earlier)
+        chosen = products.select_products(arguments.products, arguments.python, arguments.earlier)
     except CannotMeasure as error:
-        say(str(error))
+        log_progress(str(error))
         return 2
     results = empty_results(arguments, products.titles(chosen))
     try:
@@ -211,27 +217,27 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def run_sql(arguments: argparse.Namespace) -> int:
-    results = heading(
+    results = result_header(
         f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, rows of 100 bytes"
     )
     try:
-        sql.measure(arguments.rounds, arguments.seconds, results, say)
+        sql.measure(arguments.rounds, arguments.seconds, results, log_progress)
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
 
 
 def run_http(arguments: argparse.Namespace) -> int:
-    results = heading(
+    results = result_header(
         f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, rows of 100 bytes,"
         " values of 256"
     )
     try:
-        guarded(
+        run_recording_failure(
             "HTTP",
             "loads",
             results,
-            partial(over_http.measure, arguments.rounds, arguments.seconds, results, say),
+            partial(over_http.measure, arguments.rounds, arguments.seconds, results, log_progress),
         )
     finally:
         write_report(results, arguments.out)
@@ -242,13 +248,13 @@ def run_growth(arguments: argparse.Namespace) -> int:
     sizes = [int(size) for size in arguments.keys.split(",")]
     sizes += [growth.MILLION] if arguments.million else []
     try:
-        steps = growth.chosen(arguments.steps)
+        steps = growth.select_steps(arguments.steps)
     except CannotMeasure as error:
-        say(str(error))
+        log_progress(str(error))
         return 2
-    results = heading("three members of each, values of 256 bytes")
+    results = result_header("three members of each, values of 256 bytes")
     try:
-        growth.measure(sizes, arguments.megabytes, results, say, steps)
+        growth.measure(sizes, arguments.megabytes, results, log_progress, steps)
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
@@ -258,63 +264,67 @@ def run_transfers(arguments: argparse.Namespace) -> int:
     what = f"{arguments.megabytes} MB, half keys of etcd's and half a database of SQL"
     if arguments.elsewhere:
         what += f"; the data of two of the three servers is in {arguments.elsewhere}"
-    results = heading(what)
+    results = result_header(what)
     try:
-        transfers.measure(arguments.megabytes << 20, results, say, arguments.elsewhere)
+        transfers.measure(arguments.megabytes << 20, results, log_progress, arguments.elsewhere)
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
 
 
 def run_rewind(arguments: argparse.Namespace) -> int:
-    size = rewind.Size(arguments.megabytes << 20, arguments.files, arguments.writes)
-    results = heading(f"one server, SeaweedFS, up to {arguments.writes} writes a file")
+    size = rewind.ArchiveSize(arguments.megabytes << 20, arguments.files, arguments.writes)
+    results = result_header(f"one server, SeaweedFS, up to {arguments.writes} writes a file")
     try:
-        guarded("rewind", "archive", results, partial(rewind.measure, size, results, say))
+        run_recording_failure(
+            "rewind", "archive", results, partial(rewind.measure, size, results, log_progress)
+        )
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
 
 
 def run_links(arguments: argparse.Namespace) -> int:
-    results = heading(
+    results = result_header(
         f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, values of 256 bytes"
     )
     members = [int(count) for count in arguments.members.split(",")]
     apart_ms = [float(time_ms) for time_ms in arguments.round_trips.split(",")]
     work = partial(
-        links.measure, members, apart_ms, arguments.rounds, arguments.seconds, results, say
+        links.measure, members, apart_ms, arguments.rounds, arguments.seconds, results, log_progress
     )
     results["links"] = []
     try:
-        guarded("links", "puts", results, work)
+        run_recording_failure("links", "puts", results, work)
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
 
 
 def run_fast_paths(arguments: argparse.Namespace) -> int:
-    results = heading(f"one server, {arguments.rounds} rounds")
+    results = result_header(f"one server, {arguments.rounds} rounds")
     names = arguments.only or list(PATCHES)
-    work = partial(fast_paths.measure, names, arguments.rounds, arguments.scale, results, say)
+    work = partial(
+        fast_paths.measure, names, arguments.rounds, arguments.scale, results, log_progress
+    )
     try:
-        guarded("fast paths", "workloads", results, work)
+        run_recording_failure("fast paths", "workloads", results, work)
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
 
 
-def report(arguments: argparse.Namespace) -> int:
+def run_report(arguments: argparse.Namespace) -> int:
     write_report(json.loads(arguments.file.read_text()), arguments.out)
     return 0
 
 
-def profile(arguments: argparse.Namespace) -> int:
+def run_profile(arguments: argparse.Namespace) -> int:
     try:
-        load = Load(arguments.kind, arguments.concurrency, arguments.seconds)
-        text = profiled(Dqlite(), load, arguments.rows)
+        load = ProfiledLoad(arguments.kind, arguments.concurrency, arguments.seconds)
+        text = profile_report(Dqlite(), load, arguments.rows)
     except FAILURES as error:
-        say(f"no profile: {error}")
+        log_progress(f"no profile: {error}")
         return 1
     print(text)
     if arguments.out:
@@ -322,108 +332,130 @@ def profile(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def calls(arguments: argparse.Namespace) -> int:
-    print(measured(arguments.way, arguments.repetitions))
+def run_calls(arguments: argparse.Namespace) -> int:
+    print(call_report(arguments.way, arguments.repetitions))
     return 0
 
 
-def run_arguments(it: argparse.ArgumentParser, results: Path) -> None:
-    it.set_defaults(command=run)
-    it.add_argument("--rounds", type=int, default=3)
-    it.add_argument("--seconds", type=float, default=3.0, help="each load")
-    it.add_argument("--concurrency", default="1,16,64,256")
-    it.add_argument("--idle-seconds", type=float, default=8.0)
-    it.add_argument("--kills", type=int, default=5, help="of a leader, for failover")
-    it.add_argument("--check-load", default="l", choices=["s", "m", "l", "xl"])
-    it.add_argument("--products", default=",".join(products.NAMES))
-    it.add_argument(
+def add_run_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    subparser.set_defaults(command=run)
+    subparser.add_argument("--rounds", type=int, default=3)
+    subparser.add_argument("--seconds", type=float, default=3.0, help="each load")
+    subparser.add_argument("--concurrency", default="1,16,64,256")
+    subparser.add_argument("--idle-seconds", type=float, default=8.0)
+    subparser.add_argument("--kills", type=int, default=5, help="of a leader, for failover")
+    subparser.add_argument("--check-load", default="l", choices=["s", "m", "l", "xl"])
+    subparser.add_argument("--products", default=",".join(products.NAMES))
+    subparser.add_argument(
         "--python",
         type=Path,
         action="append",
         default=[],
         help="another interpreter with the server's packages, also measured; may be repeated",
     )
-    it.add_argument("--earlier", type=Path, help="a checkout of an earlier version, also measured")
-    it.add_argument("--only", default=",".join(SCENARIOS), help="scenarios, comma-separated")
-    it.add_argument("--out", type=Path, default=results)
+    subparser.add_argument(
+        "--earlier", type=Path, help="a checkout of an earlier version, also measured"
+    )
+    subparser.add_argument("--only", default=",".join(SCENARIOS), help="scenarios, comma-separated")
+    subparser.add_argument("--out", type=Path, default=results)
 
 
-def growth_arguments(it: argparse.ArgumentParser, results: Path) -> None:
-    it.set_defaults(command=run_growth)
-    it.add_argument("--steps", default="", help="how titles of steps begin: load,compaction")
-    it.add_argument("--keys", default="10000,100000", help="numbers of keys, comma-separated")
-    it.add_argument("--million", action="store_true", help="and 1,000,000, half an hour more")
-    it.add_argument("--megabytes", type=int, default=100, help="of values of 1 MB, at the end")
-    it.add_argument("--out", type=Path, default=results)
+def add_growth_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    subparser.set_defaults(command=run_growth)
+    subparser.add_argument("--steps", default="", help="how titles of steps begin: load,compaction")
+    subparser.add_argument(
+        "--keys", default="10000,100000", help="numbers of keys, comma-separated"
+    )
+    subparser.add_argument(
+        "--million", action="store_true", help="and 1,000,000, half an hour more"
+    )
+    subparser.add_argument(
+        "--megabytes", type=int, default=100, help="of values of 1 MB, at the end"
+    )
+    subparser.add_argument("--out", type=Path, default=results)
 
 
-def rewind_arguments(it: argparse.ArgumentParser, results: Path) -> None:
-    it.set_defaults(command=run_rewind)
-    it.add_argument("--megabytes", type=int, default=1024, help="size of the cluster")
-    it.add_argument("--files", type=int, default=1440, help="archive files, one for each minute")
-    it.add_argument("--writes", type=int, default=240, help="writes in each minute")
-    it.add_argument("--out", type=Path, default=results)
+def add_rewind_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    subparser.set_defaults(command=run_rewind)
+    subparser.add_argument("--megabytes", type=int, default=1024, help="size of the cluster")
+    subparser.add_argument(
+        "--files", type=int, default=1440, help="archive files, one for each minute"
+    )
+    subparser.add_argument("--writes", type=int, default=240, help="writes in each minute")
+    subparser.add_argument("--out", type=Path, default=results)
 
 
-def fast_path_arguments(it: argparse.ArgumentParser, results: Path) -> None:
-    it.set_defaults(command=run_fast_paths)
-    it.add_argument("--only", nargs="+", choices=list(PATCHES), help="fast paths to measure")
-    it.add_argument("--rounds", type=int, default=21)
-    it.add_argument("--scale", type=float, default=1.0, help="factor on the requests per sample")
-    it.add_argument("--out", type=Path, default=results)
+def add_fast_path_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    subparser.set_defaults(command=run_fast_paths)
+    subparser.add_argument("--only", nargs="+", choices=list(PATCHES), help="fast paths to measure")
+    subparser.add_argument("--rounds", type=int, default=21)
+    subparser.add_argument(
+        "--scale", type=float, default=1.0, help="factor on the requests per sample"
+    )
+    subparser.add_argument("--out", type=Path, default=results)
 
 
-def parser() -> argparse.ArgumentParser:
+def build_parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     commands = top.add_subparsers(required=True)
     results = Path(__file__).parent / "results"
-    run_arguments(commands.add_parser("run", help="measure and write a report"), results)
-    it = commands.add_parser("sql", help="measure SQL beside plain sqlite3 and write a report")
-    it.set_defaults(command=run_sql)
-    it.add_argument("--rounds", type=int, default=5)
-    it.add_argument("--seconds", type=float, default=0.4, help="each load")
-    it.add_argument("--out", type=Path, default=results)
-    it = commands.add_parser("http", help="measure SQL over HTTP beside etcd's puts")
-    it.set_defaults(command=run_http)
-    it.add_argument("--rounds", type=int, default=5)
-    it.add_argument("--seconds", type=float, default=1.0, help="each load")
-    it.add_argument("--out", type=Path, default=results)
-    it = commands.add_parser("growth", help="measure with many keys beside etcd, write a report")
-    growth_arguments(it, results)
-    it = commands.add_parser("transfers", help="move data in and out of three servers")
-    it.set_defaults(command=run_transfers)
-    it.add_argument("--megabytes", type=int, default=1024)
-    it.add_argument("--elsewhere", type=Path, help="a folder on another disk, for two servers")
-    it.add_argument("--out", type=Path, default=results)
-    rewind_arguments(commands.add_parser("rewind", help="rewind a day from a bucket"), results)
-    it = commands.add_parser("links", help="measure puts with members apart, and with more of them")
-    it.set_defaults(command=run_links)
-    it.add_argument("--members", default="3,1,5,7", help="how many, comma-separated")
-    it.add_argument("--round-trips", default="1,10,50,100", help="ms between three members")
-    it.add_argument("--rounds", type=int, default=3)
-    it.add_argument("--seconds", type=float, default=1.0, help="each load")
-    it.add_argument("--out", type=Path, default=results)
-    fast_path_arguments(commands.add_parser("fast-paths", help="measure each fast path"), results)
-    it = commands.add_parser("report", help="write the report of a run again from its JSON")
-    it.set_defaults(command=report)
-    it.add_argument("file", type=Path)
-    it.add_argument("--out", type=Path, default=results)
-    it = commands.add_parser("profile", help="sample the leader under load (needs py-spy)")
-    it.set_defaults(command=profile)
-    it.add_argument("--kind", choices=KINDS, default="put")
-    it.add_argument("--concurrency", type=int, default=64)
-    it.add_argument("--seconds", type=float, default=10.0)
-    it.add_argument("--rows", type=int, default=20)
-    it.add_argument("--out", type=Path)
-    it = commands.add_parser("calls", help="count the calls from a request to its answer")
-    it.set_defaults(command=calls)
-    it.add_argument("--way", default="", help="print each call of one way, such as put")
-    it.add_argument("--repetitions", type=int, default=REPETITIONS)
+    add_run_arguments(commands.add_parser("run", help="measure and write a report"), results)
+    subparser = commands.add_parser(
+        "sql", help="measure SQL beside plain sqlite3 and write a report"
+    )
+    subparser.set_defaults(command=run_sql)
+    subparser.add_argument("--rounds", type=int, default=5)
+    subparser.add_argument("--seconds", type=float, default=0.4, help="each load")
+    subparser.add_argument("--out", type=Path, default=results)
+    subparser = commands.add_parser("http", help="measure SQL over HTTP beside etcd's puts")
+    subparser.set_defaults(command=run_http)
+    subparser.add_argument("--rounds", type=int, default=5)
+    subparser.add_argument("--seconds", type=float, default=1.0, help="each load")
+    subparser.add_argument("--out", type=Path, default=results)
+    subparser = commands.add_parser(
+        "growth", help="measure with many keys beside etcd, write a report"
+    )
+    add_growth_arguments(subparser, results)
+    subparser = commands.add_parser("transfers", help="move data in and out of three servers")
+    subparser.set_defaults(command=run_transfers)
+    subparser.add_argument("--megabytes", type=int, default=1024)
+    subparser.add_argument(
+        "--elsewhere", type=Path, help="a folder on another disk, for two servers"
+    )
+    subparser.add_argument("--out", type=Path, default=results)
+    add_rewind_arguments(commands.add_parser("rewind", help="rewind a day from a bucket"), results)
+    subparser = commands.add_parser(
+        "links", help="measure puts with members apart, and with more of them"
+    )
+    subparser.set_defaults(command=run_links)
+    subparser.add_argument("--members", default="3,1,5,7", help="how many, comma-separated")
+    subparser.add_argument("--round-trips", default="1,10,50,100", help="ms between three members")
+    subparser.add_argument("--rounds", type=int, default=3)
+    subparser.add_argument("--seconds", type=float, default=1.0, help="each load")
+    subparser.add_argument("--out", type=Path, default=results)
+    add_fast_path_arguments(
+        commands.add_parser("fast-paths", help="measure each fast path"), results
+    )
+    subparser = commands.add_parser("report", help="write the report of a run again from its JSON")
+    subparser.set_defaults(command=run_report)
+    subparser.add_argument("file", type=Path)
+    subparser.add_argument("--out", type=Path, default=results)
+    subparser = commands.add_parser("profile", help="sample the leader under load (needs py-spy)")
+    subparser.set_defaults(command=run_profile)
+    subparser.add_argument("--kind", choices=KINDS, default="put")
+    subparser.add_argument("--concurrency", type=int, default=64)
+    subparser.add_argument("--seconds", type=float, default=10.0)
+    subparser.add_argument("--rows", type=int, default=20)
+    subparser.add_argument("--out", type=Path)
+    subparser = commands.add_parser("calls", help="count the calls from a request to its answer")
+    subparser.set_defaults(command=run_calls)
+    subparser.add_argument("--way", default="", help="print each call of one way, such as put")
+    subparser.add_argument("--repetitions", type=int, default=REPETITIONS)
     return top
 
 
 def main() -> None:
-    arguments = parser().parse_args()
+    arguments = build_parser().parse_args()
     sys.exit(arguments.command(arguments))
 
 

@@ -16,11 +16,11 @@ from typing import Final
 
 import apsw
 
-from bench.growth import KEYS_A_TXN, VALUE_BYTES, key
+from bench.growth import KEYS_PER_TXN, VALUE_BYTES, key
 from dqlite_py.kv import bulk_encoding, store
 
 ROUNDS: Final = 5
-TOGETHER: Final = 512
+BATCH_ROWS: Final = 512
 CACHE_KB: Final = 2000  # the same as a reader connection of the server
 
 
@@ -31,9 +31,9 @@ def fill(connection: apsw.Connection, keys: int) -> None:
     with connection:
         for version in (1, 2):
             random.shuffle(numbers)
-            for at in range(0, keys, KEYS_A_TXN):
+            for at in range(0, keys, KEYS_PER_TXN):
                 revision += 1
-                for sub, number in enumerate(numbers[at : at + KEYS_A_TXN]):
+                for sub, number in enumerate(numbers[at : at + KEYS_PER_TXN]):
                     row = store.row_id(revision, sub, 0), key(number), 2, version, 0
                     connection.execute(_INSERT, (*row, random.randbytes(VALUE_BYTES)))
 
@@ -41,42 +41,42 @@ def fill(connection: apsw.Connection, keys: int) -> None:
 _INSERT: Final = "INSERT INTO revisions VALUES(?, ?, ?, ?, ?, ?)"
 
 
-def pieces(connection: apsw.Connection) -> Iterator[int]:
+def list_in_batches(connection: apsw.Connection) -> Iterator[int]:
     """Read and encode all keys in key order; yield the number of keys in each batch."""
     start = key(0)
     while True:
-        found = bulk_encoding.encode_range(
+        batch = bulk_encoding.encode_range(
             connection,
             start,
             store.OPEN_RANGE_END,
             store.UNBOUNDED_ID,
-            limit=TOGETHER,
+            limit=BATCH_ROWS,
             max_bytes=bulk_encoding.MAX_KEY_VALUE_BYTES,
         )
-        assert found is not None
-        if not found.key_count:
+        assert batch is not None
+        if not batch.key_count:
             return
-        yield found.key_count
-        start = found.last_key + b"\0"
+        yield batch.key_count
+        start = batch.last_key + b"\0"
 
 
-def history(connection: apsw.Connection) -> Iterator[int]:
+def hash_in_batches(connection: apsw.Connection) -> Iterator[int]:
     """Read and encode the whole history as HashKV does; yield the number of rows in each batch."""
     start = 0
     while start < store.UNBOUNDED_ID:
-        found = bulk_encoding.encode_rows_for_hash(
+        batch = bulk_encoding.encode_rows_for_hash(
             connection,
             start,
             store.UNBOUNDED_ID,
-            limit=2 * TOGETHER,
+            limit=2 * BATCH_ROWS,
             max_bytes=bulk_encoding.MAX_KEY_VALUE_BYTES,
         )
-        assert found is not None
-        yield found.row_count
-        start = found.next_id
+        assert batch is not None
+        yield batch.row_count
+        start = batch.next_id
 
 
-def quickest_us(work: Callable[[], object], calls: int) -> float:
+def fastest_cpu_us(work: Callable[[], object], calls: int) -> float:
     """Return the CPU microseconds of ``work``, divided by ``calls``, in the fastest round."""
     rounds = []
     for _ in range(ROUNDS):
@@ -87,12 +87,12 @@ def quickest_us(work: Callable[[], object], calls: int) -> float:
 
 
 def main(keys: int) -> None:
-    with TemporaryDirectory(prefix="dqlite-alone-") as folder:
-        connection = apsw.Connection(str(Path(folder, "keys.sqlite")))
+    with TemporaryDirectory(prefix="dqlite-alone-") as directory:
+        connection = apsw.Connection(str(Path(directory, "keys.sqlite")))
         fill(connection, keys)
         connection.execute(f"PRAGMA cache_size=-{CACHE_KB}").fetchall()
-        listed = quickest_us(lambda: sum(pieces(connection)), keys)
-        passed = quickest_us(lambda: sum(history(connection)), 2 * keys)
+        listed = fastest_cpu_us(lambda: sum(list_in_batches(connection)), keys)
+        passed = fastest_cpu_us(lambda: sum(hash_in_batches(connection)), 2 * keys)
         connection.close()
     print(f"{keys:,} keys, each put twice, in µs of processor time:")
     print(f"a key of the list, found and encoded: {listed:.1f}")

@@ -16,44 +16,44 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from bench.caller import Caller
+from bench.caller import BlockingGrpcClient
 from bench.failures import CannotMeasure
-from bench.load import summary
-from bench.wire import METHODS, request
+from bench.load import summarize_latencies
+from bench.wire import METHODS, encode_request
 
 KINDS = ("range", "put")
 KEY = b"beside"
 PAUSE_S = 0.005
-LONGEST_CALL_S = 300.0
-STOPPED_S = LONGEST_CALL_S + 30.0
+CALL_TIMEOUT_S = 300.0
+STOPPED_S = CALL_TIMEOUT_S + 30.0
 
 
-class Asking:
+class ProbeThread:
     """A thread that repeats one kind of call and records its latencies while ``active`` is set."""
 
     def __init__(self, endpoint: str, kind: str) -> None:
-        self.taken_s: list[float] = []
+        self.latencies_s: list[float] = []
         self.errors = 0
-        self.going = threading.Event()
-        self.resting = threading.Event()
+        self.active = threading.Event()
+        self.idle = threading.Event()
         self._endpoint = endpoint
         self._kind = kind
         threading.Thread(target=self._run, daemon=True).start()
 
     def _run(self) -> None:
-        body = request(self._kind, KEY, b"v" * 256)
+        body = encode_request(self._kind, KEY, b"v" * 256)
         while True:
-            self.resting.set()
-            self.going.wait()
-            self.resting.clear()
+            self.idle.set()
+            self.active.wait()
+            self.idle.clear()
             try:
-                with Caller(self._endpoint, LONGEST_CALL_S) as caller:
+                with BlockingGrpcClient(self._endpoint, CALL_TIMEOUT_S) as caller:
                     # unmeasured, because it completes the connection setup.
                     caller.call(METHODS[self._kind], body)
-                    while self.going.is_set():
+                    while self.active.is_set():
                         began_s = time.perf_counter()
                         caller.call(METHODS[self._kind], body)
-                        self.taken_s.append(time.perf_counter() - began_s)
+                        self.latencies_s.append(time.perf_counter() - began_s)
                         time.sleep(PAUSE_S)
             except (CannotMeasure, OSError):
                 self.errors += 1
@@ -63,26 +63,26 @@ class Asking:
 def main() -> None:
     """Execute the "go" and "stop" commands that the parent process writes to standard input."""
     gc.disable()
-    asking = {kind: Asking(sys.argv[1], kind) for kind in KINDS}
+    probes = {kind: ProbeThread(sys.argv[1], kind) for kind in KINDS}
     began_s = 0.0
     for line in sys.stdin:
         if line == "go\n":
             began_s = time.perf_counter()
-            for one in asking.values():
-                one.taken_s, one.errors = [], 0
-                one.going.set()
+            for probe in probes.values():
+                probe.latencies_s, probe.errors = [], 0
+                probe.active.set()
         else:
             seconds = time.perf_counter() - began_s
-            for one in asking.values():
-                one.going.clear()
-            found = {}
-            for kind, one in asking.items():
-                one.resting.wait()
-                found[kind] = summary(one.taken_s, one.errors, seconds)
-            print(json.dumps(found), flush=True)
+            for probe in probes.values():
+                probe.active.clear()
+            summaries = {}
+            for kind, probe in probes.items():
+                probe.idle.wait()
+                summaries[kind] = summarize_latencies(probe.latencies_s, probe.errors, seconds)
+            print(json.dumps(summaries), flush=True)
 
 
-class Beside:
+class LatencyProbeProcess:
     """Runs the latency probe in a subprocess, against the member at ``endpoint``."""
 
     def __init__(self, endpoint: str) -> None:
@@ -97,18 +97,18 @@ class Beside:
     def pid(self) -> int:
         return self._process.pid
 
-    def during(self, work: Callable[[], Any]) -> dict[str, Any]:
+    def measure_during(self, work: Callable[[], Any]) -> dict[str, Any]:
         """Run ``work`` and return the latencies that the probe measured meanwhile."""
-        self._say("go\n")
+        self._send_command("go\n")
         try:
             work()
         finally:
-            self._say("stop\n")
+            self._send_command("stop\n")
             assert self._process.stdout is not None
-            found: dict[str, Any] = json.loads(self._process.stdout.readline())
-        return found
+            summaries: dict[str, Any] = json.loads(self._process.stdout.readline())
+        return summaries
 
-    def _say(self, line: str) -> None:
+    def _send_command(self, line: str) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(line)
         self._process.stdin.flush()

@@ -24,27 +24,27 @@ from bench.wire import (
     RST_STREAM,
     SETTINGS,
     WINDOW_UPDATE,
+    client_preface,
     frame,
     header_block,
-    opening,
-    prefixed,
+    with_grpc_prefix,
 )
 
 READ_BYTES = 1 << 20
-KEPT_BYTES = 1 << 16
-WINDOW_OPENED_BYTES = 1 << 26  # send a WINDOW_UPDATE after receiving this much
+MAX_KEPT_BYTES = 1 << 16
+WINDOW_UPDATE_BYTES = 1 << 26  # send a WINDOW_UPDATE after receiving this much
 PREFIX_BYTES = 5
 
 
-class Answered(NamedTuple):
+class ResponseSummary(NamedTuple):
     """The size and message count of a response, and its first message if the response is small."""
 
     size_bytes: int
     messages: int
-    first: bytes
+    first_message: bytes
 
 
-class Caller:
+class BlockingGrpcClient:
     """One HTTP/2 connection to a member, with one call at a time. It is not thread-safe."""
 
     def __init__(self, endpoint: str, timeout_s: float) -> None:
@@ -52,10 +52,10 @@ class Caller:
         self._endpoint = endpoint
         self._socket = socket.create_connection((host, int(port)), timeout_s)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._arriving = self._socket.makefile("rb", READ_BYTES)
+        self._reader = self._socket.makefile("rb", READ_BYTES)
         self._next_stream = 1
-        self._taken_bytes = 0
-        self._socket.sendall(opening())
+        self._unacknowledged_bytes = 0
+        self._socket.sendall(client_preface())
 
     def __enter__(self) -> Self:
         return self
@@ -67,53 +67,53 @@ class Caller:
 
     def close(self) -> None:
         """Close the connection."""
-        self._arriving.close()
+        self._reader.close()
         self._socket.close()
 
-    def call(self, path: str, request: bytes) -> Answered:
+    def call(self, path: str, request: bytes) -> ResponseSummary:
         """Send a small request and read the complete response, unary or streaming.
 
         Raises CannotMeasure if the server returns an error or a truncated message.
         """
         stream, self._next_stream = self._next_stream, self._next_stream + 2
         head = frame(HEADERS, END_HEADERS, stream, header_block(path, self._endpoint))
-        self._socket.sendall(head + frame(DATA, END_STREAM, stream, prefixed(request)))
+        self._socket.sendall(head + frame(DATA, END_STREAM, stream, with_grpc_prefix(request)))
         size_bytes, messages, missing_bytes = 0, 0, 0
         kept = bytearray()
         while True:
-            kind, flags, payload = self._frame()
+            kind, flags, payload = self._read_frame()
             if kind == DATA:
                 size_bytes += len(payload)
-                if len(kept) < KEPT_BYTES:
+                if len(kept) < MAX_KEPT_BYTES:
                     kept += payload
-                messages, missing_bytes = _walk(payload, messages, missing_bytes)
+                messages, missing_bytes = _count_messages(payload, messages, missing_bytes)
             if kind in (RST_STREAM, GOAWAY) or (kind in (DATA, HEADERS) and flags & END_STREAM):
                 break
         if not messages or missing_bytes or kind != HEADERS:
             raise CannotMeasure(f"{path}: an error after {size_bytes} bytes")
-        return Answered(size_bytes, messages, bytes(kept[PREFIX_BYTES:]))
+        return ResponseSummary(size_bytes, messages, bytes(kept[PREFIX_BYTES:]))
 
-    def _frame(self) -> tuple[int, int, bytes]:
+    def _read_frame(self) -> tuple[int, int, bytes]:
         """Read the next frame, and send any acknowledgement or window update that it requires."""
-        head = self._arriving.read(FRAME_HEADER_BYTES)
+        head = self._reader.read(FRAME_HEADER_BYTES)
         if len(head) < FRAME_HEADER_BYTES:
             raise CannotMeasure(f"{self._endpoint} closed the connection")
         kind, flags = head[3], head[4]
-        payload = self._arriving.read(int.from_bytes(head[:3], "big"))
+        payload = self._reader.read(int.from_bytes(head[:3], "big"))
         if kind == DATA:
-            self._taken_bytes += len(payload)
-            if self._taken_bytes >= WINDOW_OPENED_BYTES:
-                more = struct.pack(">I", self._taken_bytes)
+            self._unacknowledged_bytes += len(payload)
+            if self._unacknowledged_bytes >= WINDOW_UPDATE_BYTES:
+                more = struct.pack(">I", self._unacknowledged_bytes)
                 stream = int.from_bytes(head[5:], "big")
                 windows = [frame(WINDOW_UPDATE, 0, which, more) for which in (0, stream)]
                 self._socket.sendall(b"".join(windows))
-                self._taken_bytes = 0
+                self._unacknowledged_bytes = 0
         elif kind in (SETTINGS, PING) and not flags & ACK:
             self._socket.sendall(frame(kind, ACK, 0, payload if kind == PING else b""))
         return kind, flags, payload
 
 
-def _walk(payload: bytes, messages: int, missing_bytes: int) -> tuple[int, int]:
+def _count_messages(payload: bytes, messages: int, missing_bytes: int) -> tuple[int, int]:
     """Return the updated message count, and the bytes still missing from the last message.
 
     A length prefix that is split across frames is not supported; the measured servers never send

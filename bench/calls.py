@@ -33,7 +33,7 @@ CLIENT: Final = "client"
 
 
 @dataclass
-class Way:
+class CallTrace:
     """The calls that one member, or the client, made for one request."""
 
     calls: list[tuple[int, str, str]] = field(default_factory=list)  # depth, file, function
@@ -44,12 +44,12 @@ class Way:
         return len({file for _, file, _ in self.calls})
 
 
-class Recorder:
+class CallRecorder:
     """Records the product's function calls on all threads started while it is installed."""
 
     def __init__(self, repetitions: int) -> None:
         self._repetitions = repetitions
-        self._ways: dict[str, Way] | None = None
+        self._traces: dict[str, CallTrace] | None = None
         self._start = threading.Thread.start
 
     @contextmanager
@@ -63,41 +63,41 @@ class Recorder:
             start(thread)
 
         threading.Thread.start = begin  # type: ignore[method-assign]
-        threading.setprofile(self._seen)
+        threading.setprofile(self._on_profile_event)
         try:
             yield
         finally:
             threading.setprofile(None)
             threading.Thread.start = start  # type: ignore[method-assign]
 
-    def _seen(self, frame: FrameType, event: str, _argument: Any) -> None:
-        ways = self._ways
+    def _on_profile_event(self, frame: FrameType, event: str, _argument: Any) -> None:
+        ways = self._traces
         if ways is None or event != "call":
             return
         file = frame.f_code.co_filename
         if PRODUCT not in file or GENERATED in file:
             return
         member = vars(threading.current_thread()).get("member", CLIENT).removesuffix("-member")
-        way = ways.setdefault(member, Way())
+        way = ways.setdefault(member, CallTrace())
         depth, caller = _depth(frame)
-        way.calls.append((depth, _short(file), frame.f_code.co_qualname))
+        way.calls.append((depth, _relative_path(file), frame.f_code.co_qualname))
         way.jumps += caller != file
 
-    def record(self, request: Callable[[], object]) -> dict[str, Way]:
+    def record(self, request: Callable[[], object]) -> dict[str, CallTrace]:
         """Run ``request`` and return the calls of each member and of the client on this thread."""
-        found: dict[str, Way] = {}
-        self._ways = found
-        sys.setprofile(self._seen)
+        traces: dict[str, CallTrace] = {}
+        self._traces = traces
+        sys.setprofile(self._on_profile_event)
         try:
             request()
         finally:
             sys.setprofile(None)
-            self._ways = None
-        return found
+            self._traces = None
+        return traces
 
-    def quietest(self, request: Callable[[], object]) -> dict[str, Way]:
+    def shortest_traces(self, request: Callable[[], object]) -> dict[str, CallTrace]:
         """Repeat ``request`` and return the shortest trace of each member."""
-        best: dict[str, Way] = {}
+        best: dict[str, CallTrace] = {}
         for _ in range(self._repetitions):
             time.sleep(PAUSE_S)
             for member, way in self.record(request).items():
@@ -119,7 +119,7 @@ def _depth(frame: FrameType) -> tuple[int, str]:
     return depth, nearest
 
 
-def _short(file: str) -> str:
+def _relative_path(file: str) -> str:
     return file.rpartition(PRODUCT)[2]
 
 
@@ -131,10 +131,10 @@ def free_urls(count: int) -> list[str]:
         return [f"http://127.0.0.1:{one.getsockname()[1]}" for one in sockets]
 
 
-class Site:
+class TracedCluster:
     """Three members in this process, with methods that trace one kind of request each."""
 
-    def __init__(self, stack: ExitStack, recorder: Recorder) -> None:
+    def __init__(self, stack: ExitStack, recorder: CallRecorder) -> None:
         self.recorder = recorder
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         urls = free_urls(6)
@@ -166,7 +166,7 @@ class Site:
         if not node.ready(START_S):
             raise TimeoutError("a member is not ready")
 
-    def put(self, member: int) -> dict[str, Way]:
+    def put(self, member: int) -> dict[str, CallTrace]:
         """Trace a put to the member with this index; member 0 is the leader."""
         put = self.channels[member].unary_unary(
             "/etcdserverpb.KV/Put",
@@ -174,9 +174,9 @@ class Site:
             response_deserializer=rpc_pb2.PutResponse.FromString,
         )
         request = rpc_pb2.PutRequest(key=b"/registry/key", value=b"v" * 256)
-        return self.recorder.quietest(lambda: put(request))
+        return self.recorder.shortest_traces(lambda: put(request))
 
-    def txn(self) -> dict[str, Way]:
+    def txn(self) -> dict[str, CallTrace]:
         """Trace the transaction with which kube-apiserver updates a key."""
         txn = self.channels[0].unary_unary(
             "/etcdserverpb.KV/Txn",
@@ -201,9 +201,9 @@ class Site:
             assert answer.succeeded
             revision = answer.header.revision
 
-        return self.recorder.quietest(update)
+        return self.recorder.shortest_traces(update)
 
-    def read(self) -> dict[str, Way]:
+    def read(self) -> dict[str, CallTrace]:
         """Trace a linearizable read of one key."""
         read = self.channels[0].unary_unary(
             "/etcdserverpb.KV/Range",
@@ -211,18 +211,18 @@ class Site:
             response_deserializer=rpc_pb2.RangeResponse.FromString,
         )
         request = rpc_pb2.RangeRequest(key=b"/registry/key")
-        return self.recorder.quietest(lambda: read(request))
+        return self.recorder.shortest_traces(lambda: read(request))
 
-    def insert(self) -> dict[str, Way]:
+    def insert(self) -> dict[str, CallTrace]:
         """Trace an INSERT through the SQL driver."""
         url = self.clients[0].replace("http://", "dqlite://") + "/calls"
         with dqlite_py.connect(url, create=True, autocommit=True) as connection:
             connection.execute("CREATE TABLE one (a INTEGER PRIMARY KEY, b TEXT)")
-            return self.recorder.quietest(
+            return self.recorder.shortest_traces(
                 lambda: connection.execute("INSERT INTO one (b) VALUES (?)", ("some text",))
             )
 
-    def event(self) -> dict[str, Way]:
+    def event(self) -> dict[str, CallTrace]:
         """Trace a put to the leader together with its watch event on a follower."""
         watch = self.channels[1].stream_stream(
             "/etcdserverpb.Watch/Watch",
@@ -246,13 +246,13 @@ class Site:
         )
         request = rpc_pb2.PutRequest(key=b"/registry/key", value=b"v" * 256)
         try:
-            return self.recorder.quietest(lambda: (put(request), next(events)))
+            return self.recorder.shortest_traces(lambda: (put(request), next(events)))
         finally:
             ending.set()
             events.cancel()
 
 
-def rows(site: Site) -> Iterator[tuple[str, str, Way]]:
+def trace_all(site: TracedCluster) -> Iterator[tuple[str, str, CallTrace]]:
     """Yield the name of each traced request, the role of the member, and the trace."""
     put = site.put(0)
     yield "put", "leader", put["n1"]
@@ -271,26 +271,26 @@ def rows(site: Site) -> Iterator[tuple[str, str, Way]]:
     yield "join", "leader", site.join["n1"]
 
 
-def table(found: list[tuple[str, str, Way]]) -> str:
+def format_table(traces: list[tuple[str, str, CallTrace]]) -> str:
     lines = ["| way | who | calls | files | jumps |", "|---|---|---|---|---|"]
-    for name, who, way in found:
+    for name, who, way in traces:
         lines.append(f"| {name} | {who} | {len(way.calls)} | {way.files} | {way.jumps} |")
     return "\n".join(lines)
 
 
-def tree(way: Way) -> str:
+def format_call_tree(way: CallTrace) -> str:
     """Format the calls in order, indented by depth. Each thread starts again at the margin."""
     return "\n".join(f"{'  ' * depth}{name}  [{file}]" for depth, file, name in way.calls)
 
 
-def measured(way: str = "", repetitions: int = REPETITIONS) -> str:
+def call_report(way: str = "", repetitions: int = REPETITIONS) -> str:
     """Return the table of all traces, preceded by the call tree of the request named ``way``."""
-    recorder = Recorder(repetitions)
+    recorder = CallRecorder(repetitions)
     with recorder.installed(), ExitStack() as stack:
-        found = list(rows(Site(stack, recorder)))
+        traces = list(trace_all(TracedCluster(stack, recorder)))
     trees = [
-        f"# {name}, {who}: {len(calls.calls)} calls\n{tree(calls)}\n"
-        for name, who, calls in found
+        f"# {name}, {who}: {len(calls.calls)} calls\n{format_call_tree(calls)}\n"
+        for name, who, calls in traces
         if name == way
     ]
-    return "\n".join([*trees, table(found)])
+    return "\n".join([*trees, format_table(traces)])

@@ -34,7 +34,7 @@ SS_TIMEOUT_S = 20.0
 
 
 @dataclass(frozen=True)
-class Socket:
+class PeerSocket:
     """One end of a TCP connection between peers, and the bytes that it has sent so far."""
 
     ends: tuple[str, str]
@@ -43,7 +43,7 @@ class Socket:
 
 
 @dataclass(frozen=True)
-class Reading:
+class CounterReading:
     """The values of all counters at one moment."""
 
     at_s: float
@@ -52,12 +52,12 @@ class Reading:
     machine_cpu_s: float
     own_cpu_s: float
     disk_bytes: int | None
-    peers: dict[tuple[tuple[str, str], int], Socket]
+    peers: dict[tuple[tuple[str, str], int], PeerSocket]
     leader_inodes: frozenset[int]
     revision: int
 
 
-def peer_sockets(text: str) -> list[Socket]:
+def parse_peer_sockets(text: str) -> list[PeerSocket]:
     """Parse the output of ``ss -tineH``, which has two lines per socket."""
     sockets = []
     lines = iter(text.splitlines())
@@ -66,12 +66,12 @@ def peer_sockets(text: str) -> list[Socket]:
         local, remote = line.split()[2:4]
         inode, sent = re.search(r"\bino:(\d+)", line), re.search(r"\bbytes_sent:(\d+)", figures)
         sockets.append(
-            Socket((local, remote), int(inode[1]) if inode else 0, int(sent[1]) if sent else 0)
+            PeerSocket((local, remote), int(inode[1]) if inode else 0, int(sent[1]) if sent else 0)
         )
     return sockets
 
 
-def read_peer_sockets(ports: Iterable[int]) -> list[Socket]:
+def read_peer_sockets(ports: Iterable[int]) -> list[PeerSocket]:
     """Return the established sockets on peer ports; raise CannotMeasure without ``ss``."""
     if shutil.which("ss") is None:
         raise CannotMeasure("ss is not installed (Debian: apt install iproute2)")
@@ -82,7 +82,7 @@ def read_peer_sockets(ports: Iterable[int]) -> list[Socket]:
     )
     if done.returncode:
         raise CannotMeasure(f"ss: exit {done.returncode}: {done.stderr.strip()}")
-    return peer_sockets(done.stdout)
+    return parse_peer_sockets(done.stdout)
 
 
 def socket_inodes(pid: int) -> frozenset[int]:
@@ -122,7 +122,7 @@ def own_cpu_s() -> float:
     return total
 
 
-def read(cluster: Cluster, leader: ServerProcess) -> Reading:
+def read_counters(cluster: Cluster, leader: ServerProcess) -> CounterReading:
     """Read all counters. Dirty pages are flushed before the disk counter is read."""
     at_s, pids = time.monotonic(), list(cluster.pids().values())
     spent = sum(cpu_s(pid) for pid in pids), cpu_s(leader.pid), machine_cpu_s(), own_cpu_s()
@@ -130,7 +130,7 @@ def read(cluster: Cluster, leader: ServerProcess) -> Reading:
     os.sync()
     sockets = read_peer_sockets(member.address.real_peer_port for member in cluster.members)
     device = cluster.directory.stat().st_dev
-    return Reading(
+    return CounterReading(
         at_s=at_s,
         members_cpu_s=spent[0],
         leader_cpu_s=spent[1],
@@ -143,7 +143,7 @@ def read(cluster: Cluster, leader: ServerProcess) -> Reading:
     )
 
 
-def peer_bytes(before: Reading, after: Reading) -> tuple[int, int, int]:
+def peer_bytes(before: CounterReading, after: CounterReading) -> tuple[int, int, int]:
     """Return the bytes sent by all members, those sent by the leader, and the closed sockets.
 
     The count of closed sockets matters because the bytes that they sent before closing are unknown.
@@ -157,8 +157,8 @@ def peer_bytes(before: Reading, after: Reading) -> tuple[int, int, int]:
     return everybody, leader, len(before.peers.keys() - after.peers.keys())
 
 
-def costs(
-    before: Reading, after: Reading, calls: int, kind: str, pids: Sequence[int]
+def costs_per_call(
+    before: CounterReading, after: CounterReading, calls: int, kind: str, pids: Sequence[int]
 ) -> dict[str, Any]:
     """Return the cost per call between two readings. Each key of the result names its unit.
 

@@ -16,8 +16,8 @@ import dqlite_py
 from bench.measure import cpu_s
 from tests.kit.processes import Cluster
 
-COUNTS = (1, 2, 8)
-PROGRAMS = 2  # client processes, so that the clients are not the bottleneck
+DATABASE_COUNTS = (1, 2, 8)
+CLIENT_PROCESSES = 2  # client processes, so that the clients are not the bottleneck
 THREADS = 16  # per client process
 SECONDS = 4.0
 TABLE = "CREATE TABLE IF NOT EXISTS item(id INTEGER PRIMARY KEY, text)"
@@ -34,7 +34,7 @@ def insert(url: str, seconds: float) -> int:
     return done
 
 
-def insert_everywhere(urls: Sequence[str], seconds: float) -> int:
+def insert_from_threads(urls: Sequence[str], seconds: float) -> int:
     """Insert from several threads, which are assigned to the databases round-robin."""
     with ThreadPoolExecutor(THREADS) as pool:
         turns = [urls[number % len(urls)] for number in range(THREADS)]
@@ -52,7 +52,7 @@ def measure(cluster: Cluster, count: int, seconds: float) -> dict[str, float]:
     leader = cluster.wait_leader()
     before = {server.name: cpu_s(server.pid) for server in cluster.members}
     command = [sys.executable, "-m", "bench.databases", str(seconds), *urls]
-    programs = [subprocess.Popen(command, stdout=subprocess.PIPE) for _ in range(PROGRAMS)]
+    programs = [subprocess.Popen(command, stdout=subprocess.PIPE) for _ in range(CLIENT_PROCESSES)]
     done = sum(int(program.communicate()[0]) for program in programs)
     cost_us = {
         one.name: 1e6 * (cpu_s(one.pid) - before[one.name]) / done for one in cluster.members
@@ -65,11 +65,11 @@ def measure(cluster: Cluster, count: int, seconds: float) -> dict[str, float]:
 def main() -> None:
     """Print a line for each number of databases."""
     if len(sys.argv) > 1:  # this is a client process
-        print(insert_everywhere(sys.argv[2:], float(sys.argv[1])))
+        print(insert_from_threads(sys.argv[2:], float(sys.argv[1])))
         return
     with Cluster() as cluster:
         cluster.start()
-        for count in COUNTS:
+        for count in DATABASE_COUNTS:
             found = measure(cluster, count, SECONDS)
             print(count, *(f"{name}={value:.0f}" for name, value in found.items()), flush=True)
 

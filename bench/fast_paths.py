@@ -20,7 +20,7 @@ import grpc
 
 import dqlite_py
 from bench import load, over_http
-from bench.caller import Caller
+from bench.caller import BlockingGrpcClient
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import Switch
 from bench.report import Result
@@ -70,7 +70,9 @@ def _repeated(request: Callable[[], object]) -> SendRequests:
 @contextmanager
 def _http_select(server: ServerProcess) -> Iterator[SendRequests]:
     address = server.address.client
-    with closing(over_http.Connection(address, autocommit=True, consistency="local")) as connection:
+    with closing(
+        over_http.HttpSqlConnection(address, autocommit=True, consistency="local")
+    ) as connection:
         yield _repeated(partial(connection.execute, SELECT, (7,)))
 
 
@@ -114,11 +116,15 @@ def _concurrent_http_inserts(server: ServerProcess) -> Iterator[SendRequests]:
 def _pipelined(kind: str, concurrency: int, server: ServerProcess) -> Iterator[SendRequests]:
     """Keep ``concurrency`` unary etcd calls on rotating keys in flight."""
     address = server.address
-    requests = load.Updates(address.client, 1) if kind == "txn" else load.Requests(kind, 1)
+    requests = (
+        load.UpdateTxnGenerator(address.client, 1)
+        if kind == "txn"
+        else load.RequestGenerator(kind, 1)
+    )
     block = header_block(METHODS[kind], address.client)
 
     async def send(count: int) -> int:
-        connection = load.Connection(block, requests, concurrency)
+        connection = load.LoadConnection(block, requests, concurrency)
         connection.recording = True
         loop = asyncio.get_running_loop()
         await loop.create_connection(lambda: connection, "127.0.0.1", address.client_port)
@@ -136,7 +142,7 @@ def _pipelined(kind: str, concurrency: int, server: ServerProcess) -> Iterator[S
 
 @contextmanager
 def _unary(path: str, request: Any, server: ServerProcess) -> Iterator[SendRequests]:
-    with Caller(server.address.client, TIMEOUT_S) as caller:
+    with BlockingGrpcClient(server.address.client, TIMEOUT_S) as caller:
         yield _repeated(partial(caller.call, f"/etcdserverpb.{path}", request.SerializeToString()))
 
 
@@ -268,12 +274,12 @@ def _load_data(server: ServerProcess) -> None:
     _put_all_keys(server, random.Random(1))
     url = f"dqlite://{server.address.client}/main"
     with closing(dqlite_py.connect(url, autocommit=True, create=True)) as connection:
-        for statement in over_http.LAYOUT:
+        for statement in over_http.SCHEMA:
             connection.execute(statement)
 
 
 def measure(
-    names: Sequence[str], rounds: int, scale: float, results: Result, say: Callable[[str], None]
+    names: Sequence[str], rounds: int, scale: float, results: Result, log: Callable[[str], None]
 ) -> None:
     """Add the samples of the named fast paths to ``results``; ``scale`` multiplies their length."""
     rows = results["fast_paths"] = []
@@ -294,7 +300,7 @@ def measure(
                         samples[is_enabled].append(cpu_us)
                 row = {"fast_path": workload.fast_path, "workload": workload.title}
                 rows.append(row | {"on_us": samples[True], "off_us": samples[False]})
-                say(_table_row(rows[-1]))
+                log(_table_row(rows[-1]))
 
 
 def gains(on_us: Sequence[float], off_us: Sequence[float]) -> list[float]:

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from bench.failures import CannotMeasure
-from bench.load import summary
-from bench.measure import spread
-from bench.wire import METHODS, VALUE_BYTES, prefixed, request
+from bench.load import summarize_latencies
+from bench.measure import spread_concurrency
+from bench.wire import METHODS, VALUE_BYTES, encode_request, with_grpc_prefix
 from tests.kit.processes import ServerProcess
 
 ONE_KEY = b"bench/one-key"
@@ -30,17 +30,17 @@ GRPC_PREFIX_BYTES = 5
 
 
 @dataclass(frozen=True)
-class Seen:
+class H2loadResult:
     """The measurements of one h2load process."""
 
     seconds: float
     done: int
     not_2xx: int
-    answer_bytes: int
+    response_bytes: int
     latencies_s: list[float]
 
 
-def parsed(output: str, log: str) -> Seen:
+def parse_h2load_output(output: str, log: str) -> H2loadResult:
     """Parse h2load's output and log file. Raises CannotMeasure if the output has no result.
 
     Each log line has the start in µs since 1970, the HTTP status, and the latency in µs.
@@ -52,11 +52,11 @@ def parsed(output: str, log: str) -> Seen:
         raise CannotMeasure(f"h2load printed no result: {output.strip()[-400:]!r}")
     unit_s = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}[finished[2]]
     rows = [line.split("\t") for line in log.splitlines()]
-    return Seen(
+    return H2loadResult(
         seconds=float(finished[1]) * unit_s,
         done=int(requests[1]),
         not_2xx=int(requests[1]) - int(requests[2]),
-        answer_bytes=int(traffic[1]),
+        response_bytes=int(traffic[1]),
         latencies_s=[int(row[2]) / 1e6 for row in rows if row[1] == "200"],
     )
 
@@ -78,12 +78,12 @@ def command(
     ]
 
 
-def unanswered(member: ServerProcess, kind: str, message: bytes, seen: Seen) -> int:
+def count_failures(member: ServerProcess, kind: str, message: bytes, seen: H2loadResult) -> int:
     """Return the number of failed requests. For reads it is derived from the bytes received."""
     if kind == "put":
         return seen.not_2xx
     answer_bytes = GRPC_PREFIX_BYTES + len(member.client.raw(METHODS[kind], message))
-    return max(seen.not_2xx, round(seen.done - seen.answer_bytes / answer_bytes))
+    return max(seen.not_2xx, round(seen.done - seen.response_bytes / answer_bytes))
 
 
 def run(
@@ -95,11 +95,11 @@ def run(
     """
     if shutil.which("h2load") is None:
         raise CannotMeasure("h2load is not installed (Debian: apt install nghttp2-client)")
-    message = request(kind, ONE_KEY, os.urandom(VALUE_BYTES))
+    message = encode_request(kind, ONE_KEY, os.urandom(VALUE_BYTES))
     place = IN_MEMORY if IN_MEMORY.is_dir() else None
     with tempfile.TemporaryDirectory(prefix="h2load-", dir=place) as directory:
         scratch = Path(directory)
-        (scratch / "body").write_bytes(prefixed(message))
+        (scratch / "body").write_bytes(with_grpc_prefix(message))
         started = [
             (
                 member,
@@ -110,7 +110,7 @@ def run(
                     text=True,
                 ),
             )
-            for member, streams in spread(members, concurrency)
+            for member, streams in spread_concurrency(members, concurrency)
         ]
         seen, errors = [], 0
         try:
@@ -119,8 +119,8 @@ def run(
                 if process.returncode:
                     raise CannotMeasure(f"h2load: exit {process.returncode}: {output[-400:]!r}")
                 log = scratch / member.name
-                seen.append(parsed(output, log.read_text() if log.exists() else ""))
-                errors += unanswered(member, kind, message, seen[-1])
+                seen.append(parse_h2load_output(output, log.read_text() if log.exists() else ""))
+                errors += count_failures(member, kind, message, seen[-1])
         except subprocess.TimeoutExpired:
             raise CannotMeasure(f"h2load did not end within {GRACE_S} s of its time") from None
         finally:
@@ -128,4 +128,4 @@ def run(
                 process.kill()
                 process.wait()
     latencies_s = [latency for each in seen for latency in each.latencies_s]
-    return summary(latencies_s, errors, max(each.seconds for each in seen))
+    return summarize_latencies(latencies_s, errors, max(each.seconds for each in seen))

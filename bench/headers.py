@@ -31,19 +31,19 @@ GO_BEFORE_TIMEOUT: Fields = [
 GO_AFTER_TIMEOUT: Fields = [(b"client-api-version", b"3.5")]
 
 
-def repeated() -> list[bytes]:
+def indexed_blocks() -> list[bytes]:
     """Return the header blocks of identical calls; after the first they contain only indices."""
     encoder = hpack.Encoder()
     fields = GO_BEFORE_TIMEOUT + GO_AFTER_TIMEOUT
     return [encoder.encode(fields) for _ in range(BLOCKS)]
 
 
-def literals() -> list[bytes]:
+def literal_blocks() -> list[bytes]:
     """Return the header blocks of a client that does not use the dynamic table."""
     return [header_block("/etcdserverpb.KV/Put", "127.0.0.1:2379")] * BLOCKS
 
 
-def deadlines() -> list[bytes]:
+def blocks_with_timeouts() -> list[bytes]:
     """Return the header blocks of calls that each have a different grpc-timeout.
 
     Like grpc-go, the library adds each timeout to the dynamic table, which renumbers the other
@@ -57,7 +57,7 @@ def deadlines() -> list[bytes]:
     ]
 
 
-def library() -> Decode:
+def library_decoder() -> Decode:
     decoder = hpack.Decoder()
     return lambda block: decoder.decode(block, raw=True)
 
@@ -74,13 +74,13 @@ def rows() -> Iterator[str]:
     yield "| blocks of one connection | bytes a block | hpack us | ours us | ratio |"
     yield "|---|---|---|---|---|"
     for name, blocks in (
-        ("all alike, indices only", repeated()),
-        ("all alike, literals only", literals()),
-        ("grpc-go, another grpc-timeout each", deadlines()),
+        ("all alike, indices only", indexed_blocks()),
+        ("all alike, literals only", literal_blocks()),
+        ("grpc-go, another grpc-timeout each", blocks_with_timeouts()),
     ):
         theirs, ours = [], []
         for _ in range(ROUNDS):
-            theirs.append(cpu_us(library(), blocks))
+            theirs.append(cpu_us(library_decoder(), blocks))
             ours.append(cpu_us(HeaderDecoder().decode, blocks))
         their_us, our_us = statistics.median(theirs), statistics.median(ours)
         size_bytes, ratio = statistics.mean(map(len, blocks)), their_us / our_us

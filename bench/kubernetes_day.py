@@ -22,7 +22,7 @@ LIVE_EVENTS: Final = 1000
 OBJECTS_PER_TXN: Final = 128
 
 
-class Keyspace:
+class KubernetesKeyspace:
     """Generates requests, and keeps the CRC-32 of each value that they leave in ``checksums``."""
 
     def __init__(self, size_bytes: int) -> None:

@@ -18,8 +18,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from tests.kit.etcd_client import Refused
-from tests.kit.memory import forget_peak, peak_bytes
+from tests.kit.etcd_client import RpcFailed
+from tests.kit.memory import peak_bytes, reset_peak
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Options
 
@@ -29,7 +29,7 @@ STEPS: Final = {
     "column dropped": "ALTER TABLE item DROP COLUMN gone",
     "index made": "CREATE INDEX item_name ON item(name)",
 }
-MEASURED_S: Final = 3600.0
+STEP_TIMEOUT_S: Final = 3600.0
 PUT_EVERY_S: Final = 0.05
 
 
@@ -48,14 +48,14 @@ def fill(path: Path, size_bytes: int) -> int:
     return count
 
 
-class Beside:
+class PutProbe:
     """A thread that puts one etcd key periodically and records the latencies."""
 
     def __init__(self, leader: ServerProcess) -> None:
         self._client = leader.client
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
-        self.taken_s: list[float] = []
+        self.latencies_s: list[float] = []
         self.refused = 0
 
     def _run(self) -> None:
@@ -63,9 +63,9 @@ class Beside:
             began_s = time.monotonic()
             try:
                 self._client.put(b"beside", b"value")
-            except Refused:
+            except RpcFailed:
                 self.refused += 1
-            self.taken_s.append(time.monotonic() - began_s)
+            self.latencies_s.append(time.monotonic() - began_s)
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -77,9 +77,9 @@ class Beside:
             self._thread.join()
 
 
-def measure(size_bytes: int, say: Callable[[str], None], directory: Path) -> list[dict[str, Any]]:
+def measure(size_bytes: int, log: Callable[[str], None], directory: Path) -> list[dict[str, Any]]:
     """Load, migrate and read a database of ``size_bytes``; return each step's measurements."""
-    source, found = directory / "old.db", []
+    source, measurements = directory / "old.db", []
     rows = fill(source, size_bytes)
     options = Options(  # long timeouts, because all members share one machine
         heartbeat_ms=300, election_ms=3000, extra=("--sql-statement-timeout=30m",)
@@ -89,31 +89,31 @@ def measure(size_bytes: int, say: Callable[[str], None], directory: Path) -> lis
         cluster.wait_voters()
         hosts = [leader.address.client, *(set(cluster.endpoints) - {leader.address.client})]
         shell = [PROGRAM, "sql", "app", "--endpoints", ",".join(hosts)]
-        beside = Beside(leader)
+        probe = PutProbe(leader)
 
         def step(name: str, command: str) -> None:
             for server in cluster.running():
-                forget_peak(server.pid)
-            before, began_s = len(beside.taken_s), time.monotonic()
+                reset_peak(server.pid)
+            before, began_s = len(probe.latencies_s), time.monotonic()
             done = subprocess.run(  # a shell pipeline, as a user would type it
-                command, shell=True, capture_output=True, timeout=MEASURED_S, check=False
+                command, shell=True, capture_output=True, timeout=STEP_TIMEOUT_S, check=False
             )
             taken_s = time.monotonic() - began_s
-            puts = sorted(beside.taken_s[before:]) or [0.0]
+            puts = sorted(probe.latencies_s[before:]) or [0.0]
             row = {
                 "step": name,
                 "taken_s": round(taken_s, 1),
                 "peak_mb": [peak_bytes(server.pid) >> 20 for server in cluster.running()],
                 "put_p99_ms": round(1000 * puts[len(puts) * 99 // 100]),
                 "put_max_ms": round(1000 * puts[-1]),
-                "puts_refused": beside.refused,
+                "puts_refused": probe.refused,
                 "rows": int(done.stdout or rows),
                 "error": done.stderr.decode(errors="replace").strip()[-200:],
             }
-            found.append(row)
-            say(str(row))
+            measurements.append(row)
+            log(str(row))
 
-        with beside.running():
+        with probe.running():
             typed = " ".join(shell)
             step("nothing", "sleep 2")
             step("loaded", f"sqlite3 {source} .dump | {typed} --create")
@@ -121,7 +121,7 @@ def measure(size_bytes: int, say: Callable[[str], None], directory: Path) -> lis
                 step(name, f"{typed} -c '{sql}'")
             step("read", f"{typed} -m csv -c 'SELECT * FROM item' | grep -c 'name [0-9]'")
             step("afterwards", "sleep 5")
-    return found
+    return measurements
 
 
 def main() -> None:

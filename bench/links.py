@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.failures import CannotMeasure
-from tests.kit.machines import Machine, Machines, why_no_machines
+from tests.kit.machines import Machine, Machines, why_namespaces_unavailable
 from tests.kit.slow_links import SlowLinks, why_no_slow_links
 
-Say = Callable[[str], None]
+LogProgress = Callable[[str], None]
 Result = dict[str, Any]
 
-WIDTHS: Final = (1, 64)
-DISTANT: Final = 3  # the cluster size at which the round-trip time is varied
+CONCURRENCIES: Final = (1, 64)
+DELAYED_CLUSTER_SIZE: Final = 3  # the cluster size at which the round-trip time is varied
 ELECTION_TIMEOUT_S: Final = 60.0
 _REPOSITORY: Final = Path(__file__).parents[1]
-_LEADS: Final = "etcd_server_is_leader 1"
+_IS_LEADER_METRIC: Final = "etcd_server_is_leader 1"
 
 
 def _serve(machines: Machines) -> None:
@@ -48,15 +48,15 @@ def _leader(machines: Machines) -> Machine:
     deadline_s = time.monotonic() + ELECTION_TIMEOUT_S
     while time.monotonic() < deadline_s:
         for machine in machines.all:
-            if _LEADS in machine.run(f"python -c {shlex.quote(asked)}").stdout:
+            if _IS_LEADER_METRIC in machine.run(f"python -c {shlex.quote(asked)}").stdout:
                 return machine
     raise CannotMeasure(f"no leader within {ELECTION_TIMEOUT_S:g} s")
 
 
-def _puts(machine: Machine, width: int, seconds: float) -> Result:
+def _puts(machine: Machine, concurrency: int, seconds: float) -> Result:
     done = machine.run(
         f"cd {shlex.quote(str(_REPOSITORY))} && python -m bench.load --endpoints 127.0.0.1:2379"
-        f" --concurrency {width} --seconds {seconds} --warmup 0.5"
+        f" --concurrency {concurrency} --seconds {seconds} --warmup 0.5"
     )
     if done.returncode:
         raise CannotMeasure(f"the load ended with {done.returncode}: {done.stderr[-300:]}")
@@ -66,24 +66,28 @@ def _puts(machine: Machine, width: int, seconds: float) -> Result:
     return found
 
 
-def _point(machines: Machines, round_trip_ms: float, seconds: float, say: Say) -> Result:
+def _measure_point(
+    machines: Machines, round_trip_ms: float, seconds: float, log: LogProgress
+) -> Result:
     leader = _leader(machines)
     point: Result = {"members": len(machines.all), "round_trip_ms": round_trip_ms}
-    for width in WIDTHS:
-        point[str(width)] = _puts(leader, width, seconds)
-    rates = ", ".join(f"{point[str(width)]['per_s']:g}/s at {width}" for width in WIDTHS)
-    say(f"{point['members']} members, {round_trip_ms:g} ms: {rates}")
+    for concurrency in CONCURRENCIES:
+        point[str(concurrency)] = _puts(leader, concurrency, seconds)
+    rates = ", ".join(
+        f"{point[str(concurrency)]['per_s']:g}/s at {concurrency}" for concurrency in CONCURRENCIES
+    )
+    log(f"{point['members']} members, {round_trip_ms:g} ms: {rates}")
     return point
 
 
-def _apart(
-    machines: Machines, round_trips_ms: Sequence[float], seconds: float, say: Say
+def _measure_round_trips(
+    machines: Machines, round_trips_ms: Sequence[float], seconds: float, log: LogProgress
 ) -> list[Result]:
     points = []
     with SlowLinks(machines.ends) as links:
         for round_trip_ms in round_trips_ms:
             links.be(round_trip_ms / 2)
-            points.append(_point(machines, round_trip_ms, seconds, say))
+            points.append(_measure_point(machines, round_trip_ms, seconds, log))
     return points
 
 
@@ -93,21 +97,21 @@ def measure(
     rounds: int,
     seconds: float,
     results: Result,
-    say: Say,
+    log: LogProgress,
 ) -> None:
     """Measure each cluster size without added latency, and three members at each RTT."""
-    if missing := why_no_machines() or why_no_slow_links():
+    if missing := why_namespaces_unavailable() or why_no_slow_links():
         raise CannotMeasure(missing)
     for count in members:
         with (
-            tempfile.TemporaryDirectory(prefix="dqlite-links-") as folder,
-            Machines(count, Path(folder)) as machines,
+            tempfile.TemporaryDirectory(prefix="dqlite-links-") as directory,
+            Machines(count, Path(directory)) as machines,
         ):
             _serve(machines)
             for _ in range(rounds):
-                results["links"].append(_point(machines, 0, seconds, say))
-                if count == DISTANT:
-                    results["links"] += _apart(machines, round_trips_ms, seconds, say)
+                results["links"].append(_measure_point(machines, 0, seconds, log))
+                if count == DELAYED_CLUSTER_SIZE:
+                    results["links"] += _measure_round_trips(machines, round_trips_ms, seconds, log)
 
 
 # --- the report -----------------------------------------------------------------------------------
@@ -124,8 +128,8 @@ def markdown(results: Result) -> str:
     def put_ms(key: tuple[int, float]) -> float:
         return min(float(point["1"]["min_ms"]) for point in points[key])
 
-    def per_s(key: tuple[int, float], width: int) -> float:
-        return max(float(point[str(width)]["per_s"]) for point in points[key])
+    def per_s(key: tuple[int, float], concurrency: int) -> float:
+        return max(float(point[str(concurrency)]["per_s"]) for point in points[key])
 
     lines = [
         f"# Members apart, {results['when']}",
@@ -143,7 +147,7 @@ def markdown(results: Result) -> str:
             f"{round_trip_ms:g}",
             f"{put_ms(key):.1f}",
             f"{model_ms:.1f}",
-            *(f"{per_s(key, width):,.0f}" for width in WIDTHS),
+            *(f"{per_s(key, concurrency):,.0f}" for concurrency in CONCURRENCIES),
         ]
         lines.append(f"| {' | '.join(cells)} |")
     if results["failed"]:

@@ -18,7 +18,7 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from bench.caller import Caller
+from bench.caller import BlockingGrpcClient
 from bench.wire import (
     ACK,
     BIG_WINDOW_BYTES,
@@ -34,89 +34,89 @@ from bench.wire import (
     RST_STREAM,
     SETTINGS,
     WINDOW_UPDATE,
+    client_preface,
+    encode_request,
+    encode_update_txn,
     frame,
     header_block,
-    opening,
-    pairs,
-    prefixed,
-    request,
     rotating_key,
-    update,
+    rotating_pairs,
+    with_grpc_prefix,
 )
 from dqlite_py.pb import rpc_pb2 as rpc
 
 T = TypeVar("T")
 
-LEAST_SEND_WINDOW_BYTES = 1024
-MESSAGE_AT = FRAME_HEADER_BYTES + 5  # offset after the frame header and the gRPC prefix
+MIN_SEND_WINDOW_BYTES = 1024
+MESSAGE_OFFSET = FRAME_HEADER_BYTES + 5  # offset after the frame header and the gRPC prefix
 TIMEOUT_S = 30.0
-KEYS_A_PAGE = 500  # BlockingGrpcClient does not keep larger responses
+KEYS_PER_PAGE = 500  # BlockingGrpcClient does not keep larger responses
 
 
-class Requests:
+class RequestGenerator:
     """Generates puts or reads of rotating keys."""
 
     def __init__(self, kind: str, seed: int) -> None:
         self._kind = kind
-        self._pairs = pairs(seed)
+        self._pairs = rotating_pairs(seed)
 
     def next(self, _stream: int) -> bytes:
         """Return the serialized request to send on a new stream."""
-        return request(self._kind, *next(self._pairs))
+        return encode_request(self._kind, *next(self._pairs))
 
-    def is_good(self, _stream: int, _answer: bytes) -> bool:
+    def is_success(self, _stream: int, _answer: bytes) -> bool:
         """Return whether a response is as expected. For puts and reads, any response is."""
         return True
 
 
-class Updates(Requests):
+class UpdateTxnGenerator(RequestGenerator):
     """Generates compare-and-put transactions on rotating keys that no other client may change."""
 
     def __init__(self, endpoint: str, seed: int) -> None:
         super().__init__("txn", seed)
-        self._revisions = revisions(endpoint)
-        self._asked: dict[int, bytes] = {}
+        self._revisions = read_mod_revisions(endpoint)
+        self._keys_in_flight: dict[int, bytes] = {}
 
     def next(self, stream: int) -> bytes:
         """Return a transaction that compares the key's last known mod revision."""
         key, value = next(self._pairs)
-        self._asked[stream] = key
-        return update(key, value, self._revisions[key])
+        self._keys_in_flight[stream] = key
+        return encode_update_txn(key, value, self._revisions[key])
 
-    def is_good(self, stream: int, answer: bytes) -> bool:
+    def is_success(self, stream: int, data: bytes) -> bool:
         """Return whether the transaction succeeded, and record the key's new mod revision."""
-        response = rpc.TxnResponse.FromString(answer)
-        self._revisions[self._asked.pop(stream)] = response.header.revision
+        response = rpc.TxnResponse.FromString(data)
+        self._revisions[self._keys_in_flight.pop(stream)] = response.header.revision
         return response.succeeded
 
 
-def revisions(endpoint: str) -> dict[bytes, int]:
+def read_mod_revisions(endpoint: str) -> dict[bytes, int]:
     """Return the current mod revision of each rotating key."""
     found: dict[bytes, int] = {}
-    with Caller(endpoint, TIMEOUT_S) as caller:
-        for first in range(0, KEY_COUNT, KEYS_A_PAGE):
+    with BlockingGrpcClient(endpoint, TIMEOUT_S) as caller:
+        for first in range(0, KEY_COUNT, KEYS_PER_PAGE):
             asked = rpc.RangeRequest(
-                key=rotating_key(first), range_end=b"bench0", limit=KEYS_A_PAGE, keys_only=True
+                key=rotating_key(first), range_end=b"bench0", limit=KEYS_PER_PAGE, keys_only=True
             )
             answered = caller.call(METHODS["range"], asked.SerializeToString())
-            kvs = rpc.RangeResponse.FromString(answered.first).kvs
+            kvs = rpc.RangeResponse.FromString(answered.first_message).kvs
             found |= {one.key: one.mod_revision for one in kvs}
     return found
 
 
-class Connection(asyncio.Protocol):
+class LoadConnection(asyncio.Protocol):
     """A connection that keeps a fixed number of calls in flight, starting one as another ends."""
 
-    def __init__(self, block: bytes, requests: Requests, width: int) -> None:
+    def __init__(self, block: bytes, requests: RequestGenerator, concurrency: int) -> None:
         self._block = block
         self._requests = requests
-        self._width = width
+        self._concurrency = concurrency
         self._buffer = b""
         self._next_stream = 1
         self._started: dict[int, float] = {}
-        self._answered: set[int] = set()
+        self._has_message: set[int] = set()
         self._send_window = 65_535
-        self._owed = 0
+        self._deferred_calls = 0
         self._consumed = 0
         self._transport: asyncio.Transport | None = None
         self.recording = False
@@ -128,13 +128,13 @@ class Connection(asyncio.Protocol):
     @property
     def in_flight(self) -> int:
         """The number of calls that await a response, or capacity in the send window."""
-        return len(self._started) + (0 if self.stopping else self._owed)
+        return len(self._started) + (0 if self.stopping else self._deferred_calls)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transport is not a subclass of asyncio's.
         transport = cast("asyncio.Transport", transport)
         self._transport = transport
-        transport.write(opening() + self._start(self._width))
+        transport.write(client_preface() + self._start(self._concurrency))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.errors += len(self._started)
@@ -146,13 +146,13 @@ class Connection(asyncio.Protocol):
         out = []
         now = time.perf_counter()
         for done in range(count):
-            if self._send_window < LEAST_SEND_WINDOW_BYTES:
-                self._owed += count - done
+            if self._send_window < MIN_SEND_WINDOW_BYTES:
+                self._deferred_calls += count - done
                 break
             stream = self._next_stream
             body = self._requests.next(stream)
             self._next_stream += 2
-            message = prefixed(body)
+            message = with_grpc_prefix(body)
             out.append(frame(HEADERS, END_HEADERS, stream, self._block))
             out.append(frame(DATA, END_STREAM, stream, message))
             self._send_window -= len(message)
@@ -172,8 +172,8 @@ class Connection(asyncio.Protocol):
             stream = int.from_bytes(buffer[at + 5 : at + 9], "big")
             if kind == DATA:
                 # Each response is one small message, which no server splits across frames.
-                if self._requests.is_good(stream, buffer[at + MESSAGE_AT : at + 9 + length]):
-                    self._answered.add(stream)
+                if self._requests.is_success(stream, buffer[at + MESSAGE_OFFSET : at + 9 + length]):
+                    self._has_message.add(stream)
                 self._consumed += length
             elif kind == HEADERS and not flags & END_STREAM:
                 pass
@@ -186,7 +186,7 @@ class Connection(asyncio.Protocol):
         if self._consumed > BIG_WINDOW_BYTES // 2:
             replies.append(frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", self._consumed)))
             self._consumed = 0
-        owed, self._owed = self._owed + finished, 0
+        owed, self._deferred_calls = self._deferred_calls + finished, 0
         if owed and not self.stopping:
             replies.append(self._start(owed))
         out = b"".join(replies)
@@ -197,8 +197,8 @@ class Connection(asyncio.Protocol):
         started = self._started.pop(stream, None)
         if started is None:
             return 0
-        if stream in self._answered:
-            self._answered.discard(stream)
+        if stream in self._has_message:
+            self._has_message.discard(stream)
             if self.recording:
                 self.latencies.append(time.perf_counter() - started)
         elif self.recording:
@@ -221,7 +221,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
 
-def summary(
+def summarize_latencies(
     latencies: list[float], errors: int, seconds: float, cpu_s: float | None = None
 ) -> dict[str, Any]:
     """Return the rate and latency percentiles in milliseconds, which are None without any calls."""
@@ -249,19 +249,21 @@ def summary(
 async def generate(arguments: argparse.Namespace) -> dict[str, Any]:
     loop = asyncio.get_running_loop()
     endpoints = arguments.endpoints.split(",")
-    connections: list[Connection] = []
+    connections: list[LoadConnection] = []
     share, rest = divmod(arguments.concurrency, len(endpoints))
     for number, endpoint in enumerate(endpoints):
-        width = share + (number < rest)
-        if not width:
+        concurrency = share + (number < rest)
+        if not concurrency:
             continue
         host, port = endpoint.rsplit(":", 1)
         block = header_block(METHODS[arguments.kind], endpoint)
         seed = arguments.seed + number
         requests = (
-            Updates(endpoint, seed) if arguments.kind == "txn" else Requests(arguments.kind, seed)
+            UpdateTxnGenerator(endpoint, seed)
+            if arguments.kind == "txn"
+            else RequestGenerator(arguments.kind, seed)
         )
-        make = partial(Connection, block, requests, width)
+        make = partial(LoadConnection, block, requests, concurrency)
         _, connection = await loop.create_connection(make, host, int(port))
         connections.append(connection)
     await asyncio.sleep(arguments.warmup)
@@ -279,10 +281,10 @@ async def generate(arguments: argparse.Namespace) -> dict[str, Any]:
             connection.errors += 1
         connection.close()
     latencies = [latency for connection in connections for latency in connection.latencies]
-    return summary(latencies, sum(c.errors for c in connections), seconds, cpu_s)
+    return summarize_latencies(latencies, sum(c.errors for c in connections), seconds, cpu_s)
 
 
-def fast_run(work: Coroutine[Any, Any, T]) -> T:
+def run_without_gc(work: Coroutine[Any, Any, T]) -> T:
     """Run a load generator's coroutine with garbage collection off, on uvloop if available."""
     gc.disable()
     try:
@@ -301,7 +303,7 @@ def main() -> None:
     parser.add_argument("--warmup", type=float, default=0.0, help="seconds before recording")
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
     arguments = parser.parse_args()
-    print(json.dumps(fast_run(generate(arguments))), flush=True)
+    print(json.dumps(run_without_gc(generate(arguments))), flush=True)
 
 
 if __name__ == "__main__":

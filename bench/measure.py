@@ -42,7 +42,9 @@ def idle_cpu_percent(cluster: Cluster, seconds: float) -> list[float]:
     ]
 
 
-def spread(members: Sequence[ServerProcess], concurrency: int) -> list[tuple[ServerProcess, int]]:
+def spread_concurrency(
+    members: Sequence[ServerProcess], concurrency: int
+) -> list[tuple[ServerProcess, int]]:
     """Divide ``concurrency`` among the members; the first members get the remainder.
 
     The leader is always listed first, so a single stream goes to the leader for every product.
@@ -52,7 +54,7 @@ def spread(members: Sequence[ServerProcess], concurrency: int) -> list[tuple[Ser
     return [(member, width) for member, width in widths if width]
 
 
-def output_of(module: str, arguments: Sequence[str], timeout_s: float) -> dict[str, Any]:
+def run_generator(module: str, arguments: Sequence[str], timeout_s: float) -> dict[str, Any]:
     """Run a load generator as a subprocess and return the JSON that it prints.
 
     Raises CannotMeasure if it fails or times out.
@@ -67,12 +69,12 @@ def output_of(module: str, arguments: Sequence[str], timeout_s: float) -> dict[s
     return found
 
 
-def load(
+def run_load(
     members: Sequence[ServerProcess], kind: str, concurrency: int, seconds: float
 ) -> dict[str, Any]:
     """Keep ``concurrency`` calls on rotating keys in flight on the members for ``seconds``."""
     endpoints = ",".join(member.address.client for member in members)
-    return output_of(
+    return run_generator(
         "bench.load",
         [
             f"--endpoints={endpoints}",

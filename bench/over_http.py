@@ -20,17 +20,17 @@ from types import TracebackType
 from typing import Any, NamedTuple
 
 from bench.failures import CannotMeasure
-from bench.h2load import GRACE_S, ONE_KEY, parsed
+from bench.h2load import GRACE_S, ONE_KEY, parse_h2load_output
 from bench.measure import TICKS_PER_S, cpu_s
-from bench.report import cell, ratio_to_peer
-from bench.wire import METHODS, VALUE_BYTES, prefixed, request
+from bench.report import format_cell, ratio_to_peer
+from bench.wire import METHODS, VALUE_BYTES, encode_request, with_grpc_prefix
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite, Etcd, Options
 
 LEVELS = {"local": "none", "linearizable": "linearizable"}
 
 
-class Rows:
+class HttpRows:
     """The rows that one statement returned, like a DB-API cursor."""
 
     def __init__(self, rows: list[list[Any]]) -> None:
@@ -41,7 +41,7 @@ class Rows:
         return self._rows
 
 
-class Connection:
+class HttpSqlConnection:
     """A DB-API-like client on one keep-alive HTTP connection, as rqlite's clients use."""
 
     def __init__(self, address: str, *, autocommit: bool, consistency: str) -> None:
@@ -49,18 +49,18 @@ class Connection:
         self._http = HTTPConnection(address, timeout=60)
         self._read = f"/db/query?level={LEVELS[consistency]}"
 
-    def execute(self, sql: str, values: Sequence[Any] = ()) -> Rows:
+    def execute(self, sql: str, values: Sequence[Any] = ()) -> HttpRows:
         """Run one statement."""
         reads = sql.startswith("SELECT")
-        (result,) = self._ask(self._read if reads else "/db/execute", [[sql, *values]])
-        return Rows(result.get("values", []))
+        (result,) = self._post(self._read if reads else "/db/execute", [[sql, *values]])
+        return HttpRows(result.get("values", []))
 
     def executemany(self, sql: str, rows: Sequence[Sequence[Any]]) -> None:
         """Run one statement for each of the rows, in a single transaction."""
-        self._ask("/db/execute?transaction", [[sql, *values] for values in rows])
+        self._post("/db/execute?transaction", [[sql, *values] for values in rows])
 
-    def _ask(self, path: str, said: Any) -> Any:
-        self._http.request("POST", path, json.dumps(said))
+    def _post(self, path: str, statements: Any) -> Any:
+        self._http.request("POST", path, json.dumps(statements))
         answer = json.loads(self._http.getresponse().read())
         failed = [one["error"] for one in answer.get("results", [answer]) if "error" in one]
         if failed:
@@ -71,7 +71,7 @@ class Connection:
         """Close the HTTP connection."""
         self._http.close()
 
-    def __enter__(self) -> Connection:
+    def __enter__(self) -> HttpSqlConnection:
         return self
 
     def __exit__(
@@ -81,10 +81,10 @@ class Connection:
 
 
 @contextmanager
-def served(directory: Path, size: int) -> Iterator[Any]:
+def http_cluster(directory: Path, size: int) -> Iterator[Any]:
     """Start a cluster and yield a function that connects to its leader over HTTP."""
     with Cluster(size=size, directory=directory) as cluster:
-        yield partial(Connection, cluster.start().wait_leader().address.client)
+        yield partial(HttpSqlConnection, cluster.start().wait_leader().address.client)
 
 
 # --- comparison with etcd -------------------------------------------------------------------------
@@ -98,8 +98,8 @@ NOTE = (
 STREAMS = ("--clients=1", "--max-concurrent-streams=64")  # 64 requests in flight on one connection
 CONNECTIONS = ("--h1", "--clients=64")
 GRPC = ("--header=content-type: application/grpc", "--header=te: trailers")
-PUT = prefixed(request("put", ONE_KEY, os.urandom(VALUE_BYTES)))
-LAYOUT = (
+PUT = with_grpc_prefix(encode_request("put", ONE_KEY, os.urandom(VALUE_BYTES)))
+SCHEMA = (
     "CREATE TABLE entry (id INTEGER PRIMARY KEY, value TEXT)",
     "CREATE TABLE item (id INTEGER PRIMARY KEY, value TEXT)",
     f"""WITH RECURSIVE n(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM n WHERE id < {ROWS})
@@ -107,7 +107,7 @@ LAYOUT = (
 )
 
 
-class Load(NamedTuple):
+class HttpLoad(NamedTuple):
     """One request that h2load repeats, with the h2load options for it."""
 
     path: str
@@ -122,21 +122,21 @@ def _sql(*statement: Any) -> bytes:
 
 INSERT = _sql("INSERT INTO entry (value) VALUES (?)", TEXT)
 LOADS = {
-    PEER: Load(METHODS["put"], PUT, (*STREAMS, *GRPC), is_etcds=True),
-    "our puts": Load(METHODS["put"], PUT, (*STREAMS, *GRPC)),
-    "inserts, 64 connections": Load("/db/execute", INSERT, CONNECTIONS),
-    "inserts, HTTP/2": Load("/db/execute", INSERT, STREAMS),
-    "reads by key, 64 connections": Load(
+    PEER: HttpLoad(METHODS["put"], PUT, (*STREAMS, *GRPC), is_etcds=True),
+    "our puts": HttpLoad(METHODS["put"], PUT, (*STREAMS, *GRPC)),
+    "inserts, 64 connections": HttpLoad("/db/execute", INSERT, CONNECTIONS),
+    "inserts, HTTP/2": HttpLoad("/db/execute", INSERT, STREAMS),
+    "reads by key, 64 connections": HttpLoad(
         "/db/query?level=none", _sql("SELECT value FROM item WHERE id = ?", 7), CONNECTIONS
     ),
-    f"scans of {ROWS:,} rows, 4 connections": Load(
+    f"scans of {ROWS:,} rows, 4 connections": HttpLoad(
         "/db/query?level=none", _sql("SELECT * FROM item"), ("--h1", "--clients=4")
     ),
 }
 
 
 def measure(
-    rounds: int, seconds: float, results: dict[str, Any], say: Callable[[str], None]
+    rounds: int, seconds: float, results: dict[str, Any], log: Callable[[str], None]
 ) -> None:
     """Run each load ``rounds`` times, reversing their order every other round."""
     found = results["over_http"] = {title: [] for title in LOADS}
@@ -152,37 +152,39 @@ def measure(
         }
         leaders = {is_etcds: one.wait_leader() for is_etcds, one in clusters.items()}
         address = leaders[False].address.client
-        with closing(Connection(address, autocommit=True, consistency="local")) as connection:
-            for statement in LAYOUT:
+        with closing(
+            HttpSqlConnection(address, autocommit=True, consistency="local")
+        ) as connection:
+            for statement in SCHEMA:
                 connection.execute(statement)
         everyone = [pid for one in clusters.values() for pid in one.pids().values()]
-        began_s, others_s = time.monotonic(), _others_s(everyone)
+        began_s, others_s = time.monotonic(), _background_cpu_s(everyone)
         for number in range(rounds):
             for title in list(LOADS)[:: -1 if number % 2 else 1]:
                 load = LOADS[title]
                 body.write_bytes(load.body)
                 pids = clusters[load.is_etcds].pids().values()
                 address = leaders[load.is_etcds].address.client
-                figures: dict[str, float | None] = {}
+                metrics: dict[str, float | None] = {}
                 try:
-                    figures |= _loaded(address, load, body, seconds, pids)
+                    metrics |= _run_h2load(address, load, body, seconds, pids)
                 except CannotMeasure as error:
                     results["failed"].append(f"{title}, round {number}: {error}")
-                found[title].append(figures)
-                say(f"{title}: {figures}")
+                found[title].append(metrics)
+                log(f"{title}: {metrics}")
         had_s = (time.monotonic() - began_s) * (os.cpu_count() or 1)
-        results["others_percent"] = round(100 * (_others_s(everyone) - others_s) / had_s)
+        results["others_percent"] = round(100 * (_background_cpu_s(everyone) - others_s) / had_s)
 
 
-def _others_s(ours: Iterable[int]) -> float:
+def _background_cpu_s(ours: Iterable[int]) -> float:
     """Return the CPU seconds used by all processes except these and the benchmark itself."""
     ticks = [int(one) for one in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
     busy_s = (sum(ticks) - ticks[3] - ticks[4]) / TICKS_PER_S  # without idle and iowait
     return busy_s - sum(map(cpu_s, ours)) - sum(os.times()[:4])
 
 
-def _loaded(
-    address: str, load: Load, body: Path, seconds: float, pids: Iterable[int]
+def _run_h2load(
+    address: str, load: HttpLoad, body: Path, seconds: float, pids: Iterable[int]
 ) -> dict[str, float]:
     options = [f"--duration={round(1000 * seconds)}ms", f"--data={body}", *load.options]
     command = ["h2load", *options, f"http://{address}{load.path}"]
@@ -190,13 +192,13 @@ def _loaded(
     done = subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=seconds + GRACE_S
     )
-    seen = parsed(done.stdout, "")
+    seen = parse_h2load_output(done.stdout, "")
     if seen.not_2xx or not seen.done:
         raise CannotMeasure(f"{load.path}: {seen.not_2xx} of {seen.done} requests failed")
     return {
         "per_s": round(seen.done / seen.seconds, 1),
         "cpu_us": round(1e6 * (sum(map(cpu_s, pids)) - before_s) / seen.done, 1),
-        "mb_per_s": round(seen.answer_bytes / seen.seconds / 1e6, 2),
+        "mb_per_s": round(seen.response_bytes / seen.seconds / 1e6, 2),
     }
 
 
@@ -219,9 +221,9 @@ def markdown(results: dict[str, Any]) -> str:
         for name, digits in (("per_s", 0), ("cpu_us", 0)):
             own, theirs = ([one.get(name) for one in each] for each in (rounds, peer))
             ratio = ratio_to_peer(own, theirs)
-            cells += [cell(own, digits), "-" if ratio is None else f"{ratio:.2f}"]
+            cells += [format_cell(own, digits), "-" if ratio is None else f"{ratio:.2f}"]
         lines.append(
-            f"| {' | '.join(cells)} | {cell([one.get('mb_per_s') for one in rounds], 1)} |"
+            f"| {' | '.join(cells)} | {format_cell([one.get('mb_per_s') for one in rounds], 1)} |"
         )
     if results["failed"]:
         lines += ["", "## What failed", "", *(f"- {line}" for line in results["failed"])]

@@ -12,9 +12,9 @@ from bench.report import (
     KIND_TITLES,
     Result,
     by_round,
-    figure,
-    in_point,
     labels_of,
+    metric_getter,
+    point_getter,
     titles_of,
 )
 
@@ -115,7 +115,7 @@ def _medians(
     found = {}
     for width in dict.fromkeys(w for k, g, w in labels_of(results) if (k, g) == group):
         where = {"kind": kind, "generator": generator, "concurrency": width}
-        values = by_round(results, product, in_point(where, figure(name)))
+        values = by_round(results, product, point_getter(where, metric_getter(name)))
         known = [value for value in values if value is not None]
         if known:
             found[width] = min(known), median(known), max(known)

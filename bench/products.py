@@ -11,8 +11,8 @@ from typing import Final
 from bench.failures import CannotMeasure
 from tests.kit.processes import REPOSITORY
 from tests.kit.products import (
-    NEWER,
-    OLDER,
+    NEWER_ETCD,
+    OLDER_ETCD,
     Address,
     Dqlite,
     EarlierDqlite,
@@ -24,7 +24,7 @@ from tests.kit.products import (
 from tests.kit.toolchains import NotBuilt
 
 NAMES: Final = ("dqlite", "etcd", "etcd-newer")
-ASKS_VERSION: Final = "import platform; print(platform.python_version())"
+PRINT_VERSION_CODE: Final = "import platform; print(platform.python_version())"
 START_S: Final = 60.0
 COMPILE_S: Final = 600.0
 
@@ -35,19 +35,19 @@ class NewerEtcd(Etcd):
     name = "etcd-newer"
 
     def __init__(self) -> None:
-        super().__init__(NEWER)
+        super().__init__(NEWER_ETCD)
 
     def command(
         self, own: Address, everyone: Sequence[Address], options: Options, secret: str
     ) -> list[str]:
         try:
-            etcd_binary("etcd", NEWER, build=True)
+            etcd_binary("etcd", NEWER_ETCD, build=True)
         except NotBuilt as missing:
-            raise CannotMeasure(f"etcd {NEWER} can not be built: {missing}") from None
+            raise CannotMeasure(f"etcd {NEWER_ETCD} can not be built: {missing}") from None
         return super().command(own, everyone, options, secret)
 
 
-class OnPython(Dqlite):
+class DqliteOnOtherPython(Dqlite):
     """This server on another Python interpreter that has its dependencies installed."""
 
     def __init__(self, python: Path) -> None:
@@ -64,7 +64,7 @@ class OnPython(Dqlite):
 
 def version_of(python: str) -> str:
     """Return an interpreter's version. Raises CannotMeasure if it cannot run the server."""
-    command = [python, "-c", f"import dqlite_py.server.server; {ASKS_VERSION}"]
+    command = [python, "-c", f"import dqlite_py.server.server; {PRINT_VERSION_CODE}"]
     try:
         done = subprocess.run(
             command, capture_output=True, text=True, timeout=START_S, cwd=REPOSITORY, check=False
@@ -80,7 +80,7 @@ def version_of(python: str) -> str:
     return done.stdout.strip()
 
 
-def chosen(names: str, pythons: Sequence[Path], earlier: Path | None) -> list[Product]:
+def select_products(names: str, pythons: Sequence[Path], earlier: Path | None) -> list[Product]:
     """Return the products to measure, after compiling their bytecode as an installation would.
 
     Args:
@@ -90,7 +90,7 @@ def chosen(names: str, pythons: Sequence[Path], earlier: Path | None) -> list[Pr
     """
     made = {"dqlite": Dqlite, "etcd": Etcd, "etcd-newer": NewerEtcd}
     found: list[Product] = [made[name]() for name in names.split(",")]
-    others = [OnPython(python) for python in pythons]
+    others = [DqliteOnOtherPython(python) for python in pythons]
     for python in (sys.executable, *(one.python for one in others)):
         compile_all(python, REPOSITORY)
     if earlier is not None:
@@ -110,12 +110,16 @@ def titles(products: Sequence[Product]) -> dict[str, str]:
     own = version_of(sys.executable)
     known = {
         "dqlite": f"dqlite_py, Python {own}",
-        "etcd": f"etcd {OLDER}",
-        "etcd-newer": f"etcd {NEWER}",
+        "etcd": f"etcd {OLDER_ETCD}",
+        "etcd-newer": f"etcd {NEWER_ETCD}",
         "earlier": f"dqlite_py, earlier, Python {own}",
     }
     found = {}
     for one in products:
-        on = f"dqlite_py, Python {one.version}" if isinstance(one, OnPython) else known[one.name]
+        on = (
+            f"dqlite_py, Python {one.version}"
+            if isinstance(one, DqliteOnOtherPython)
+            else known[one.name]
+        )
         found[one.name] = on
     return found

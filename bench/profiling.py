@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from bench import counters
 from bench.failures import CannotMeasure
-from bench.measure import TICKS_PER_S, load
+from bench.measure import TICKS_PER_S, run_load
 from bench.scenarios import WARM_UP_CALLS, WARM_UP_S, fill, leader_first
 from bench.wire import WRITES
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess
@@ -53,7 +53,7 @@ LIBRARIES = {
 }
 
 
-class Load(NamedTuple):
+class ProfiledLoad(NamedTuple):
     """The load that the leader is under while it is profiled."""
 
     kind: str
@@ -62,7 +62,7 @@ class Load(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Frame:
+class StackFrame:
     """A Python function on a sampled stack."""
 
     function: str
@@ -82,27 +82,27 @@ class Frame:
 
 
 @dataclass(frozen=True)
-class Sample:
+class StackSample:
     """A stack, outermost function first, and how often it was sampled on one thread."""
 
     thread: int
     thread_name: str
-    stack: tuple[Frame, ...]
+    stack: tuple[StackFrame, ...]
     line: str  # the source line of the innermost frame; "" if unknown
     count: int
 
 
 @dataclass
-class Profile:
+class CpuProfile:
     """Microseconds per request by function and package, as self time and as cumulative time."""
 
-    own_functions: Counter[Frame] = field(default_factory=Counter)
-    whole_functions: Counter[Frame] = field(default_factory=Counter)
-    own_packages: Counter[str] = field(default_factory=Counter)
-    whole_packages: Counter[str] = field(default_factory=Counter)
+    self_by_function: Counter[StackFrame] = field(default_factory=Counter)
+    cumulative_by_function: Counter[StackFrame] = field(default_factory=Counter)
+    self_by_package: Counter[str] = field(default_factory=Counter)
+    cumulative_by_package: Counter[str] = field(default_factory=Counter)
 
 
-def samples_in(text: str, source: Callable[[str, int], str]) -> Iterator[Sample]:
+def parse_samples(text: str, source: Callable[[str, int], str]) -> Iterator[StackSample]:
     """Parse py-spy's raw format: a thread and frames separated by semicolons, then a count.
 
     ``source`` returns a source line, given a file name as py-spy shortens it.
@@ -115,10 +115,10 @@ def samples_in(text: str, source: Callable[[str, int], str]) -> Iterator[Sample]
         if whose is None or not found:
             continue
         top = found[-1]
-        yield Sample(
+        yield StackSample(
             thread=int(whose["id"]),
             thread_name=whose["name"] or "",
-            stack=tuple(Frame(frame["function"], frame["file"]) for frame in found),
+            stack=tuple(StackFrame(frame["function"], frame["file"]) for frame in found),
             line=source(top["file"], int(top["line"] or 0)),
             count=int(count),
         )
@@ -131,7 +131,7 @@ def product_line(file: str, number: int) -> str:
     return linecache.getline(str(REPOSITORY / file), number)
 
 
-def profile_of(samples: Iterable[Sample], us_per_thread: dict[int, float]) -> Profile:
+def build_profile(samples: Iterable[StackSample], us_per_thread: dict[int, float]) -> CpuProfile:
     """Divide each thread's microseconds per request among its samples that are not idle.
 
     A function that occurs twice on a stack is counted once.
@@ -140,15 +140,15 @@ def profile_of(samples: Iterable[Sample], us_per_thread: dict[int, float]) -> Pr
     seen: Counter[int] = Counter()
     for sample in working:
         seen[sample.thread] += sample.count
-    profile = Profile()
+    profile = CpuProfile()
     for sample in working:
         us: Any = us_per_thread.get(sample.thread, 0.0) * sample.count / seen[sample.thread]
-        profile.own_functions[sample.stack[-1]] += us
-        profile.own_packages[sample.stack[-1].package] += us
+        profile.self_by_function[sample.stack[-1]] += us
+        profile.self_by_package[sample.stack[-1].package] += us
         for frame in set(sample.stack):
-            profile.whole_functions[frame] += us
+            profile.cumulative_by_function[frame] += us
         for package in {frame.package for frame in sample.stack}:
-            profile.whole_packages[package] += us
+            profile.cumulative_by_package[package] += us
     return profile
 
 
@@ -161,13 +161,13 @@ def thread_times_s(pid: int) -> dict[int, float]:
     return found
 
 
-def shares_in_perf(text: str) -> list[tuple[str, float]]:
+def parse_perf_report(text: str) -> list[tuple[str, float]]:
     """Parse the output of ``perf report --sort dso`` into (library, percent) pairs."""
     rows = re.findall(r"^\s*([\d.]+)%\s+(\S+)\s*$", text, re.MULTILINE)
     return [(LIBRARIES.get(name.split(".")[0], name), float(share)) for share, name in rows]
 
 
-def tools() -> str:
+def find_py_spy() -> str:
     """Return py-spy's path; raise CannotMeasure if it is not installed."""
     beside = Path(sys.executable).parent / "py-spy"
     found = str(beside) if beside.exists() else shutil.which("py-spy")
@@ -176,27 +176,27 @@ def tools() -> str:
     return found
 
 
-def while_loaded(command: Sequence[str], leader: ServerProcess, asked: Load) -> Result:
+def run_under_load(command: Sequence[str], leader: ServerProcess, workload: ProfiledLoad) -> Result:
     """Run a profiler command that exits by itself, under a load that lasts slightly longer."""
     process = subprocess.Popen(
         list(command), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )
     try:
-        found = load([leader], asked.kind, asked.concurrency, asked.seconds + 1)
-        said, _ = process.communicate(timeout=GRACE_S)
+        found = run_load([leader], workload.kind, workload.concurrency, workload.seconds + 1)
+        output, _ = process.communicate(timeout=GRACE_S)
     except subprocess.TimeoutExpired:
         raise CannotMeasure(f"{command[0]} did not end within {GRACE_S} s") from None
     finally:
         process.kill()
         process.wait()
     if process.returncode:
-        raise CannotMeasure(f"{command[0]}: exit {process.returncode}: {said.strip()[-400:]}")
+        raise CannotMeasure(f"{command[0]}: exit {process.returncode}: {output.strip()[-400:]}")
     return found
 
 
 def python_profile(
-    spy: str, leader: ServerProcess, asked: Load, scratch: Path
-) -> tuple[Profile, Counter[str], float]:
+    spy: str, leader: ServerProcess, workload: ProfiledLoad, scratch: Path
+) -> tuple[CpuProfile, Counter[str], float]:
     """Return the py-spy profile, each thread's microseconds per request, and the request rate."""
     out, revision = scratch / "stacks", leader.client.revision()
     before = thread_times_s(leader.pid)
@@ -206,25 +206,27 @@ def python_profile(
         "--format=raw",
         "--threads",
         f"--rate={SAMPLES_PER_S}",
-        f"--duration={max(1, round(asked.seconds))}",
+        f"--duration={max(1, round(workload.seconds))}",
         f"--pid={leader.pid}",
         f"--output={out}",
     ]
-    found = while_loaded(command, leader, asked)
+    found = run_under_load(command, leader, workload)
     after = thread_times_s(leader.pid)
-    done = leader.client.revision() - revision if asked.kind in WRITES else found["done"]
+    done = leader.client.revision() - revision if workload.kind in WRITES else found["done"]
     if not done or not out.exists():
         raise CannotMeasure("no call was answered, or py-spy wrote nothing")
     us = {thread: 1e6 * (s - before.get(thread, 0.0)) / done for thread, s in after.items()}
-    samples = list(samples_in(out.read_text(), product_line))
+    samples = list(parse_samples(out.read_text(), product_line))
     names = {sample.thread: sample.thread_name for sample in samples}
     threads: Counter[str] = Counter()
     for thread, spent in us.items():
         threads[names.get(thread, "not of Python")] += spent  # type: ignore[assignment]
-    return profile_of(samples, us), threads, found["per_s"]
+    return build_profile(samples, us), threads, found["per_s"]
 
 
-def machine_code(leader: ServerProcess, asked: Load, scratch: Path) -> list[tuple[str, float]]:
+def perf_library_shares(
+    leader: ServerProcess, workload: ProfiledLoad, scratch: Path
+) -> list[tuple[str, float]]:
     """Return the share of each shared library in percent; raise CannotMeasure without perf."""
     if shutil.which("perf") is None:
         raise CannotMeasure("perf is not installed (Debian: apt install linux-perf)")
@@ -238,9 +240,9 @@ def machine_code(leader: ServerProcess, asked: Load, scratch: Path) -> list[tupl
         f"--pid={leader.pid}",
         "--",
         "sleep",
-        str(asked.seconds),
+        str(workload.seconds),
     ]
-    while_loaded(record, leader, asked)
+    run_under_load(record, leader, workload)
     done = subprocess.run(
         ["perf", "report", f"--input={data}", "--stdio", "--no-children", "--sort=dso"],
         capture_output=True,
@@ -248,7 +250,7 @@ def machine_code(leader: ServerProcess, asked: Load, scratch: Path) -> list[tupl
         check=False,
         timeout=GRACE_S,
     )
-    shares = shares_in_perf(done.stdout)
+    shares = parse_perf_report(done.stdout)
     if not shares:
         raise CannotMeasure(f"perf: exit {done.returncode}: {done.stderr.strip()[-400:]}")
     return shares
@@ -272,35 +274,35 @@ def short_table(title: str, us_of: Iterable[tuple[Any, float]], total: float) ->
     return [*lines, ""]
 
 
-def of_the_product(profile: Profile) -> list[tuple[Frame, float]]:
+def product_functions(profile: CpuProfile) -> list[tuple[StackFrame, float]]:
     """Return the product's functions with their cumulative time, largest first."""
     return [
         (frame, us)
-        for frame, us in profile.whole_functions.most_common()
+        for frame, us in profile.cumulative_by_function.most_common()
         if frame.file.startswith(PRODUCT) and not frame.file.startswith(PRODUCT + "cli/")
     ]
 
 
-def profiled(product: Product, asked: Load, rows: int) -> str:
+def profile_report(product: Product, workload: ProfiledLoad, rows: int) -> str:
     """Profile the leader of three members, which gets all the load, and return a Markdown report.
 
     Raises CannotMeasure without py-spy. Without perf, the report omits the machine code view.
     """
-    spy = tools()
+    spy = find_py_spy()
     with tempfile.TemporaryDirectory(prefix="profile-") as directory, Cluster(product) as cluster:
         cluster.start()
         members, scratch = leader_first(cluster), Path(directory)
         leader = members[0]
         fill(leader.client)
-        load([leader], "put", WARM_UP_CALLS, WARM_UP_S)
-        before = counters.read(cluster, leader)
-        plain = load([leader], *asked)
-        after = counters.read(cluster, leader)
+        run_load([leader], "put", WARM_UP_CALLS, WARM_UP_S)
+        before = counters.read_counters(cluster, leader)
+        plain = run_load([leader], *workload)
+        after = counters.read_counters(cluster, leader)
         pids = list(cluster.pids().values())
-        costs = counters.costs(before, after, plain["done"], asked.kind, pids)
-        profile, threads, watched_per_s = python_profile(spy, leader, asked, scratch)
+        costs = counters.costs_per_call(before, after, plain["done"], workload.kind, pids)
+        profile, threads, watched_per_s = python_profile(spy, leader, workload, scratch)
         try:
-            shares = machine_code(leader, asked, scratch)
+            shares = perf_library_shares(leader, workload, scratch)
         except CannotMeasure as error:
             shares, why = [], f"By library: {error}."
     figures = (
@@ -309,12 +311,12 @@ def profiled(product: Product, asked: Load, rows: int) -> str:
         f" call, {1e3 * costs['cpu_s_per_1000']:.0f} us of all three members; other processes took"
         f" {costs['others_cpu_percent']} % of the machine. The tables are of the load under py-spy."
     )
-    lines = [f"# Profile of the leader: {asked.kind}, c={asked.concurrency}", "", figures, ""]
+    lines = [f"# Profile of the leader: {workload.kind}, c={workload.concurrency}", "", figures, ""]
     total: Any = sum(threads.values()) or 1.0
     lines += short_table("thread", threads.most_common(rows), total)
-    lines += table("package", profile.own_packages, profile.whole_packages, rows)
-    lines += table("function", profile.own_functions, profile.whole_functions, rows)
-    lines += short_table("function, with what it calls", of_the_product(profile)[:rows], total)
+    lines += table("package", profile.self_by_package, profile.cumulative_by_package, rows)
+    lines += table("function", profile.self_by_function, profile.cumulative_by_function, rows)
+    lines += short_table("function, with what it calls", product_functions(profile)[:rows], total)
     if shares:
         lines += ["| machine code of (perf) | % |", "|---|---|"]
         lines += [f"| {name} | {share:.1f} |" for name, share in shares[:rows]]

@@ -19,7 +19,7 @@ from itertools import islice
 from pathlib import Path
 
 from bench.failures import CannotMeasure
-from bench.load import summary
+from bench.load import summarize_latencies
 from bench.wire import VALUE_BYTES
 from tests.kit.ports import free_ports
 
@@ -88,7 +88,7 @@ def put_for(store: object, concurrency: int, seconds: float) -> dict[str, float]
 
         store.put(value, callback=answered)  # type: ignore[attr-defined]
     took = time.perf_counter() - began
-    return summary(latencies[:], errors, took, time.process_time() - cpu_began)
+    return summarize_latencies(latencies[:], errors, took, time.process_time() - cpu_began)
 
 
 def measure(concurrency: int, seconds: float) -> dict[str, float]:

@@ -11,7 +11,7 @@ from statistics import median
 from typing import Any
 
 Result = dict[str, Any]
-Pick = Callable[[Result], float | None]
+MetricGetter = Callable[[Result], float | None]
 
 PEER = "etcd"
 # Default titles, for results that do not include their own.
@@ -38,30 +38,30 @@ METRICS = (
     ("of these sent by the leader", "peer_bytes_of_leader_per_call", 0, True),
     ("RSS MB, largest member", "rss_mb", 0, False),
 )
-LIMIT_OF_OTHERS_PERCENT = 5.0
+MAX_BACKGROUND_CPU_PERCENT = 5.0
 
 
-def sound(point: Result) -> bool:
+def is_usable(point: Result) -> bool:
     """Return whether a load's measurements are usable: it ran, and none of its calls failed."""
     return "failed" not in point and not point["errors"] and not point.get("missing")
 
 
-def figure(name: str) -> Pick:
+def metric_getter(name: str) -> MetricGetter:
     """Return a function that reads a metric from a data point; the maximum if it is per member."""
 
     def pick(point: Result) -> float | None:
-        value = point.get(name) if sound(point) else None
+        value = point.get(name) if is_usable(point) else None
         return max(value, default=None) if isinstance(value, list) else value
 
     return pick
 
 
-def by_round(results: Result, product: str, pick: Pick) -> list[float | None]:
+def by_round(results: Result, product: str, pick: MetricGetter) -> list[float | None]:
     """Return one value for each round of a product, with None for a round that failed."""
     return [pick(found) for found in results["rounds"] if found["product"] == product]
 
 
-def in_point(labels: Result, pick: Pick) -> Pick:
+def point_getter(labels: Result, pick: MetricGetter) -> MetricGetter:
     """Return a function that applies ``pick`` to the data point with these labels in a round."""
 
     def find(found: Result) -> float | None:
@@ -79,7 +79,7 @@ def ratio_to_peer(ours: Sequence[float | None], peers: Sequence[float | None]) -
     return median(ratios) if ratios else None
 
 
-def cell(values: Sequence[float | None], digits: int) -> str:
+def format_cell(values: Sequence[float | None], digits: int) -> str:
     known = [value for value in values if value is not None]
     if not values or not known:
         return "failed" if values else "-"
@@ -90,7 +90,7 @@ def cell(values: Sequence[float | None], digits: int) -> str:
 
 def row(label: str, series: dict[str, list[float | None]], digits: int) -> str:
     """Return a table row with each product's median, followed by the ratios to etcd."""
-    cells = [cell(values, digits) for values in series.values()]
+    cells = [format_cell(values, digits) for values in series.values()]
     for name, values in series.items():
         if name != PEER:
             ratio = ratio_to_peer(values, series.get(PEER, []))
@@ -135,7 +135,7 @@ def load_tables(results: Result) -> Iterable[str]:
                 continue
             for width in widths:
                 where = {"kind": kind, "generator": generator, "concurrency": width}
-                pick = in_point(where, figure(name))
+                pick = point_getter(where, metric_getter(name))
                 series = {product: by_round(results, product, pick) for product in names}
                 yield row(f"{label}, c={width}", series, digits)
         yield ""
@@ -144,10 +144,10 @@ def load_tables(results: Result) -> Iterable[str]:
 def cluster_rows(results: Result) -> Iterable[str]:
     """Yield the rows measured once per round: watches, memory, startup and idle CPU."""
 
-    def of_watch(name: str) -> Pick:
-        return lambda found: figure(name)(found["watch"]) if "watch" in found else None
+    def of_watch(name: str) -> MetricGetter:
+        return lambda found: metric_getter(name)(found["watch"]) if "watch" in found else None
 
-    def of_round(name: str) -> Pick:
+    def of_round(name: str) -> MetricGetter:
         def pick(found: Result) -> float | None:
             value = found.get(name)
             return max(value, default=None) if isinstance(value, list) else value
@@ -200,7 +200,7 @@ def check_perf_rows(results: Result) -> Iterable[str]:
             yield row(f"etcdctl check perf --load={size}: {label}", series, digits)
 
 
-def brief(text: str) -> str:
+def shorten(text: str) -> str:
     """Shorten a text to its first and last line. The JSON results keep the full text."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return text if len(lines) < 2 else f"{lines[0]} ... {lines[-1]}"
@@ -218,7 +218,7 @@ def failures(results: Result) -> list[str]:
         for what, point in [*loads, *([("watch", found["watch"])] if "watch" in found else [])]:
             if "failed" in point:
                 lines.append(f"{place}: {what}: {point['failed']}")
-            elif not sound(point):
+            elif not is_usable(point):
                 lines.append(
                     f"{place}: {what}: {point['errors']} calls failed of {point['done']},"
                     f" {point.get('missing', 0)} events missing"
@@ -229,18 +229,18 @@ def failures(results: Result) -> list[str]:
     return lines
 
 
-def doubts(results: Result) -> list[str]:
+def reliability_warnings(results: Result) -> list[str]:
     """Return warnings about the results' reliability, such as a busy machine."""
-    points = [point for found in results["rounds"] for point in found["points"] if sound(point)]
+    points = [point for found in results["rounds"] for point in found["points"] if is_usable(point)]
     if not points:
         return []
     shares = [point["others_cpu_percent"] for point in points]
-    busy = sum(share > LIMIT_OF_OTHERS_PERCENT for share in shares)
+    busy = sum(share > MAX_BACKGROUND_CPU_PERCENT for share in shares)
     lines = [
         (
             f"Other processes took {median(shares):.1f} % of the machine's processor in the median"
             f" load, {max(shares):.1f} % in the worst; {busy} of {len(shares)} loads saw more than"
-            f" {LIMIT_OF_OTHERS_PERCENT:g} %."
+            f" {MAX_BACKGROUND_CPU_PERCENT:g} %."
         )
     ]
     gone = [point for point in points if point["kind"] == "put" and point["peer_sockets_gone"]]
@@ -263,7 +263,7 @@ def markdown(results: Result, plots: Sequence[str] = ()) -> str:
         f"`{results['command']}` on {results['machine']}: {results['settings']}.{took}",
         "Medians of the rounds; a ratio is the median of each round's ratio to etcd.",
         "",
-        *doubts(results),
+        *reliability_warnings(results),
         "",
     ]
     lines += [f"![{name}]({name})\n" for name in plots]
@@ -279,5 +279,5 @@ def markdown(results: Result, plots: Sequence[str] = ()) -> str:
         lines.append("")
     failed = failures(results)
     if failed:
-        lines += ["## What failed", "", *(f"- {brief(line)}" for line in failed), ""]
+        lines += ["## What failed", "", *(f"- {shorten(line)}" for line in failed), ""]
     return "\n".join(lines).rstrip() + "\n"

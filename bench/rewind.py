@@ -23,9 +23,9 @@ from typing import Any, Final
 
 from bench.counting_proxy import counting_proxy
 from bench.failures import CannotMeasure
-from bench.kubernetes_day import Keyspace, checksums_in
+from bench.kubernetes_day import KubernetesKeyspace, checksums_in
 from bench.report import Result
-from bench.transfers import ENDING_BYTES, PROGRAM, STEP_S, watched_to_its_end
+from bench.transfers import PROGRAM, STDERR_TAIL_BYTES, STEP_TIMEOUT_S, wait_for_peak_mib
 from dqlite_py.backup import encryption, snapshot_file
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.nodes.bucket import BUCKET, BucketServer, why_no_bucket
@@ -43,7 +43,7 @@ POLL_S: Final = 1.0
 
 
 @dataclass(frozen=True)
-class Size:
+class ArchiveSize:
     """The size of the cluster and of its archive."""
 
     cluster_bytes: int
@@ -56,7 +56,7 @@ def why_not_measurable() -> str:
     return why_no_bucket() or ("" if find_spec("pyrage") else "needs the Python package pyrage")
 
 
-def measure(size: Size, results: Result, say: Callable[[str], None]) -> None:
+def measure(size: ArchiveSize, results: Result, log: Callable[[str], None]) -> None:
     """Build the archive and rewind it; ``results`` gets ``archive``, ``rewinds`` and ``failed``."""
     results["rewinds"] = []
     if reason := why_not_measurable():
@@ -64,13 +64,13 @@ def measure(size: Size, results: Result, say: Callable[[str], None]) -> None:
     began_s = time.monotonic()
 
     def progress(text: str) -> None:
-        say(f"{time.monotonic() - began_s:4.0f} s  {text}")
+        log(f"{time.monotonic() - began_s:4.0f} s  {text}")
 
     with (
         TemporaryDirectory(prefix="dqlite-rewind-") as scratch,
         BucketServer(Path(scratch, "bucket"), free_ports()) as bucket,
     ):
-        keyspace = Keyspace(size.cluster_bytes)
+        keyspace = KubernetesKeyspace(size.cluster_bytes)
         with Cluster(size=1) as cluster:
             archiver = Archiver(cluster.start().members[0], bucket, keyspace, progress)
             results["archive"] = archiver.build(size)
@@ -103,7 +103,7 @@ class Archiver:
         self,
         server: ServerProcess,
         bucket: BucketServer,
-        keyspace: Keyspace,
+        keyspace: KubernetesKeyspace,
         progress: Callable[[str], None],
     ) -> None:
         self._server = server
@@ -111,11 +111,13 @@ class Archiver:
         self._keyspace = keyspace
         self._progress = progress
 
-    def build(self, size: Size) -> Result:
+    def build(self, size: ArchiveSize) -> Result:
         """Return the size of the archive, and the target time of the rewinds as ``until``."""
         for request in self._keyspace.initial_load():
-            loaded = self._server.client.call(request, STEP_S).header.revision
-        self._server.client.call(rpc.CompactionRequest(revision=loaded, physical=True), STEP_S)
+            loaded = self._server.client.call(request, STEP_TIMEOUT_S).header.revision
+        self._server.client.call(
+            rpc.CompactionRequest(revision=loaded, physical=True), STEP_TIMEOUT_S
+        )
         self._progress(f"loaded {len(self._keyspace.checksums):,} keys")
         self._restart_with_archiving()
         self._wait_until_recoverable(time.time())
@@ -128,7 +130,7 @@ class Archiver:
         time.sleep(QUIET_S)
         self._server.client.put(b"written after the target", b"")
         self._wait_until_recoverable(time.time() - QUIET_S / 2)
-        self._server.terminate(STEP_S)
+        self._server.terminate(STEP_TIMEOUT_S)
         self._progress(f"wrote the changes of {minutes} minutes")
         objects = _objects(self._bucket, PLAIN)
         changes = [size for name, size in objects.items() if name.endswith(".changes")]
@@ -143,7 +145,7 @@ class Archiver:
         }
 
     def _restart_with_archiving(self) -> None:
-        self._server.terminate(STEP_S)
+        self._server.terminate(STEP_TIMEOUT_S)
         variables = [f"{name}={value}" for name, value in self._bucket.environment().items()]
         flags = [f"--snapshot-dir=s3://{BUCKET}/{PLAIN}", f"--snapshot-changes={INTERVAL_S}s"]
         self._server.start(command=["env", *variables, *self._server.command, *flags])
@@ -151,7 +153,7 @@ class Archiver:
     def _wait_until_recoverable(self, moment_s: float) -> None:
         command = [PROGRAM, "snapshot", "list", f"--dir=s3://{BUCKET}/{PLAIN}", "--windows"]
         environment = os.environ | self._bucket.environment()
-        deadline = time.monotonic() + STEP_S
+        deadline = time.monotonic() + STEP_TIMEOUT_S
         while self._server.running and time.monotonic() < deadline:
             listed = subprocess.run(
                 [*command, "-o", "json"], env=environment, capture_output=True, check=False
@@ -162,20 +164,22 @@ class Archiver:
             if ends and max(ends).timestamp() >= moment_s:
                 return
             time.sleep(POLL_S)
-        raise CannotMeasure(f"the archive did not catch up: {self._server.log()[-ENDING_BYTES:]!r}")
+        raise CannotMeasure(
+            f"the archive did not catch up: {self._server.log()[-STDERR_TAIL_BYTES:]!r}"
+        )
 
-    def _write_day(self, size: Size) -> int:
+    def _write_day(self, size: ArchiveSize) -> int:
         """Write until there are enough files; return the number of simulated minutes.
 
         A machine that cannot write a minute's changes in one interval gets smaller files.
         """
         client, minutes = self._server.client, 0
         compact_revision = client.revision() + 1
-        deadline = time.monotonic() + STEP_S
+        deadline = time.monotonic() + STEP_TIMEOUT_S
         with ThreadPoolExecutor(WRITERS) as pool:
             while (missing := size.files - self._archived_files()) > 0:
                 if time.monotonic() > deadline:
-                    raise CannotMeasure(f"{missing} files are missing after {STEP_S:g} s")
+                    raise CannotMeasure(f"{missing} files are missing after {STEP_TIMEOUT_S:g} s")
                 recount_s = time.monotonic() + missing * INTERVAL_S
                 while (began_s := time.monotonic()) < recount_s:
                     _write_minute(client, pool, self._keyspace, size.writes_per_file)
@@ -191,7 +195,7 @@ class Archiver:
 
 
 def _write_minute(
-    client: EtcdClient, pool: ThreadPoolExecutor, keyspace: Keyspace, writes: int
+    client: EtcdClient, pool: ThreadPoolExecutor, keyspace: KubernetesKeyspace, writes: int
 ) -> None:
     """Send changes from several threads; each key has one thread, which keeps its order."""
     queues: list[list[Any]] = [[] for _ in range(WRITERS)]
@@ -201,7 +205,7 @@ def _write_minute(
 
     def send(requests: Iterable[Any]) -> None:
         for request in requests:
-            client.call(request, STEP_S)
+            client.call(request, STEP_TIMEOUT_S)
 
     list(pool.map(send, queues))
 
@@ -255,13 +259,13 @@ def _rewind(bucket: BucketServer, flags: list[str], expected: Mapping[bytes, int
             began_s = time.monotonic()
             process = subprocess.Popen(command, env=environment, stdout=log_file, stderr=log_file)
             try:
-                peak_mib = watched_to_its_end(process)
+                peak_mib = wait_for_peak_mib(process)
             finally:
                 process.kill()
                 process.wait()
             taken_s = time.monotonic() - began_s
         if process.returncode:
-            raise CannotMeasure(f"snapshot rewind failed: {log.read_text()[-ENDING_BYTES:]}")
+            raise CannotMeasure(f"snapshot rewind failed: {log.read_text()[-STDERR_TAIL_BYTES:]}")
         with zipfile.ZipFile(output) as snapshot:
             actual = checksums_in(Path(snapshot.extract("etcd.sqlite", scratch)))
     return {

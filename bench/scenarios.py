@@ -20,24 +20,24 @@ import grpc
 
 from bench import counters, h2load
 from bench.failures import CannotMeasure
-from bench.measure import GRACE_S, idle_cpu_percent, load, rss_mb
+from bench.measure import GRACE_S, idle_cpu_percent, rss_mb, run_load
 from bench.wire import KEY_COUNT, VALUE_BYTES, WRITES, rotating_key
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.etcdctl import command
-from tests.kit.processes import REPOSITORY, Cluster, NeverHappened, ServerProcess, run
+from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, WaitTimeout, run
 from tests.kit.products import Product
 
 Result = dict[str, Any]
-Say = Callable[[str], None]
+LogProgress = Callable[[str], None]
 Generator = Callable[[Sequence[ServerProcess], str, int, float], Result]
 
-GENERATORS: dict[str, Generator] = {"rotating": load, "h2load": h2load.run}
+GENERATORS: dict[str, Generator] = {"rotating": run_load, "h2load": h2load.run}
 KINDS = ("put", "txn", "range", "serializable")
 # Errors of a failing server or tool. Any other exception is a bug in the benchmark.
-FAILURES = (CannotMeasure, Refused, NeverHappened, OSError, grpc.RpcError, TimeoutError)
+FAILURES = (CannotMeasure, RpcFailed, WaitTimeout, OSError, grpc.RpcError, TimeoutError)
 
-FILL_KEYS_A_TXN = 100
+FILL_KEYS_PER_TXN = 100
 WARM_UP_S = 0.5
 WARM_UP_CALLS = 64
 WATCHERS = 100
@@ -47,7 +47,7 @@ FAILOVER_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True)
-class Plan:
+class RoundPlan:
     """The loads that one round measures, and their duration."""
 
     generators: tuple[str, ...]
@@ -57,7 +57,7 @@ class Plan:
     watches: bool = False
 
 
-def loaded_round(product: Product, plan: Plan, say: Say) -> Result:
+def measure_loads(product: Product, plan: RoundPlan, log: LogProgress) -> Result:
     """Start three members, and measure them idle and then under each load."""
     result: Result = {"product": product.name, "points": []}
     with Cluster(product) as cluster:
@@ -68,31 +68,33 @@ def loaded_round(product: Product, plan: Plan, say: Say) -> Result:
         if plan.idle_s:
             result["idle_cpu_percent"] = idle_cpu_percent(cluster, plan.idle_s)
         fill(cluster.wait_leader().client, h2load.ONE_KEY)
-        load([cluster.wait_leader()], "put", WARM_UP_CALLS, WARM_UP_S)
-        for generator, kind, width in points(plan):
-            found = attempt(partial(point, cluster, generator, kind, width, plan.seconds))
-            labels = {"generator": generator, "kind": kind, "concurrency": width}
-            result["points"].append(labels | found)
-            say(f"{product.name}: {generator} {kind} c={width}: {told(found)}")
+        run_load([cluster.wait_leader()], "put", WARM_UP_CALLS, WARM_UP_S)
+        for generator, kind, concurrency in planned_loads(plan):
+            measured = attempt(
+                partial(measure_point, cluster, generator, kind, concurrency, plan.seconds)
+            )
+            labels = {"generator": generator, "kind": kind, "concurrency": concurrency}
+            result["points"].append(labels | measured)
+            log(f"{product.name}: {generator} {kind} c={concurrency}: {format_point(measured)}")
         if plan.watches:
-            result["watch"] = attempt(partial(watch_point, cluster, plan.seconds))
-            say(f"{product.name}: watch, {WATCHERS} watchers: {told(result['watch'])}")
+            result["watch"] = attempt(partial(measure_watch_fan_out, cluster, plan.seconds))
+            log(f"{product.name}: watch, {WATCHERS} watchers: {format_point(result['watch'])}")
         result["rss_loaded_mb"] = [rss_mb(pid) for pid in cluster.pids().values()]
     return result
 
 
-def points(plan: Plan) -> list[tuple[str, str, int]]:
+def planned_loads(plan: RoundPlan) -> list[tuple[str, str, int]]:
     """Return the generator, kind and concurrency of each load, writes before reads.
 
     h2load gets no transactions: it repeats one request, whose revision compare would succeed only
     once.
     """
     return [
-        (generator, kind, width)
+        (generator, kind, concurrency)
         for kind in KINDS
         for generator in plan.generators
         if (generator, kind) != ("h2load", "txn")
-        for width in plan.concurrencies
+        for concurrency in plan.concurrencies
     ]
 
 
@@ -104,25 +106,25 @@ def attempt(measure: Callable[[], Result]) -> Result:
         return {"failed": f"{type(error).__name__}: {error}"}
 
 
-def told(found: Result) -> str:
-    if "failed" in found:
-        return f"FAILED: {found['failed']}"
-    errors = f", {found['errors']} ERRORS" if found["errors"] else ""
-    return f"{found['per_s']:,.0f}/s, p99 {found['p99_ms']} ms{errors}"
+def format_point(measured: Result) -> str:
+    if "failed" in measured:
+        return f"FAILED: {measured['failed']}"
+    errors = f", {measured['errors']} ERRORS" if measured["errors"] else ""
+    return f"{measured['per_s']:,.0f}/s, p99 {measured['p99_ms']} ms{errors}"
 
 
 def fill(client: EtcdClient, *more_keys: bytes) -> None:
     """Put every key that a load may read, so that no read is cheap because its key is missing."""
     keys = [*more_keys, *(rotating_key(number) for number in range(KEY_COUNT))]
-    for at in range(0, len(keys), FILL_KEYS_A_TXN):
+    for at in range(0, len(keys), FILL_KEYS_PER_TXN):
         puts = [
             rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=b"v" * VALUE_BYTES))
-            for key in keys[at : at + FILL_KEYS_A_TXN]
+            for key in keys[at : at + FILL_KEYS_PER_TXN]
         ]
         client.call(rpc.TxnRequest(success=puts))
 
 
-def all_run(cluster: Cluster) -> None:
+def require_all_running(cluster: Cluster) -> None:
     """Raise CannotMeasure, with the last line of its log, if any member has exited."""
     for member in cluster.members:
         if not member.running and member.process is not None:
@@ -133,30 +135,32 @@ def all_run(cluster: Cluster) -> None:
 
 def leader_first(cluster: Cluster) -> list[ServerProcess]:
     """Return the members with the leader first. Raises CannotMeasure if one has exited."""
-    all_run(cluster)
+    require_all_running(cluster)
     leader = cluster.wait_leader()
     return [leader, *(member for member in cluster.members if member is not leader)]
 
 
-def point(cluster: Cluster, generator: str, kind: str, width: int, seconds: float) -> Result:
+def measure_point(
+    cluster: Cluster, generator: str, kind: str, concurrency: int, seconds: float
+) -> Result:
     """Measure one load and its cost. Writes go to the leader, and reads to all members."""
     members = leader_first(cluster)
     pids = list(cluster.pids().values())
-    before = counters.read(cluster, members[0])
+    before = counters.read_counters(cluster, members[0])
     targets = members[:1] if kind in WRITES else members
-    found = GENERATORS[generator](targets, kind, width, seconds)
-    all_run(cluster)
-    after = counters.read(cluster, members[0])
-    if not found["done"]:
-        raise CannotMeasure(f"no call was answered, {found['errors']} errors")
+    measured = GENERATORS[generator](targets, kind, concurrency, seconds)
+    require_all_running(cluster)
+    after = counters.read_counters(cluster, members[0])
+    if not measured["done"]:
+        raise CannotMeasure(f"no call was answered, {measured['errors']} errors")
     if kind in WRITES:
         # h2load counts refused puts as successes; the revision does not.
-        refused = found["done"] - (after.revision - before.revision)
-        found["errors"] = max(found["errors"], refused)
-    return found | counters.costs(before, after, found["done"], kind, pids)
+        refused = measured["done"] - (after.revision - before.revision)
+        measured["errors"] = max(measured["errors"], refused)
+    return measured | counters.costs_per_call(before, after, measured["done"], kind, pids)
 
 
-def watch_point(cluster: Cluster, seconds: float) -> Result:
+def measure_watch_fan_out(cluster: Cluster, seconds: float) -> Result:
     """Measure events delivered to many watchers of one prefix, spread over all members."""
     members = leader_first(cluster)
     endpoints = ",".join(member.address.client for member in members)
@@ -174,19 +178,19 @@ def watch_point(cluster: Cluster, seconds: float) -> Result:
             assert process.stdout is not None
             if process.stdout.readline() != "ready\n":
                 raise CannotMeasure(f"watchers did not start: {process.communicate()[1][-400:]}")
-            before = counters.read(cluster, members[0])
+            before = counters.read_counters(cluster, members[0])
             out, err = process.communicate("go\n", timeout=seconds + GRACE_S)
-            all_run(cluster)
-            after = counters.read(cluster, members[0])
+            require_all_running(cluster)
+            after = counters.read_counters(cluster, members[0])
         except subprocess.TimeoutExpired:
             raise CannotMeasure(f"the watchers did not end within {GRACE_S} s") from None
         finally:
             process.kill()
     if process.returncode:
         raise CannotMeasure(f"watchers: exit {process.returncode}: {err.strip()[-400:]}")
-    found: Result = json.loads(out)
+    measured: Result = json.loads(out)
     pids = list(cluster.pids().values())
-    return found | counters.costs(before, after, found["done"], "watch", pids)
+    return measured | counters.costs_per_call(before, after, measured["done"], "watch", pids)
 
 
 def cold_start_s(product: Product) -> tuple[float, float]:
@@ -202,7 +206,7 @@ def cold_start_s(product: Product) -> tuple[float, float]:
         return round(first, 3), round(server.wait_ready(), 3)
 
 
-def failover_times_s(product: Product, kills: int, say: Say) -> list[float]:
+def failover_times_s(product: Product, kills: int, log: LogProgress) -> list[float]:
     """Return, for each SIGKILL of a leader, the seconds until the next acknowledged put."""
     times = []
     with Cluster(product) as cluster:
@@ -215,9 +219,9 @@ def failover_times_s(product: Product, kills: int, say: Say) -> list[float]:
             leader.kill()
             took = first_acknowledged_put_s(survivors, b"kill %d" % number)
             times.append(round(took, 3))
-            say(f"{product.name}: failover {number + 1}/{kills}: {took:.2f} s")
+            log(f"{product.name}: failover {number + 1}/{kills}: {took:.2f} s")
             leader.restart()
-            cluster.wait_level()
+            cluster.wait_same_revision()
     return times
 
 
@@ -231,7 +235,7 @@ def first_acknowledged_put_s(members: Sequence[ServerProcess], value: bytes) -> 
         while not done.is_set() and time.monotonic() - began < FAILOVER_TIMEOUT_S:
             try:
                 client.put(b"failover", value, timeout_s=ATTEMPT_TIMEOUT_S)
-            except Refused:
+            except RpcFailed:
                 done.wait(0.01)
             else:
                 taken.append(time.monotonic() - began)
@@ -257,7 +261,7 @@ def check_perf_verdicts(output: str) -> Result:
     slowest = [re.search(r"Slowest request took.*?([\d.]+)s", line) for line in verdicts]
     return {
         "per_s": next((int(rate[1]) for rate in rates if rate), None),
-        "slowest_s": next((float(found[1]) for found in slowest if found), None),
+        "slowest_s": next((float(measured[1]) for measured in slowest if measured), None),
         "verdicts": verdicts,
     }
 
@@ -272,7 +276,7 @@ def check_perf(product: Product, size: str) -> Result:
             done = run(command(endpoints, arguments), CHECK_PERF_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             raise CannotMeasure(f"no verdict within {CHECK_PERF_TIMEOUT_S} s") from None
-    found = check_perf_verdicts(done.stdout)
-    if not found["verdicts"]:
+    measured = check_perf_verdicts(done.stdout)
+    if not measured["verdicts"]:
         raise CannotMeasure(f"exit {done.returncode}: {(done.stdout + done.stderr)[-400:]!r}")
-    return {"load": size, "exit": done.returncode, **found}
+    return {"load": size, "exit": done.returncode, **measured}

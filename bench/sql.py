@@ -39,7 +39,7 @@ from sqlalchemy.orm import Session as OrmSession
 
 import dqlite_py
 from bench import over_http
-from bench.report import cell, ratio_to_peer
+from bench.report import format_cell, ratio_to_peer
 from bench.scenarios import FAILURES
 from dqlite_py.client import sockets
 from dqlite_py.client.connection import open_connection
@@ -52,13 +52,13 @@ from tests.kit.processes import Cluster, ServerProcess, addresses, eventually
 from tests.kit.products import TOKEN, Address, Dqlite, Options
 
 Connect = Callable[..., Any]
-Say = Callable[[str], None]
+LogProgress = Callable[[str], None]
 Result = dict[str, Any]
 
 ROWS = 10_000  # in the table that is read
 TEXT = "v" * 100
 BUSY_S = 30.0
-MANY = 16  # concurrent threads, each with its own connection
+CONCURRENT_THREADS = 16  # concurrent threads, each with its own connection
 PAGE_QUERIES = 20  # queries for one web page: a list, plus one query for each of its rows
 PEER = "sqlite3"
 OVER_HTTP = "three servers, over HTTP"
@@ -90,7 +90,7 @@ class Order(Base):
     customer: Mapped[Customer] = relationship()
 
 
-class Line(Base):
+class BulkRow(Base):
     """A row that the bulk-insert load creates."""
 
     __tablename__ = "line"
@@ -99,7 +99,7 @@ class Line(Base):
 
 
 @contextmanager
-def plain(directory: Path) -> Iterator[Connect]:
+def sqlite3_file(directory: Path) -> Iterator[Connect]:
     """Yield a connect function for an sqlite3 file that, like our log, syncs on each commit."""
     path = directory / "plain.sqlite"
 
@@ -114,7 +114,7 @@ def plain(directory: Path) -> Iterator[Connect]:
     yield connect
 
 
-def node(own: Address) -> dqlite_py.Node:
+def embedded_node(own: Address) -> dqlite_py.Node:
     """Create an embedded member at the given address."""
     return dqlite_py.Node(
         str(own.data_dir),
@@ -126,11 +126,11 @@ def node(own: Address) -> dqlite_py.Node:
 
 
 @contextmanager
-def embedded(directory: Path, size: int) -> Iterator[Connect]:
+def embedded_cluster(directory: Path, size: int) -> Iterator[Connect]:
     """Run a cluster whose leader is embedded in this process and whose followers are separate."""
     everyone = addresses(size, directory, proxied=False)
     with ExitStack() as stack:
-        ours = node(everyone[0]).start()
+        ours = embedded_node(everyone[0]).start()
         stack.callback(ours.stop)
         for other in everyone[1:]:
             server = ServerProcess(other, Dqlite().command(other, everyone, Options(), TOKEN))
@@ -142,7 +142,7 @@ def embedded(directory: Path, size: int) -> Iterator[Connect]:
 
 
 @contextmanager
-def served(directory: Path, size: int) -> Iterator[Connect]:
+def server_cluster(directory: Path, size: int) -> Iterator[Connect]:
     """Start a cluster and yield a connect function of the driver, with the leader listed first."""
     with Cluster(size=size, directory=directory) as cluster:
         leader = cluster.start().wait_leader().address.client
@@ -150,12 +150,12 @@ def served(directory: Path, size: int) -> Iterator[Connect]:
         yield partial(dqlite_py.connect, f"dqlite://{','.join(hosts)}/app", create=True)
 
 
-SIDES = {
-    PEER: plain,
-    "embedded member, alone": partial(embedded, size=1),
-    "embedded member, one of three": partial(embedded, size=3),
-    "three servers": partial(served, size=3),
-    OVER_HTTP: partial(over_http.served, size=3),
+TARGETS = {
+    PEER: sqlite3_file,
+    "embedded member, alone": partial(embedded_cluster, size=1),
+    "embedded member, one of three": partial(embedded_cluster, size=3),
+    "three servers": partial(server_cluster, size=3),
+    OVER_HTTP: partial(over_http.http_cluster, size=3),
 }
 
 
@@ -171,7 +171,7 @@ def insert_many(connection: Any, rows: int) -> int:
     return rows
 
 
-def point(connection: Any) -> int:
+def read_by_key(connection: Any) -> int:
     key = next(KEYS) % ROWS
     return len(connection.execute("SELECT value FROM item WHERE id = ?", (key,)).fetchall())
 
@@ -186,27 +186,27 @@ def engine_of(connection: Any) -> Engine:
     return create_engine(url, creator=lambda: connection, poolclass=StaticPool)
 
 
-def page(engine: Engine, *options: Any) -> int:
+def render_page(engine: Engine, *options: Any) -> int:
     with OrmSession(engine) as session:
         listed = select(Order).order_by(Order.id).limit(PAGE_QUERIES - 1).options(*options)
         orders = session.scalars(listed).all()
         return 1 + sum(order.customer.name == "ann" for order in orders)
 
 
-def page_at_once(engine: Engine) -> int:
+def render_page_eagerly(engine: Engine) -> int:
     """Build the same page with two queries, by eager loading."""
-    return page(engine, selectinload(Order.customer))
+    return render_page(engine, selectinload(Order.customer))
 
 
 def add_all(engine: Engine, rows: int) -> int:
     with OrmSession(engine) as session:
-        session.add_all([Line(text=TEXT) for _ in range(rows)])
+        session.add_all([BulkRow(text=TEXT) for _ in range(rows)])
         session.commit()
     return rows
 
 
 @dataclass(frozen=True)
-class Load:
+class SqlLoad:
     """An operation that each of ``threads`` threads repeats.
 
     ``step`` gets what ``prepare`` returns for a connection, and returns the number of rows it
@@ -222,21 +222,21 @@ class Load:
 
 
 LOADS = (
-    Load("inserts, each a transaction", insert),
-    Load(f"the same from {MANY} threads", insert, threads=MANY),
-    Load("inserts, 100 a transaction", partial(insert_many, rows=100), autocommit=False),
-    Load("inserts, 1,000 a transaction", partial(insert_many, rows=1000), autocommit=False),
-    Load("reads by key, local", point, consistency="local"),
-    Load("reads by key, linearizable", point),
-    Load(f"scans of {ROWS:,} rows, local", scan, consistency="local"),
-    Load(f"scans of {ROWS:,} rows, linearizable", scan),
+    SqlLoad("inserts, each a transaction", insert),
+    SqlLoad(f"the same from {CONCURRENT_THREADS} threads", insert, threads=CONCURRENT_THREADS),
+    SqlLoad("inserts, 100 a transaction", partial(insert_many, rows=100), autocommit=False),
+    SqlLoad("inserts, 1,000 a transaction", partial(insert_many, rows=1000), autocommit=False),
+    SqlLoad("reads by key, local", read_by_key, consistency="local"),
+    SqlLoad("reads by key, linearizable", read_by_key),
+    SqlLoad(f"scans of {ROWS:,} rows, local", scan, consistency="local"),
+    SqlLoad(f"scans of {ROWS:,} rows, linearizable", scan),
     *(
-        Load(f"SQLAlchemy: {title}", step, engine_of, autocommit=False, consistency=consistency)
+        SqlLoad(f"SQLAlchemy: {title}", step, engine_of, autocommit=False, consistency=consistency)
         for title, step, consistency in (
-            (f"pages of {PAGE_QUERIES} queries, local", page, "local"),
-            (f"pages of {PAGE_QUERIES} queries, linearizable", page, "linearizable"),
-            ("the same pages by selectinload, local", page_at_once, "local"),
-            ("the same pages by selectinload, linearizable", page_at_once, "linearizable"),
+            (f"pages of {PAGE_QUERIES} queries, local", render_page, "local"),
+            (f"pages of {PAGE_QUERIES} queries, linearizable", render_page, "linearizable"),
+            ("the same pages by selectinload, local", render_page_eagerly, "local"),
+            ("the same pages by selectinload, linearizable", render_page_eagerly, "linearizable"),
             ("300 new objects a transaction", partial(add_all, rows=300), "linearizable"),
         )
     ),
@@ -251,7 +251,7 @@ def fill(connect: Connect) -> None:
                 connection.execute(f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, value TEXT)")
             rows = [(number, TEXT) for number in range(ROWS)]
             connection.executemany("INSERT INTO item VALUES (?, ?)", rows)
-        if isinstance(connection, over_http.Connection):
+        if isinstance(connection, over_http.HttpSqlConnection):
             return
         engine = engine_of(connection)
         Base.metadata.create_all(engine)
@@ -261,7 +261,7 @@ def fill(connect: Connect) -> None:
             session.commit()
 
 
-def rows_per_s(connect: Connect, load: Load, seconds: float) -> float:
+def rows_per_s(connect: Connect, load: SqlLoad, seconds: float) -> float:
     """Return the total rate of all threads, excluding connecting and one warm-up step."""
     with ExitStack() as stack:
         connections = []
@@ -282,19 +282,19 @@ def rows_per_s(connect: Connect, load: Load, seconds: float) -> float:
         return rows / (time.monotonic() - began_s)
 
 
-def measure(rounds: int, seconds: float, results: Result, say: Say) -> None:
+def measure(rounds: int, seconds: float, results: Result, log: LogProgress) -> None:
     """Run each load on each target ``rounds`` times, reversing the targets every other round."""
     began_s = time.monotonic()
-    found = results["rows_per_s"] = {one.title: {side: [] for side in SIDES} for one in LOADS}
+    found = results["rows_per_s"] = {one.title: {side: [] for side in TARGETS} for one in LOADS}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="dqlite-bench-")))
         sides: dict[str, Connect] = {}
-        for name, side in SIDES.items():
+        for name, side in TARGETS.items():
             own = directory / str(len(sides))
             own.mkdir()
             sides[name] = stack.enter_context(side(own))
             fill(sides[name])
-        say(f"all sides run after {time.monotonic() - began_s:.1f} s")
+        log(f"all sides run after {time.monotonic() - began_s:.1f} s")
         for number in range(rounds):
             for load in LOADS:
                 os.sync()  # so that a load does not pay for flushing earlier writes
@@ -308,14 +308,14 @@ def measure(rounds: int, seconds: float, results: Result, say: Say) -> None:
                         text = f"{name}, round {number}: {load.title}: {error!r}"
                         results["failed"].append(text)
                     found[load.title][name].append(figure)
-                    say(f"{load.title}: {name}: {figure} rows/s")
-    results["floor_us"] = {title: round(us, 1) for title, us in floor().items()}
+                    log(f"{load.title}: {name}: {figure} rows/s")
+    results["floor_us"] = {title: round(us, 1) for title, us in lower_bounds_us().items()}
     results["took_s"] = round(time.monotonic() - began_s)
 
 
 def markdown(results: Result) -> str:
     """Format the results as a Markdown report."""
-    others = [name for name in SIDES if name != PEER]
+    others = [name for name in TARGETS if name != PEER]
     titles = ["rows/s", PEER, *(title for name in others for title in (name, "ratio"))]
     took = f" It took {results['took_s']} s." if "took_s" in results else ""
     lines = [
@@ -328,10 +328,10 @@ def markdown(results: Result) -> str:
         f"|---|{'---:|' * (len(titles) - 1)}",
     ]
     for load, found in results["rows_per_s"].items():
-        cells = [load, cell(found[PEER], 0)]
+        cells = [load, format_cell(found[PEER], 0)]
         for name in others:
             ratio = ratio_to_peer(found[name], found[PEER])
-            cells += [cell(found[name], 0), "-" if ratio is None else f"{ratio:.2g}"]
+            cells += [format_cell(found[name], 0), "-" if ratio is None else f"{ratio:.2g}"]
         lines.append(f"| {' | '.join(cells)} |")
     if "floor_us" in results:
         lines += ["", "What a query and one way to another process take here, in the median:", ""]
@@ -343,7 +343,7 @@ def markdown(results: Result) -> str:
 
 # --- lower bounds ---------------------------------------------------------------------------------
 REQUEST = b"x" * 100
-ASKED = 5_000
+REPETITIONS = 5_000
 
 
 ECHO = """
@@ -364,7 +364,7 @@ while data := connection.recv(1000):
 
 
 @contextmanager
-def echoing(servers: int) -> Iterator[socket.socket]:
+def echo_chain(servers: int) -> Iterator[socket.socket]:
     """Yield a connection to a chain of echo processes, each of which forwards to the next."""
     with ExitStack() as stack:
         further: list[str] = []
@@ -380,9 +380,9 @@ def echoing(servers: int) -> Iterator[socket.socket]:
         yield connection
 
 
-def of_page_us(whole_page: Callable[[], object]) -> float:
+def page_query_cpu_us(whole_page: Callable[[], object]) -> float:
     """Return this thread's CPU microseconds per query when building a page."""
-    pages = max(1, ASKED // PAGE_QUERIES)
+    pages = max(1, REPETITIONS // PAGE_QUERIES)
     return median_us(whole_page, pages, time.thread_time) / PAGE_QUERIES
 
 
@@ -391,36 +391,36 @@ def median_us(
 ) -> float:
     """Return the median duration of ``step`` in µs, which other programs barely affect."""
     taken_s = []
-    for _ in range(times or ASKED):
+    for _ in range(times or REPETITIONS):
         began_s = now_s()
         step()
         taken_s.append(now_s() - began_s)
     return median(taken_s) * 1e6
 
 
-class Replayed:
+class ReplayingSocket:
     """A socket wrapper that replays recorded responses, so that only the driver's time is left."""
 
     def __init__(self, line: sockets.ClientSocket) -> None:
         self._line = line
-        self._answers: dict[bytes, bytes] = {}
-        self._asked = self._stream_id = b""
+        self._responses: dict[bytes, bytes] = {}
+        self._last_request = self._stream_id = b""
         self.replays = False
 
     async def read(self, timeout_s: float) -> bytes:
         if not self.replays:
             came = await self._line.read(timeout_s)
             # The server's preface; no window updates will come during the replay.
-            if not self._answers:
+            if not self._responses:
                 came += frames.encode_window_update(0, 1 << 30)
-            self._answers[self._asked] = came
+            self._responses[self._last_request] = came
             return came
         if not timeout_s:
             raise TimeoutError
-        return renumbered(self._answers[self._asked], self._stream_id)
+        return with_stream_id(self._responses[self._last_request], self._stream_id)
 
     def write(self, data: bytes) -> None:
-        self._stream_id, self._asked = data[5:9], renumbered(data, b"any ")
+        self._stream_id, self._last_request = data[5:9], with_stream_id(data, b"any ")
         if not self.replays:
             self._line.write(data)
 
@@ -428,7 +428,7 @@ class Replayed:
         return getattr(self._line, name)
 
 
-def renumbered(data: bytes, stream_id: bytes) -> bytes:
+def with_stream_id(data: bytes, stream_id: bytes) -> bytes:
     """Return HTTP/2 frames with their stream id replaced."""
     found, at = [], 0
     while at < len(data):
@@ -438,16 +438,16 @@ def renumbered(data: bytes, stream_id: bytes) -> bytes:
     return b"".join(found)
 
 
-def driver_alone(url: str) -> dict[str, float]:
+def driver_overhead_us(url: str) -> dict[str, float]:
     """Return the microseconds per query of the driver and of SQLAlchemy with an instant server."""
-    dialled: list[Replayed] = []
+    dialled: list[ReplayingSocket] = []
 
     def opened_as(**how: Any) -> Any:
         settings = Settings.parse(url, consistency="local", **how)
         dial = sockets.blocking_dialer(sockets.tls_context(settings))
 
         async def replaying(address: str, timeout_s: float, *, plain: bool = False) -> Any:
-            dialled.append(Replayed(await dial(address, timeout_s, plain=plain)))
+            dialled.append(ReplayingSocket(await dial(address, timeout_s, plain=plain)))
             return dialled[-1]
 
         servers = FailoverClient(settings, lambda at: GrpcTransport(at, replaying, secure=False))
@@ -455,7 +455,7 @@ def driver_alone(url: str) -> dict[str, float]:
 
     with closing(opened_as(autocommit=True)) as plain, closing(opened_as()) as of_orm:
         ask = partial(plain.execute, "SELECT value FROM item WHERE id = ?", (5,))
-        whole_page = partial(page, engine_of(of_orm))
+        whole_page = partial(render_page, engine_of(of_orm))
         for _ in range(5):
             ask().fetchall()
             whole_page()
@@ -465,28 +465,33 @@ def driver_alone(url: str) -> dict[str, float]:
             "driver, a read by key that is answered from memory": median_us(
                 lambda: ask().fetchall()
             ),
-            "SQLAlchemy, a query of a page that is answered from memory": of_page_us(whole_page),
+            "SQLAlchemy, a query of a page that is answered from memory": page_query_cpu_us(
+                whole_page
+            ),
         }
 
 
-def floor() -> dict[str, float]:
+def lower_bounds_us() -> dict[str, float]:
     """Return the microseconds of an sqlite3 read, the driver alone, and loopback round trips."""
     found = {}
-    with TemporaryDirectory(prefix="dqlite-bench-") as directory, plain(Path(directory)) as connect:
+    with (
+        TemporaryDirectory(prefix="dqlite-bench-") as directory,
+        sqlite3_file(Path(directory)) as connect,
+    ):
         fill(connect)
         with closing(connect(autocommit=True, consistency="local")) as connection:
-            found["sqlite3, a read by key"] = median_us(partial(point, connection))
-            whole_page = partial(page, engine_of(connection))
-            found["SQLAlchemy with sqlite3, a query of a page"] = of_page_us(whole_page)
+            found["sqlite3, a read by key"] = median_us(partial(read_by_key, connection))
+            whole_page = partial(render_page, engine_of(connection))
+            found["SQLAlchemy with sqlite3, a query of a page"] = page_query_cpu_us(whole_page)
     with (
         TemporaryDirectory(prefix="dqlite-bench-") as directory,
         Cluster(size=1, directory=Path(directory)) as one,
     ):
         url = f"dqlite://{one.start().wait_leader().address.client}/app?create=true"
         fill(partial(dqlite_py.connect, url))
-        found |= driver_alone(url)
+        found |= driver_overhead_us(url)
     for servers, title in ((1, "one process answers"), (2, "one answers when another has")):
-        with echoing(servers) as connection:
+        with echo_chain(servers) as connection:
 
             def ask(connection: socket.socket = connection) -> bytes:
                 connection.sendall(REQUEST)
@@ -497,5 +502,5 @@ def floor() -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    for title, us in floor().items():
+    for title, us in lower_bounds_us().items():
         print(f"{title}: {us:.0f} us")

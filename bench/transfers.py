@@ -22,19 +22,19 @@ from typing import Any, Final
 from bench.report import Result
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.transfer.kine_sqlite import CREATE_TABLE_SQL, INDEXES
-from tests.kit.etcd_client import EtcdClient, Refused
-from tests.kit.memory import forget_peak, peak_bytes
+from tests.kit.etcd_client import EtcdClient, RpcFailed
+from tests.kit.memory import peak_bytes, reset_peak
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Options
 
 PROGRAM: Final = str(Path(sys.executable).with_name("dqlite-py"))
-MOST_MS: Final = 100  # target for the latency of concurrent requests
+MAX_LATENCY_MS: Final = 100  # target for the latency of concurrent requests
 KEY_BYTES: Final = 1900  # the size of a Kubernetes object; two fit into a page
 ROW_BYTES: Final = 1000
-EVERY_S: Final = 0.005  # pause between two calls of a probe
-STEP_S: Final = 1200.0
+PROBE_INTERVAL_S: Final = 0.005  # pause between two calls of a probe
+STEP_TIMEOUT_S: Final = 1200.0
 QUIET_S: Final = 3.0
-ENDING_BYTES: Final = 300  # how much of the end of standard error is shown
+STDERR_TAIL_BYTES: Final = 300  # how much of the end of standard error is shown
 
 
 # --- input data -----------------------------------------------------------------------------------
@@ -69,28 +69,28 @@ def make_dump(path: Path, size_bytes: int) -> int:
 
 
 # --- latency probes -------------------------------------------------------------------------------
-class Others:
+class LatencyProbes:
     """Two threads that put and read a key on separate connections and record the latencies."""
 
     def __init__(self, server: ServerProcess) -> None:
         self._clients = {kind: EtcdClient(server.address.client) for kind in ("put", "read")}
         self._stop = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(kind,)) for kind in self._clients]
-        self.taken_s: dict[str, list[float]] = {kind: [] for kind in self._clients}
+        self.latencies_s: dict[str, list[float]] = {kind: [] for kind in self._clients}
         self.refused: list[str] = []
 
     def _run(self, kind: str) -> None:
         client = self._clients[kind]
-        while not self._stop.wait(EVERY_S):
+        while not self._stop.wait(PROBE_INTERVAL_S):
             began_s = time.monotonic()
             try:
                 if kind == "put":
                     client.put(b"beside", b"value")
                 else:
                     client.range(b"beside")
-            except Refused as error:
+            except RpcFailed as error:
                 self.refused.append(f"{kind}: {error}")
-            self.taken_s[kind].append(time.monotonic() - began_s)
+            self.latencies_s[kind].append(time.monotonic() - began_s)
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -107,7 +107,7 @@ class Others:
                 client.close()
 
 
-def waited_ms(taken_s: Sequence[float]) -> dict[str, float]:
+def latency_percentiles_ms(taken_s: Sequence[float]) -> dict[str, float]:
     """Return the median, p99 and maximum of the latencies, in milliseconds."""
     ordered = sorted(taken_s) or [0.0]
     places = {"p50": len(ordered) // 2, "p99": len(ordered) * 99 // 100, "slowest": -1}
@@ -115,14 +115,14 @@ def waited_ms(taken_s: Sequence[float]) -> dict[str, float]:
 
 
 # --- steps ----------------------------------------------------------------------------------------
-class Course:
+class StepRunner:
     """Runs the steps of the benchmark and records the time, memory and latencies of each."""
 
-    def __init__(self, cluster: Cluster, results: Result, say: Callable[[str], None]) -> None:
+    def __init__(self, cluster: Cluster, results: Result, log: Callable[[str], None]) -> None:
         self._cluster = cluster
         self._results = results
-        self._say = say
-        self.others: Others | None = None
+        self._log = log
+        self.probes: LatencyProbes | None = None
 
     def command(self, name: str, *words: str, stdin: Path | None = None) -> None:
         """Run a ``dqlite-py`` command to completion as one measured step."""
@@ -131,12 +131,12 @@ class Course:
                 [PROGRAM, *words], stdin=source, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
             )
             try:
-                row["command_mb"] = watched_to_its_end(process)
+                row["command_mb"] = wait_for_peak_mib(process)
             finally:
                 process.kill()
                 _, said = process.communicate()
             if process.returncode:
-                text = said.decode(errors="replace").strip()[-ENDING_BYTES:]
+                text = said.decode(errors="replace").strip()[-STDERR_TAIL_BYTES:]
                 self._results["failed"].append(f"{name}: {text}")
 
     @contextmanager
@@ -145,9 +145,9 @@ class Course:
         row.
         """
         for server in self._cluster.running():
-            forget_peak(server.pid)
-        others = self.others
-        before = {kind: len(found) for kind, found in others.taken_s.items()} if others else {}
+            reset_peak(server.pid)
+        others = self.probes
+        before = {kind: len(found) for kind, found in others.latencies_s.items()} if others else {}
         refused = len(others.refused) if others else 0
         row: Result = {"step": name, "command_mb": 0}
         began_s = time.monotonic()
@@ -155,25 +155,28 @@ class Course:
         row["taken_s"] = round(time.monotonic() - began_s, 1)
         row["server_mb"] = [peak_bytes(one.pid) >> 20 for one in self._cluster.running()]
         if others:
-            row |= {kind: waited_ms(others.taken_s[kind][start:]) for kind, start in before.items()}
+            row |= {
+                kind: latency_percentiles_ms(others.latencies_s[kind][start:])
+                for kind, start in before.items()
+            }
             self._results["failed"] += [f"{name}: {one}" for one in others.refused[refused:]]
         self._results["steps"].append(row)
-        self._say(str(row))
+        self._log(str(row))
 
 
-def watched_to_its_end(process: subprocess.Popen[bytes]) -> int:
+def wait_for_peak_mib(process: subprocess.Popen[bytes]) -> int:
     """Wait for a process and return its peak memory in MiB. A last-moment peak may be missed."""
-    most_bytes, deadline_s = 0, time.monotonic() + STEP_S
+    max_bytes, deadline_s = 0, time.monotonic() + STEP_TIMEOUT_S
     while process.poll() is None and time.monotonic() < deadline_s:
         with suppress(OSError, StopIteration):  # the process has just exited
-            most_bytes = peak_bytes(process.pid)
+            max_bytes = peak_bytes(process.pid)
         with suppress(subprocess.TimeoutExpired):
             process.wait(0.05)
-    return most_bytes >> 20
+    return max_bytes >> 20
 
 
 def measure(
-    size_bytes: int, results: Result, say: Callable[[str], None], elsewhere: Path | None = None
+    size_bytes: int, results: Result, log: Callable[[str], None], elsewhere: Path | None = None
 ) -> None:
     """Run all steps with ``size_bytes`` of data, and add ``steps`` and ``failed`` to ``results``.
 
@@ -185,66 +188,66 @@ def measure(
         TemporaryDirectory(prefix="dqlite-transfers-") as name,
         TemporaryDirectory(prefix="dqlite-transfers-", dir=elsewhere) as others,
     ):
-        _measure(size_bytes, results, say, Path(name), Path(others))
+        _measure(size_bytes, results, log, Path(name), Path(others))
     results["took_s"] = round(time.monotonic() - began_s)
 
 
 def _measure(
-    size_bytes: int, results: Result, say: Callable[[str], None], folder: Path, others: Path
+    size_bytes: int, results: Result, log: Callable[[str], None], directory: Path, others: Path
 ) -> None:
-    state_db, dump = folder / "state.db", folder / "dump.sql"
+    state_db, dump = directory / "state.db", directory / "dump.sql"
     make_state_db(state_db, size_bytes // 2)
     results["rows"] = make_dump(dump, size_bytes // 2)
     # Long timeouts, because all members share one machine.
     options = Options(heartbeat_ms=300, election_ms=3000, extra=("--sql-statement-timeout=30m",))
-    with Cluster(size=3, directory=folder / "cluster", options=options) as cluster:
-        course = Course(cluster, results, say)
-        snapshot = folder / "k3s.zip"
-        course.command("import from k3s", "import", "kine", str(state_db), str(snapshot))
+    with Cluster(size=3, directory=directory / "cluster", options=options) as cluster:
+        runner = StepRunner(cluster, results, log)
+        snapshot = directory / "k3s.zip"
+        runner.command("import from k3s", "import", "kine", str(state_db), str(snapshot))
         first, *more = cluster.members
         cluster.directory.mkdir()
         for server in more:
             (others / server.address.name).mkdir()
             server.address.directory.symlink_to(others / server.address.name)
-        with course.step("restore as a new cluster"):
+        with runner.step("restore as a new cluster"):
             first.start(command=[*first.command, f"--restore={snapshot}"])
-        course.others = Others(first)
-        with course.others.running():
-            with course.step("nothing else"):
+        runner.probes = LatencyProbes(first)
+        with runner.probes.running():
+            with runner.step("nothing else"):
                 time.sleep(QUIET_S)
-            with course.step("two servers join"):
+            with runner.step("two servers join"):
                 for server in more:
                     server.start(wait=False)
                 for server in more:
                     server.wait_ready()
-                cluster.wait_voters(STEP_S)
-            _with_all(course, cluster, folder, dump)
+                cluster.wait_voters(STEP_TIMEOUT_S)
+            _run_cluster_steps(runner, cluster, directory, dump)
 
 
-def _with_all(course: Course, cluster: Cluster, folder: Path, dump: Path) -> None:
+def _run_cluster_steps(runner: StepRunner, cluster: Cluster, directory: Path, dump: Path) -> None:
     """Run the steps that need all three servers."""
     first, *_, last = cluster.members
-    at, saved = f"--endpoints={first.address.client}", str(folder / "saved.zip")
+    at, saved = f"--endpoints={first.address.client}", str(directory / "saved.zip")
 
     def migrate(what: str, sql: str) -> None:
-        course.command(f"migration: {what}", "sql", "shop", at, "-c", sql)
+        runner.command(f"migration: {what}", "sql", "shop", at, "-c", sql)
 
-    course.command("import of SQL", "sql", "shop", "--create", at, stdin=dump)
-    course.command("save", "snapshot", "save", saved, at)
-    with course.step("a server that lost its disk joins"):
+    runner.command("import of SQL", "sql", "shop", "--create", at, stdin=dump)
+    runner.command("save", "snapshot", "save", saved, at)
+    with runner.step("a server that lost its disk joins"):
         last.kill()
-        _forget(first, last)
+        _remove_member(first, last)
         shutil.rmtree(last.address.data_dir)
         last.start()
-        cluster.wait_voters(STEP_S)
+        cluster.wait_voters(STEP_TIMEOUT_S)
     migrate("a column dropped", "ALTER TABLE item DROP COLUMN gone")
     migrate("an index made", "CREATE INDEX item_n ON item(n)")
     back = ("snapshot", "restore", saved)
-    course.command("restore of the SQL database", *back, "--database=shop", at)
-    course.command("restore without a server", *back, f"--data-dir={folder / 'restored'}")
+    runner.command("restore of the SQL database", *back, "--database=shop", at)
+    runner.command("restore without a server", *back, f"--data-dir={directory / 'restored'}")
 
 
-def _forget(survivor: ServerProcess, lost: ServerProcess) -> None:
+def _remove_member(survivor: ServerProcess, lost: ServerProcess) -> None:
     """Remove a lost member from the cluster."""
     members = survivor.client.members().members
     number = next(one.ID for one in members if one.name == lost.name)

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Any, cast
 
-from bench.load import Connection, Requests, fast_run, summary
+from bench.load import LoadConnection, RequestGenerator, run_without_gc, summarize_latencies
 from bench.wire import (
     ACK,
     BIG_WINDOW_BYTES,
@@ -35,12 +35,12 @@ from bench.wire import (
     VALUE_BYTES,
     WINDOW_UPDATE,
     bytes_field,
+    client_preface,
+    encode_request,
     frame,
     header_block,
-    opening,
-    prefixed,
-    request,
     rotating_key,
+    with_grpc_prefix,
 )
 
 PREFIX, PREFIX_END = b"bench/", b"bench0"
@@ -50,7 +50,7 @@ CREATED_FIELD, CANCELED_FIELD, EVENTS_FIELD = 3, 4, 11
 SETTLE_TIMEOUT_S = 15.0
 
 
-class Stamped(Requests):
+class TimestampedPutGenerator(RequestGenerator):
     """Generates puts of rotating keys whose values start with a timestamp."""
 
     def __init__(self, seed: int) -> None:
@@ -63,7 +63,7 @@ class Stamped(Requests):
         self._number += 1
         stamp = STAMP_MARK + b"%0*d" % (STAMP_DIGITS, time.perf_counter_ns())
         value = stamp + self._draw.randbytes(VALUE_BYTES - len(stamp))
-        return request("put", rotating_key(self._number), value)
+        return encode_request("put", rotating_key(self._number), value)
 
 
 def varint_at(message: bytes, at: int) -> tuple[int, int]:
@@ -91,7 +91,7 @@ def fields_of(message: bytes) -> list[int]:
     return numbers
 
 
-class Watchers(asyncio.Protocol):
+class WatcherConnection(asyncio.Protocol):
     """A connection with ``count`` Watch streams, which calls ``progress`` when events arrive."""
 
     def __init__(self, authority: str, count: int, progress: Callable[[], None]) -> None:
@@ -113,10 +113,10 @@ class Watchers(asyncio.Protocol):
         # uvloop's transport is not a subclass of asyncio's.
         self._transport = cast("asyncio.Transport", transport)
         create = bytes_field(1, bytes_field(1, PREFIX) + bytes_field(2, PREFIX_END))
-        out = [opening()]
+        out = [client_preface()]
         for stream in self.delivered:
             out.append(frame(HEADERS, END_HEADERS, stream, self._block))
-            out.append(frame(DATA, 0, stream, prefixed(create)))
+            out.append(frame(DATA, 0, stream, with_grpc_prefix(create)))
         self._transport.write(b"".join(out))
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -139,7 +139,7 @@ class Watchers(asyncio.Protocol):
             payload = buffer[at + FRAME_HEADER_BYTES : end]
             if kind == DATA:
                 self._consumed += length
-                self._take(stream, payload)
+                self._on_data(stream, payload)
             elif kind in (SETTINGS, PING) and not flags & ACK:
                 replies.append(frame(kind, ACK, 0, payload if kind == PING else b""))
             elif kind in (RST_STREAM, GOAWAY) or (kind == HEADERS and flags & 1):
@@ -153,19 +153,19 @@ class Watchers(asyncio.Protocol):
             self._transport.write(b"".join(replies))
         self._progress()
 
-    def _take(self, stream: int, payload: bytes) -> None:
+    def _on_data(self, stream: int, payload: bytes) -> None:
         """Append a DATA payload to its stream's buffer and handle every complete message."""
         rest = self._bodies.pop(stream, b"") + payload
         while len(rest) >= 5:
             end = 5 + int.from_bytes(rest[1:5], "big")
             if len(rest) < end:
                 break
-            self._message(stream, rest[5:end])
+            self._on_message(stream, rest[5:end])
             rest = rest[end:]
         if rest:
             self._bodies[stream] = rest
 
-    def _message(self, stream: int, message: bytes) -> None:
+    def _on_message(self, stream: int, message: bytes) -> None:
         # Every stream gets the same bytes for an event, so parse only the first copy.
         if message != self._last_message:
             fields = fields_of(message)
@@ -177,9 +177,9 @@ class Watchers(asyncio.Protocol):
             self._last_message = b"" if CREATED_FIELD in fields else message
         self.delivered[stream] += self._last_events
         if stream == 1 and self._last_events:
-            self._note_latency(message)
+            self._record_latency(message)
 
-    def _note_latency(self, message: bytes) -> None:
+    def _record_latency(self, message: bytes) -> None:
         """Record the time since the put that caused the last event in a message."""
         at = message.rfind(STAMP_MARK)
         if at >= 0:
@@ -191,7 +191,7 @@ class Watchers(asyncio.Protocol):
             self._transport.abort()
 
 
-class PacedWriter(Connection):
+class PacedWriter(LoadConnection):
     """A put connection that limits the number of puts not yet delivered to every watcher."""
 
     delivered = 0
@@ -207,26 +207,26 @@ class PacedWriter(Connection):
         return self.sent - len(self._started)
 
     def _start(self, count: int) -> bytes:
-        room = max(0, self._width - (self.sent - self.delivered))
+        room = max(0, self._concurrency - (self.sent - self.delivered))
         if count > room:
-            self._owed += count - room
+            self._deferred_calls += count - room
         return super()._start(min(count, room))
 
     def release(self, delivered: int) -> None:
         """Send further puts now that ``delivered`` events have reached every watcher."""
         if delivered > self.delivered:
             self.delivered = delivered
-            owed, self._owed = self._owed, 0
+            owed, self._deferred_calls = self._deferred_calls, 0
             if self._transport is not None and owed and not self.stopping:
                 self._transport.write(self._start(owed))
 
 
-class FanOut:
+class FanOutLoad:
     """Coordinates the watchers and the writer of a fan-out load."""
 
     def __init__(self, writers: int) -> None:
         self.writers = writers
-        self.watchers: list[Watchers] = []
+        self.watchers: list[WatcherConnection] = []
         self.writer: PacedWriter | None = None
         self.changed = asyncio.Event()
 
@@ -270,7 +270,7 @@ class FanOut:
             streams = share + (number < rest)
             if streams:
                 host, port = endpoint.rsplit(":", 1)
-                watchers = Watchers(endpoint, streams, self.progress)
+                watchers = WatcherConnection(endpoint, streams, self.progress)
                 self.watchers.append(watchers)
                 await loop.create_connection(lambda w=watchers: w, host, int(port))  # type: ignore[misc]
         if not await self.until(
@@ -283,7 +283,9 @@ class FanOut:
         loop = asyncio.get_running_loop()
         host, port = leader.rsplit(":", 1)
         seed = int.from_bytes(os.urandom(4), "big")
-        writer = PacedWriter(header_block(METHODS["put"], leader), Stamped(seed), self.writers)
+        writer = PacedWriter(
+            header_block(METHODS["put"], leader), TimestampedPutGenerator(seed), self.writers
+        )
         writer.recording = True
         began, cpu_began = time.perf_counter(), time.process_time()
         self.writer = writer
@@ -298,7 +300,9 @@ class FanOut:
         if self.failure() or writer.lost.done() or not delivered:
             raise SystemExit(self.failure() or "the writer's connection was lost or gave nothing")
         watches = sum(len(each.delivered) for each in self.watchers)
-        found = summary([x for each in self.watchers for x in each.latencies], writer.errors, 1.0)
+        found = summarize_latencies(
+            [x for each in self.watchers for x in each.latencies], writer.errors, 1.0
+        )
         found |= {
             "done": delivered,
             "per_s": round(delivered / took_s, 1),
@@ -313,7 +317,7 @@ class FanOut:
 
 
 async def generate(arguments: argparse.Namespace) -> dict[str, Any]:
-    fan_out = FanOut(arguments.writers)
+    fan_out = FanOutLoad(arguments.writers)
     endpoints = arguments.endpoints.split(",")
     await fan_out.watch(endpoints, arguments.watchers, arguments.connections_each)
     print("ready", flush=True)
@@ -328,7 +332,7 @@ def main() -> None:
     parser.add_argument("--connections-each", type=int, default=4, help="connections to a member")
     parser.add_argument("--writers", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=5.0)
-    print(json.dumps(fast_run(generate(parser.parse_args()))), flush=True)
+    print(json.dumps(run_without_gc(generate(parser.parse_args()))), flush=True)
 
 
 if __name__ == "__main__":

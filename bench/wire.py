@@ -35,7 +35,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
     return struct.pack(">I", len(payload))[1:] + struct.pack(">BBI", kind, flags, stream) + payload
 
 
-def opening() -> bytes:
+def client_preface() -> bytes:
     """Return the client's connection preface, with windows too large to throttle the server."""
     settings = struct.pack(">HI", INITIAL_WINDOW_SETTING, BIG_WINDOW_BYTES)
     window = struct.pack(">I", BIG_WINDOW_BYTES)
@@ -78,12 +78,12 @@ def bytes_field(number: int, value: bytes) -> bytes:
     return bytes([number << 3 | 2]) + varint(len(value)) + value
 
 
-def prefixed(message: bytes) -> bytes:
+def with_grpc_prefix(message: bytes) -> bytes:
     """Prepend gRPC's five-byte length prefix to a message."""
     return b"\x00" + struct.pack(">I", len(message)) + message
 
 
-def request(kind: str, key: bytes, value: bytes) -> bytes:
+def encode_request(kind: str, key: bytes, value: bytes) -> bytes:
     """Return a PutRequest or RangeRequest; ``value`` is used by puts only."""
     message = bytes_field(1, key)
     if kind == "put":
@@ -93,11 +93,11 @@ def request(kind: str, key: bytes, value: bytes) -> bytes:
     return message
 
 
-def update(key: bytes, value: bytes, mod_revision: int) -> bytes:
+def encode_update_txn(key: bytes, value: bytes, mod_revision: int) -> bytes:
     """Return kube-apiserver's update transaction: put if the mod revision matches, else read."""
     compare = TARGET_MOD + bytes_field(3, key) + MOD_REVISION + varint(mod_revision)
-    put = bytes_field(2, request("put", key, value))
-    read = bytes_field(1, request("range", key, b""))
+    put = bytes_field(2, encode_request("put", key, value))
+    read = bytes_field(1, encode_request("range", key, b""))
     return bytes_field(1, compare) + bytes_field(2, put) + bytes_field(3, read)
 
 
@@ -106,7 +106,7 @@ def rotating_key(number: int) -> bytes:
     return b"bench/%08d" % (number % KEY_COUNT)
 
 
-def pairs(seed: int) -> Iterator[tuple[bytes, bytes]]:
+def rotating_pairs(seed: int) -> Iterator[tuple[bytes, bytes]]:
     """Yield rotating keys with random values forever."""
     draw = random.Random(seed)
     pool = draw.randbytes(RANDOM_POOL_BYTES)

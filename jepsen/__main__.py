@@ -10,27 +10,20 @@ from types import FrameType
 
 import click
 
-from jepsen.catching import find, table
+from jepsen.catching import results_table, run_control
 from jepsen.controls import CONTROLS
-from jepsen.matrix import PARALLEL, Matrix, cells, line, passed
+from jepsen.matrix import PARALLEL, Matrix, all_valid, outcome_line, select_cells
 from jepsen.matrix import summary as table_of
 from jepsen.nemesis import all_nemeses
 from jepsen.nodes.ledger import clean as clean_up
-from jepsen.nodes.machine import lacking
+from jepsen.nodes.machine import missing_prerequisites
 from jepsen.nodes.released import NotInClone
 from jepsen.noisy import sandbox, suite
 from jepsen.noisy.phases import PHASES
 from jepsen.noisy.report import render
 from jepsen.recheck import recheck
-from jepsen.run import (
-    CANNOT_RUN_EXIT,
-    CannotRun,
-    Options,
-    commit,
-    execute,
-    results_directory,
-)
-from jepsen.summary import NOT_RUN, page, read_outcomes
+from jepsen.run import CANNOT_RUN_EXIT, CannotRun, Options, execute, last_commit, results_directory
+from jepsen.summary import NOT_RUN, read_outcomes, summary_page
 from jepsen.workloads import TLS, plain_workloads
 
 PRODUCTS = click.Choice(["dqlite", "dqlite-witness", "dqlite-released", "etcd", "etcd-debian"])
@@ -99,13 +92,13 @@ def matrix(
     **fields: object,
 ) -> None:
     """Run all pairs, going on where an earlier run of this commit ended."""
-    chosen = cells(workloads, nemeses, core=core)
-    for text in lacking():
+    chosen = select_cells(workloads, nemeses, core=core)
+    for text in missing_prerequisites():
         click.echo(text)
     options = Options(workload="", product=product_name, **fields)  # type: ignore[arg-type]
     outcomes = Matrix(options, parallel, resume, again_failed, click.echo).run(chosen)
     click.echo(table_of(outcomes))
-    sys.exit(0 if passed(outcomes) else 1)
+    sys.exit(0 if all_valid(outcomes) else 1)
 
 
 @main.command()
@@ -115,8 +108,8 @@ def matrix(
 def controls(time_limit_s: float, seed: int, faults: tuple[str, ...]) -> None:
     """Run every build with a deliberate fault; each must be caught."""
     chosen = [CONTROLS[name] for name in faults or CONTROLS]
-    rows = [find(control, time_limit_s, seed, click.echo) for control in chosen]
-    click.echo(table(rows))
+    rows = [run_control(control, time_limit_s, seed, click.echo) for control in chosen]
+    click.echo(results_table(rows))
     sys.exit(0 if all(row.is_caught for row in rows) else 1)
 
 
@@ -151,8 +144,8 @@ def check(outcomes: tuple[Path, ...], check_limit_s: float) -> None:
     """Check the recorded histories of OUTCOMES (JSON files) again; nothing is run."""
     checked = [recheck(path, check_limit_s) for path in outcomes]
     for outcome in checked:
-        click.echo(line(outcome))
-    sys.exit(0 if passed(checked) else 1)
+        click.echo(outcome_line(outcome))
+    sys.exit(0 if all_valid(checked) else 1)
 
 
 @main.command()
@@ -160,13 +153,13 @@ def check(outcomes: tuple[Path, ...], check_limit_s: float) -> None:
 @click.option("--out", type=click.Path(path_type=Path), help="A file, page.md beside the results.")
 def summary(results: Path | None, out: Path | None) -> None:
     """Write the page about a matrix: by default that of this commit."""
-    folder = results or results_directory() / "matrix" / f"dqlite-{commit()}"
+    folder = results or results_directory() / "matrix" / f"dqlite-{last_commit()}"
     out = out or folder / "page.md"
     outcomes = read_outcomes(folder)
-    out.write_text(page(outcomes))
+    out.write_text(summary_page(outcomes))
     click.echo(f"{out}: {folder}")
     whole = all(each.get("skipped") != NOT_RUN for each in outcomes)
-    sys.exit(0 if whole and passed(outcomes) else 1)
+    sys.exit(0 if whole and all_valid(outcomes) else 1)
 
 
 @main.command()

@@ -14,7 +14,7 @@ SECOND_NS = 1_000_000_000
 
 
 @dataclass(frozen=True)
-class Row:
+class ControlResult:
     """The result of one control. ``seconds`` is when the history first proved a violation."""
 
     control: Control
@@ -29,9 +29,11 @@ class Row:
         return self.verdict == "violation"
 
 
-def find(control: Control, time_limit_s: float, seed: int, say: Callable[[str], None]) -> Row:
+def run_control(
+    control: Control, time_limit_s: float, seed: int, log: Callable[[str], None]
+) -> ControlResult:
     """Run the workload and nemesis of a control, and return whether and when it was detected."""
-    say(f"{control.name}: {control.workload} under {control.nemesis}")
+    log(f"{control.name}: {control.workload} under {control.nemesis}")
     outcome = execute(
         Options(
             workload=control.workload,
@@ -43,27 +45,27 @@ def find(control: Control, time_limit_s: float, seed: int, say: Callable[[str], 
             rate_per_s=control.rate_per_s,
         )
     )
-    kind, seconds = _first(outcome)
-    return Row(control, outcome["verdict"], kind, seconds, outcome["operations"]["total"])
+    kind, seconds = _earliest_violation(outcome)
+    return ControlResult(control, outcome["verdict"], kind, seconds, outcome["operations"]["total"])
 
 
-def _first(outcome: dict[str, Any]) -> tuple[str, float | None]:
+def _earliest_violation(outcome: dict[str, Any]) -> tuple[str, float | None]:
     """Return the kind and time of the violation whose last event is the earliest."""
     events = read_history(outcome["history"])
     times = {event.index: event.time_ns - events[0].time_ns for event in events}
-    found = [
+    violations = [
         (max(times[index] for index in violation["indexes"]) / SECOND_NS, violation["kind"])
         for result in outcome["results"]
         for violation in result["violations"]
         if violation["indexes"]
     ]
-    if not found:
+    if not violations:
         return "; ".join(outcome["errors"])[:80], None
-    seconds, kind = min(found)
+    seconds, kind = min(violations)
     return kind, round(seconds, 1)
 
 
-def table(rows: Iterable[Row]) -> str:
+def results_table(rows: Iterable[ControlResult]) -> str:
     """Return the results of the controls as a Markdown table."""
     lines = [
         "| fault | workload | nemesis | caught as | seconds until found | operations |",

@@ -12,18 +12,18 @@ from typing import Any, Self
 
 from jepsen.run import CANNOT_RUN_EXIT, OUTCOME_FILE, REPOSITORY, Options
 
-PATIENCE_S = 300.0
+GRACE_PERIOD_S = 300.0
 """How long a cell may exceed its time limit, for startup, recovery, final reads and checking."""
 STOP_TIMEOUT_S = 30.0
 OUTPUT_FILE = "tester.log"
 TAIL_CHARACTERS = 2000
 
 
-class Stopped(Exception):
+class MatrixStopped(Exception):
     """The matrix was stopped while the cell ran. The cell has no outcome and will run next time."""
 
 
-class Cells:
+class CellRunner:
     """Runs cells as child processes. It is safe to share between threads.
 
     On exit, this context manager terminates the remaining children and waits for them, so that each
@@ -32,7 +32,7 @@ class Cells:
     """
 
     def __init__(self) -> None:
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._running: set[subprocess.Popen[bytes]] = set()
         self._closed = False
 
@@ -40,13 +40,13 @@ class Cells:
         return self
 
     def __exit__(self, *reason: object) -> None:
-        with self._guard:
+        with self._lock:
             self._closed = True
             left = list(self._running)
         for child in left:
             child.terminate()
         for child in left:
-            _end(child)
+            _wait_or_kill(child)
 
     def run(self, options: Options, directory: Path) -> dict[str, Any]:
         """Run one cell and return its outcome. The verdict is ``failed`` if the tester crashed.
@@ -57,28 +57,28 @@ class Cells:
         directory.mkdir(parents=True, exist_ok=True)
         (directory / OUTCOME_FILE).unlink(missing_ok=True)
         output = directory.with_name(f"{directory.name}.{OUTPUT_FILE}")
-        limit_s = options.time_limit_s + PATIENCE_S
+        limit_s = options.time_limit_s + GRACE_PERIOD_S
         with output.open("wb") as log:
-            child = self._start(command(options, directory), log)
+            child = self._start(run_command(options, directory), log)
             try:
                 code: int | None = child.wait(limit_s)
             except subprocess.TimeoutExpired:
                 code = None
                 child.terminate()
-                _end(child)
+                _wait_or_kill(child)
             finally:
-                with self._guard:
+                with self._lock:
                     self._running.discard(child)
         if self._closed and not (directory / OUTCOME_FILE).exists():
-            raise Stopped
+            raise MatrixStopped
         if code is None:
-            return broken(options, f"the cell did not end within {limit_s} s")
-        return outcome_of(options, code, directory, output)
+            return failed_outcome(options, f"the cell did not end within {limit_s} s")
+        return read_outcome(options, code, directory, output)
 
     def _start(self, arguments: list[str], log: Any) -> subprocess.Popen[bytes]:
-        with self._guard:
+        with self._lock:
             if self._closed:
-                raise Stopped
+                raise MatrixStopped
             child = subprocess.Popen(
                 arguments,
                 stdin=subprocess.DEVNULL,
@@ -91,7 +91,7 @@ class Cells:
             return child
 
 
-def command(options: Options, directory: Path) -> list[str]:
+def run_command(options: Options, directory: Path) -> list[str]:
     """Return the command line of one run."""
     flags = {
         "workload": options.workload,
@@ -103,25 +103,27 @@ def command(options: Options, directory: Path) -> list[str]:
         "rate": options.rate_per_s,
         "out": directory,
     }
-    given = [f"--{name}={value}" for name, value in flags.items()]
-    given += ["--loopback"] * options.loopback + ["--report" if options.report else "--no-report"]
-    return [sys.executable, "-m", "jepsen", "run", *given]
+    arguments = [f"--{name}={value}" for name, value in flags.items()]
+    arguments += ["--loopback"] * options.loopback + [
+        "--report" if options.report else "--no-report"
+    ]
+    return [sys.executable, "-m", "jepsen", "run", *arguments]
 
 
-def outcome_of(options: Options, code: int, directory: Path, output: Path) -> dict[str, Any]:
+def read_outcome(options: Options, code: int, directory: Path, output: Path) -> dict[str, Any]:
     """Return the outcome of a child that exited with ``code``, from its directory and its log."""
-    found = directory / OUTCOME_FILE
-    if found.exists():
-        outcome: dict[str, Any] = json.loads(found.read_text())
+    outcome_file = directory / OUTCOME_FILE
+    if outcome_file.exists():
+        outcome: dict[str, Any] = json.loads(outcome_file.read_text())
         return outcome
-    said = output.read_text(errors="replace")[-TAIL_CHARACTERS:].strip()
+    log_tail = output.read_text(errors="replace")[-TAIL_CHARACTERS:].strip()
     if code == CANNOT_RUN_EXIT:
-        reason = said.rpartition("cannot run: ")[2]
+        reason = log_tail.rpartition("cannot run: ")[2]
         return {"workload": options.workload, "nemesis": options.nemesis, "skipped": reason}
-    return broken(options, f"the tester ended with {code}: {said}")
+    return failed_outcome(options, f"the tester ended with {code}: {log_tail}")
 
 
-def broken(options: Options, error: str) -> dict[str, Any]:
+def failed_outcome(options: Options, error: str) -> dict[str, Any]:
     """Return the outcome of a cell whose tester crashed or timed out."""
     nothing: Mapping[str, Any] = {"total": 0, "ok": 0, "fail": 0, "info": 0, "by_kind": {}}
     return {
@@ -137,7 +139,7 @@ def broken(options: Options, error: str) -> dict[str, Any]:
     }
 
 
-def _end(child: subprocess.Popen[bytes]) -> None:
+def _wait_or_kill(child: subprocess.Popen[bytes]) -> None:
     """Wait for a terminated child, and kill it if it does not exit in time."""
     try:
         child.wait(STOP_TIMEOUT_S)

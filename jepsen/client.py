@@ -44,11 +44,11 @@ METHODS = {
 }
 """The path and response class of every unary method, by the type of its request."""
 UNKNOWN_OUTCOMES = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN"})
-NOBODY = "etcdserver: user name is empty"
+NO_USER = "etcdserver: user name is empty"
 BAD_TOKEN = "etcdserver: invalid auth token"
 
 
-class Refused(Exception):
+class RpcFailed(Exception):
     """A call failed with a gRPC status, from the server or from the transport."""
 
     def __init__(self, code: str, text: str) -> None:
@@ -100,9 +100,9 @@ class EtcdClient:
             name: self._channel.unary_unary(
                 path,
                 request_serializer=lambda message: message.SerializeToString(),
-                response_deserializer=answer.FromString,
+                response_deserializer=response.FromString,
             )
-            for name, (path, answer) in METHODS.items()
+            for name, (path, response) in METHODS.items()
         }
 
     def wait_connected(self, timeout_s: float) -> None:
@@ -117,8 +117,8 @@ class EtcdClient:
         """Call the method that the request's type belongs to. Raises RpcFailed on any error."""
         try:
             return self._send(request, timeout_s, token or self._token)
-        except Refused as error:
-            if self._login is None or error.text not in (NOBODY, BAD_TOKEN):
+        except RpcFailed as error:
+            if self._login is None or error.text not in (NO_USER, BAD_TOKEN):
                 raise
         self._token = self.log_in(self._login, timeout_s)
         return self._send(request, timeout_s, self._token)
@@ -135,9 +135,9 @@ class EtcdClient:
     def _send(self, request: Any, timeout_s: float, token: str) -> Any:
         stub = self._stubs[request.DESCRIPTOR.full_name]
         try:
-            return stub(request, timeout=timeout_s, metadata=metadata(token))
+            return stub(request, timeout=timeout_s, metadata=token_metadata(token))
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
 
     def put(self, key: bytes, value: bytes, *, timeout_s: float = TIMEOUT_S, **fields: Any) -> Any:
         """Put one key; ``fields`` are those of PutRequest."""
@@ -155,15 +155,15 @@ class EtcdClient:
 
     def revision(self, *, serializable: bool = False, timeout_s: float = 2.0) -> int:
         """Return the revision of the store, as a read observes it."""
-        answer = self.range(
+        response = self.range(
             b"\0", b"\0", count_only=True, serializable=serializable, timeout_s=timeout_s
         )
-        return int(answer.header.revision)
+        return int(response.header.revision)
 
     def keep_alive(self, lease: int, timeout_s: float = TIMEOUT_S) -> Any:
         """Renew a lease once, on a new stream. A TTL of 0 in the response means no such lease."""
-        path, answer = "/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveResponse
-        with self._stream(path, answer, timeout_s) as stream:
+        path, response = "/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveResponse
+        with self._stream(path, response, timeout_s) as stream:
             stream.send(rpc.LeaseKeepAliveRequest(ID=lease))
             return next(stream)
 
@@ -179,9 +179,9 @@ class EtcdClient:
             response_deserializer=sql_pb2.QueryResponse.FromString,
         )
         try:
-            return list(stub(request, timeout=timeout_s, metadata=metadata(self._token)))
+            return list(stub(request, timeout=timeout_s, metadata=token_metadata(self._token)))
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
 
     def changes(self, request: sql_pb2.ChangesRequest, timeout_s: float | None) -> Stream:
         """Open the change feed of a database; iterate the responses."""
@@ -201,11 +201,11 @@ class EtcdClient:
         """Open the stream of an interactive SQL transaction, limited to ``timeout_s``."""
         return self._stream("/dqlite.v1.SQL/Transact", sql_pb2.TransactResponse, timeout_s)
 
-    def _stream(self, path: str, answer: Any, timeout_s: float | None) -> Stream:
+    def _stream(self, path: str, response: Any, timeout_s: float | None) -> Stream:
         stub = self._channel.stream_stream(
             path,
             request_serializer=lambda message: message.SerializeToString(),
-            response_deserializer=answer.FromString,
+            response_deserializer=response.FromString,
         )
         return Stream(stub, timeout_s, self._token)
 
@@ -216,7 +216,7 @@ class Stream:
     def __init__(self, stub: Any, timeout_s: float | None, token: str) -> None:
         self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
         requests = iter(self._requests.get, None)
-        self._call = stub(requests, timeout=timeout_s, metadata=metadata(token))
+        self._call = stub(requests, timeout=timeout_s, metadata=token_metadata(token))
 
     def __enter__(self) -> Self:
         return self
@@ -236,7 +236,7 @@ class Stream:
         try:
             return next(self._call)
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
 
     def send(self, request: Any) -> None:
         """Queue one message for sending, without blocking."""
@@ -249,15 +249,15 @@ class Stream:
         return next(self)
 
 
-def metadata(token: str) -> tuple[tuple[str, str], ...]:
+def token_metadata(token: str) -> tuple[tuple[str, str], ...]:
     """Return the gRPC metadata that carries an authentication token."""
     return (("token", token),) if token else ()
 
 
-def translated(error: grpc.RpcError) -> Refused:
+def to_rpc_failed(error: grpc.RpcError) -> RpcFailed:
     """Convert a gRPC error to ``RpcFailed``."""
     assert isinstance(error, grpc.Call)
-    return Refused(error.code().name, error.details() or "")
+    return RpcFailed(error.code().name, error.details() or "")
 
 
 def prefix_end(prefix: bytes) -> bytes:

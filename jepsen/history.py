@@ -179,7 +179,7 @@ class Operation:
         return bool(self.invocation.extra.get("serializable"))
 
 
-def pair(events: Iterable[Event]) -> list[Operation]:
+def pair_events(events: Iterable[Event]) -> list[Operation]:
     """Match invocations with completions, and return the operations in order of invocation.
 
     Nemesis events are left out. Raises MalformedHistory if the indexes do not increase, if a
@@ -254,7 +254,7 @@ class HistoryWriter:
                 error=error,
                 extra=extra or {},
             )
-            self._file.write(line(event) + "\n")
+            self._file.write(to_json_line(event) + "\n")
             self._count += 1
             if self._keep:
                 self.events.append(event)
@@ -307,10 +307,10 @@ class HistoryWriter:
 def read_history(path: str) -> list[Event]:
     """Read a file of JSON lines; a torn last line is an error. Raises MalformedHistory."""
     with open(path, encoding="utf-8") as lines:
-        return list(parse(lines))
+        return list(parse_history(lines))
 
 
-def parse(lines: Iterable[str]) -> Iterator[Event]:
+def parse_history(lines: Iterable[str]) -> Iterator[Event]:
     """Parse JSON lines; raises MalformedHistory."""
     for number, text in enumerate(lines, 1):
         if not text.strip():
@@ -321,7 +321,7 @@ def parse(lines: Iterable[str]) -> Iterator[Event]:
             raise MalformedHistory(f"line {number}: {error}") from error
 
 
-def line(event: Event) -> str:
+def to_json_line(event: Event) -> str:
     """Return an event as one line of JSON, without the newline."""
     return json.dumps(event.to_json(), separators=(",", ":"))
 

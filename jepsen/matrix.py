@@ -14,13 +14,13 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from jepsen.cell import Cells
+from jepsen.cell import CellRunner
 from jepsen.nemesis import all_nemeses
 from jepsen.nodes.equipment import NO_BACKUPS, NO_CERTIFICATES, WRITES_LOST
-from jepsen.run import Options, commit, results_directory
+from jepsen.run import Options, last_commit, results_directory
 from jepsen.workloads import TLS, all_workloads, find_workload, under_tls
 
-SENSELESS = {
+EXCLUDED_PAIRS = {
     ("membership", "member"): "the nemesis changes the very list whose changes are counted",
     ("membership", "corrupt"): "a damaged member is replaced, which changes the list",
     ("membership", "corrupt-db"): "a damaged member may be replaced, which changes the list",
@@ -40,7 +40,7 @@ SENSELESS = {
 """The pairs that are left out, with or without TLS, and the reason for each."""
 PARALLEL = min(8, 2 * (os.cpu_count() or 1))
 """How many cells run at once. With the default load, a cell uses almost half a CPU core."""
-CORE = tuple(
+CORE_PAIRS = tuple(
     (workload, nemesis)
     for workload, nemeses in {
         "alchemy-bank": ("kill-one",),
@@ -92,18 +92,20 @@ class Cell:
         return zlib.crc32(f"{of_matrix}.{self.name}".encode())
 
 
-def cells(
+def select_cells(
     workloads: Iterable[str] = (), nemeses: Iterable[str] = (), *, core: bool = False
 ) -> list[Cell]:
     """Return the cells of the given workloads and nemeses (default: all), or only those in CORE."""
     asked_workloads = list(workloads) or all_workloads()
     pairs = [(w, n) for n in list(nemeses) or all_nemeses() for w in asked_workloads]
     if core:
-        pairs = [pair for pair in CORE if pair in pairs]
-    return [Cell(workload, nemesis, _against(workload, nemesis)) for workload, nemesis in pairs]
+        pairs = [pair for pair in CORE_PAIRS if pair in pairs]
+    return [
+        Cell(workload, nemesis, _exclusion_reason(workload, nemesis)) for workload, nemesis in pairs
+    ]
 
 
-def _against(workload: str, nemesis: str) -> str | None:
+def _exclusion_reason(workload: str, nemesis: str) -> str | None:
     """Return the reason why a pair is left out, or None."""
     needs = all_nemeses()[nemesis].needs
     if needs.certificates and not under_tls(workload):
@@ -112,7 +114,7 @@ def _against(workload: str, nemesis: str) -> str | None:
         return WRITES_LOST
     if needs.backups and not find_workload(workload).archives:
         return NO_BACKUPS
-    return SENSELESS.get((workload.removesuffix(TLS), nemesis))
+    return EXCLUDED_PAIRS.get((workload.removesuffix(TLS), nemesis))
 
 
 @dataclass
@@ -129,7 +131,7 @@ class Matrix:
     resume: bool
     again_failed: bool
     log: Callable[[str], None]
-    commit: str = field(default_factory=commit)
+    commit: str = field(default_factory=last_commit)
 
     @property
     def directory(self) -> Path:
@@ -143,12 +145,14 @@ class Matrix:
         """
         (self.directory / "runs").mkdir(parents=True, exist_ok=True)
         wanted = list(chosen)
-        known = {cell: outcome for cell in wanted if (outcome := self._known(cell)) is not None}
+        known = {
+            cell: outcome for cell in wanted if (outcome := self._stored_outcome(cell)) is not None
+        }
         todo = [cell for cell in wanted if cell not in known]
         Random(self.options.seed).shuffle(todo)
         progress = Progress(len(wanted), known.values(), self.parallel)
         self.log(f"{len(known)} of {len(wanted)} cells known, {len(todo)} to run: {self.directory}")
-        with ThreadPoolExecutor(self.parallel) as pool, Cells() as children:
+        with ThreadPoolExecutor(self.parallel) as pool, CellRunner() as children:
             runs = {pool.submit(self._run, children, cell): cell for cell in todo}
             try:
                 for ended in as_completed(runs):
@@ -160,7 +164,7 @@ class Matrix:
         (self.directory / "summary.md").write_text(summary(outcomes))
         return outcomes
 
-    def _known(self, cell: Cell) -> dict[str, Any] | None:
+    def _stored_outcome(self, cell: Cell) -> dict[str, Any] | None:
         if cell.reason is not None:
             fields = {"workload": cell.workload, "nemesis": cell.nemesis}
             return {**fields, "skipped": cell.reason}
@@ -173,7 +177,7 @@ class Matrix:
         again = self.again_failed and outcome["verdict"] != "valid"
         return None if again else outcome
 
-    def _run(self, children: Cells, cell: Cell) -> dict[str, Any]:
+    def _run(self, children: CellRunner, cell: Cell) -> dict[str, Any]:
         options = replace(
             self.options,
             workload=cell.workload,
@@ -181,7 +185,7 @@ class Matrix:
             seed=cell.seed(self.options.seed),
         )
         file = self.directory / f"{cell.name}.json"
-        earlier = self._put_aside(cell, file)
+        earlier = self._archive_earlier(cell, file)
         outcome = children.run(options, self.directory / "runs" / cell.name)
         if earlier:
             outcome["earlier"] = earlier
@@ -193,7 +197,7 @@ class Matrix:
         fresh.replace(file)
         return outcome
 
-    def _put_aside(self, cell: Cell, file: Path) -> list[dict[str, Any]]:
+    def _archive_earlier(self, cell: Cell, file: Path) -> list[dict[str, Any]]:
         """Preserve the files of an earlier run that was not valid, and return all such outcomes."""
         if not file.exists():
             return []
@@ -206,8 +210,8 @@ class Matrix:
         left = self.directory / "runs" / cell.name
         if left.exists():
             left.rename(kept)
-        told = {name: old.get(name) for name in ("verdict", "errors", "crashes", "operations")}
-        return [*earlier, {**told, "kept": str(kept)}]
+        excerpt = {name: old.get(name) for name in ("verdict", "errors", "crashes", "operations")}
+        return [*earlier, {**excerpt, "kept": str(kept)}]
 
 
 class Progress:
@@ -231,18 +235,18 @@ class Progress:
         each_s = (time.monotonic() - self._began_s) / self._fresh
         left_min = math.ceil(each_s * (self._total - done) / 60)
         return (
-            f"[{done:3}/{self._total}] {bar(done, self._total)} {operations:,} operations, "
-            f"{bad} not valid, {left_min} min left | {line(outcome)}"
+            f"[{done:3}/{self._total}] {progress_bar(done, self._total)} {operations:,} operations, "
+            f"{bad} not valid, {left_min} min left | {outcome_line(outcome)}"
         )
 
 
-def bar(done: int, total: int, width: int = 20) -> str:
+def progress_bar(done: int, total: int, width: int = 20) -> str:
     """Return a textual progress bar."""
     full = width * done // total
     return "#" * full + "." * (width - full)
 
 
-def line(outcome: Mapping[str, Any]) -> str:
+def outcome_line(outcome: Mapping[str, Any]) -> str:
     """Return a one-line summary of a cell's outcome."""
     title = f"{outcome['workload']} under {outcome['nemesis']}"
     if "skipped" in outcome:
@@ -254,7 +258,7 @@ def line(outcome: Mapping[str, Any]) -> str:
     )
 
 
-def passed(outcomes: Iterable[Mapping[str, Any]]) -> bool:
+def all_valid(outcomes: Iterable[Mapping[str, Any]]) -> bool:
     """Return whether every cell that ran is valid."""
     return all("skipped" in each or each["verdict"] == "valid" for each in outcomes)
 
@@ -284,5 +288,5 @@ def summary(outcomes: Iterable[Mapping[str, Any]]) -> str:
     total = sum(each["operations"]["total"] for each in ran)
     bad = sum(each["verdict"] != "valid" for each in ran)
     rows += ["", f"{len(ran)} cells, {total} operations, {bad} cells not valid.", ""]
-    rows += [f"- {line(each)}" for each in left_out]
+    rows += [f"- {outcome_line(each)}" for each in left_out]
     return "\n".join(rows) + "\n"

@@ -14,16 +14,16 @@ SECOND_NS = 1_000_000_000
 
 
 @dataclass(frozen=True)
-class Window:
+class FaultPeriod:
     """The period in which one fault was active, in nanoseconds since the start of the run."""
 
     start_ns: int
     stop_ns: int
 
 
-def windows(events: Iterable[Event]) -> list[Window]:
+def fault_periods(events: Iterable[Event]) -> list[FaultPeriod]:
     """Return the periods in which faults were active."""
-    found = []
+    periods = []
     began: int | None = None
     for event in events:
         if event.process != NEMESIS:
@@ -31,12 +31,12 @@ def windows(events: Iterable[Event]) -> list[Window]:
         if event.f == "start" and began is None:
             began = event.time_ns
         elif event.f == "stop" and began is not None:
-            found.append(Window(began, event.time_ns))
+            periods.append(FaultPeriod(began, event.time_ns))
             began = None
-    return found
+    return periods
 
 
-def counts(operations: Sequence[Operation]) -> dict[str, Any]:
+def operation_counts(operations: Sequence[Operation]) -> dict[str, Any]:
     """Return how many operations there were, by outcome and by kind."""
     outcomes = Counter(operation.type for operation in operations)
     kinds: dict[str, Counter[str]] = {}
@@ -56,14 +56,14 @@ def availability(events: Sequence[Event], operations: Sequence[Operation]) -> di
 
     The recovery time runs from the end of a fault to the first success of a request sent after it.
     """
-    faults = windows(events)
+    faults = fault_periods(events)
     during: Counter[bool] = Counter()
     calm: Counter[bool] = Counter()
     for operation in operations:
-        asked = operation.invocation.time_ns
-        faulty = any(fault.start_ns <= asked < fault.stop_ns for fault in faults)
+        invoked_ns = operation.invocation.time_ns
+        faulty = any(fault.start_ns <= invoked_ns < fault.stop_ns for fault in faults)
         (during if faulty else calm)[operation.is_ok] += 1
-    recovery = recoveries_s(faults, operations)
+    recovery = recovery_times_s(faults, operations)
     return {
         "faults": len(faults),
         "ok_share_during_faults": _share(during),
@@ -73,7 +73,7 @@ def availability(events: Sequence[Event], operations: Sequence[Operation]) -> di
     }
 
 
-def recoveries_s(faults: Iterable[Window], operations: Sequence[Operation]) -> list[float]:
+def recovery_times_s(faults: Iterable[FaultPeriod], operations: Sequence[Operation]) -> list[float]:
     """Return the recovery time of each fault that was followed by a successful operation."""
     times = [_recovery_s(fault.stop_ns, operations) for fault in faults]
     return [time for time in times if time is not None]

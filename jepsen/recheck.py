@@ -7,10 +7,10 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from jepsen.history import pair, read_history
-from jepsen.run import commit, verdict
+from jepsen.history import pair_events, read_history
+from jepsen.run import last_commit, verdict
 from jepsen.workloads import find_workload
-from jepsen.workloads.workload import Scale
+from jepsen.workloads.workload import RunSize
 
 
 def recheck(file: Path, check_limit_s: float) -> dict[str, Any]:
@@ -22,9 +22,11 @@ def recheck(file: Path, check_limit_s: float) -> dict[str, Any]:
     """
     outcome: dict[str, Any] = json.loads(file.read_text())
     events = read_history(outcome["history"])
-    scale = Scale(outcome["clients"], outcome["rate_per_s"], outcome["time_limit_s"], check_limit_s)
+    scale = RunSize(
+        outcome["clients"], outcome["rate_per_s"], outcome["time_limit_s"], check_limit_s
+    )
     workload = find_workload(outcome["workload"])(Random(0), scale)
-    results = [result.to_json() for result in workload.check(pair(events), events)]
+    results = [result.to_json() for result in workload.check(pair_events(events), events)]
     checkers = {result["checker"] for result in results}
     results += [each for each in outcome["results"] if each["checker"] not in checkers]
     before = {
@@ -36,7 +38,7 @@ def recheck(file: Path, check_limit_s: float) -> dict[str, Any]:
     outcome |= {
         "results": results,
         "verdict": verdict(results, outcome["errors"], outcome["crashes"]),
-        "tester_commit": commit("jepsen"),
+        "tester_commit": last_commit("jepsen"),
         "checked_before": [*outcome.get("checked_before", []), before],
     }
     fresh = file.with_suffix(".new")

@@ -20,23 +20,23 @@ from random import Random
 from typing import Any
 
 from jepsen.checkers.result import Result
-from jepsen.history import HistoryWriter, pair
-from jepsen.measure import availability, counts
+from jepsen.history import HistoryWriter, pair_events
+from jepsen.measure import availability, operation_counts
 from jepsen.nemesis import all_nemeses
-from jepsen.nemesis.calm import Calm
+from jepsen.nemesis.calm import NoFault
 from jepsen.nemesis.nemesis import Nemesis
-from jepsen.net.network import Network, choose
+from jepsen.net.network import Network, choose_network
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.equipment import NO_BACKUPS, WRITES_LOST, Equipment, Needs, missing
-from jepsen.nodes.ledger import Ledger
-from jepsen.nodes.process import NeverReady
-from jepsen.nodes.products import Product, Settings, product
+from jepsen.nodes.equipment import NO_BACKUPS, WRITES_LOST, NemesisNeeds, NodeSetup, why_cannot_run
+from jepsen.nodes.ledger import ResourceLedger
+from jepsen.nodes.process import NotReady
+from jepsen.nodes.products import Product, Settings, find_product
 from jepsen.report.page import write_report
-from jepsen.strangers import check_strangers
+from jepsen.strangers import check_invalid_clients
 from jepsen.workloads import find_workload, under_tls
 from jepsen.workloads.session import Session
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.workload import RunSize, Workload
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 RESULTS = "JEPSEN_RESULTS"
@@ -50,7 +50,7 @@ SERVICE_LIMIT_S = 30.0
 
 With six cells on two cores, servers that were all killed need up to 17 s to start.
 """
-EXPECTED_ENDS = frozenset({"corrupt", "corrupt-db"})
+NEMESES_ALLOWING_EXITS = frozenset({"corrupt", "corrupt-db"})
 """The nemeses under which a server may exit, because continuing would be the bug."""
 
 
@@ -90,14 +90,14 @@ def results_directory() -> Path:
     return Path(given) if given else Path("/var/tmp") / f"jepsen-results-{os.getuid()}"
 
 
-def commit(part: str = "dqlite_py") -> str:
+def last_commit(part: str = "dqlite_py") -> str:
     """Return the last commit that changed ``part``, with ``+`` for uncommitted changes."""
     git = ["git", "-C", str(REPOSITORY)]
     last = [*git, "log", "-1", "--format=%h", "--abbrev=12", "--", part]
-    found = subprocess.run(last, capture_output=True, text=True, check=False)
+    log = subprocess.run(last, capture_output=True, text=True, check=False)
     changes = [*git, "status", "--porcelain", "--", part]
     changed = subprocess.run(changes, capture_output=True, check=False)
-    return (found.stdout.strip() or "unknown") + ("+" if changed.stdout.strip() else "")
+    return (log.stdout.strip() or "unknown") + ("+" if changed.stdout.strip() else "")
 
 
 def execute(options: Options, progress: Callable[[str], None] = lambda _: None) -> dict[str, Any]:
@@ -108,7 +108,7 @@ def execute(options: Options, progress: Callable[[str], None] = lambda _: None) 
     directory = options.directory or results_directory() / "runs" / options.title
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True)
-    ledger = Ledger.claim()
+    ledger = ResourceLedger.claim()
     try:
         outcome = Run(options, directory, ledger, progress).execute()
     finally:
@@ -121,7 +121,11 @@ class Run:
     """Sets up, drives and checks one run."""
 
     def __init__(
-        self, options: Options, directory: Path, ledger: Ledger, progress: Callable[[str], None]
+        self,
+        options: Options,
+        directory: Path,
+        ledger: ResourceLedger,
+        progress: Callable[[str], None],
     ) -> None:
         self.options = options
         self.directory = directory
@@ -131,7 +135,7 @@ class Run:
         self._stopping = threading.Event()
         self._errors: list[str] = []
         self._results: list[Result] = []
-        self._scale = Scale(options.clients, options.rate_per_s, options.time_limit_s)
+        self._scale = RunSize(options.clients, options.rate_per_s, options.time_limit_s)
         self._workload: Workload = find_workload(options.workload)(
             Random(self._random.random()), self._scale
         )
@@ -141,8 +145,8 @@ class Run:
         options = self.options
         began_s = time.monotonic()
         began = {
-            "commit": commit(),
-            "tester_commit": commit("jepsen"),
+            "commit": last_commit(),
+            "tester_commit": last_commit("jepsen"),
             "date": datetime.now(UTC).isoformat(timespec="seconds"),
         }
         kind = all_nemeses()[options.nemesis]
@@ -151,11 +155,11 @@ class Run:
         joins = kind.needs.released or kind.needs.loses_writes
         together = options.seed % 2 == 1 and not joins
         lowered = self._workload.lowered_limits
-        server = product(options.product, options.fault, together=together, lowered=lowered)
-        network = choose(self._ledger, loopback=options.loopback)
+        server = find_product(options.product, options.fault, together=together, lowered=lowered)
+        network = choose_network(self._ledger, loopback=options.loopback)
         members = Path(tempfile.mkdtemp(prefix="jepsen-"))
         self._ledger.add("folders", str(members))
-        equipment = self._equip(kind.needs, server, network, members)
+        equipment = self._plan_setup(kind.needs, server, network, members)
         settings = Settings(
             snapshot_count=kind.needs.snapshot_count or Settings().snapshot_count,
             extra=self._workload.flags,
@@ -174,7 +178,7 @@ class Run:
             try:
                 cluster.start(kind.needs.members)
                 cluster.wait_leader()
-            except NeverReady as late:
+            except NotReady as late:
                 self._errors.append(f"the cluster never started: {late}")
             else:
 
@@ -183,13 +187,15 @@ class Run:
 
                 random = Random(self._random.random())
                 nemesis = kind(cluster, equipment, random, record)
-                self._drive(cluster, history, nemesis)
+                self._run_clients(cluster, history, nemesis)
             crashes = self._crashes(cluster)
-            logs = keep_logs(cluster, self.directory)
+            logs = copy_logs(cluster, self.directory)
             name = network.name
-        return began | self._judge(history, name, crashes, logs, began_s)
+        return began | self._check_history(history, name, crashes, logs, began_s)
 
-    def _equip(self, needs: Needs, server: Product, network: Network, members: Path) -> Equipment:
+    def _plan_setup(
+        self, needs: NemesisNeeds, server: Product, network: Network, members: Path
+    ) -> NodeSetup:
         """Return the setup that the members need. Raises CannotRun."""
         if self._workload.needs_sql and not server.serves_sql:
             network.close()
@@ -200,20 +206,22 @@ class Run:
         if needs.backups and not self._workload.archives:
             network.close()
             raise CannotRun(NO_BACKUPS)
-        needs = needs.combined_with(Needs(backups=self._workload.archives))
+        needs = needs.combined_with(NemesisNeeds(backups=self._workload.archives))
         package = self._workload.package
         if package is not None and find_spec(package) is None:
             network.close()
             raise CannotRun(f"{package} is not installed")
         secure = under_tls(self.options.workload)
-        reason = missing(needs, server, can_lose_packets=network.can_lose_packets, secure=secure)
+        reason = why_cannot_run(
+            needs, server, can_lose_packets=network.can_lose_packets, secure=secure
+        )
         if reason is not None:
             network.close()
             raise CannotRun(reason)
         certificates = Certificates(members / "certificates") if secure else None
-        return Equipment(needs, self._ledger, certificates, self._workload.login)
+        return NodeSetup(needs, self._ledger, certificates, self._workload.login)
 
-    def _drive(self, cluster: Cluster, history: HistoryWriter, nemesis: Nemesis) -> None:
+    def _run_clients(self, cluster: Cluster, history: HistoryWriter, nemesis: Nemesis) -> None:
         sessions = [
             Session(
                 number,
@@ -233,7 +241,7 @@ class Run:
         for thread in threads:
             thread.start()
         try:
-            self._torment(cluster, history, nemesis)
+            self._inject_faults(cluster, history, nemesis)
         finally:
             self._stopping.set()
             for thread in threads:
@@ -242,8 +250,10 @@ class Run:
         if self._recover(cluster):
             self._workload.close(sessions[0])
             if nemesis.equipment.certificates is not None:
-                asked = check_strangers(cluster.nodes, nemesis.equipment.certificates, history)
-                self._results.append(asked)
+                tls_result = check_invalid_clients(
+                    cluster.nodes, nemesis.equipment.certificates, history
+                )
+                self._results.append(tls_result)
         for session in sessions:
             session.close()
 
@@ -257,24 +267,24 @@ class Run:
             self._errors.append(traceback.format_exc())
             self._stopping.set()
 
-    def _torment(self, cluster: Cluster, history: HistoryWriter, nemesis: Nemesis) -> None:
+    def _inject_faults(self, cluster: Cluster, history: HistoryWriter, nemesis: Nemesis) -> None:
         """Start and stop faults until the time limit, with a quiet period before each."""
         limit_s = self.options.time_limit_s
         end_s = time.monotonic() + limit_s
         longest_s = min(6.0, max(1.0, limit_s / 5))
         name = self.options.nemesis
-        if isinstance(nemesis, Calm):
+        if isinstance(nemesis, NoFault):
             self._pause(limit_s, end_s)
             return
         try:
             while self._pause(longest_s / 2, end_s):
                 history.nemesis("start", name)
-                self._note(f"{name}: {nemesis.start()}", history)
+                self._record_detail(f"{name}: {nemesis.start()}", history)
                 self._pause(nemesis.random.uniform(longest_s / 2, longest_s), end_s)
-                self._note(f"{name} ended: {nemesis.stop()}", history)
+                self._record_detail(f"{name} ended: {nemesis.stop()}", history)
                 history.nemesis("stop", name)
                 self._await_service(cluster, end_s)
-        except NeverReady as late:
+        except NotReady as late:
             self._errors.append(f"nemesis {name}: {late}")
         finally:
             for node in cluster.nodes:
@@ -291,7 +301,7 @@ class Run:
                 return
             self._stopping.wait(0.1)
 
-    def _note(self, text: str, history: HistoryWriter) -> None:
+    def _record_detail(self, text: str, history: HistoryWriter) -> None:
         history.nemesis("detail", self.options.nemesis, text[:600])
         self._progress(text)
 
@@ -306,7 +316,7 @@ class Run:
                 node.start()
         try:
             cluster.wait_all_ready(RECOVERY_LIMIT_S)
-        except NeverReady as late:
+        except NotReady as late:
             self._errors.append(f"did not recover after all faults had ended: {late}")
             return False
         return True
@@ -314,11 +324,11 @@ class Run:
     def _crashes(self, cluster: Cluster) -> list[str]:
         for node in cluster.nodes:
             node.record_crash()
-        if self.options.nemesis in EXPECTED_ENDS:
+        if self.options.nemesis in NEMESES_ALLOWING_EXITS:
             return []
         return [f"{node.name} {crash}" for node in cluster.all_nodes for crash in node.crashes]
 
-    def _judge(
+    def _check_history(
         self,
         history: HistoryWriter,
         network: str,
@@ -326,7 +336,7 @@ class Run:
         bad_logs: list[str],
         began_s: float,
     ) -> dict[str, Any]:
-        operations = pair(history.events)
+        operations = pair_events(history.events)
         ran_s = time.monotonic() - began_s
         self._progress(f"checking {len(operations)} operations")
         checked = self._workload.check(operations, history.events) if operations else []
@@ -337,7 +347,7 @@ class Run:
             **options,
             "network": network,
             "verdict": verdict(results, self._errors, crashes),
-            "operations": counts(operations),
+            "operations": operation_counts(operations),
             "availability": availability(history.events, operations),
             "results": results,
             "errors": self._errors,
@@ -354,7 +364,7 @@ class Run:
         return outcome
 
 
-def keep_logs(cluster: Cluster, directory: Path) -> list[str]:
+def copy_logs(cluster: Cluster, directory: Path) -> list[str]:
     """Copy the server logs to the results, and return those with a traceback or panic."""
     bad = []
     for node in cluster.all_nodes:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import HistoryWriter
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.process import NodeProcess
@@ -16,7 +16,7 @@ from jepsen.nodes.process import NodeProcess
 TIMEOUT_S = 3.0
 
 
-def check_strangers(
+def check_invalid_clients(
     nodes: Iterable[NodeProcess], certificates: Certificates, history: HistoryWriter
 ) -> Result:
     """Send a request to every member with each kind of invalid credentials.
@@ -30,7 +30,7 @@ def check_strangers(
             result.operations += 1
             try:
                 revision = client.revision(timeout_s=TIMEOUT_S)
-            except Refused:
+            except RpcFailed:
                 continue
             finally:
                 client.close()

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from jepsen.history import INFO, Operation, pair, read_history
-from jepsen.matrix import Cell, cells, line
-from jepsen.measure import recoveries_s, windows
-from jepsen.nodes.machine import described
+from jepsen.history import INFO, Operation, pair_events, read_history
+from jepsen.matrix import Cell, outcome_line, select_cells
+from jepsen.measure import fault_periods, recovery_times_s
+from jepsen.nodes.machine import describe_machine
 from jepsen.workloads import all_workloads
 
 NO_SERVICE = ("UNAVAILABLE:", "DEADLINE_EXCEEDED:", "CANCELLED:", "UNKNOWN:", "INTERNAL:")
@@ -45,7 +45,7 @@ AVAILABILITY_COLUMNS = (
 
 
 @dataclass
-class Service:
+class AvailabilityStats:
     """Availability and recovery times, accumulated over any number of runs."""
 
     cells: int = 0
@@ -58,22 +58,22 @@ class Service:
     def add_history(self, history: str) -> None:
         """Add the operations of a history."""
         events = read_history(history)
-        operations = pair(events)
-        faults = windows(events)
+        operations = pair_events(events)
+        faults = fault_periods(events)
         self.cells += 1
         self.operations += len(operations)
         self.faults += len(faults)
-        self.recoveries_s += recoveries_s(faults, operations)
+        self.recoveries_s += recovery_times_s(faults, operations)
         for operation in operations:
             asked = operation.invocation.time_ns
             faulty = any(fault.start_ns <= asked < fault.stop_ns for fault in faults)
             counted = self.during if faulty else self.otherwise
             counted["all"] += 1
             counted["ok"] += operation.is_ok
-            counted["answered"] += answered(operation)
+            counted["answered"] += got_response(operation)
 
 
-def answered(operation: Operation) -> bool:
+def got_response(operation: Operation) -> bool:
     """Return whether the server responded to an operation, counting refusals."""
     if operation.completion is None or operation.type == INFO:
         return False
@@ -83,7 +83,7 @@ def answered(operation: Operation) -> bool:
     return error is None or not any(code in error for code in NO_SERVICE)
 
 
-def page(outcomes: Sequence[Mapping[str, Any]]) -> str:
+def summary_page(outcomes: Sequence[Mapping[str, Any]]) -> str:
     """Return the page as Markdown. This reads the history of every cell that ran."""
     ran = [each for each in outcomes if "skipped" not in each]
     parts = ["# Results of the Jepsen matrix", "", _about(ran), ""]
@@ -94,21 +94,21 @@ def page(outcomes: Sequence[Mapping[str, Any]]) -> str:
     return "\n".join(parts)
 
 
-def read_outcomes(folder: Path) -> list[dict[str, Any]]:
+def read_outcomes(directory: Path) -> list[dict[str, Any]]:
     """Return the outcomes of a matrix in cell order, including the cells left out."""
-    found = []
-    for cell in cells():
-        file = folder / f"{cell.name}.json"
+    outcomes = []
+    for cell in select_cells():
+        file = directory / f"{cell.name}.json"
         if cell.reason is not None:
-            found.append(_without(cell, cell.reason))
+            outcomes.append(_skipped_outcome(cell, cell.reason))
         elif file.exists():
-            found.append(json.loads(file.read_text()))
+            outcomes.append(json.loads(file.read_text()))
         else:
-            found.append(_without(cell, NOT_RUN))
-    return found
+            outcomes.append(_skipped_outcome(cell, NOT_RUN))
+    return outcomes
 
 
-def _without(cell: Cell, reason: str) -> dict[str, Any]:
+def _skipped_outcome(cell: Cell, reason: str) -> dict[str, Any]:
     return {"workload": cell.workload, "nemesis": cell.nemesis, "skipped": reason}
 
 
@@ -133,7 +133,7 @@ def _about(ran: Sequence[Mapping[str, Any]]) -> str:
 - Verdicts: {", ".join(f"{count} {verdict}" for verdict, count in verdicts.most_common())};
   {violations} violations, {verdicts["unknown"]} undecided.
 - Server at commit {_values(ran, "commit")}, tester at {_values(ran, "tester_commit")}; {when}.
-- {described()}; network: {_values(ran, "network")}; {_values(ran, "clients")} clients, of whom
+- {describe_machine()}; network: {_values(ran, "network")}; {_values(ran, "clients")} clients, of whom
   {_values(ran, "rate_per_s")} operations a second together were wanted in each cell.
 - {_load(ran)}
 - Made by `python -m jepsen summary`."""
@@ -178,10 +178,10 @@ def _cell(outcome: Mapping[str, Any] | None) -> str:
 
 
 def _availability(ran: Sequence[Mapping[str, Any]]) -> list[str]:
-    services: dict[str, Service] = {}
+    services: dict[str, AvailabilityStats] = {}
     for each in ran:
         if Path(each.get("history", "")).is_file():
-            services.setdefault(each["nemesis"], Service()).add_history(each["history"])
+            services.setdefault(each["nemesis"], AvailabilityStats()).add_history(each["history"])
     rows = [AVAILABILITY_TEXT, f"| {' | '.join(AVAILABILITY_COLUMNS)} |"]
     rows.append("|---" + "|---:" * (len(AVAILABILITY_COLUMNS) - 1) + "|")
     for nemesis, service in sorted(services.items()):
@@ -208,14 +208,14 @@ def _recovery(times_s: Sequence[float]) -> str:
 def _exceptions(ran: Sequence[Mapping[str, Any]]) -> list[str]:
     rows = []
     for each in ran:
-        told = [f"first {old['verdict']}, run again" for old in each.get("earlier", ())]
+        notes = [f"first {old['verdict']}, run again" for old in each.get("earlier", ())]
         for old in each.get("checked_before", ()):
             if old["verdict"] == each["verdict"] == "valid":
                 continue
             why = "; ".join(map(str, old["undecided"])) or f"{old['violations']} violations"
-            told.append(f"first {old['verdict']} ({why}), the same history checked again")
-        if told or each["verdict"] != "valid":
-            rows.append(f"- {line(each)}{''.join(f'; {text}' for text in told)}")
+            notes.append(f"first {old['verdict']} ({why}), the same history checked again")
+        if notes or each["verdict"] != "valid":
+            rows.append(f"- {outcome_line(each)}{''.join(f'; {text}' for text in notes)}")
     return rows or ["None."]
 
 

@@ -22,18 +22,20 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-FOLDERS: Final = ("dqlite_py", "tests", "jepsen", "bench")
+SOURCE_DIRECTORIES: Final = ("dqlite_py", "tests", "jepsen", "bench")
 SERVER: Final = "dqlite_py/__main__.py"
-STARTS_SERVERS: Final = "tests/kit/products.py"
-FIRST: Final = "tests/integration/test_start_and_stop.py"  # a smoke test, which always runs first
+SERVER_LAUNCHER: Final = "tests/kit/products.py"
+SMOKE_TEST: Final = (
+    "tests/integration/test_start_and_stop.py"  # a smoke test, which always runs first
+)
 # It saturates the CPUs and forbids elections and timeouts, so no other test may run beside it.
-ALONE: Final = "tests/jepsen/test_harness_noisy.py"
-OF_TOOLS: Final = ("jepsen", "bench")
-PASSED: Final = Path(sys.prefix) / "tools-passed.json"
+EXCLUSIVE_TEST: Final = "tests/jepsen/test_harness_noisy.py"
+TOOL_DIRECTORIES: Final = ("jepsen", "bench")
+PASSED_DIGESTS_FILE: Final = Path(sys.prefix) / "tools-passed.json"
 PROCESSES: Final = 4  # two per core on a small machine, since server tests wait half of the time
 
 
-def imports(sources: Mapping[str, str]) -> dict[str, set[str]]:
+def import_graph(sources: Mapping[str, str]) -> dict[str, set[str]]:
     """Return, for each Python file, the files among ``sources`` that it imports."""
     by_module = {
         path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): path
@@ -55,25 +57,25 @@ def _names(tree: ast.Module) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-def reached(start: Iterable[str], ways: Mapping[str, set[str]]) -> list[str]:
+def reachable(start: Iterable[str], graph: Mapping[str, set[str]]) -> list[str]:
     """Return the nodes of ``graph`` that are reachable from ``start``, nearest first."""
-    found: dict[str, None] = {}
-    edge = set(start)
-    while edge:
-        found |= dict.fromkeys(sorted(edge))
-        edge = {one for path in edge for one in ways.get(path, ())} - found.keys()
-    return list(found)
+    visited: dict[str, None] = {}
+    frontier = set(start)
+    while frontier:
+        visited |= dict.fromkeys(sorted(frontier))
+        frontier = {one for path in frontier for one in graph.get(path, ())} - visited.keys()
+    return list(visited)
 
 
-def nearest(changed: Iterable[str], sources: Mapping[str, str]) -> list[str]:
+def affected_tests(changed: Iterable[str], sources: Mapping[str, str]) -> list[str]:
     """Return the test modules that a change may concern, the nearest first.
 
     A changed data file under tests/ affects the tests of its directory. Any other non-Python file
     affects the modules that mention its name.
     """
     importers = defaultdict(set)
-    for path, imported in imports(sources).items():
-        for one in imported | ({SERVER} if path == STARTS_SERVERS else set()):
+    for path, imported in import_graph(sources).items():
+        for one in imported | ({SERVER} if path == SERVER_LAUNCHER else set()):
             importers[one].add(path)
     start = set()
     for path in changed:
@@ -85,10 +87,10 @@ def nearest(changed: Iterable[str], sources: Mapping[str, str]) -> list[str]:
         else:
             start |= {one for one, text in sources.items() if Path(path).name in text}
     own = {f"tests/{Path(path).parts[1]}/" for path in start if path.startswith("dqlite_py/")}
-    tests = [path for path in reached(start, importers) if is_test(path)]
+    tests = [path for path in reachable(start, importers) if is_test(path)]
 
     def rank(path: str) -> int:
-        return 0 if path == FIRST else 1 if path in start or path.startswith(tuple(own)) else 2
+        return 0 if path == SMOKE_TEST else 1 if path in start or path.startswith(tuple(own)) else 2
 
     return sorted(tests, key=rank)
 
@@ -109,18 +111,18 @@ def changed_files() -> list[str]:
     return [*git("diff", "--name-only", since), *new]
 
 
-def digests(sources: Mapping[str, str]) -> dict[str, str]:
+def tool_digests(sources: Mapping[str, str]) -> dict[str, str]:
     """Return, for each tool, a digest of its sources, its tests and everything they import."""
-    imported = imports(sources)
-    found = {}
-    for tool in OF_TOOLS:
+    imported = import_graph(sources)
+    digest_by_tool = {}
+    for tool in TOOL_DIRECTORIES:
         own = (f"{tool}/", f"tests/{tool}/")
-        files = reached((path for path in sources if path.startswith(own)), imported)
+        files = reachable((path for path in sources if path.startswith(own)), imported)
         content = hashlib.sha256()
         for path in sorted(files):
             content.update(f"{path}\0{sources[path]}\0".encode())
-        found[tool] = content.hexdigest()
-    return found
+        digest_by_tool[tool] = content.hexdigest()
+    return digest_by_tool
 
 
 def run(tests: Sequence[str], *more: str) -> int:
@@ -132,16 +134,18 @@ def run(tests: Sequence[str], *more: str) -> int:
 
 def run_all(sources: Mapping[str, str], options: Sequence[str]) -> int:
     """Run all tests. Those that start servers go first, because they take longest."""
-    now = digests(sources)
-    passed = json.loads(PASSED.read_text()) if PASSED.exists() else {}
-    left_out = tuple(f"tests/{tool}/" for tool in OF_TOOLS if passed.get(tool) == now[tool])
+    now = tool_digests(sources)
+    passed = json.loads(PASSED_DIGESTS_FILE.read_text()) if PASSED_DIGESTS_FILE.exists() else {}
+    left_out = tuple(f"tests/{tool}/" for tool in TOOL_DIRECTORIES if passed.get(tool) == now[tool])
     tests = [path for path in sources if is_test(path) and not path.startswith(left_out)]
-    alone_code = run([ALONE], "--numprocesses", "0", *options) if ALONE in tests else 0
-    tests = [path for path in tests if path != ALONE]
+    alone_code = (
+        run([EXCLUSIVE_TEST], "--numprocesses", "0", *options) if EXCLUSIVE_TEST in tests else 0
+    )
+    tests = [path for path in tests if path != EXCLUSIVE_TEST]
     code = run(sorted(tests, key=lambda path: "pytest.mark.process" not in sources[path]), *options)
     code = code or alone_code
     if code == 0:
-        PASSED.write_text(json.dumps(now))
+        PASSED_DIGESTS_FILE.write_text(json.dumps(now))
     return code
 
 
@@ -151,18 +155,18 @@ def main() -> int:
     parser.add_argument("--changed", action="store_true", help="only what changed since main")
     parser.add_argument("--seconds", type=int, default=100, help="for what changed (100)")
     parser.add_argument("--allowed-skips", metavar="FILE", help="see tests/kit/requirements.py")
-    given = parser.parse_args()
-    options = [f"--allowed-skips={given.allowed_skips}"] if given.allowed_skips else []
+    arguments = parser.parse_args()
+    options = [f"--allowed-skips={arguments.allowed_skips}"] if arguments.allowed_skips else []
     sources = {
         str(path.relative_to(ROOT)): path.read_text(errors="replace")
-        for folder in FOLDERS
+        for folder in SOURCE_DIRECTORIES
         for pattern in ("*.py", "*.gz")
         for path in sorted((ROOT / folder).rglob(pattern))
     }
-    if not given.changed:
+    if not arguments.changed:
         return run_all(sources, options)
-    tests = [path for path in nearest(changed_files(), sources) if path != ALONE]
-    return run(tests, "-q", "--seconds", str(given.seconds), *options) if tests else 0
+    tests = [path for path in affected_tests(changed_files(), sources) if path != EXCLUSIVE_TEST]
+    return run(tests, "-q", "--seconds", str(arguments.seconds), *options) if tests else 0
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.run import digests, nearest
+from tests.run import affected_tests, tool_digests
 
 SOURCES = {
     "dqlite_py/__main__.py": "from dqlite_py.server import start",
@@ -19,20 +19,20 @@ SOURCES = {
 
 
 def test_the_nearest_tests_of_a_change_come_first() -> None:
-    assert nearest(["dqlite_py/kv/store.py"], SOURCES) == [
+    assert affected_tests(["dqlite_py/kv/store.py"], SOURCES) == [
         "tests/kv/test_shop.py",  # of the same package
         "tests/api/test_put.py",
         "tests/server/test_start.py",  # through a process
     ]
-    assert nearest(["tests/api/test_put.py"], SOURCES) == ["tests/api/test_put.py"]
-    assert nearest(["docs/flags.md"], SOURCES) == ["tests/server/test_start.py"]
-    assert nearest(["tests/kv/data.gz"], SOURCES) == ["tests/kv/test_shop.py"]
-    assert nearest(["LICENSE"], SOURCES) == []
+    assert affected_tests(["tests/api/test_put.py"], SOURCES) == ["tests/api/test_put.py"]
+    assert affected_tests(["docs/flags.md"], SOURCES) == ["tests/server/test_start.py"]
+    assert affected_tests(["tests/kv/data.gz"], SOURCES) == ["tests/kv/test_shop.py"]
+    assert affected_tests(["LICENSE"], SOURCES) == []
 
 
 def test_a_tool_has_changed_if_anything_that_it_imports_has() -> None:
-    before = digests(SOURCES)
-    assert digests(SOURCES | {"dqlite_py/kv/store.py": "x = 1"}) == before
-    after = digests(SOURCES | {"jepsen/client.py": "x = 1"})
+    before = tool_digests(SOURCES)
+    assert tool_digests(SOURCES | {"dqlite_py/kv/store.py": "x = 1"}) == before
+    after = tool_digests(SOURCES | {"jepsen/client.py": "x = 1"})
     assert after["jepsen"] != before["jepsen"]
     assert after["bench"] == before["bench"]

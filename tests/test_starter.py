@@ -20,7 +20,7 @@ def test_a_forked_server_has_output_signals_and_an_exit_code(
         monkeypatch.delenv(name, raising=False)
     with (tmp_path / "log").open("wb") as log:
         wrong = starter.start([*starter.PROGRAM, "--no-such-flag"], log)
-        assert isinstance(wrong, starter.Forked)
+        assert isinstance(wrong, starter.ForkedProcess)
         assert wrong.wait(60.0) == 2
         ports = [f"--listen-{one}-urls=http://127.0.0.1:0" for one in ("client", "peer")]
         killed = starter.start([*starter.PROGRAM, f"--data-dir={tmp_path}/data", *ports], log)

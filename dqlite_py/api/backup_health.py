@@ -31,7 +31,7 @@ def assess_backups(backups: BackupHealth, replica: Replica) -> list[BackupDestin
     if not backups.destinations:
         return []
     data_bytes = replica.db_size_bytes + sum(
-        one.size_bytes for one in replica.databases.list_databases()
+        database.size_bytes for database in replica.databases.list_databases()
     )
     return assess_backups_at(backups, data_bytes, time.time())
 

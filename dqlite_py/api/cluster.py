@@ -34,9 +34,9 @@ class _ClusterHandlers:
         added = await self._replica.add_member(list(request.peerURLs), is_learner=request.isLearner)
         members = self._replica.members()
         # Report the member as it is listed: a member added as a voter starts as a learner.
-        member = next((one for one in members if one.id == added.id), added)
+        member = next((record for record in members if record.id == added.id), added)
         response = rpc.MemberAddResponse(
-            member=member_to_pb(member), members=[member_to_pb(one) for one in members]
+            member=member_to_pb(member), members=[member_to_pb(record) for record in members]
         )
         return self._headers.fill(response)
 

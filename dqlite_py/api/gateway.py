@@ -383,9 +383,9 @@ class _GatewayResponder:
         """Return a ``send`` function for a streaming handler: one JSON line per message."""
 
         async def send_line(message: Any) -> None:
-            for one in as_message_list(message):
+            for item in as_message_list(message):
                 sent[route.path] += 1
-                await self._line(f'{{"result":{await self._json(route, one)}}}\n')
+                await self._line(f'{{"result":{await self._json(route, item)}}}\n')
 
         return send_line
 

@@ -66,12 +66,12 @@ def _range(path: str, service: KvService, headers: HeaderFiller) -> Route:
         request = rpc.RangeRequest.FromString(message)
         if request.range_end:
             return None
-        promise = headers.fill_when_done(service.range(request, None))
-        if isinstance(promise, Promise) and promise.done() and not promise.needs_retry:
-            encoded: bytes = promise.result().SerializeToString()
+        filled = headers.fill_when_done(service.range(request, None))
+        if isinstance(filled, Promise) and filled.done() and not filled.needs_retry:
+            encoded: bytes = filled.result().SerializeToString()
             if len(encoded) <= MAX_FAST_PATH_RESPONSE_BYTES:
                 return encoded
-        return promise
+        return filled
 
     return make_route(
         path + "Range",

@@ -81,7 +81,7 @@ class ClientPortServer:
             ClientPortConfig(
                 setting,
                 ended,
-                connection_limits=connection_limits(open_files.current_limit(), memory_bytes),
+                connection_limits=connection_limits(open_files.descriptor_limit(), memory_bytes),
             )
         )
         self.connections = self._port.connections

@@ -196,7 +196,7 @@ def _databases(replica: Replica) -> MetricGetters:
     listed = replica.databases.list_databases
     return {
         "dqlite_databases": lambda: len(listed()),
-        "dqlite_databases_size_in_bytes": lambda: sum(one.size_bytes for one in listed()),
+        "dqlite_databases_size_in_bytes": lambda: sum(database.size_bytes for database in listed()),
     }
 
 
@@ -341,8 +341,10 @@ def _backups(backups: BackupHealth, replica: Replica) -> MetricGetters:
 
     def flags(field_suffix: str, *operations: str) -> Callable[[], MetricValues]:
         return lambda: {
-            (one.setting, operation): bool(getattr(one, f"{operation}_{field_suffix}"))
-            for one in assessed()
+            (destination.setting, operation): bool(
+                getattr(destination, f"{operation}_{field_suffix}")
+            )
+            for destination in assessed()
             for operation in operations
         }
 
@@ -351,10 +353,12 @@ def _backups(backups: BackupHealth, replica: Replica) -> MetricGetters:
         "dqlite_backup_failing": flags("error", "snapshot", "archive", "retention"),
         "dqlite_backup_overdue": flags("overdue", "snapshot", "archive"),
         "dqlite_backup_last_snapshot_timestamp_seconds": lambda: {
-            (one.setting,): one.snapshot_unix_s for one in assessed()
+            (destination.setting,): destination.snapshot_unix_s for destination in assessed()
         },
         "dqlite_backup_archive_lag_seconds": lambda: {
-            (one.setting,): one.archive_lag_s for one in assessed() if one.archive_interval_s
+            (destination.setting,): destination.archive_lag_s
+            for destination in assessed()
+            if destination.archive_interval_s
         },
         "dqlite_backup_clock_unreliable": lambda: bool(backups.clock_error),
     }
@@ -390,9 +394,9 @@ def _clients(sources: MetricSources) -> MetricGetters:
 def _certificates(dates: ExpiryMonitor) -> MetricGetters:
     return {
         "dqlite_tls_certificate_expiry_timestamp_seconds": lambda: {
-            (one.port, one.kind, one.name): one.not_after_s
-            for one in dates.validities()
-            if one.kind != CRL
+            (validity.port, validity.kind, validity.name): validity.not_after_s
+            for validity in dates.validities()
+            if validity.kind != CRL
         }
     }
 

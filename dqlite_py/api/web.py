@@ -69,7 +69,7 @@ class WebApp:
         sql: PathHandler | None = None,
     ) -> None:
         self._pages = pages
-        self._handlers = [one for one in (gateway, sql) if one is not None]
+        self._handlers = [handler for handler in (gateway, sql) if handler is not None]
         self._origins = frozenset(origins)
         self._hosts = frozenset(hosts)
 

@@ -123,7 +123,7 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
     """
     _free_import_state()
     gc.freeze()  # exclude the imported objects from garbage collection
-    open_files.raise_limit()
+    open_files.raise_descriptor_limit()
     memory.configure_malloc()
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     process = ServerProcess(config, reload)

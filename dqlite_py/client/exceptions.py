@@ -16,14 +16,14 @@ from typing import Final
 from dqlite_py.pb import sql_pb2
 
 CLOSED_MESSAGE = "Cannot operate on a closed database."  # sqlite3's text, which programs match
-TOO_BIG = (18, "SQLITE_TOOBIG")
+TOOBIG_CODE_AND_NAME = (18, "SQLITE_TOOBIG")
 _TOO_LARGE = re.compile(r"message larger than max \((\d+) vs\. (\d+)\)")
-BUSY = (5, "SQLITE_BUSY")
-BUSY_SNAPSHOT = 517
-INTERRUPT = (9, "SQLITE_INTERRUPT")
+BUSY_CODE_AND_NAME = (5, "SQLITE_BUSY")
+SQLITE_BUSY_SNAPSHOT = 517
+INTERRUPT_CODE_AND_NAME = (9, "SQLITE_INTERRUPT")
 INTERRUPTED_MESSAGE = "interrupted"  # a server that stops a statement by itself appends the reason
 # The server has rolled the transaction back: it blocked other writers too long, or lost its leader.
-ABORT_ROLLBACK = 516
+SQLITE_ABORT_ROLLBACK = 516
 
 
 class Warning(sqlite3.Warning):  # noqa: A001 - PEP 249's name
@@ -116,14 +116,14 @@ def parse_too_large_error(text: str) -> DataError | None:
     return DataError(
         f"a statement and its values of {sizes[1]} bytes are too large, {sizes[2]} are allowed: "
         "blobopen() writes a value in pieces, --max-request-bytes of the servers allows more",
-        *TOO_BIG,
+        *TOOBIG_CODE_AND_NAME,
     )
 
 
 def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
     """Return the PEP 249 exception for an SQLite error that a server has reported."""
     kind = _CLASS_BY_RESULT_CODE.get(error.code & 0xFF, DatabaseError)
-    if error.code in {BUSY_SNAPSHOT, ABORT_ROLLBACK}:
+    if error.code in {SQLITE_BUSY_SNAPSHOT, SQLITE_ABORT_ROLLBACK}:
         kind = TransactionLost
     return kind(error.message, error.code, error.name, error.offset)
 
@@ -131,9 +131,9 @@ def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
 CREATE_HINT: Final = "create=true makes it, or --create of dqlite-py sql"
 LOGIN_HINT: Final = ": connect with user and password"
 # The messages of servers that have no quorum or are overloaded.
-TIMED_OUT: Final = "etcdserver: request timed out"
-NO_LEADER: Final = "etcdserver: no leader"
-PERMISSION_DENIED: Final = "etcdserver: permission denied"
+TIMED_OUT_MESSAGE: Final = "etcdserver: request timed out"
+NO_LEADER_MESSAGE: Final = "etcdserver: no leader"
+PERMISSION_DENIED_MESSAGE: Final = "etcdserver: permission denied"
 STATUS_HINT: Final = ": `dqlite-py status --cluster` says what is wrong"
 
 
@@ -149,14 +149,14 @@ def is_no_such_database(error: Error) -> bool:
 
 def is_permission_denied(error: Error) -> bool:
     """Return whether ``error`` reports that the user lacks permission for a call or its rows."""
-    return str(error) == PERMISSION_DENIED or error.sqlite_errorname == "SQLITE_AUTH"
+    return str(error) == PERMISSION_DENIED_MESSAGE or error.sqlite_errorname == "SQLITE_AUTH"
 
 
 def locked_error(reason: str) -> OperationalError:
     """Return the SQLITE_BUSY exception for a transaction that could not begin in time."""
     return OperationalError(
         f"database is locked: another transaction goes on, or most servers do not answer; {reason}",
-        *BUSY,
+        *BUSY_CODE_AND_NAME,
     )
 
 
@@ -167,13 +167,13 @@ def sqlite_error(message: str) -> OperationalError:
 
 def interrupted_error() -> OperationalError:
     """Return the exception for a statement that ``Connection.interrupt`` has stopped."""
-    return OperationalError(INTERRUPTED_MESSAGE, *INTERRUPT)
+    return OperationalError(INTERRUPTED_MESSAGE, *INTERRUPT_CODE_AND_NAME)
 
 
 def read_conflict_error() -> TransactionLost:
     """Return the exception for a transaction whose earlier reads are no longer current."""
     return TransactionLost(
         "the database has changed since this transaction read it; run the transaction again",
-        BUSY_SNAPSHOT,
+        SQLITE_BUSY_SNAPSHOT,
         "SQLITE_BUSY_SNAPSHOT",
     )

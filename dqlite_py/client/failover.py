@@ -37,7 +37,7 @@ TRANSIENT_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
 NOT_EXECUTED_MESSAGES = {"etcdserver: no leader", "etcdserver: too many requests"}
 NO_DATABASE_MESSAGE = "dqlite: no such database"
 AUTH_DISABLED_MESSAGE = "etcdserver: authentication is not enabled"
-WRONG_PASSWORD = "etcdserver: authentication failed, invalid user ID or password"  # noqa: S105
+WRONG_PASSWORD_MESSAGE = "etcdserver: authentication failed, invalid user ID or password"  # noqa: S105
 EMPTY_USER_MESSAGE = "etcdserver: user name is empty"
 STALE_TOKEN_MESSAGES = {
     "etcdserver: invalid auth token",
@@ -273,10 +273,10 @@ def _to_driver_error(failure: CallFailed, may_have_run: bool, database: str) -> 
     if (refused := exceptions.parse_too_large_error(failure.detail)) is not None:
         return refused
     kind = ERROR_CLASS_BY_CODE.get(failure.code, exceptions.OperationalError)
-    if failure.detail == WRONG_PASSWORD:
+    if failure.detail == WRONG_PASSWORD_MESSAGE:
         kind = exceptions.OperationalError
     if failure.detail == EMPTY_USER_MESSAGE:
         return kind(f"{EMPTY_USER_MESSAGE}{exceptions.LOGIN_HINT}")
-    if failure.detail in {exceptions.TIMED_OUT, exceptions.NO_LEADER}:
+    if failure.detail in {exceptions.TIMED_OUT_MESSAGE, exceptions.NO_LEADER_MESSAGE}:
         return kind(f"{failure.detail}{exceptions.STATUS_HINT}")
     return kind(failure.detail or failure.code)

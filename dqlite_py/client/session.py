@@ -325,9 +325,9 @@ class DriverSession:
             return await ClientTransaction.start(self.servers, begin, first)
         except exceptions.OperationalError as error:
             if str(error).startswith(
-                exceptions.TIMED_OUT
+                exceptions.TIMED_OUT_MESSAGE
             ):  # the leader did not get the write lock in time
-                raise exceptions.locked_error(exceptions.TIMED_OUT) from None
+                raise exceptions.locked_error(exceptions.TIMED_OUT_MESSAGE) from None
             raise
 
     async def _fence_abandoned_write(self) -> None:

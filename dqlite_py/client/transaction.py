@@ -22,7 +22,7 @@ Request = sql_pb2.TransactRequest
 
 # Limits of the history for a replay. A larger transaction is lost when its leader changes.
 MAX_REPLAY_REQUESTS, MAX_REPLAY_BYTES = 1000, 4 << 20
-BEGIN_SEQUENCE = 1
+BEGIN_SEQUENCE_NUMBER = 1
 SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
 # The response of an older leader to a batch. It leaves the transaction open.
 UNKNOWN_REQUEST_MESSAGE = "a transaction begins once, and a request says what it wants"
@@ -81,7 +81,7 @@ class ClientTransaction:
         self._commit_status = ""  # the gRPC status of a failed commit
         self._servers = servers
         self._stream = stream
-        self._sequence = BEGIN_SEQUENCE  # of the latest request
+        self._sequence = BEGIN_SEQUENCE_NUMBER  # of the latest request
         self._pending: Request | None = None  # the statement that has no response yet
         self._history: list[tuple[Request, Any]] = []
         self._history_bytes = 0
@@ -96,9 +96,9 @@ class ClientTransaction:
         The request ``first`` is sent together with Begin to save a round trip; ``result`` returns
         its result.
         """
-        requests = [Request(begin=begin, sequence=BEGIN_SEQUENCE)]
+        requests = [Request(begin=begin, sequence=BEGIN_SEQUENCE_NUMBER)]
         if first is not None:
-            first.sequence = BEGIN_SEQUENCE + 1
+            first.sequence = BEGIN_SEQUENCE_NUMBER + 1
             requests.append(first)
         stream, response = await _open(servers, requests)
         begun = cls(servers, begin, stream, response.version)
@@ -207,7 +207,7 @@ class ClientTransaction:
                 or str(error) == exceptions.INTERRUPTED_MESSAGE
             )
             # As in sqlite3, a statement that does not compile begins no implicit transaction.
-            foreseen |= self.begin.implicit and self._sequence == BEGIN_SEQUENCE + 1
+            foreseen |= self.begin.implicit and self._sequence == BEGIN_SEQUENCE_NUMBER + 1
             self.is_lost = not (self.is_open or foreseen)
             try:
                 raise error
@@ -412,7 +412,7 @@ async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[C
             raise
         if response is None:
             raise CallFailed("UNAVAILABLE", "the server ended the transaction at once")
-        if not _matches(response, BEGIN_SEQUENCE):
+        if not _matches(response, BEGIN_SEQUENCE_NUMBER):
             stream.cancel()
             raise CallFailed("INTERNAL", SEQUENCE_MISMATCH_MESSAGE)
         if response.HasField("error"):

@@ -115,14 +115,14 @@ def witness_rejection_reason(members: Sequence[Member], older: Sequence[Member])
     ``older`` are the members that are not known to support witnesses.
     """
     if older:
-        names = ", ".join(one.name or f"{one.id:x}" for one in older)
+        names = ", ".join(member.name or f"{member.id:x}" for member in older)
         return f"upgrade {names} first, or start it: all members must know what a witness is"
-    if witness := next((one for one in members if one.is_witness), None):
+    if witness := next((member for member in members if member.is_witness), None):
         return (
             f"the cluster has the witness {witness.name} already, and a second one would bring "
             f"nothing; if that one is gone, run `dqlite-py member remove {witness.id:x}` before"
         )
-    servers = sum(not one.stays_learner for one in members)
+    servers = sum(not member.stays_learner for member in members)
     if servers == 1:
         return "a witness needs two servers, and there is one: let the second server join first"
     if servers % 2:
@@ -307,7 +307,7 @@ class JoinService:
         vote can have been lost.
         """
         members, own = self._replica.members(), self._replica.member_id
-        others = [one for one in members if not one.is_learner and one.id != own]
+        others = [member for member in members if not member.is_learner and member.id != own]
         decision = decide_admission(members, request) if len(others) == 1 else None
         if not isinstance(decision, ResumeMember) or decision.member != others[0]:
             return None
@@ -355,7 +355,7 @@ class JoinService:
     def _warn_if_witness_redundant(self) -> None:
         """Log a warning if the number of servers is now odd, which makes the witness useless."""
         members = self._replica.members()
-        witness = next((one for one in members if one.is_witness), None)
+        witness = next((member for member in members if member.is_witness), None)
         if witness is not None and len(members) % 2 == 0:
             log.warning(
                 "the witness brings nothing to an odd number of servers",
@@ -466,15 +466,17 @@ class PeerProbeService:
 
     def _describe_cluster(self, candidate: BootstrapCandidate, token: str) -> list[Any]:
         replica, origin = self._replica, self._origin
-        has_place = origin is not None and origin.member_with_disk(candidate.disk_id) is not None
+        is_founding_member = (
+            origin is not None and origin.member_with_disk(candidate.disk_id) is not None
+        )
         return [
             "settled",
             replica.cluster_id,
             replica.member_id,
             replica.applied_index,
-            [one.id for one in replica.members()],
-            origin.to_list() if origin is not None and has_place else None,
-            token if has_place else "",
+            [member.id for member in replica.members()],
+            origin.to_list() if origin is not None and is_founding_member else None,
+            token if is_founding_member else "",
         ]
 
     async def _admit(self, candidate: BootstrapCandidate, token: str) -> list[Any]:
@@ -496,7 +498,7 @@ class PeerProbeService:
             "entered",
             response.cluster_id,
             response.member_id,
-            [join_protocol.portable_member_record(one) for one in response.members],
+            [join_protocol.portable_member_record(member) for member in response.members],
             None if self._origin is None else self._origin.to_list(),
             token,
         ]

@@ -347,7 +347,7 @@ class ClusterBootstrap:
                 return None
 
     async def _probe_all(self) -> Mapping[str, ProbeReply]:
-        others = [one for one in self._roster.servers if one[0] != self._own.name]
+        others = [server for server in self._roster.servers if server[0] != self._own.name]
         async with asyncio.TaskGroup() as tasks:
             probes = {
                 name: tasks.create_task(self._probe_server(name, urls)) for name, urls in others
@@ -441,7 +441,7 @@ class ClusterBootstrap:
     ) -> InitialState:
         return joiner_state(
             MemberIdentity(cluster_id, member_id, self._own.name),
-            [unpack_member(one) for one in members],
+            [unpack_member(member) for member in members],
             self._credential.cluster_token(token),
             None if origin is None else ClusterOrigin.from_list(origin),
         )

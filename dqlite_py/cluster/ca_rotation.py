@@ -55,7 +55,9 @@ class CaSurvey:
 
     def names_where(self, condition: Callable[[MemberCaStatus], bool]) -> str:
         """Return the names of the members whose status meets ``condition``."""
-        return ", ".join(sorted(name for name, each in self.statuses.items() if condition(each)))
+        return ", ".join(
+            sorted(name for name, status in self.statuses.items() if condition(status))
+        )
 
     def servers_with_key(self, ca: x509.Certificate) -> list[str]:
         """Return the URLs of the servers that have the key of ``ca``."""
@@ -78,7 +80,7 @@ def survey_members(urls: Sequence[str], token: ClusterToken) -> CaSurvey:
                 result.failures[name] = outcome
             else:
                 result.statuses[name] = outcome
-        listed = tuple(member for each in result.statuses.values() for member in each.members)
+        listed = tuple(member for status in result.statuses.values() for member in status.members)
     return result
 
 

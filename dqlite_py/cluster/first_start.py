@@ -308,8 +308,8 @@ def create_single_member_cluster(
     """
     own = config.member
     if wrong := _initial_cluster_mismatch(own, config.join):
-        as_it_is = "it must have this server as --name and --initial-advertise-peer-urls say"
-        raise InvalidSetting(setting="initial-cluster", reason=f"{wrong}; {as_it_is}")
+        requirement = "it must have this server as --name and --initial-advertise-peer-urls say"
+        raise InvalidSetting(setting="initial-cluster", reason=f"{wrong}; {requirement}")
     given = config.join.token
     token = ClusterToken.parse(given) if given else ClusterToken.generate(random_bytes)
     member_id = ids.derive_member_id(own.advertise_peer_urls, config.join.cluster_token)
@@ -364,7 +364,9 @@ def has_mutual_peer_tls(side: TlsConfig, peer_urls: Sequence[str]) -> bool:
     """
     endpoints = [Endpoint.parse("peer-urls", url) for url in peer_urls]
     return (
-        side.has_key_pair and bool(side.trusted_ca_file) and all(one.uses_tls for one in endpoints)
+        side.has_key_pair
+        and bool(side.trusted_ca_file)
+        and all(endpoint.uses_tls for endpoint in endpoints)
     )
 
 

@@ -53,7 +53,9 @@ class ClusterOrigin:
 
     def member_with_disk(self, disk_id: bytes) -> Member | None:
         """Return the founding member that had this disk id, or None."""
-        return next((one for one in self.members if self.disk_ids.get(one.id) == disk_id), None)
+        return next(
+            (member for member in self.members if self.disk_ids.get(member.id) == disk_id), None
+        )
 
     def to_list(self) -> list[Any]:
         """Return the record as plain values for msgpack or JSON."""
@@ -177,12 +179,12 @@ def founder_state(own: Member, origin: ClusterOrigin, token: ClusterToken) -> In
 
     All founding members start from the same manifest.
     """
-    first, *_ = members = sorted(origin.members, key=lambda one: one.id)
+    first, *_ = members = sorted(origin.members, key=lambda member: member.id)
     alone = bootstrap_manifest(origin.cluster_id, first)
     catalog = replace(catalogs.decode(alone.payload), members=tuple(members))
     manifest = replace(
         alone,
-        conf_state=ConfState(voters=tuple(one.id for one in members)),
+        conf_state=ConfState(voters=tuple(member.id for member in members)),
         payload=catalogs.encode(catalog),
     )
     return InitialState(

@@ -221,7 +221,8 @@ def _response_fields(response: JoinResponse) -> _Field:
 
 def _member_fields(members: Iterable[Member]) -> _Field:
     return tuple(
-        (one.id, one.name, one.peer_urls, one.client_urls, int(one.is_learner)) for one in members
+        (member.id, member.name, member.peer_urls, member.client_urls, int(member.is_learner))
+        for member in members
     )
 
 

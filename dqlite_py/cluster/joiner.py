@@ -347,7 +347,7 @@ async def establish_trust(endpoint: Endpoint, token: ClusterToken, own: TlsFiles
 
 def _establish(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> ServerTrust:
     try:
-        authorities = _authorities(endpoint, token, own)
+        authorities = _trusted_cas(endpoint, token, own)
         context = authority.client_context_for_bundle(authorities.decode("ascii"), own)
         with authority.connect_tls(endpoint.host, endpoint.port, context) as server:
             refusal = authority.probe_client_cert_over_http2(server, endpoint.host)
@@ -363,11 +363,11 @@ def _establish(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> Server
             reason=f"the authorities for {endpoint} are not PEM certificates"
         ) from error
     if refusal:
-        raise StartRefused(reason=_not_accepted(endpoint, own, refusal))
+        raise StartRefused(reason=_rejected_certificate_message(endpoint, own, refusal))
     return ServerTrust(authorities, TlsFiles(own.certificate, own.key))
 
 
-def _not_accepted(endpoint: Endpoint, own: TlsFiles, refusal: str) -> str:
+def _rejected_certificate_message(endpoint: Endpoint, own: TlsFiles, refusal: str) -> str:
     shown = f"the certificate {own.certificate}" if own.certificate else "no certificate"
     return (
         f"the server at {endpoint} was shown {shown} and refuses: {refusal}; give one for clients "
@@ -375,7 +375,7 @@ def _not_accepted(endpoint: Endpoint, own: TlsFiles, refusal: str) -> str:
     )
 
 
-def _authorities(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> bytes:
+def _trusted_cas(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> bytes:
     given = authority.read_pem(TlsFiles(ca_bundle=own.ca_bundle))[0] or b""
     if not token.ca_sha256:
         return given or authority.system_ca_bundle()

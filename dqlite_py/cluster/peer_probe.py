@@ -166,7 +166,7 @@ async def _authenticate(
         case [str(magic), int(version), bytes(nonce), str(token_id), *_] if (
             magic == PEER_PROBE_MAGIC and len(nonce) == NONCE_BYTES
         ):
-            key = next((one for one in keys if one.token_id == token_id), None)
+            key = next((candidate for candidate in keys if candidate.token_id == token_id), None)
         case _:
             raise FrameError("no visit")
     if version != PROBE_PROTOCOL_VERSION:
@@ -174,8 +174,8 @@ async def _authenticate(
     if key is None:
         raise await _reject(stream, _wrong_credential_reason(token_id, keys))
     nonces = nonce, random_bytes(NONCE_BYTES)
-    proof_here = key.compute_proof(_LABEL_CHALLENGE, nonces)
-    stream.write(encode_frame(["challenge", nonces[1], proof_here]))
+    own_proof = key.compute_proof(_LABEL_CHALLENGE, nonces)
+    stream.write(encode_frame(["challenge", nonces[1], own_proof]))
     match decode_frame_body(await read_frame_body(stream, MAX_REQUEST_BYTES)):
         case ["request", bytes(content), bytes(proof)]:
             _check(
@@ -190,7 +190,7 @@ async def _authenticate(
 
 def _wrong_credential_reason(token_id: str, keys: Sequence[ProbeKey]) -> str:
     """Return the rejection message for a prober whose credential matches none of ``keys``."""
-    if token_id and any(one.token_id for one in keys):
+    if token_id and any(key.token_id for key in keys):
         return "its --token is another one"
     if token_id:
         return "it was started without --token"
@@ -213,7 +213,7 @@ async def _linger(stream: Stream) -> None:
 def _decode_reply(body: bytes) -> list[Any]:
     match decode_frame_body(body):
         case ["rejected", str(reason), *_]:
-            shown = "".join(one for one in reason if one.isprintable())
+            shown = "".join(char for char in reason if char.isprintable())
             raise ProbeRejected(shown[:MAX_REASON_LENGTH])
         case content:
             return content

@@ -206,7 +206,9 @@ class CertificateProvisioner:
             status = ca_status.query_ca_status(self._machine.own_peer_url, self._token)
         except EnrollmentFailed:
             return []  # it is stopped
-        return [url for each in status.members if each.id != status.member_id for url in each.urls]
+        return [
+            url for member in status.members if member.id != status.member_id for url in member.urls
+        ]
 
 
 def give_ca_keys_to_server_user(directory: CertificateDirectory, owner_uid: int) -> None:

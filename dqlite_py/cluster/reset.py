@@ -73,13 +73,15 @@ class SurvivingMember:
     @property
     def own_member(self) -> Member | None:
         """This member's own record, or None if it has been removed from the cluster."""
-        return next((one for one in self.members if one.id == self.identity.member_id), None)
+        return next(
+            (member for member in self.members if member.id == self.identity.member_id), None
+        )
 
     @property
     def other_members(self) -> tuple[Member, ...]:
         """The other members of the old cluster, ordered by name."""
-        others = [one for one in self.members if one.id != self.identity.member_id]
-        return tuple(sorted(others, key=lambda one: one.name))
+        others = [member for member in self.members if member.id != self.identity.member_id]
+        return tuple(sorted(others, key=lambda member: member.name))
 
 
 def inspect_survivor(datadir: DataDir, disk: Disk) -> SurvivingMember:
@@ -170,9 +172,9 @@ def finish_interrupted_reset(datadir: DataDir, disk: Disk) -> bool:
     datadir.store_identity(identity)
     origin = load_origin(datadir)
     if origin is not None:  # the other founding members must not start in the new cluster
-        kept = tuple(one for one in origin.members if one.id == identity.member_id)
+        kept = tuple(member for member in origin.members if member.id == identity.member_id)
         store_origin(datadir, replace(origin, cluster_id=cluster_id, members=kept, disk_ids={}))
-    _branch(datadir, disk, cluster_id)
+    _store_lineage(datadir, disk, cluster_id)
     _remove_others(datadir, disk)
     datadir.store_state_file(RESET_FLAG_FILE, {})
     _store_reset_record(datadir, cluster_id, former, done=True)
@@ -194,7 +196,7 @@ def _load_reset_record(datadir: DataDir) -> tuple[int, list[int], bool]:
     """Return the new cluster id, the former cluster ids, and whether the reset is complete."""
 
     def parse(fields: Any) -> tuple[int, list[int], bool]:
-        former = [int(one, 16) for one in fields["former"]]
+        former = [int(cluster_id, 16) for cluster_id in fields["former"]]
         return int(fields["cluster_id"], 16), former, bool(fields["done"])
 
     return load_parsed_state_file(datadir, RESET_FILE, parse) or (0, [], True)
@@ -242,7 +244,7 @@ def _entries(storage: RaftStorage, index: int, last: int) -> Iterator[Entry]:
         index += len(batch)
 
 
-def _branch(datadir: DataDir, disk: Disk, cluster_id: int) -> None:
+def _store_lineage(datadir: DataDir, disk: Disk, cluster_id: int) -> None:
     """Store the new cluster id and its lineage. Ordering: before the log is appended to."""
     manifest = load_manifest(datadir, disk)
     catalog = catalogs.decode(manifest.payload)
@@ -270,7 +272,7 @@ def _remove_others(datadir: DataDir, disk: Disk) -> None:
         # Like a new leader, start with an empty entry, which aborts an incomplete multi-part
         # transaction.
         contents = [(EntryKind.NORMAL, b""), *map(encode_conf_change, changes)]
-        entries = _without_changes(storage, state.commit + 1, own)
+        entries = _void_membership_changes(storage, state.commit + 1, own)
         entries += [
             Entry(term, index, kind, data) for index, (kind, data) in enumerate(contents, last + 1)
         ]
@@ -279,17 +281,17 @@ def _remove_others(datadir: DataDir, disk: Disk) -> None:
     storage.close()
 
 
-def _without_changes(storage: RaftStorage, index: int, own: Member) -> list[Entry]:
+def _void_membership_changes(storage: RaftStorage, index: int, own: Member) -> list[Entry]:
     """Return the log from the first membership change since ``index``, with the changes voided.
 
     These changes were never known to be committed, and one of them may remove this member. Each is
     replaced by a no-op change, because an empty entry would abort multi-part transactions.
     """
-    nothing = encode_conf_change(ConfChange(ConfChangeKind.UPDATE_NODE, own.id, _context(own)))
+    noop_change = encode_conf_change(ConfChange(ConfChangeKind.UPDATE_NODE, own.id, _context(own)))
     entries: list[Entry] = []
     for entry in _entries(storage, index, storage.last_index()):
         if entry.kind is not EntryKind.NORMAL:
-            entries.append(Entry(entry.term, entry.index, *nothing))
+            entries.append(Entry(entry.term, entry.index, *noop_change))
         elif entries:
             entries.append(entry)
     return entries

@@ -122,7 +122,9 @@ def is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
 
 def to_pem(*certificates: x509.Certificate) -> bytes:
     """Return certificates as one PEM file."""
-    return b"".join(each.public_bytes(serialization.Encoding.PEM) for each in certificates)
+    return b"".join(
+        certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates
+    )
 
 
 def _self_signed(

@@ -238,14 +238,14 @@ def detect_protocol(first: bytes) -> DetectedProtocol:
     line without an HTTP version is not HTTP, and the connection is closed without a response. RFC
     9113 section 3.4 requires that for an invalid preface, and etcd does the same.
     """
-    known = first[: len(frames.PREFACE)]
-    if frames.PREFACE.startswith(known):
+    prefix = first[: len(frames.PREFACE)]
+    if frames.PREFACE.startswith(prefix):
         return (
             DetectedProtocol.HTTP_2
-            if len(known) >= PROTOCOL_DETECTION_BYTES
+            if len(prefix) >= PROTOCOL_DETECTION_BYTES
             else DetectedProtocol.UNDECIDED
         )
-    if known.startswith(frames.PREFACE[:PROTOCOL_DETECTION_BYTES]):
+    if prefix.startswith(frames.PREFACE[:PROTOCOL_DETECTION_BYTES]):
         return DetectedProtocol.HTTP_2
     line, end, _ = first.lstrip(b"\r\n")[:MAX_REQUEST_LINE_BYTES].partition(b"\n")
     if line and not 0x21 <= line[0] <= 0x7E:

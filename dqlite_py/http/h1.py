@@ -253,17 +253,17 @@ class Http1Protocol(asyncio.Protocol):
 
     async def _try_fast_path(self) -> FastPathExchange | None:
         """Return the next request's exchange if it can be parsed without h11, otherwise None."""
-        wire, limits, client = self._transport, self._limits, self._client_address
+        transport, limits, client = self._transport, self._limits, self._client_address
         peer = self._secure, self._certificate_name, client
-        result = parse_simple_request(wire.buffered_input, limits.max_header_bytes, *peer)
+        result = parse_simple_request(transport.buffered_input, limits.max_header_bytes, *peer)
         if isinstance(result, int) and 0 < result <= limits.read_ahead_bytes:
-            await wire.wait_for_bytes(result, BODY_ARRIVAL_WAIT_S)
-            result = parse_simple_request(wire.buffered_input, limits.max_header_bytes, *peer)
+            await transport.wait_for_bytes(result, BODY_ARRIVAL_WAIT_S)
+            result = parse_simple_request(transport.buffered_input, limits.max_header_bytes, *peer)
         if isinstance(result, int):
             return None
         request, size_bytes = result
-        wire.consume(size_bytes)
-        return FastPathExchange(wire, request)
+        transport.consume(size_bytes)
+        return FastPathExchange(transport, request)
 
     async def _serve_fast_path(self, exchange: FastPathExchange) -> bool:
         self._exchange = exchange
@@ -617,10 +617,10 @@ class RequestBodyReader:
     """
 
     def __init__(
-        self, connection: h11.Connection, wire: BufferedTransport, limits: Http1Limits
+        self, connection: h11.Connection, transport: BufferedTransport, limits: Http1Limits
     ) -> None:
         self._connection = connection
-        self._wire = wire
+        self._transport = transport
         self._limits = limits
         self.timeout = BodyTimeout(limits.body_timeout_s, limits.min_body_bytes_per_s)
         self.is_broken = False  # if so, further input on the connection cannot be parsed
@@ -631,7 +631,7 @@ class RequestBodyReader:
     async def __anext__(self) -> bytes:
         if self._connection.they_are_waiting_for_100_continue and not self.timeout.is_disabled:
             proceed = h11.InformationalResponse(status_code=100, headers=[], reason="Continue")
-            await self._wire.write(self._connection.send(proceed) or b"")
+            await self._transport.write(self._connection.send(proceed) or b"")
         while self._connection.their_state is h11.SEND_BODY:
             try:
                 event = self._connection.next_event()
@@ -660,7 +660,7 @@ class RequestBodyReader:
 
     async def _read(self) -> bytes:
         try:
-            return await self.timeout.wait(self._wire.read())
+            return await self.timeout.wait(self._transport.read())
         except BodyReadError:
             self.is_broken = True
             raise
@@ -672,12 +672,12 @@ class H11Exchange:
     def __init__(
         self,
         connection: h11.Connection,
-        wire: BufferedTransport,
+        transport: BufferedTransport,
         request: WebRequest,
         body: RequestBodyReader,
     ) -> None:
         self._connection = connection
-        self._wire = wire
+        self._transport = transport
         self._body = body
         self._is_head = request.method == "HEAD"
         self.close_after = False  # send "connection: close", and close after the response
@@ -707,20 +707,20 @@ class H11Exchange:
         data = self._connection.send(head)
         self.status = status
         self._body.timeout.is_disabled = True
-        await self._wire.write(data or b"")
+        await self._transport.write(data or b"")
 
     async def write(self, data: bytes) -> None:
         """Send a chunk of the response body, waiting while the output buffer is full."""
         assert self.status, "an answer starts before its body"
         if data and not self._is_head:
-            await self._wire.write(self._connection.send(h11.Data(data=data)) or b"")
+            await self._transport.write(self._connection.send(h11.Data(data=data)) or b"")
 
     async def finish(self) -> None:
         """End the response.
 
         Raises h11.LocalProtocolError if its length differs from content-length.
         """
-        await self._wire.write(self._connection.send(h11.EndOfMessage()) or b"")
+        await self._transport.write(self._connection.send(h11.EndOfMessage()) or b"")
 
 
 def encode_error_response(connection: h11.Connection, status: int, reason: str) -> bytes:

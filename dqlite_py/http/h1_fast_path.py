@@ -89,11 +89,11 @@ _parse_head_cached: Final = lru_cache(maxsize=256)(_parse_head)
 class FastPathExchange:
     """A fast-path request and its ``WebResponse``. A short response is sent in a single write."""
 
-    def __init__(self, wire: ResponseWriter, request: WebRequest) -> None:
+    def __init__(self, writer: ResponseWriter, request: WebRequest) -> None:
         self.request = request
         self.close_after = False  # send "connection: close", and close after the response
         self.status = 0  # 0 until the response has started
-        self._writer = wire
+        self._writer = writer
         self._head = b""  # buffered until the first write
         self._left_bytes: int | None = None  # None for chunked encoding
 

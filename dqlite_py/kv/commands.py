@@ -163,7 +163,7 @@ class KvCommand:
         self.compare_and_put = update
 
 
-def is_quick(command: KvCommand) -> bool:
+def is_quick_command(command: KvCommand) -> bool:
     """Return whether executing the command touches only a few rows.
 
     This is true for a put, a lease grant, and a transaction with a few operations on single keys,

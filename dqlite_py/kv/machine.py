@@ -72,7 +72,7 @@ class EtcdStateMachine:
     has_derived_state = True
     on_results = write_intent = None
 
-    can_run_inline = staticmethod(commands.is_quick)
+    can_run_inline = staticmethod(commands.is_quick_command)
     encode_command = staticmethod(commands.encode_command)
     decode_command = staticmethod(commands.decode_command)
     encode_result = staticmethod(commands.encode_response)

@@ -55,13 +55,13 @@ class FairQuota:
     """
 
     def __init__(self, capacity: int) -> None:
-        self.free = capacity  # negative after an acquisition larger than what was left
+        self.free_capacity = capacity  # negative after an acquisition larger than what was left
         self._held: dict[Tenant | str, int] = {}  # by tenant, and by the name of a user
         self._waiters: dict[Tenant, deque[tuple[int, asyncio.Future[None]]]] = {}
 
     def try_acquire(self, tenant: Tenant, amount: int = 1) -> bool:
         """Acquire ``amount`` if the tenant is below its share; return whether that succeeded."""
-        held, free, user = self._held, self.free, tenant.user
+        held, free, user = self._held, self.free_capacity, tenant.user
         own = held.get(tenant, 0)
         if own >= free:
             return False
@@ -71,7 +71,7 @@ class FairQuota:
                 return False
             held[user] = of_user + amount
         held[tenant] = own + amount
-        self.free = free - amount
+        self.free_capacity = free - amount
         return True
 
     def acquire_or_raise(self, tenant: Tenant, amount: int = 1) -> None:
@@ -102,7 +102,7 @@ class FairQuota:
             rest = held.pop(account, 0) - amount
             if rest:
                 held[account] = rest
-        self.free += amount
+        self.free_capacity += amount
         while self._waiters and any(map(self._grant_next, list(self._waiters))):
             pass
 

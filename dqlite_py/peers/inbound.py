@@ -271,10 +271,12 @@ class InboundRegistry:
         try:
             async with asyncio.timeout(self._limits.handshake_timeout_s):
                 try:
-                    begun = await stream.read_exactly(1)
+                    first_byte = await stream.read_exactly(1)
                 except ConnectionError:  # closed before its first byte, so it was only a port check
                     return None
-                body = await read_frame_body(stream, self._limits.max_handshake_frame_bytes, begun)
+                body = await read_frame_body(
+                    stream, self._limits.max_handshake_frame_bytes, first_byte
+                )
                 probe_handler = self.probe_handler if is_peer_probe(body) else None
                 hello = None if probe_handler else await self._handshaker.accept(stream, body)
                 if hello is not None and (rejection := self._check_hello(hello)) is not None:

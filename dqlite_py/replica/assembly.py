@@ -280,7 +280,9 @@ class ReplicaComponents:
 
     def _build_periodic_checks(self) -> None:
         env, raft, membership = self.env, self.raft, self.membership
-        self.addresses = PeerUrlPublisher(env, self.settings.peer_urls, self.peer_view, self.router)
+        self.peer_url_publisher = PeerUrlPublisher(
+            env, self.settings.peer_urls, self.peer_view, self.router
+        )
         self.address_lookup = AddressLookup(self.transport, self.router)
         self._one_way_link_handoff = OneWayLinkHandoff(
             env, self.peer_view, self.leadership, membership

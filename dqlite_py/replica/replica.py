@@ -55,7 +55,7 @@ class Replica:
         self.member_id, self.cluster_id = components.member_id, components.cluster_id
         self.stats = ReplicaStats(components)
         self.databases = components.user_databases
-        self.peer_url_publisher = components.addresses
+        self.peer_url_publisher = components.peer_url_publisher
         self.write = components.router.write
         self.read_barrier: Callable[[], Awaitable[None]] = components.read_barrier.wait
         self.call_leader = components.router.call_leader
@@ -213,9 +213,9 @@ class Replica:
         transport, settings = self._components.transport, self._components.settings
         connected = transport.connected_peers() | transport.inbound_members()
         known = {
-            member_id: introduction.product_version
-            for member_id, introduction in transport.peer_infos().items()
-            if member_id in connected and introduction.product_version
+            member_id: peer_info.product_version
+            for member_id, peer_info in transport.peer_infos().items()
+            if member_id in connected and peer_info.product_version
         }
         return known | (
             {self.member_id: settings.product_version} if settings.product_version else {}
@@ -227,8 +227,8 @@ class Replica:
         The version is empty if the member does not report it, or has not connected since this one
         started.
         """
-        introductions = self._components.transport.peer_infos()
-        known = {member_id: one.sqlite_version for member_id, one in introductions.items()}
+        peer_infos = self._components.transport.peer_infos()
+        known = {member_id: one.sqlite_version for member_id, one in peer_infos.items()}
         known[self.member_id] = SQLITE_VERSION
         return {member.id: known.get(member.id, "") for member in self.members()}
 

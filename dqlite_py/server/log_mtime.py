@@ -26,4 +26,4 @@ def preserve_log_mtime(directory: str) -> Iterator[float]:
 def _segments(directory: str) -> list[str]:
     if not os.path.isdir(directory):
         return []
-    return [one.path for one in os.scandir(directory) if one.name.endswith(".seg")]
+    return [entry.path for entry in os.scandir(directory) if entry.name.endswith(".seg")]

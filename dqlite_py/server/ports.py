@@ -194,7 +194,7 @@ class ServerPorts:
     ) -> None:
         endpoints = _endpoints(urls)
         for secure, tls in ((False, None), (True, self._tls)):
-            addresses = [one.address for one in endpoints if one.uses_tls is secure]
+            addresses = [endpoint.address for endpoint in endpoints if endpoint.uses_tls is secure]
             await server.start(addresses, tasks, tls)
 
     async def close(self, grace_s: float) -> None:

@@ -58,8 +58,8 @@ def _report_lines(
             f"Running with no newer data, and no longer members: {', '.join(running)}. Stop "
             "them now."
         )
-    became = f"Cluster {own.cluster_id:x} is {cluster_id:x} now, with {own.name} alone."
-    return [*lines, became]
+    summary = f"Cluster {own.cluster_id:x} is {cluster_id:x} now, with {own.name} alone."
+    return [*lines, summary]
 
 
 def format_utc(unix_s: float) -> str:
@@ -118,14 +118,14 @@ async def probe_other_members(
     Raises InvalidSetting if that flag names no other member.
     """
     assert datadir.identity is not None
-    ids = {key: one.id for one in others for key in (one.name, f"{one.id:x}")}
+    ids = {key: member.id for member in others for key in (member.name, f"{member.id:x}")}
     if unknown := [name for name in config.reset.ignored_members if name not in ids]:
         raise InvalidSetting(
             setting="cluster-reset-ignore",
             reason=f"{unknown[0]} is not the name or id of another member of this cluster",
         )
     ignored = {ids[name] for name in config.reset.ignored_members}
-    own_troubles = "".join(
+    own_problems = "".join(
         f", and this server's {dated.path} {trouble}"
         for dated, trouble in security.renewal.expiry_monitor.problems()
         if dated.port == "peer"
@@ -136,7 +136,7 @@ async def probe_other_members(
             return probe
         if probe.member.id in ignored:
             return replace(probe, state=ProbeOutcome.UNREACHABLE, error=f"ignored: {probe.error}")
-        return replace(probe, error=probe.error + own_troubles)
+        return replace(probe, error=probe.error + own_problems)
 
     prober = MemberProber(datadir.identity, token, TcpNetwork(security.peer_tls))
     return list(map(adjusted, await prober.probe_all(others, dict(config.join.initial_cluster))))

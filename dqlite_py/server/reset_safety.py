@@ -175,14 +175,14 @@ def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbe
     if (
         witness is not None
         and witness.log_extent is not None
-        and all(one.log_extent for one in servers)
+        and all(server.log_extent for server in servers)
     ):
         is_ahead = all(witness.log_extent.recency_key > log.recency_key for log in server_logs)
-        hands_over = any(_can_catch_up(log, witness.log_extent) for log in server_logs)
-        if is_ahead and not (has_majority and hands_over):
+        can_catch_up = any(_can_catch_up(log, witness.log_extent) for log in server_logs)
+        if is_ahead and not (has_majority and can_catch_up):
             return _only_witness_has_more(survivor, witness, witness.log_extent)
     if has_majority:
-        return _majority_is_there(running, len(voters), witness)
+        return _majority_running_message(running, len(voters), witness)
     return _better_survivor(survivor, servers) or _unknown_logs(running)
 
 
@@ -216,7 +216,7 @@ def _only_witness_has_more(
     )
 
 
-def _majority_is_there(
+def _majority_running_message(
     running: Sequence[MemberProbeResult], voters: int, witness: MemberProbeResult | None
 ) -> str:
     names = ", ".join(probe.label for probe in running if not probe.member.is_learner)

@@ -107,7 +107,9 @@ def _initial_state(
 
 def _fingerprint(manifest: SnapshotManifest, revisions: RevisionBump) -> str:
     """Return a hash of the state that a rollback produces, to recognize a repeated command."""
-    databases = [(one.name, one.sha256, one.quota_bytes) for one in manifest.databases]
+    databases = [
+        (database.name, database.sha256, database.quota_bytes) for database in manifest.databases
+    ]
     facts = manifest.origin.cluster_id, manifest.origin.index, databases, revisions.amount
     return sha256(repr(facts).encode()).hexdigest()
 

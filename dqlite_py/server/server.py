@@ -28,7 +28,7 @@ from dqlite_py.server.services import ServerServices
 from dqlite_py.server.startup import ClusterMembership, open_or_join_cluster
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.system.clock import SystemClock
-from dqlite_py.system.disk import TimedDisk
+from dqlite_py.system.disk import SyncTimingDisk
 from dqlite_py.system.network import TcpNetwork
 from dqlite_py.system.threads import ThreadWorkerFactory
 from dqlite_py.version import PRODUCT_VERSION
@@ -63,7 +63,7 @@ async def run_server(stop: asyncio.Event, config: ServerConfig, host: HostProgra
     StartRefused or InvalidSetting if the server cannot start, and Fatal if it must not continue.
     """
     counters = ServerCounters()
-    disk = TimedDisk(f"{config.member.data_dir}/raft", counters.wal_fsync_s.observe)
+    disk = SyncTimingDisk(f"{config.member.data_dir}/raft", counters.wal_fsync_s.observe)
     serving = asyncio.ensure_future(_build_and_run(config, disk, counters, stop, host))
     stopping = asyncio.ensure_future(stop.wait())
     try:
@@ -81,7 +81,7 @@ async def run_server(stop: asyncio.Event, config: ServerConfig, host: HostProgra
 
 async def _build_and_run(
     config: ServerConfig,
-    disk: TimedDisk,
+    disk: SyncTimingDisk,
     counters: ServerCounters,
     stop: asyncio.Event,
     host: HostProgram,
@@ -92,17 +92,17 @@ async def _build_and_run(
     membership = await open_or_join_cluster(config, disk, counters.count_tls_failure, stop)
     workers = ThreadWorkerFactory(asyncio.get_running_loop())
     network = TcpNetwork(membership.tls.peer_tls, reuse_port=config.serving.reuse_port)
-    world = ReplicaSeams(SystemClock(), workers, disk, network, SystemRandom())
+    seams = ReplicaSeams(SystemClock(), workers, disk, network, SystemRandom())
     machine = EtcdStateMachine()
     limits = _replica_limits(config, host.direct_readers)
     try:
         settings = _replica_settings(config, membership, limits)
         with preserve_log_mtime(membership.datadir.raft_path):
-            parts = await assemble_replica(membership.datadir, machine, world, settings)
+            parts = await assemble_replica(membership.datadir, machine, seams, settings)
         if membership.token.former is not None:
             parts.transport.accept_former_secret(membership.token.former.key)
         replica = Replica(parts)
-        services = ServerServices(config, membership, replica, machine, world, limits)
+        services = ServerServices(config, membership, replica, machine, seams, limits)
         _serve_enrollment(config, membership, replica, machine)
         ports = ServerPorts(
             config, membership.tls, replica, machine, services, counters, membership.token
@@ -315,8 +315,8 @@ class Server:
     def _removed_message(self) -> str:
         directory, join = self.config.member.data_dir, self.config.join
         # The same command line can rejoin.
-        knows_others = join.server or len(join.initial_cluster) > 1
-        how = "again" if knows_others else "with --server and --token"
+        has_peers = join.server or len(join.initial_cluster) > 1
+        how = "again" if has_peers else "with --server and --token"
         return (
             f"{MEMBER_REMOVED_MESSAGE}; to let this server join again as a new member, "
             f"move {directory} away and start it {how}"

@@ -124,7 +124,9 @@ def load_server_tls(
     pairs = _self_signed_factories(config, datadir)
     files = {port: _files(side, pairs.get(port)) for port, side in sides.items() if side.enabled}
     clients, authority, peers = None, None, None
-    enrollment = EnrollmentService.for_ca_files(*(each.ca_bundle for each in files.values()))
+    enrollment = EnrollmentService.for_ca_files(
+        *(tls_files.ca_bundle for tls_files in files.values())
+    )
     if "client" in files:
         clients = _client_port_context(
             settings.client, files["client"], policy, refusals["client"], enrollment
@@ -160,7 +162,9 @@ def _periodic_work(
     Enrollment requests run them too.
     """
     contexts = [clients] if peers is None else [clients, peers.server_context, peers.client_context]
-    work = [each.close_untrusted for each in contexts if isinstance(each, ReloadingTlsContext)]
+    work = [
+        context.close_untrusted for context in contexts if isinstance(context, ReloadingTlsContext)
+    ]
     if enrollment is None:
         return work
     enrollment.refresh_callbacks = work
@@ -214,7 +218,7 @@ def _peer_contexts(
         responder=enrollment,
     )
     dialling = client_context(
-        _dialled_with(side, files),
+        _outgoing_tls_files(side, files),
         policy=policy,
         # No CA can verify the certificates that members generate for themselves (etcd behaviour).
         verify_server=side.has_key_pair,
@@ -227,10 +231,10 @@ def join_tls_files(settings: SecurityConfig) -> TlsFiles:
     """Return the certificate and the CAs that a joiner uses at a member's client port."""
     side = settings.client
     shown = TlsFiles(side.cert_file, side.key_file, side.trusted_ca_file)
-    return _dialled_with(side, shown)
+    return _outgoing_tls_files(side, shown)
 
 
-def _dialled_with(side: TlsConfig, files: TlsFiles) -> TlsFiles:
+def _outgoing_tls_files(side: TlsConfig, files: TlsFiles) -> TlsFiles:
     """Return the TLS files for outgoing connections, preferring the client certificate."""
     if not side.client_cert_file:
         return TlsFiles(files.certificate, files.key, files.ca_bundle)
@@ -261,7 +265,7 @@ def _ensure_pair(
     from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
 
     endpoints = [Endpoint.parse("listen-urls", url) for url in urls]
-    hosts = [one.host for one in endpoints if one.host and not one.is_wildcard]
+    hosts = [endpoint.host for endpoint in endpoints if endpoint.host and not endpoint.is_wildcard]
     try:
         return ensure_key_pair(
             directory,
@@ -293,7 +297,7 @@ def _load_signing_keys(settings: JwtConfig | None) -> SigningKeys | None:
     from dqlite_py.auth.jwt_tokens import InvalidSigningKey, load_signing_keys
 
     try:
-        private, public = map(_content, (settings.private_key_file, settings.public_key_file))
+        private, public = map(_read_file, (settings.private_key_file, settings.public_key_file))
         return load_signing_keys(settings.sign_method, private, public)
     except OSError as error:
         reason = f"{error.filename}: {error.strerror}"
@@ -302,7 +306,7 @@ def _load_signing_keys(settings: JwtConfig | None) -> SigningKeys | None:
     raise StartRefused(reason=f"--auth-token: {reason}")
 
 
-def _content(path: str) -> bytes:
+def _read_file(path: str) -> bytes:
     if not path:
         return b""
     with open(path, "rb") as file:

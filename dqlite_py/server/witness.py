@@ -142,7 +142,7 @@ async def _serve(
                 tasks.create_task(_become_ready(witness, ready)),
                 tasks.create_task(WitnessHealthServer(witness).serve(config, security)),
             ]
-            ends = [asyncio.ensure_future(each.wait()) for each in (stop, witness.removed)]
+            ends = [asyncio.ensure_future(event.wait()) for event in (stop, witness.removed)]
             try:
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             finally:

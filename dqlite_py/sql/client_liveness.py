@@ -52,7 +52,7 @@ class ClientLiveness:
         packed: bytes = msgpack.packb([one in self._connected for one in msgpack.unpackb(payload)])
         return packed
 
-    def member_of(self, transaction_id: bytes) -> int:
+    def proxy_member_id(self, transaction_id: bytes) -> int:
         """Return the member that a transaction came through, or 0 if this one or unknown."""
         member_id = int.from_bytes(transaction_id[_RANDOM_BYTES:], "big")
         return 0 if member_id == self._replica.member_id else member_id

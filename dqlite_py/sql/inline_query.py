@@ -33,7 +33,7 @@ from dqlite_py.sqlite.user.statements import DEFAULT_CONNECTION_STATE, run_direc
 from dqlite_py.sqlite.user.table_access import TableSet
 
 ITERATION_BUDGET_S: Final = 0.002  # after this, no further query starts in the same iteration
-LONG_QUERY_COST_S: Final = 0.0005  # charged if a query reaches the progress handler
+PROGRESS_HANDLER_COST_S: Final = 0.0005  # charged if a query reaches the progress handler
 SLOW_QUERY_S: Final = 0.002  # a slower query may have read its pages from the disk
 TRIAL_RUNS: Final = 1  # short runs on a thread before the first inline run
 TRIAL_RUNS_AFTER_SLOW: Final = 100
@@ -136,7 +136,7 @@ class InlineQueryRunner:
             return None
         result = self._run_now(request, now_s)
         if self._cpu_deadline is not None:
-            self._used_s += LONG_QUERY_COST_S
+            self._used_s += PROGRESS_HANDLER_COST_S
         if result is None:
             return None
         (head, rows), newest = result

@@ -22,7 +22,7 @@ _HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM sqlite_schema
     WHERE type = 'trigger' AND sql LIKE '%delete%')"""
 
 
-class SqlIntent:
+class SqlWriteIntent:
     """A record of whether the current transaction may add data to its database, or only deletes.
 
     It implements the replica's ``WriteIntent`` protocol. Writer thread only.

@@ -18,7 +18,7 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sql.conflicts import TableWriteHistory
-from dqlite_py.sql.intent import SqlIntent
+from dqlite_py.sql.intent import SqlWriteIntent
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
 from dqlite_py.sql.writer_shares import WriterClaim
 from dqlite_py.sqlite.connections import SQLITE_VERSION
@@ -121,7 +121,7 @@ class SqlMachine:
         self._is_first_batch = False
         self._stamped_schema: int | None = None  # token of the last schema that was stamped
         self.write_history = TableWriteHistory()
-        self.write_intent = SqlIntent(has_quota=bool(quota_bytes))
+        self.write_intent = SqlWriteIntent(has_quota=bool(quota_bytes))
         self._next_change: asyncio.Future[None] | None = None
 
     def can_run_inline(self, command: SqlCommand) -> bool:  # noqa: ARG002 (the contract's shape)

@@ -24,7 +24,11 @@ from dqlite_py.sql.client_liveness import ClientLiveness
 from dqlite_py.sql.compat import LegacyLeaderGuard, call_with_connection_state
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.machine import request_error
-from dqlite_py.sql.transactions import BEGIN_CALL, STEP_CALL, rolled_back_response
+from dqlite_py.sql.transactions import (
+    TRANSACTION_BEGIN_CALL,
+    TRANSACTION_STEP_CALL,
+    rolled_back_response,
+)
 from dqlite_py.sqlite.user.statements import SQLITE_MISUSE, StatementError
 
 _ABORT_TIMEOUT_S: Final = 1.0
@@ -92,7 +96,7 @@ class TransactionProxy:
             # The transaction may still begin on the leader, and would then block other writers.
             with suppress(DqliteError):
                 await self._replica.call_leader(
-                    STEP_CALL, self._encode(_ROLLBACK, None), _ABORT_TIMEOUT_S
+                    TRANSACTION_STEP_CALL, self._encode(_ROLLBACK, None), _ABORT_TIMEOUT_S
                 )
             raise
         finally:
@@ -101,10 +105,10 @@ class TransactionProxy:
 
     async def _call_leader(self, begin: pb.TransactRequest.Begin, payload: bytes) -> bytes:
         if not begin.HasField("connection"):  # the client uses an older driver
-            return await self._replica.call_leader(BEGIN_CALL, payload, self._timeout_s)
+            return await self._replica.call_leader(TRANSACTION_BEGIN_CALL, payload, self._timeout_s)
         context = begin.database, begin.connection
         reply, self._legacy_guard = await call_with_connection_state(
-            self._replica, BEGIN_CALL, payload, self._timeout_s, *context
+            self._replica, TRANSACTION_BEGIN_CALL, payload, self._timeout_s, *context
         )
         return reply
 
@@ -154,7 +158,9 @@ class TransactionProxy:
         self, request: pb.TransactRequest, caller: Caller | None, timeout_s: float
     ) -> bytes:
         payload = self._encode(request, caller)
-        return await self._replica.call_member(self._leader_id, STEP_CALL, payload, timeout_s)
+        return await self._replica.call_member(
+            self._leader_id, TRANSACTION_STEP_CALL, payload, timeout_s
+        )
 
     def _encode(self, request: pb.TransactRequest, caller: Caller | None) -> bytes:
         packed: bytes = msgpack.packb([caller, self._transaction_id, request.SerializeToString()])

@@ -59,8 +59,8 @@ from dqlite_py.sqlite.user.statements import (
 )
 from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, union_tables
 
-BEGIN_CALL: Final = "sql.begin"
-STEP_CALL: Final = "sql.step"
+TRANSACTION_BEGIN_CALL: Final = "sql.begin"
+TRANSACTION_STEP_CALL: Final = "sql.step"
 MAX_PACKED_RESULT_BYTES: Final = 16 << 20  # per result; Python needs several times as much
 REPLAY_PRIORITY_S: Final = 0.2  # time for a client to find the new leader after a failover
 _BATCH_RESULT_BYTES: Final = 256 << 10
@@ -158,15 +158,15 @@ class LeaderTransactions:
         # While a writer waits for a database, this ends the transactions of disconnected clients.
         self.liveness_poller = PollWhileWaiting(self._end_abandoned)
         replica.add_leadership_listener(self._replay_priority)
-        replica.register_call(BEGIN_CALL, self._serve_begin)
-        replica.register_call(BEGIN_CALL + CONNECTION_STATE_SUFFIX, self._serve_begin)
-        replica.register_call(STEP_CALL, self._serve_step)
+        replica.register_call(TRANSACTION_BEGIN_CALL, self._serve_begin)
+        replica.register_call(TRANSACTION_BEGIN_CALL + CONNECTION_STATE_SUFFIX, self._serve_begin)
+        replica.register_call(TRANSACTION_STEP_CALL, self._serve_step)
 
     async def _end_abandoned(self) -> None:
         """End the transactions, open or queued, whose clients have disconnected."""
         by_member: dict[int, list[bytes]] = {}
         for transaction_id in {*self._open, *self._queued}:
-            by_member.setdefault(self._liveness.member_of(transaction_id), []).append(
+            by_member.setdefault(self._liveness.proxy_member_id(transaction_id), []).append(
                 transaction_id
             )
         for member_id, numbers in by_member.items():

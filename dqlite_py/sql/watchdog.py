@@ -27,7 +27,7 @@ _BUDGET_SHARE: Final = 8  # a row is copied several times, and Python may need 4
 _BUDGET_BYTES_MIN: Final = 16 << 20
 
 
-def default_budget_bytes() -> int:
+def default_memory_budget_bytes() -> int:
     """Return the memory budget for SQL statements that fits this machine or container."""
     share_bytes = memory_limit_bytes() // _BUDGET_SHARE
     return max(_BUDGET_BYTES_MIN, min(DEFAULT_SQL_MEMORY_BYTES, share_bytes))
@@ -126,7 +126,7 @@ def run_watchdog(budget_bytes: int, *, owns_process: bool) -> Iterator[None]:
         if not _owners:
             owns_heap = owns_process or budget_bytes > 0
             STATEMENT_SUPERVISOR.configure(
-                budget_bytes or default_budget_bytes(), owns_heap=owns_heap
+                budget_bytes or default_memory_budget_bytes(), owns_heap=owns_heap
             )
             STATEMENT_SUPERVISOR.has_watchdog = True
         _owners.append(_owners[0] if _owners else StatementWatchdog())

@@ -17,7 +17,9 @@ from typing import Final
 from dqlite_py.errors import RequestTimeout, TooManyRequests
 from dqlite_py.loop.tenants import Tenant
 
-MAX_LEAD_S: Final = 0.05  # how much more writer time a user may have than a waiting user
+MAX_WRITER_TIME_LEAD_S: Final = (
+    0.05  # how much more writer time a user may have than a waiting user
+)
 
 
 class Postponed(TooManyRequests):
@@ -29,7 +31,7 @@ class _Account:
     """The writer time and the outstanding requests of one user in one database."""
 
     used_s: float  # changed by the writer's thread only
-    open: int = 0  # requests without a response
+    outstanding_count: int = 0  # requests without a response
     waiting: set[WriterClaim] = field(default_factory=set)  # open requests that have not begun
 
 
@@ -49,7 +51,7 @@ class WriterClaim:
         account = self._account
         if len(self._accounts) > 1 and self in account.waiting:
             others = [one.used_s for one in list(self._accounts.values()) if one.waiting]
-            if account.used_s - min(others, default=account.used_s) > MAX_LEAD_S:
+            if account.used_s - min(others, default=account.used_s) > MAX_WRITER_TIME_LEAD_S:
                 raise Postponed
         account.waiting.discard(self)
         self._began_s = self._now_s()
@@ -80,14 +82,14 @@ class WriterFairness:
             present_s = min((one.used_s for one in accounts.values()), default=0.0)
             account = accounts[tenant.user] = _Account(present_s)
         claim = WriterClaim(account, accounts, self._now_s)
-        account.open += 1
+        account.outstanding_count += 1
         account.waiting.add(claim)
         try:
             yield claim
         finally:
             account.waiting.discard(claim)
-            account.open -= 1
-            if not account.open:
+            account.outstanding_count -= 1
+            if not account.outstanding_count:
                 del accounts[tenant.user]
                 if not accounts:
                     del self._accounts[tenant.database]

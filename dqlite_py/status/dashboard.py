@@ -73,10 +73,10 @@ class ClusterDashboard:
         self._now_s = now_s
         # Samples from members with clock skew cannot be aligned.
         self._newest = max(
-            one.newest_sample for one in reports.values() if not self._has_clock_skew(one)
+            report.newest_sample for report in reports.values() if not self._has_clock_skew(report)
         )
         self._applied = {
-            member_id: self._series(one, "applied") for member_id, one in reports.items()
+            member_id: self._series(report, "applied") for member_id, report in reports.items()
         }
         self._max_applied = _merge_series(self._applied.values(), max)
         self._writes = [None, *(_rate(*pair) for pair in pairwise(self._max_applied))]
@@ -96,10 +96,10 @@ class ClusterDashboard:
         return [*series[late:], *[None] * late]
 
     def _all_series(self, name: str) -> list[TimeSeries]:
-        return [self._series(one, name) for one in self._reports.values()]
+        return [self._series(report, name) for report in self._reports.values()]
 
     def _current_values(self, name: str) -> list[float]:
-        values = (one.current.get(name) for one in self._reports.values())
+        values = (report.current.get(name) for report in self._reports.values())
         return [value for value in values if value is not None]
 
     # --- members ------------------------------------------------------------------------------
@@ -207,7 +207,8 @@ class ClusterDashboard:
     def _slow_calls(self) -> DashboardTile:
         """Return the tile of slow calls, noting any member that restarted during the period."""
         lines = {
-            member_id: self._series(one, "slow_calls") for member_id, one in self._reports.items()
+            member_id: self._series(report, "slow_calls")
+            for member_id, report in self._reports.items()
         }
         spans_s = {member_id: _span_s(line) for member_id, line in lines.items()}
         longest_s = max(spans_s.values())
@@ -305,13 +306,19 @@ class ClusterDashboard:
 
     def _snapshot(self) -> DashboardTile:
         """Return the tile of the newest scheduled snapshot of any member."""
-        newest = max(self._reports.values(), key=lambda one: one.current.get("snapshot_s") or 0)
+        newest = max(
+            self._reports.values(),
+            key=lambda destination: destination.current.get("snapshot_s") or 0,
+        )
         saved_s = newest.current.get("snapshot_s") or 0
         destinations = self._destinations()
-        troubled = any(one.snapshot_error or one.snapshot_overdue for one in destinations)
+        has_problem = any(
+            destination.snapshot_error or destination.snapshot_overdue
+            for destination in destinations
+        )
         if not saved_s:
             note = "none saved yet" if destinations else "--snapshot-schedule makes some"
-            return DashboardTile("Last snapshot", "none", note, troubled=troubled)
+            return DashboardTile("Last snapshot", "none", note, troubled=has_problem)
         times = _merge_series(self._all_series("snapshot_s"), max)
         first = (self._newest - RETAINED_SAMPLES + 1) * SAMPLE_INTERVAL_S
         ages = [
@@ -325,26 +332,31 @@ class ClusterDashboard:
             f"{member_name(self._view, newest.server.member_id)}",
             ages,
             "hours old",
-            troubled=troubled,
+            troubled=has_problem,
         )
 
     def _archive_lag(self) -> Iterator[DashboardTile]:
         """Yield the tile of the largest archive lag in the cluster, if changes are archived."""
-        archives = [one for one in self._destinations() if one.archive_interval_s]
+        archives = [
+            destination for destination in self._destinations() if destination.archive_interval_s
+        ]
         if archives:
-            worst = max(archives, key=lambda one: one.archive_lag_s)
+            worst = max(archives, key=lambda destination: destination.archive_lag_s)
             yield DashboardTile(
                 "Archive lag",
                 format_duration(worst.archive_lag_s),
                 f"changes are archived every {format_duration(max(worst.archive_interval_s, 1))}",
-                troubled=any(one.archive_error or one.archive_overdue for one in archives),
+                troubled=any(
+                    destination.archive_error or destination.archive_overdue
+                    for destination in archives
+                ),
             )
 
     def _destinations(self) -> list[admin_pb2.BackupDestination]:
         return [
             destination
-            for one in self._reports.values()
-            for destination in one.server.description.backup_destinations
+            for report in self._reports.values()
+            for destination in report.server.description.backup_destinations
         ]
 
     # --- warnings -----------------------------------------------------------------------------
@@ -415,7 +427,7 @@ def _merge_series(
 ) -> list[float | None]:
     """Merge several series by applying ``pick`` to the known values of each sample."""
     return [
-        pick(known) if (known := [one for one in values if one is not None]) else None
+        pick(known) if (known := [item for item in values if item is not None]) else None
         for values in zip(*lines, strict=True)
     ]
 
@@ -451,7 +463,7 @@ def _counter_deltas(line: TimeSeries) -> list[float | None]:
 
 
 def _counter_increase(line: TimeSeries) -> float:
-    return sum(one for one in _counter_deltas(line) if one is not None)
+    return sum(delta for delta in _counter_deltas(line) if delta is not None)
 
 
 def _fsync_latency_ms(seconds: TimeSeries, counts: TimeSeries) -> list[float | None]:

@@ -57,7 +57,9 @@ class DataBrowser:
     async def list_databases(self, call: CallContext, _params: UrlParams) -> Any:
         """Return the name and size of each user database that the caller may read."""
         response = await self._dispatcher.run(self._list, call, sql_pb2.ListDatabasesRequest())
-        return [{"name": one.name, "bytes": one.size_bytes} for one in response.databases]
+        return [
+            {"name": database.name, "bytes": database.size_bytes} for database in response.databases
+        ]
 
     async def list_tables(self, call: CallContext, params: UrlParams) -> Any:
         """Return the tables and views of a database."""

@@ -91,10 +91,10 @@ class ClusterView:
     @property
     def members(self) -> tuple[rpc_pb2.Member, ...]:
         """The member list of the server with the highest term and applied index."""
-        knowing = [one for one in self.reports if one.members]
+        with_members = [report for report in self.reports if report.members]
         newest = max(
-            knowing,
-            key=lambda one: (one.status.raftTerm, one.status.raftAppliedIndex),
+            with_members,
+            key=lambda report: (report.status.raftTerm, report.status.raftAppliedIndex),
             default=None,
         )
         return () if newest is None else newest.members
@@ -102,7 +102,9 @@ class ClusterView:
     @property
     def disks(self) -> dict[int, admin_pb2.DiskSpace]:
         """The disk space of each member for which it was reported, by member id."""
-        return disk_space_by_member((each.member_id, each.description) for each in self.reports)
+        return disk_space_by_member(
+            (report.member_id, report.description) for report in self.reports
+        )
 
     def server_name(self, report: ServerReport) -> str:
         """Return a server's name from its own or the newest member list; empty if unknown."""
@@ -111,26 +113,31 @@ class ClusterView:
 
     def report_of(self, member_id: int) -> ServerReport | None:
         """Return a member's report, or None if the member was not queried or did not respond."""
-        return next((one for one in self.reports if one.member_id == member_id), None)
+        return next((report for report in self.reports if report.member_id == member_id), None)
 
     def peer_observations(self, member_id: int) -> list[admin_pb2.SeenMember]:
         """Return what each responding server reports about its peer ``member_id``."""
         return [
-            seen for one in self.reports for seen in one.description.others if seen.id == member_id
+            seen
+            for report in self.reports
+            for seen in report.description.others
+            if seen.id == member_id
         ]
 
     def is_connected(self, member_id: int) -> bool:
         """Return whether any responding server has a peer connection to a member."""
-        return any(one.connected for one in self.peer_observations(member_id))
+        return any(observation.connected for observation in self.peer_observations(member_id))
 
     def is_permanent_learner(self, member_id: int) -> bool:
         """Return whether a member is a learner on purpose, which is not promoted automatically."""
-        return any(member_id in one.description.standing_learners for one in self.reports)
+        return any(member_id in report.description.standing_learners for report in self.reports)
 
     def failure_of(self, member: rpc_pb2.Member) -> UnreachableServer | None:
         """Return why a member did not respond, or None if it responded or was not queried."""
         places = client_addresses(member)
-        return next((one for one in self.unreachable if str(one.target) in places), None)
+        return next(
+            (failure for failure in self.unreachable if str(failure.target) in places), None
+        )
 
 
 def client_addresses(member: rpc_pb2.Member) -> list[str]:
@@ -189,12 +196,12 @@ def diagnose_cluster(before: ClusterView, now: ClusterView, now_s: float) -> lis
 
 def cluster_ids(view: ClusterView) -> list[int]:
     """Return the distinct cluster ids of the responding servers, sorted."""
-    return sorted({one.status.header.cluster_id for one in view.reports})
+    return sorted({report.status.header.cluster_id for report in view.reports})
 
 
 def member_name(view: ClusterView, member_id: int) -> str:
     """Return a member's printable name, or its hexadecimal id if the name is not known."""
-    named = (one.name for one in view.members if member_id == one.ID)
+    named = (member.name for member in view.members if member_id == member.ID)
     return printable(next(named, "")) or f"{member_id:x}"
 
 
@@ -212,7 +219,7 @@ def sqlite_versions(view: ClusterView) -> dict[str, list[str]]:
 
 def max_commit_index(view: ClusterView) -> int:
     """Return the highest commit index that any server reports."""
-    return max((one.status.raftIndex for one in view.reports), default=0)
+    return max((report.status.raftIndex for report in view.reports), default=0)
 
 
 def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -> Iterator[Finding]:
@@ -239,7 +246,7 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
 def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Finding:
     address, reason, remedy = str(failure.target), failure.reason, failure.remedy
     is_transient = False
-    member = next((one for one in now.members if address in client_addresses(one)), None)
+    member = next((record for record in now.members if address in client_addresses(record)), None)
     if member is None:
         return Finding(f"{address}: {reason}: {remedy}" if remedy else f"{address}: {reason}")
     if reason == CONNECTION_REFUSED_REASON and now.is_connected(member.ID):
@@ -312,8 +319,10 @@ def _two_leaders(now: ClusterView, by_leader: Sequence[ServerReport]) -> Finding
     ``by_leader`` has one report for each leader, ordered by term.
     """
     names = _names_with_addresses(now, by_leader)
-    lists = {frozenset(member.ID for member in one.members) for one in by_leader if one.members}
-    terms = {one.status.raftTerm for one in by_leader}
+    lists = {
+        frozenset(member.ID for member in report.members) for report in by_leader if report.members
+    }
+    terms = {report.status.raftTerm for report in by_leader}
     if len(lists) > 1 or len(terms) < len(by_leader):
         return Finding(
             f"two histories under one cluster id: {names} have leaders and members of their own; "
@@ -368,25 +377,25 @@ def _explain_no_leader(now: ClusterView, voters: Sequence[rpc_pb2.Member], now_s
     needed, every = quorum_size(voters), len(voters)
     # A witness serves no clients, so only the servers' connections show whether it runs.
     missing = [
-        one
-        for one in voters
-        if not (now.report_of(one.ID) or (one.isWitness and now.is_connected(one.ID)))
+        member
+        for member in voters
+        if not (now.report_of(member.ID) or (member.isWitness and now.is_connected(member.ID)))
     ]
-    answering = every - len(missing)
-    if answering >= needed:
+    reachable_count = every - len(missing)
+    if reachable_count >= needed:
         return (
-            f"though {answering} of {every} voters answer: let members reach each other at their "
+            f"though {reachable_count} of {every} voters answer: let members reach each other at their "
             "peer URLs, and see their logs"
         )
-    if any(one.clientURLs and not now.failure_of(one) for one in missing):
+    if any(member.clientURLs and not now.failure_of(member) for member in missing):
         return f"{needed} of {every} voters are needed; --cluster says which do not answer"
     remedy = _regain_quorum(now, missing, now_s)
-    return f"{answering} of {every} voters answer and {needed} are needed: {remedy}"
+    return f"{reachable_count} of {every} voters answer and {needed} are needed: {remedy}"
 
 
 def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: float) -> str:
     """Return how to regain a quorum. A reset is offered only if the missing voters may be lost."""
-    files = (file for one in now.reports for file in one.description.files)
+    files = (file for report in now.reports for file in report.description.files)
     if any(file.port == "peer" and file.ends_s < now_s for file in files):
         return "renew the expired peer certificate, which keeps the members from connecting"
     for member in missing:
@@ -396,8 +405,8 @@ def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: f
                 "start more, or, if they are running, check their logs for connection and "
                 "certificate errors"
             )
-    if len(now.reports) == 1 or all(one.last_log_index is not None for one in now.reports):
-        best = max(now.reports, key=lambda one: one.last_log_index or 0)
+    if len(now.reports) == 1 or all(report.last_log_index is not None for report in now.reports):
+        best = max(now.reports, key=lambda report: report.last_log_index or 0)
         survivor = _label(now, best) + (", which has the longest log," if now.reports[1:] else "")
     else:
         survivor = "the survivor with the highest committed index"
@@ -502,7 +511,7 @@ def _alarms(now: ClusterView) -> Iterator[Finding]:
     The alarm of a full disk is left to the finding about that disk, because it needs no disarming.
     """
     full = {member_id for member_id, disk in now.disks.items() if is_too_full_for_puts(disk)}
-    errors = dict.fromkeys(line for one in now.reports for line in one.status.errors)
+    errors = dict.fromkeys(line for report in now.reports for line in report.status.errors)
     alarms: dict[str, list[str]] = {}
     for line in errors:
         alarm = ALARM_PATTERN.match(line)
@@ -513,7 +522,7 @@ def _alarms(now: ClusterView) -> Iterator[Finding]:
         member_id = int(alarm[1] or 0)
         if alarm[2] != "NOSPACE" or member_id not in full:
             alarms.setdefault(alarm[2], []).append(member_name(now, member_id))
-    revision = max(one.status.header.revision for one in now.reports)
+    revision = max(report.status.header.revision for report in now.reports)
     for kind, members in alarms.items():
         yield Finding(f"alarm {kind} of {_joined(members)}: {_alarm_remedy(kind, revision)}")
 
@@ -557,7 +566,11 @@ def _high_rtt(now: ClusterView) -> Iterator[Finding]:
     """Yield a finding if the RTT between members is too high for their election timeout."""
     wanted_ms = {
         member.ID: max(
-            (one.election_timeout_wanted_ms for one in now.peer_observations(member.ID)), default=0
+            (
+                observation.election_timeout_wanted_ms
+                for observation in now.peer_observations(member.ID)
+            ),
+            default=0,
         )
         for member in now.members
     }
@@ -627,7 +640,9 @@ def needs_renewal(file: admin_pb2.DatedFile, now_s: float) -> bool:
 
 
 def _filter_by_cluster(view: ClusterView, cluster_id: int) -> ClusterView:
-    reports = tuple(one for one in view.reports if one.status.header.cluster_id == cluster_id)
+    reports = tuple(
+        report for report in view.reports if report.status.header.cluster_id == cluster_id
+    )
     return ClusterView(view.taken_at_s, reports, view.unreachable)
 
 
@@ -639,7 +654,7 @@ def _label(view: ClusterView, report: ServerReport) -> str:
 def _names_with_addresses(view: ClusterView, reports: Iterable[ServerReport]) -> str:
     """Return servers as "name at address", for cases in which their names may be equal."""
     return _joined(
-        f"{printable(view.server_name(one)) or 'one'} at {one.target}" for one in reports
+        f"{printable(view.server_name(report)) or 'one'} at {report.target}" for report in reports
     )
 
 

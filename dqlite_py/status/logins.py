@@ -129,7 +129,7 @@ class StatusPageLogins:
             token = ClusterToken.parse(given.strip())
         except InvalidSetting:
             return False
-        return any(token.matches(one) for one in self._tokens)
+        return any(token.matches(accepted) for accepted in self._tokens)
 
 
 def _is_private(request: WebRequest) -> bool:

@@ -61,7 +61,7 @@ class OverviewCollector:
     async def _collect_uncached(self) -> dict[str, Any]:
         before, reports = await self._fetch_reports()
         now = before
-        if any(one.is_transient for one in diagnose_cluster(before, now, time.time())):
+        if any(finding.is_transient for finding in diagnose_cluster(before, now, time.time())):
             await asyncio.sleep(RECHECK_DELAY_S)
             now, reports = await self._fetch_reports()
         return build_overview(before, now, reports, self._replica.member_id, time.time())

@@ -35,7 +35,7 @@ class OsFile:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self.observe: Callable[[float], None] | None = None
+        self.on_sync_duration: Callable[[float], None] | None = None
 
     def pread(self, length: int, offset: int) -> bytes:
         """Return up to ``length`` bytes from ``offset``; shorter only at end of file."""
@@ -65,8 +65,8 @@ class OsFile:
         took_s = time.monotonic() - began_s
         if took_s >= SLOW_SYNC_S:
             _log_slow_sync(self._descriptor, took_s)
-        if self.observe is not None:
-            self.observe(took_s)
+        if self.on_sync_duration is not None:
+            self.on_sync_duration(took_s)
 
     def truncate(self, length: int) -> None:
         """Set the file's length; durable only after ``fdatasync``."""
@@ -195,7 +195,7 @@ class OsDisk:
         return lambda: os.close(descriptor)
 
 
-class TimedDisk(OsDisk):
+class SyncTimingDisk(OsDisk):
     """An ``OsDisk`` that reports the fdatasync latency of files under ``directory`` to ``observe``.
 
     ``observe`` may be called on any thread.
@@ -209,7 +209,7 @@ class TimedDisk(OsDisk):
         """Open for reading and writing; with ``create`` the file must not exist yet."""
         file = super().open(path, create=create)
         if path.startswith(self._prefix):
-            file.observe = self._observe
+            file.on_sync_duration = self._observe
         return file
 
 

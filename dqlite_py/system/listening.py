@@ -89,9 +89,9 @@ def _open_all(addresses: list[_SocketAddress], port: int, reuse_port: bool) -> l
     opened: list[socket.socket] = []
     missing: OSError | None = None
     try:
-        for place in addresses:
+        for address in addresses:
             try:
-                opened.append(_open(place, port, reuse_port))
+                opened.append(_open(address, port, reuse_port))
             except OSError as error:
                 if error.errno not in ADDRESS_UNAVAILABLE_ERRNOS:
                     raise
@@ -109,16 +109,16 @@ def _open_all(addresses: list[_SocketAddress], port: int, reuse_port: bool) -> l
     return opened
 
 
-def _open(place: _SocketAddress, port: int, reuse_port: bool) -> socket.socket:
-    opened = socket.socket(place.family, socket.SOCK_STREAM)
+def _open(address: _SocketAddress, port: int, reuse_port: bool) -> socket.socket:
+    opened = socket.socket(address.family, socket.SOCK_STREAM)
     try:
         opened.setblocking(False)
         opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if reuse_port:
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        if place.family == socket.AF_INET6:
-            opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not place.dual)
-        host, _, *scope = place.address
+        if address.family == socket.AF_INET6:
+            opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not address.dual)
+        host, _, *scope = address.address
         opened.bind((host, port, *scope))
         opened.listen(LISTEN_BACKLOG)
     except OSError:
@@ -163,8 +163,8 @@ async def require_addresses_free(
     """
     sockets: list[socket.socket] = []
     try:
-        for place in addresses:
-            host, port, setting = place
+        for address in addresses:
+            host, port, setting = address
             all_addresses = [(one.host, one.port) for one in addresses if one.setting == setting]
             try:
                 sockets += await listen_at(
@@ -172,20 +172,22 @@ async def require_addresses_free(
                 )
             except (OSError, ValueError) as error:
                 raise StartRefused(
-                    reason=f"cannot listen on {host}:{port}: {_remedy(place, error)}"
+                    reason=f"cannot listen on {host}:{port}: {_remedy(address, error)}"
                 ) from None
     finally:
         for one in sockets:
             one.close()
 
 
-def _remedy(place: ListenAddress, error: OSError | ValueError) -> str:
+def _remedy(address: ListenAddress, error: OSError | ValueError) -> str:
     """Return why the server cannot listen on an address, and what the operator can do."""
     if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
         own = (
-            " or, if --initial-cluster has it, --name" if place.setting == PEER_URLS_SETTING else ""
+            " or, if --initial-cluster has it, --name"
+            if address.setting == PEER_URLS_SETTING
+            else ""
         )
-        return f"this machine has no such address; correct --{place.setting}{own}"
+        return f"this machine has no such address; correct --{address.setting}{own}"
     in_use = isinstance(error, OSError) and error.errno == errno.EADDRINUSE
     other = "stop what listens there, perhaps this very server, or " if in_use else ""
-    return f"{describe_socket_error(error)}; {other}choose another --{place.setting}"
+    return f"{describe_socket_error(error)}; {other}choose another --{address.setting}"

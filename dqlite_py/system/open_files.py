@@ -9,7 +9,7 @@ import sys
 RESERVED_DESCRIPTORS = 256  # or a quarter of the limit; kept for logs and databases
 
 
-def raise_limit() -> None:
+def raise_descriptor_limit() -> None:
     """Raise the soft limit on open files to the hard limit, as Go programs do.
 
     Connections and databases need file descriptors, and running out of them stops a replica.
@@ -19,7 +19,7 @@ def raise_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
-def current_limit() -> int:
+def descriptor_limit() -> int:
     """Return the number of file descriptors that this process may have open."""
     now, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if now == resource.RLIM_INFINITY else now
@@ -32,5 +32,5 @@ def is_near_limit() -> bool:
     except OSError:
         return True
     os.close(lowest_free)
-    limit = current_limit()
+    limit = descriptor_limit()
     return lowest_free >= limit - min(RESERVED_DESCRIPTORS, limit // 4)

@@ -372,8 +372,8 @@ class WatchHub:
         shape = watcher.response_cache_key
         if shape not in shared:
             events = watcher.select_events(changes)
-            whole = watcher.build_responses(header, events) if events else []
-            shared[shape] = None if events is None else whole
+            built = watcher.build_responses(header, events) if events else []
+            shared[shape] = None if events is None else built
         responses = shared[shape]
         if responses is None or (responses and not watcher.stream.outbox.try_put(responses)):
             self._mark_unsynced(watcher, revision)

@@ -295,11 +295,11 @@ def fragment_response(prefix: bytes, events: Sequence[bytes], max_bytes: int) ->
             size = empty
         parts[-1].append(event)
         size += len(event)
-    whole = [prefix + b"".join(part) for part in parts]
-    return [response + _FRAGMENT for response in whole[:-1]] + whole[-1:]
+    responses = [prefix + b"".join(part) for part in parts]
+    return [response + _FRAGMENT for response in responses[:-1]] + responses[-1:]
 
 
-class Watchable(Protocol):
+class WatchHubPort(Protocol):
     """The part of ``WatchHub`` that a stream uses. The hub documents each member in full."""
 
     machine: EtcdStateMachine
@@ -344,7 +344,7 @@ class WatchStream:
     one chunk at a time, whenever the outbox has capacity.
     """
 
-    def __init__(self, hub: Watchable, authorize: AuthorizeWatch) -> None:
+    def __init__(self, hub: WatchHubPort, authorize: AuthorizeWatch) -> None:
         self._hub = hub
         self._authorize = authorize
         self.outbox = WatchOutbox(hub.outbox_limit)

@@ -37,17 +37,17 @@ class Cycle:
     kinds: tuple[int, ...]
 
 
-class Graph:
+class DependencyGraph:
     """A dependency graph. Nodes are indexes into a list of transactions; edges are bit masks."""
 
     def __init__(self, size: int) -> None:
         self.successors: list[dict[int, int]] = [{} for _ in range(size)]
 
-    def add(self, one: int, other: int, kind: int) -> None:
+    def add(self, earlier: int, later: int, kind: int) -> None:
         """Add an edge of the given kind from ``earlier`` to ``later``."""
-        if one != other:
-            edges = self.successors[one]
-            edges[other] = edges.get(other, 0) | kind
+        if earlier != later:
+            edges = self.successors[earlier]
+            edges[later] = edges.get(later, 0) | kind
 
     def add_realtime_edges(self, operations: Sequence[Operation]) -> None:
         """Add real-time edges, except those that follow from others by transitivity.
@@ -89,7 +89,7 @@ class Graph:
         low: dict[int, int] = {}
         stack: list[int] = []
         stacked: set[int] = set()
-        found: list[list[int]] = []
+        components: list[list[int]] = []
         for root in range(len(self.successors)) if among is None else sorted(among):
             if root in index:
                 continue
@@ -100,7 +100,7 @@ class Graph:
                     index[entered] = low[entered] = len(index)
                     stack.append(entered)
                     stacked.add(entered)
-                    work.append((entered, self._next(entered, kinds, among)))
+                    work.append((entered, self._successors_of(entered, kinds, among)))
                 node, successors = work[-1]
                 entered = None
                 for successor in successors:
@@ -116,10 +116,10 @@ class Graph:
                     parent = work[-1][0]
                     low[parent] = min(low[parent], low[node])
                 if low[node] == index[node]:
-                    component = _unstack(stack, stacked, node)
+                    component = _pop_component(stack, stacked, node)
                     if len(component) > 1:
-                        found.append(component)
-        return found
+                        components.append(component)
+        return components
 
     def path(self, start: int, end: int, kinds: int, among: set[int]) -> list[int] | None:
         """Return the shortest path between two nodes, both included."""
@@ -127,7 +127,7 @@ class Graph:
         queue = deque([start])
         while queue:
             node = queue.popleft()
-            for successor in self._next(node, kinds, among):
+            for successor in self._successors_of(node, kinds, among):
                 if successor in came:
                     continue
                 came[successor] = node
@@ -139,13 +139,13 @@ class Graph:
                 queue.append(successor)
         return None
 
-    def _next(self, node: int, kinds: int, among: set[int] | None) -> Iterator[int]:
+    def _successors_of(self, node: int, kinds: int, among: set[int] | None) -> Iterator[int]:
         for successor, kind in self.successors[node].items():
             if kind & kinds and (among is None or successor in among):
                 yield successor
 
 
-def _unstack(stack: list[int], stacked: set[int], node: int) -> list[int]:
+def _pop_component(stack: list[int], stacked: set[int], node: int) -> list[int]:
     component: list[int] = []
     while True:
         member = stack.pop()
@@ -155,7 +155,7 @@ def _unstack(stack: list[int], stacked: set[int], node: int) -> list[int]:
             return component
 
 
-def find_cycles(graph: Graph) -> list[Cycle]:
+def find_cycles(graph: DependencyGraph) -> list[Cycle]:
     """Return one cycle per kind of anomaly for each strongly connected component.
 
     Graphs with fewer kinds of edges are searched first, so a cycle's name has a suffix only if the
@@ -172,26 +172,28 @@ def find_cycles(graph: Graph) -> list[Cycle]:
     return cycles
 
 
-def _anomalies(graph: Graph, nodes: list[int], extra: int) -> Iterator[Cycle]:
+def _anomalies(graph: DependencyGraph, nodes: list[int], extra: int) -> Iterator[Cycle]:
     """Yield at most one G0, one G1c, and one G-single or G2-item cycle among ``nodes``."""
     for kinds, needed, name in ((WW, WW, "G0"), (WW | WR, WR, "G1c")):
         for part in graph.components(kinds | extra, nodes):
-            cycle = _through(graph, part, needed, kinds | extra)
+            cycle = _find_cycle_through(graph, part, needed, kinds | extra)
             if cycle is not None:
-                yield _named(graph, name, cycle, kinds | extra, needed)
+                yield _make_cycle(graph, name, cycle, kinds | extra, needed)
                 break
     for part in graph.components(WW | WR | RW | extra, nodes):
-        single = _through(graph, part, RW, WW | WR | extra)
+        single = _find_cycle_through(graph, part, RW, WW | WR | extra)
         if single is not None:
-            yield _named(graph, "G-single", single, WW | WR | extra, RW)
+            yield _make_cycle(graph, "G-single", single, WW | WR | extra, RW)
             break
-        double = _through(graph, part, RW, WW | WR | RW | extra)
+        double = _find_cycle_through(graph, part, RW, WW | WR | RW | extra)
         if double is not None:
-            yield _named(graph, "G2-item", double, WW | WR | RW | extra, RW)
+            yield _make_cycle(graph, "G2-item", double, WW | WR | RW | extra, RW)
             break
 
 
-def _through(graph: Graph, part: list[int], needed: int, kinds: int) -> list[int] | None:
+def _find_cycle_through(
+    graph: DependencyGraph, part: list[int], needed: int, kinds: int
+) -> list[int] | None:
     """Return a cycle whose first edge is of kind ``needed``, and the others of ``kinds``."""
     among = set(part)
     for node in sorted(part):
@@ -203,7 +205,9 @@ def _through(graph: Graph, part: list[int], needed: int, kinds: int) -> list[int
     return None
 
 
-def _named(graph: Graph, name: str, nodes: list[int], kinds: int, first: int) -> Cycle:
+def _make_cycle(
+    graph: DependencyGraph, name: str, nodes: list[int], kinds: int, first: int
+) -> Cycle:
     chosen = []
     for place, node in enumerate(nodes):
         kind = graph.successors[node][nodes[(place + 1) % len(nodes)]]
@@ -212,7 +216,7 @@ def _named(graph: Graph, name: str, nodes: list[int], kinds: int, first: int) ->
     return Cycle(name, tuple(nodes), tuple(chosen))
 
 
-def report_cycles(result: Result, graph: Graph, operations: Sequence[Operation]) -> None:
+def report_cycles(result: Result, graph: DependencyGraph, operations: Sequence[Operation]) -> None:
     """Add a violation to ``result`` for each anomaly in the dependency graph."""
     for cycle in find_cycles(graph):
         members = [operations[node] for node in cycle.nodes]

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from jepsen.checkers.linearizable import check_partitions
 from jepsen.checkers.result import Result, by_key
 from jepsen.history import Operation
-from jepsen.model.database import NamedDatabase
+from jepsen.model.database import DatabaseModel
 
 
 def check_databases(operations: Sequence[Operation], *, time_limit_s: float = 60.0) -> Result:
@@ -20,7 +20,7 @@ def check_databases(operations: Sequence[Operation], *, time_limit_s: float = 60
     changes = by_key(each for each in _without_unseen_swaps(operations) if each.f != "list")
     names = sorted({*changes, *(name for listing in listings for name in listing.response)})
     partitions = [(name, [*changes.get(name, ()), *listings]) for name in names]
-    models = map(NamedDatabase, names)
+    models = map(DatabaseModel, names)
     result = check_partitions("databases", partitions, lambda _: next(models), time_limit_s)
     if not any(each.f == "swap" and isinstance(each.response, list) for each in operations):
         result.undecided = "no write to a database was acknowledged"

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from jepsen.history import Operation
-from jepsen.model.store import Change, Pair, in_range, txn_of
+from jepsen.model.store import Change, KeyValue, in_range, txn_of
 
 
-class Sight:
+class WatchObservation:
     """The keys that one watch saw change, which is complete from its first to its last revision."""
 
     def __init__(self, watch: Operation) -> None:
@@ -44,18 +44,18 @@ class Evidence:
     """The pairs observed at each revision, and the revision ranges without a write to a key."""
 
     def __init__(self) -> None:
-        self.watches: list[Sight] = []
-        self.puts: dict[int, dict[str, Pair]] = {}
+        self.watches: list[WatchObservation] = []
+        self.puts: dict[int, dict[str, KeyValue]] = {}
         self.deletes: dict[int, set[str]] = {}
-        self._quiet: dict[str, list[tuple[int, int]]] = {}
+        self._unchanged_spans: dict[str, list[tuple[int, int]]] = {}
         self._sorted = True
 
     def record_pair(self, fields: Mapping[str, Any], at: int, *, with_value: bool = True) -> None:
         """Record that a key-value object was the newest version of its key at revision ``at``."""
         if with_value:
-            pair = Pair.from_json(fields)
+            pair = KeyValue.from_json(fields)
             self.puts.setdefault(pair.mod_revision, {})[pair.key] = pair
-        self._quiet.setdefault(fields["key"], []).append((at, fields["mod_revision"]))
+        self._unchanged_spans.setdefault(fields["key"], []).append((at, fields["mod_revision"]))
         self._sorted = False
 
     def record_event(self, event: Mapping[str, Any]) -> None:
@@ -69,15 +69,15 @@ class Evidence:
     def allows(self, revision: int, changes: Sequence[Change]) -> bool:
         """Return whether making ``changes`` at ``revision`` is consistent with all observations."""
         return all(self._allows_write(change.key, revision) for change in changes) and all(
-            sight.allows(revision, changes) for sight in self.watches
+            watch.allows(revision, changes) for watch in self.watches
         )
 
     def _allows_write(self, key: str, revision: int) -> bool:
         if not self._sorted:
-            for spans in self._quiet.values():
+            for spans in self._unchanged_spans.values():
                 spans.sort()
             self._sorted = True
-        spans = self._quiet.get(key, [])
+        spans = self._unchanged_spans.get(key, [])
         place = bisect_left(spans, (revision, 0))
         return place == len(spans) or spans[place][1] >= revision
 
@@ -87,16 +87,16 @@ class Evidence:
         return max((*self.puts, *self.deletes), default=0)
 
 
-def collect(operations: Iterable[Operation]) -> Evidence:
+def collect_evidence(operations: Iterable[Operation]) -> Evidence:
     """Return the evidence in the responses to key-value operations and in watch events."""
     evidence = Evidence()
     for operation in operations:
         if operation.f == "watch":
             for event in watch_events(operation):
                 evidence.record_event(event)
-            evidence.watches.append(Sight(operation))
+            evidence.watches.append(WatchObservation(operation))
         elif operation.is_ok and operation.f != "compact":
-            _collect_answer(operation, evidence)
+            _collect_response(operation, evidence)
     return evidence
 
 
@@ -106,7 +106,7 @@ def watch_events(operation: Operation) -> Iterator[Mapping[str, Any]]:
         yield from response.get("events", ())
 
 
-def _collect_answer(operation: Operation, evidence: Evidence) -> None:
+def _collect_response(operation: Operation, evidence: Evidence) -> None:
     revision = operation.revision
     if revision is None:
         return

@@ -22,12 +22,12 @@ def check_feed(operations: Sequence[Operation]) -> Result:
             writers |= dict.fromkeys(_appends(operation), operation)
     followers = by_key(each for each in operations if each.f == "feed" and each.is_ok)
     for follower, readings in followers.items():
-        told = [(reading, one) for reading in readings for one in reading.response]
-        _check_told(result, writers, told)
+        delivered = [(reading, one) for reading in readings for one in reading.response]
+        _check_delivered(result, writers, delivered)
         if not (readings[-1].completion and readings[-1].completion.extra.get("whole")):
             result.undecided = f"follower {follower} did not come to the end"
             continue
-        known = {(key, value) for _, one in told for key, value in one}
+        known = {(key, value) for _, one in delivered for key, value in one}
         for append, operation in writers.items():
             if operation.is_ok and append not in known:
                 result.add("not told", f"{append} of {describe(operation)}", operation)
@@ -36,21 +36,23 @@ def check_feed(operations: Sequence[Operation]) -> Result:
     return result
 
 
-def _check_told(
+def _check_delivered(
     result: Result,
     writers: dict[tuple[str, Any], Operation],
-    told: Sequence[tuple[Operation, Sequence[Sequence[Any]]]],
+    delivered: Sequence[tuple[Operation, Sequence[Sequence[Any]]]],
 ) -> None:
     seen: set[int] = set()
     latest: Operation | None = None  # of the transactions delivered so far, the last to start
-    for reading, elements in told:
+    for reading, elements in delivered:
         appends = [(key, value) for key, value in elements]
-        found = {writers[one].start: writers[one] for one in appends if one in writers}
+        matching_writers = {writers[one].start: writers[one] for one in appends if one in writers}
         result.operations += 1
-        if len(found) != 1 or not all(one in writers for one in appends):
-            result.add("no one's", f"{appends} is no transaction", reading, *found.values())
+        if len(matching_writers) != 1 or not all(one in writers for one in appends):
+            result.add(
+                "no one's", f"{appends} is no transaction", reading, *matching_writers.values()
+            )
             continue
-        (writer,) = found.values()
+        (writer,) = matching_writers.values()
         if writer.type == FAIL:
             result.add("never happened", describe(writer), reading, writer)
         if sorted(appends) != sorted(_appends(writer)):

@@ -19,10 +19,10 @@ from dataclasses import replace
 
 from jepsen.history import Operation
 
-JOINED = "SERIALIZABLE"
+READS_JOIN_WRITE_LEVEL = "SERIALIZABLE"
 
 
-def transactions(operations: Sequence[Operation]) -> list[Operation]:
+def group_transactions(operations: Sequence[Operation]) -> list[Operation]:
     """Return the transactions of a history, ordered by their start.
 
     An operation is a single statement or everything between BEGIN and COMMIT. Operations with the
@@ -30,27 +30,27 @@ def transactions(operations: Sequence[Operation]) -> list[Operation]:
     that write was refused or its outcome is unknown, the preceding reads remain separate
     transactions.
     """
-    whole: list[Operation] = []
+    transactions: list[Operation] = []
     programs: dict[str, list[Operation]] = {}
     for operation in operations:
         program = operation.extra.get("program")
-        if program is None or operation.extra["isolation"] != JOINED:
-            whole.append(operation)
+        if program is None or operation.extra["isolation"] != READS_JOIN_WRITE_LEVEL:
+            transactions.append(operation)
         else:
             programs.setdefault(program, []).append(operation)
     for steps in programs.values():
         last = steps[-1]
         writes = any(name != "r" for name, _, _ in last.request)
-        whole += [_joined(steps)] if writes and last.is_ok else steps
-    return sorted(whole, key=lambda each: each.start)
+        transactions += [_merge_steps(steps)] if writes and last.is_ok else steps
+    return sorted(transactions, key=lambda each: each.start)
 
 
-def _joined(steps: Sequence[Operation]) -> Operation:
+def _merge_steps(steps: Sequence[Operation]) -> Operation:
     first, last = steps[0], steps[-1]
     assert last.completion is not None
-    asked = [micro for step in steps for micro in step.request]
-    answered = [micro for step in steps for micro in step.response]
+    requested = [micro for step in steps for micro in step.request]
+    results = [micro for step in steps for micro in step.response]
     return Operation(
-        replace(first.invocation, value=asked, extra=last.invocation.extra),
-        replace(last.completion, value=answered),
+        replace(first.invocation, value=requested, extra=last.invocation.extra),
+        replace(last.completion, value=results),
     )

@@ -25,7 +25,7 @@ from jepsen.checkers.result import Result, describe, ended_before
 from jepsen.history import INFO, NEMESIS, OK, Event, Operation
 
 SECOND_NS = 1_000_000_000
-LATE_S = 10.0
+MAX_LATE_EXPIRY_S = 10.0
 
 
 @dataclass
@@ -46,7 +46,7 @@ def check_leases(
     events: Iterable[Event] = (),
     *,
     early_s: float = 0.0,
-    late_s: float = LATE_S,
+    late_s: float = MAX_LATE_EXPIRY_S,
 ) -> Result:
     """Check every lease of a lease workload.
 
@@ -57,20 +57,20 @@ def check_leases(
     result = Result("lease")
     result.operations = sum(1 for each in operations if each.is_ok)
     disturbances = disturbances_ns(events, operations)
-    leases = _gather(operations)
+    leases = _collect_leases(operations)
     result.stats["leases"] = len(leases)
     for lease in leases.values():
         _check_grant(result, lease)
         _check_early(result, lease, early_s)
         _check_late(result, lease, disturbances, late_s)
         _check_revoked(result, lease)
-        _check_together(result, lease)
+        _check_atomic_expiry(result, lease)
     result.stats["seen_gone"] = sum(1 for lease in leases.values() if lease.gone)
     result.seconds = time.monotonic() - began_s
     return result
 
 
-def _gather(operations: Sequence[Operation]) -> dict[str, _Lease]:
+def _collect_leases(operations: Sequence[Operation]) -> dict[str, _Lease]:
     leases: dict[str, _Lease] = {}
     owner: dict[str, _Lease] = {}
     for each in operations:
@@ -107,12 +107,12 @@ def _gather(operations: Sequence[Operation]) -> dict[str, _Lease]:
     return leases
 
 
-def asked_ns(operation: Operation) -> int:
+def invoked_ns(operation: Operation) -> int:
     """Return the time at which an operation was invoked."""
     return operation.invocation.time_ns
 
 
-def told_ns(operation: Operation) -> int:
+def completed_ns(operation: Operation) -> int:
     """Return the time at which an operation completed, or its invocation time if it never did."""
     completion = operation.completion
     return operation.invocation.time_ns if completion is None else completion.time_ns
@@ -128,18 +128,18 @@ def disturbances_ns(
     """
     faults_ns = sorted(e.time_ns for e in events if e.process == NEMESIS and e.type == INFO)
     ended = sorted(
-        (told_ns(each), each.is_ok)
+        (completed_ns(each), each.is_ok)
         for each in operations
         if each.completion is not None and not each.serializable
     )
-    found = []
+    periods = []
     for fault_ns in faults_ns:
         first = place = bisect_left(ended, (fault_ns, False))
         while place < len(ended) and not ended[place][1]:
             place += 1
         was_out = first < place < len(ended)
-        found.append((fault_ns, ended[place][0] if was_out else fault_ns))
-    return found
+        periods.append((fault_ns, ended[place][0] if was_out else fault_ns))
+    return periods
 
 
 def latest_end_ns(
@@ -147,7 +147,7 @@ def latest_end_ns(
 ) -> int:
     """Return when a lease must have expired: ``span_s`` after its last renewal or disturbance."""
     span_ns = int(span_s * SECOND_NS)
-    last_ns = max(told_ns(each) for each in acts)
+    last_ns = max(completed_ns(each) for each in acts)
     for from_ns, until_ns in disturbances:
         if from_ns <= last_ns + span_ns:
             last_ns = max(last_ns, until_ns)
@@ -165,8 +165,8 @@ def _check_early(result: Result, lease: _Lease, early_s: float) -> None:
         if any(revoke.start < sign.end for revoke in lease.revokes):
             continue
         for renewal in lease.renewals:
-            promised_ns = asked_ns(renewal) + int((lease.ttl_s - early_s) * SECOND_NS)
-            if told_ns(sign) >= promised_ns:
+            promised_ns = invoked_ns(renewal) + int((lease.ttl_s - early_s) * SECOND_NS)
+            if completed_ns(sign) >= promised_ns:
                 continue
             kind = "revived" if ended_before(sign, renewal) else "expired early"
             text = f"{describe(sign)} although {describe(renewal)} promised {lease.ttl_s} s"
@@ -181,13 +181,13 @@ def _check_late(
     if not acts:
         return
     end_ns = latest_end_ns(acts, disturbances, lease.ttl_s + late_s)
-    looks = [each for each in (*lease.alive, *lease.gone) if asked_ns(each) > end_ns]
-    result.stats["looked_late"] = result.stats.get("looked_late", 0) + len(looks)
-    for sight in lease.alive:
-        if asked_ns(sight) > end_ns:
-            over_s = (asked_ns(sight) - end_ns) / SECOND_NS + late_s
-            text = f"{describe(sight)}, {over_s:.1f} s after the TTL of its lease"
-            result.add("kept past expiry", text, max(acts, key=told_ns), sight)
+    late_reads = [each for each in (*lease.alive, *lease.gone) if invoked_ns(each) > end_ns]
+    result.stats["looked_late"] = result.stats.get("looked_late", 0) + len(late_reads)
+    for observation in lease.alive:
+        if invoked_ns(observation) > end_ns:
+            over_s = (invoked_ns(observation) - end_ns) / SECOND_NS + late_s
+            text = f"{describe(observation)}, {over_s:.1f} s after the TTL of its lease"
+            result.add("kept past expiry", text, max(acts, key=completed_ns), observation)
 
 
 def _check_revoked(result: Result, lease: _Lease) -> None:
@@ -199,13 +199,13 @@ def _check_revoked(result: Result, lease: _Lease) -> None:
                 result.add("alive after revoke", text, revoke, each)
 
 
-def _check_together(result: Result, lease: _Lease) -> None:
+def _check_atomic_expiry(result: Result, lease: _Lease) -> None:
     """Check that all keys of a lease disappear in one revision and never return."""
     gone = [each for each in lease.gone if each.f == "observe" and each.revision is not None]
     if not gone:
         return
     first = min(gone, key=lambda each: each.revision or 0)
-    for sight in lease.alive:
-        if sight.revision is not None and sight.revision >= (first.revision or 0):
-            text = f"{describe(first)} but {describe(sight)}"
-            result.add("torn expiry", text, first, sight)
+    for observation in lease.alive:
+        if observation.revision is not None and observation.revision >= (first.revision or 0):
+            text = f"{describe(first)} but {describe(observation)}"
+            result.add("torn expiry", text, first, observation)

@@ -22,12 +22,12 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 
-from jepsen.checkers.realtime import check_order, told_revisions
+from jepsen.checkers.realtime import check_order, with_revisions
 from jepsen.checkers.result import Deadline, Result, by_key, describe
 from jepsen.checkers.stale_reads import check_stale_registers
 from jepsen.history import NEVER, Operation
-from jepsen.model.members import Membership
-from jepsen.model.register import Call, Model, Register, RevisionRegister
+from jepsen.model.members import MembershipModel
+from jepsen.model.register import Call, Model, RegisterModel, RevisionRegisterModel
 
 MAX_CONFIGURATIONS = 200_000
 FIRST_PASS_CONFIGURATIONS = 32
@@ -39,7 +39,7 @@ Configuration = tuple[Hashable, int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Stuck:
+class SearchFailure:
     """A failed search: no order of the calls explains the response of ``call``."""
 
     call: Call
@@ -51,13 +51,13 @@ class Undecided(Exception):
     """Time or memory ran out before the search ended."""
 
 
-class Search:
+class LinearizationSearch:
     """The search for a linearization of the calls of one partition."""
 
     def __init__(self, model: Model, deadline: Deadline, *, kept: int | None = None) -> None:
         self._model = model
         self._deadline = deadline
-        self._kept = kept
+        self._max_configurations = kept
         self.is_pruned = False
         self._open: dict[int, Call] = {}
         self._free: list[int] = []
@@ -65,7 +65,7 @@ class Search:
         self.configurations: set[Configuration] = {(model.initial(), 0, 0)}
         self.visited_count = 0
 
-    def run(self, calls: Sequence[Call]) -> Stuck | None:
+    def run(self, calls: Sequence[Call]) -> SearchFailure | None:
         """Return where the search failed, or None if the calls are linearizable.
 
         Raises Undecided.
@@ -97,26 +97,29 @@ class Search:
             raise Undecided(f"no answer within {self._deadline.time_limit_s} s")
         before = self.configurations
         self.configurations = self._extend(before, slot)
-        if self._kept is not None and len(self.configurations) > self._kept:
+        if (
+            self._max_configurations is not None
+            and len(self.configurations) > self._max_configurations
+        ):
             self.is_pruned = True
-            fewest = sorted(self.configurations, key=unknown_calls_used)[: self._kept]
+            fewest = sorted(self.configurations, key=unknown_calls_used)[: self._max_configurations]
             self.configurations = set(fewest)
         call = self._open.pop(slot)
         if not self.configurations:
             states = tuple({state: None for state, _, _ in before})[:SHOWN_CONTEXT]
-            self._stuck = Stuck(call, states, tuple(self._open.values()))
+            self._stuck = SearchFailure(call, states, tuple(self._open.values()))
         self._free.append(slot)
         return bool(self.configurations)
 
     def _extend(self, start: Iterable[Configuration], slot: int) -> set[Configuration]:
         """Return all reachable configurations in which the call in ``slot`` has taken effect."""
         bit = 1 << slot
-        reached = Frontier(self._kept and FIRST_PASS_ALTERNATIVES)
+        reached = Frontier(self._max_configurations and FIRST_PASS_ALTERNATIVES)
         finished = Frontier(None)
         queue: deque[Configuration] = deque()
         # Start with those that used fewer unknown calls, because they often dominate later ones.
         for configuration in sorted(start, key=unknown_calls_used):
-            settled = self._settle(configuration)
+            settled = self._apply_reads(configuration)
             if reached.add(settled):
                 queue.append(settled)
         while queue:
@@ -125,7 +128,7 @@ class Search:
                 finished.add((state, done & ~bit, maybe))
                 continue
             for after in self._successors(state, done, maybe):
-                settled = self._settle(after)
+                settled = self._apply_reads(after)
                 if reached.add(settled):
                     queue.append(settled)
             if reached.size > MAX_CONFIGURATIONS or self._deadline.has_passed():
@@ -163,7 +166,7 @@ class Search:
         ]
         return min(waiting)[1] if waiting else None
 
-    def _settle(self, configuration: Configuration) -> Configuration:
+    def _apply_reads(self, configuration: Configuration) -> Configuration:
         """Apply every read-only call that matches the state, since postponing it gains nothing."""
         state, done, maybe = configuration
         for slot, call in self._open.items():
@@ -182,7 +185,7 @@ class Frontier:
     """A set of configurations that omits those dominated by another member."""
 
     def __init__(self, alternatives: int | None) -> None:
-        self._least: dict[tuple[Hashable, int], list[int]] = {}
+        self._masks: dict[tuple[Hashable, int], list[int]] = {}
         self._alternatives = alternatives
         self.size = 0
         self.is_pruned = False
@@ -190,7 +193,7 @@ class Frontier:
     def add(self, configuration: Configuration) -> bool:
         """Add a configuration unless it is dominated. Return whether it was added."""
         state, done, maybe = configuration
-        known = self._least.setdefault((state, done), [])
+        known = self._masks.setdefault((state, done), [])
         if any(other & maybe == other for other in known):
             return False
         if self._alternatives is not None and len(known) >= self._alternatives:
@@ -203,7 +206,7 @@ class Frontier:
     def undominated(self) -> set[Configuration]:
         """Return the configurations that no other one dominates."""
         kept: set[Configuration] = set()
-        for (state, done), masks in self._least.items():
+        for (state, done), masks in self._masks.items():
             for mask in masks:
                 if not any(other != mask and other & mask == other for other in masks):
                     kept.add((state, done, mask))
@@ -226,11 +229,11 @@ def check_partitions(
         model = model_for(happened)
         calls = [call for operation in happened if (call := model.call(operation)) is not None]
         result.operations += len(calls)
-        search = Search(model, deadline, kept=FIRST_PASS_CONFIGURATIONS)
+        search = LinearizationSearch(model, deadline, kept=FIRST_PASS_CONFIGURATIONS)
         try:
             stuck = search.run(calls)
             if stuck is not None and search.is_pruned:
-                search = Search(model, deadline)
+                search = LinearizationSearch(model, deadline)
                 stuck = search.run(calls)
         except Undecided as reason:
             result.undecided = f"{key}: {reason}"
@@ -245,7 +248,7 @@ def check_partitions(
     return result
 
 
-def _report(result: Result, key: str, stuck: Stuck, calls: Sequence[Call]) -> None:
+def _report(result: Result, key: str, stuck: SearchFailure, calls: Sequence[Call]) -> None:
     culprit = stuck.call.operation
     past = [call.operation for call in calls if call.operation.end < culprit.end]
     context = sorted(past, key=lambda operation: operation.end)[-SHOWN_CONTEXT:]
@@ -270,17 +273,17 @@ def check_registers(operations: Sequence[Operation], *, time_limit_s: float = 60
     def model_for(group: Sequence[Operation]) -> Model:
         answered = [operation for operation in group if operation.is_ok]
         if all(operation.revision is not None for operation in answered):
-            return RevisionRegister()
-        return Register()
+            return RevisionRegisterModel()
+        return RegisterModel()
 
     groups = by_key(operations).items()
     result = check_partitions("linearizable", groups, model_for, time_limit_s)
     check_stale_registers(result, operations)
-    check_order(result, ((each, changed(each)) for each in told_revisions(operations)))
+    check_order(result, ((each, is_write(each)) for each in with_revisions(operations)))
     return result
 
 
-def changed(operation: Operation) -> bool:
+def is_write(operation: Operation) -> bool:
     """Return whether a successful register or set operation changed the store."""
     return operation.f != "read" and bool(operation.extra.get("succeeded", True))
 
@@ -295,13 +298,13 @@ def check_membership(operations: Sequence[Operation], *, time_limit_s: float = 6
     if first is None or any(each.f != "list" and each.start < first.end for each in operations):
         return Result("membership", undecided="no list of members before the first change")
     initial = [(member["peer"], bool(member["learner"])) for member in first.response]
-    told = without_unseen(operations)
+    observed = without_unobserved_members(operations)
     return check_partitions(
-        "membership", [("members", told)], lambda _: Membership(initial), time_limit_s
+        "membership", [("members", observed)], lambda _: MembershipModel(initial), time_limit_s
     )
 
 
-def without_unseen(operations: Sequence[Operation]) -> list[Operation]:
+def without_unobserved_members(operations: Sequence[Operation]) -> list[Operation]:
     """Drop the changes of unknown outcome that concern members which no client ever observed.
 
     If no successful list or change mentions a member, all changes to that member can be removed

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
-from jepsen.checkers.cycles import RW, WR, WW, Graph, report_cycles
+from jepsen.checkers.cycles import RW, WR, WW, DependencyGraph, report_cycles
 from jepsen.checkers.result import Result, describe
 from jepsen.history import FAIL, Operation
 
@@ -179,9 +179,9 @@ class _Lists:
                     text = f"{describe(other)} and {describe(operation)} both updated {key}"
                     self._result.add("lost update", text, other, operation)
 
-    def graph(self) -> Graph:
+    def graph(self) -> DependencyGraph:
         """Return the dependency graph over ``nodes``."""
-        graph = Graph(len(self.nodes))
+        graph = DependencyGraph(len(self.nodes))
         place = {operation.start: node for node, operation in enumerate(self.nodes)}
         writers: dict[tuple[str, Any], int] = {}
         for appended, operation in self.appender.items():
@@ -206,7 +206,7 @@ class _Lists:
 
     def _add_unseen(
         self,
-        graph: Graph,
+        graph: DependencyGraph,
         writers: dict[tuple[str, Any], int],
         following: dict[tuple[str, Any], list[int]],
     ) -> None:
@@ -223,7 +223,7 @@ class _Lists:
 
     def _add_reads(
         self,
-        graph: Graph,
+        graph: DependencyGraph,
         node: int,
         writers: dict[tuple[str, Any], int],
         following: dict[tuple[str, Any], list[int]],

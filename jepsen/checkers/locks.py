@@ -19,12 +19,12 @@ from itertools import pairwise
 from typing import Any
 
 from jepsen.checkers.leases import (
-    LATE_S,
+    MAX_LATE_EXPIRY_S,
     SECOND_NS,
-    asked_ns,
+    completed_ns,
     disturbances_ns,
+    invoked_ns,
     latest_end_ns,
-    told_ns,
 )
 from jepsen.checkers.result import Result, by_key, describe, ended_before, overlap
 from jepsen.history import NEVER, Event, Operation
@@ -44,8 +44,8 @@ class _Lease:
         """Return until when the lease is guaranteed, and the renewal that guarantees it."""
         if not self.renewals:
             return 0, None
-        last = max(self.renewals, key=asked_ns)
-        return asked_ns(last) + int(self.ttl_s * SECOND_NS), last
+        last = max(self.renewals, key=invoked_ns)
+        return invoked_ns(last) + int(self.ttl_s * SECOND_NS), last
 
 
 @dataclass
@@ -86,7 +86,7 @@ def check_locks(operations: Sequence[Operation], events: Iterable[Event] = ()) -
     for holders in acquired.values():
         _check_tokens(result, holders)
         _check_holds(result, holders, locks)
-        _check_turns(result, holders, locks)
+        _check_exclusion(result, holders, locks)
     for lock, tried in writes.items():
         accepted = [each for each in tried if each.extra.get("succeeded", True)]
         for write in accepted:
@@ -146,13 +146,13 @@ def _check_holds(result: Result, holders: Sequence[Operation], locks: _Locks) ->
             result.stats["overlapping_holds"] = result.stats.get("overlapping_holds", 0) + 1
 
 
-def _check_turns(result: Result, holders: Sequence[Operation], locks: _Locks) -> None:
+def _check_exclusion(result: Result, holders: Sequence[Operation], locks: _Locks) -> None:
     """Check that no client acquired the lock while an older lock key certainly existed."""
     ordered = sorted(holders, key=lambda holder: holder.response["token"])
     for place, later in enumerate(ordered):
         for holder in ordered[:place]:
             until_ns, renewal = locks.lease(holder).guaranteed_until()
-            if renewal is None or told_ns(later) >= until_ns:
+            if renewal is None or completed_ns(later) >= until_ns:
                 continue
             if holder.response["token"] < later.response["token"] and not locks.may_have_released(
                 holder, later.end
@@ -175,8 +175,10 @@ def _check_write(
             result.add("write after the end of the lease", text, end, write)
             break
     if lease.grants_and_renewals:
-        end_ns = latest_end_ns(lease.grants_and_renewals, locks.disturbances, lease.ttl_s + LATE_S)
-        if asked_ns(write) > end_ns:
+        end_ns = latest_end_ns(
+            lease.grants_and_renewals, locks.disturbances, lease.ttl_s + MAX_LATE_EXPIRY_S
+        )
+        if invoked_ns(write) > end_ns:
             result.add(
                 "write long after the TTL", describe(write), lease.grants_and_renewals[-1], write
             )
@@ -195,7 +197,7 @@ def _check_refusal(result: Result, write: Operation, locks: _Locks) -> None:
     until_ns, renewal = locks.lease(write).guaranteed_until()
     if (
         renewal is not None
-        and told_ns(write) < until_ns
+        and completed_ns(write) < until_ns
         and not locks.may_have_released(write, write.end)
     ):
         text = f"{describe(write)} was refused although {describe(renewal)}"
@@ -204,7 +206,7 @@ def _check_refusal(result: Result, write: Operation, locks: _Locks) -> None:
 
 def _check_write_order(result: Result, writes: Iterable[Operation]) -> None:
     """Check that the tokens of fenced writes never decrease in revision order."""
-    for highest, write in _steps_back(writes):
+    for highest, write in _token_regressions(writes):
         text = f"{describe(write)} after {describe(highest)}"
         result.add("token went back", text, highest, write)
 
@@ -213,18 +215,18 @@ def _count_unguarded(result: Result, operations: Iterable[Operation]) -> None:
     """Count the unfenced writes that came out of order, which fencing would have prevented."""
     writes = by_key(each for each in operations if each.f == "unfenced" and each.is_ok)
     result.stats["unguarded_out_of_turn"] = sum(
-        1 for group in writes.values() for _ in _steps_back(group)
+        1 for group in writes.values() for _ in _token_regressions(group)
     )
 
 
-def _steps_back(writes: Iterable[Operation]) -> list[tuple[Operation, Operation]]:
+def _token_regressions(writes: Iterable[Operation]) -> list[tuple[Operation, Operation]]:
     """Return (earlier write, write) for each write with a lower token than an earlier revision."""
     known: list[tuple[int, Any]] = [(each.revision, each) for each in writes if each.revision]
     highest: Operation | None = None
-    found = []
+    regressions = []
     for _, write in sorted(known, key=lambda each: each[0]):
         if highest is not None and write.request["token"] < highest.request["token"]:
-            found.append((highest, write))
+            regressions.append((highest, write))
         else:
             highest = write
-    return found
+    return regressions

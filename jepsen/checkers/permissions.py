@@ -16,16 +16,16 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from jepsen.checkers.linearizable import Search, Undecided
+from jepsen.checkers.linearizable import LinearizationSearch, Undecided
 from jepsen.checkers.result import Deadline, Result, describe
 from jepsen.history import OK, Operation
-from jepsen.model.fact import Fact, FactName, observed, written
+from jepsen.model.fact import FactModel, FactName, read_call, write_call
 
 ROOT = "root"
-DONE, DENIED, BAD_LOGIN, NOBODY = "done", "denied", "bad login", "nobody"
+DONE, DENIED, BAD_LOGIN, NO_LOGIN = "done", "denied", "bad login", "nobody"
 """The outcomes of a user's request. The last two mean an invalid login and a missing login."""
 
-KINDS = {
+VIOLATION_KINDS = {
     ("may", True): "served without permission",
     ("may", False): "denied with permission",
     ("password", True): "served with a login that is over",
@@ -43,7 +43,7 @@ def check_permissions(operations: Sequence[Operation], *, time_limit_s: float = 
         for each in operations
         if each.f in ("write", "intrude") and each.request.get("value") is not None
     }
-    seen = _seen(operations)
+    seen = _first_reads(operations)
     for value, reader in seen.items():
         writer = writers.get(value)
         if writer is None:
@@ -54,18 +54,20 @@ def check_permissions(operations: Sequence[Operation], *, time_limit_s: float = 
     for each in operations:
         if each.is_ok and each.f == "intrude" and each.response["outcome"] == DONE:
             result.add("served without a login", describe(each), each)
-        elif each.is_ok and _asks(each) == ROOT and each.response["outcome"] != DONE:
+        elif each.is_ok and _user_of(each) == ROOT and each.response["outcome"] != DONE:
             result.add("root refused", describe(each), each)
-    _check_facts(result, [_settled(each, seen) for each in operations], Deadline(time_limit_s))
+    _check_facts(
+        result, [_resolve_observed_write(each, seen) for each in operations], Deadline(time_limit_s)
+    )
     result.seconds = time.monotonic() - began_s
     return result
 
 
-def _asks(operation: Operation) -> str | None:
+def _user_of(operation: Operation) -> str | None:
     return operation.request["user"] if operation.f in ("read", "write") else None
 
 
-def _seen(operations: Iterable[Operation]) -> dict[int, Operation]:
+def _first_reads(operations: Iterable[Operation]) -> dict[int, Operation]:
     """Return, for each value, the read that completed first among those that observed it."""
     seen: dict[int, Operation] = {}
     reads = [each for each in operations if each.is_ok and (each.response or {}).get("values")]
@@ -75,7 +77,7 @@ def _seen(operations: Iterable[Operation]) -> dict[int, Operation]:
     return seen
 
 
-def _settled(operation: Operation, seen: Mapping[int, Operation]) -> Operation:
+def _resolve_observed_write(operation: Operation, seen: Mapping[int, Operation]) -> Operation:
     """Treat a write of unknown outcome as successful by the end of a read that observed it."""
     if operation.f != "write" or operation.is_ok or not operation.may_have_happened:
         return operation
@@ -93,29 +95,29 @@ def _check_facts(result: Result, operations: Sequence[Operation], deadline: Dead
             versions.setdefault(each.request["user"], set()).add(each.request["version"])
     facts: dict[FactName, list[tuple[Operation, bool, bool]]] = {}
     for each in operations:
-        for fact, value, writes in _touched(each, versions):
+        for fact, value, writes in _accessed_facts(each, versions):
             facts.setdefault(fact, []).append((each, value, writes))
     result.stats["facts"] = len(facts)
     result.stats["changes"] = sum(each.f in ("permit", "password") for each in operations)
-    for fact, told in facts.items():
+    for fact, accesses in facts.items():
         calls = [
-            written(each, value) if writes else observed(each, value)
-            for each, value, writes in told
+            write_call(each, value) if writes else read_call(each, value)
+            for each, value, writes in accesses
         ]
         try:
-            stuck = Search(Fact(), deadline).run(calls)
+            stuck = LinearizationSearch(FactModel(), deadline).run(calls)
         except Undecided as reason:
             result.undecided = f"{fact}: {reason}"
             break
         if stuck is not None:
             culprit = stuck.call.operation
-            changes = [each for each, _, writes in told if writes and each.start < culprit.end]
+            changes = [each for each, _, writes in accesses if writes and each.start < culprit.end]
             last = describe(changes[-1]) if changes else "none"
             text = f"{describe(culprit)}; the last change: {last}"
-            result.add(KINDS[fact[0], stuck.call.response], text, culprit, *changes[-2:])
+            result.add(VIOLATION_KINDS[fact[0], stuck.call.response], text, culprit, *changes[-2:])
 
 
-def _touched(
+def _accessed_facts(
     operation: Operation, versions: Mapping[str, set[int]]
 ) -> Iterator[tuple[FactName, bool, bool]]:
     """Yield (fact, value, is_write) for each fact that an operation reads or writes."""

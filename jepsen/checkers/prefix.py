@@ -23,7 +23,7 @@ from jepsen.checkers.set_full import check_sets
 from jepsen.history import FAIL, INFO, NEMESIS, NEVER, Event, Operation
 
 CUT = "cut"
-BROUGHT_ALONG = "kept"
+INHERITED = "kept"
 
 
 @dataclass(frozen=True)
@@ -47,12 +47,12 @@ def check_prefix(operations: Sequence[Operation], events: Iterable[Event]) -> Re
     cuts = list(find_cuts(events))
     before: list[Operation] = []
     edges = [-1, *(cut.index for cut in cuts), NEVER]
-    eras = [_era(operations, start, end) for start, end in pairwise(edges)]
+    eras = [_between_cuts(operations, start, end) for start, end in pairwise(edges)]
     for number, era in enumerate(eras):
         checked = check_sets([*before, *era])
-        _add(result, checked)
+        _merge_result(result, checked)
         if number < len(cuts):
-            before = _Crossing(
+            before = _CutCheck(
                 cuts[number], [*before, *era], eras[number + 1], result
             ).resolve_writes()
     result.stats["cuts"] = len(cuts)
@@ -63,20 +63,22 @@ def find_cuts(events: Iterable[Event]) -> Iterator[Cut]:
     """Yield the cuts of a history."""
     for event in events:
         if event.process == NEMESIS and event.f == CUT:
-            told = event.value["detail"]
-            yield Cut(event.index, told.get("last", {}), told.get("had", {}))
+            detail = event.value["detail"]
+            yield Cut(event.index, detail.get("last", {}), detail.get("had", {}))
 
 
-def _era(operations: Sequence[Operation], start: int, end: int) -> list[Operation]:
+def _between_cuts(operations: Sequence[Operation], start: int, end: int) -> list[Operation]:
     """Return the operations invoked between two cuts. Those that completed later become unknown."""
-    asked = [each for each in operations if start < each.start < end]
+    invoked = [each for each in operations if start < each.start < end]
     return [
-        each if each.completion is None or each.completion.index < end else _turned(each, INFO)
-        for each in asked
+        each
+        if each.completion is None or each.completion.index < end
+        else _with_outcome(each, INFO)
+        for each in invoked
     ]
 
 
-class _Crossing:
+class _CutCheck:
     """Decides which writes survived one cut, and checks that they form a prefix."""
 
     def __init__(
@@ -110,14 +112,14 @@ class _Crossing:
         stats["kept"] = stats.get("kept", 0) + len(kept)
         stats["gone"] = stats.get("gone", 0) + len(gone)
         return [
-            *(_brought_along(add) for add in kept),
-            *(_turned(add, FAIL) for add in gone),
+            *(_as_inherited(add) for add in kept),
+            *(_with_outcome(add, FAIL) for add in gone),
             *unknown,
         ]
 
     def _is_kept(self, add: Operation) -> bool | None:
         """Return whether an acknowledged write must have survived; None without evidence."""
-        if add.extra.get(BROUGHT_ALONG):
+        if add.extra.get(INHERITED):
             return True
         last = self._cut.last.get(add.key or "")
         if last is not None:
@@ -144,22 +146,22 @@ class _Crossing:
             self._result.add("not a prefix", text, add, later)
 
 
-def _turned(operation: Operation, kind: str) -> Operation:
+def _with_outcome(operation: Operation, kind: str) -> Operation:
     """Return a copy of an operation with the outcome ``kind``."""
     assert operation.completion is not None
     return replace(operation, completion=replace(operation.completion, type=kind))
 
 
-def _brought_along(add: Operation) -> Operation:
+def _as_inherited(add: Operation) -> Operation:
     """Mark a write as inherited, and drop its position, which applied only to the old cluster."""
     assert add.completion is not None
-    return replace(add, completion=replace(add.completion, extra={BROUGHT_ALONG: True}))
+    return replace(add, completion=replace(add.completion, extra={INHERITED: True}))
 
 
-def _add(result: Result, found: Result) -> None:
+def _merge_result(result: Result, partial_result: Result) -> None:
     """Merge the result for one period between cuts into ``result``."""
-    result.operations += found.operations
-    result.violations += found.violations
-    result.seconds += found.seconds
-    for kind, count in found.counts.items():
+    result.operations += partial_result.operations
+    result.violations += partial_result.violations
+    result.seconds += partial_result.seconds
+    for kind, count in partial_result.counts.items():
         result.counts[kind] = result.counts.get(kind, 0) + count

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
-from jepsen.checkers.cycles import RW, WR, WW, Graph, report_cycles
+from jepsen.checkers.cycles import RW, WR, WW, DependencyGraph, report_cycles
 from jepsen.checkers.list_append import micro_operations
-from jepsen.checkers.realtime import check_order, told_revisions
-from jepsen.checkers.result import Result, brief, describe
+from jepsen.checkers.realtime import check_order, with_revisions
+from jepsen.checkers.result import Result, describe, truncate
 from jepsen.history import FAIL, Operation
 
 
@@ -33,7 +33,7 @@ def check_read_write(operations: Sequence[Operation]) -> Result:
 
 
 @dataclass(frozen=True, slots=True)
-class Read:
+class ExternalRead:
     """A transaction's read of a key before writing it. ``revision`` is 0 for a missing key."""
 
     key: str
@@ -63,7 +63,7 @@ class _Registers:
         ]
 
     def _add_writes(self, operation: Operation) -> None:
-        written = writes(operation)
+        written = final_writes(operation)
         if operation.revision is None:
             if written:
                 self._result.add("no revision", describe(operation), operation)
@@ -75,7 +75,7 @@ class _Registers:
                 text = f"{key}: {describe(other)} and {describe(operation)}"
                 self._result.add("two writes at one revision", text, other, operation)
 
-    def _add_version(self, operation: Operation, read: Read) -> None:
+    def _add_version(self, operation: Operation, read: ExternalRead) -> None:
         """Infer the writer of a version from a read.
 
         That writer may never have received a response.
@@ -86,14 +86,14 @@ class _Registers:
         known = self.versions.setdefault(read.key, {}).setdefault(read.revision, writer)
         if writer.revision is None and known is writer:
             # The transaction committed, so all of its writes are at this revision.
-            for key in writes(writer):
+            for key in final_writes(writer):
                 self.versions.setdefault(key, {}).setdefault(read.revision, writer)
         wrong = writer.revision is not None and writer.revision != read.revision
         if known is not writer or wrong:
             text = f"{describe(operation)} saw {read}, which {describe(writer)} wrote"
             self._result.add("incompatible order", text, operation, writer, known)
 
-    def _reads(self, operation: Operation) -> Iterator[Read]:
+    def _reads(self, operation: Operation) -> Iterator[ExternalRead]:
         touched: set[str] = set()
         revisions = operation.extra.get("mod_revisions")
         for place, (name, key, value) in enumerate(micro_operations(operation)):
@@ -102,7 +102,7 @@ class _Registers:
             touched.add(key)
             if name == "r":
                 revision = revisions[place] if revisions else self._revision_of(key, value)
-                yield Read(key, value, revision or 0)
+                yield ExternalRead(key, value, revision or 0)
 
     def _revision_of(self, key: str, value: Any) -> int:
         writer = self.writer.get((key, value))
@@ -113,7 +113,7 @@ class _Registers:
         updates: dict[tuple[str, int], Operation] = {}
         for operation in self._answered:
             self._check_internal(operation)
-            written = writes(operation)
+            written = final_writes(operation)
             for read in self._reads(operation):
                 self._check_read(operation, read)
                 if read.key not in written:
@@ -132,7 +132,7 @@ class _Registers:
                 )
             expected[key] = value
 
-    def _check_read(self, operation: Operation, read: Read) -> None:
+    def _check_read(self, operation: Operation, read: ExternalRead) -> None:
         if (read.value is None) != (read.revision == 0):
             self._result.add("incompatible order", f"{describe(operation)} saw {read}", operation)
         if read.value is None:
@@ -143,7 +143,7 @@ class _Registers:
             self._result.add("phantom", text, operation)
         elif writer.type == FAIL:
             self._result.add("G1a", f"{read} was aborted: {describe(operation)}", operation, writer)
-        elif writer is not operation and writes(writer)[read.key] != read.value:
+        elif writer is not operation and final_writes(writer)[read.key] != read.value:
             text = f"{read} is in the middle of {describe(writer)}"
             self._result.add("G1b", text, operation, writer)
 
@@ -151,10 +151,10 @@ class _Registers:
         """Check revisions against real time, and that each read saw the newest version at its
         revision.
         """
-        told = [(each, bool(writes(each))) for each in told_revisions(self._answered)]
-        check_order(self._result, told)
+        ordered = [(each, bool(final_writes(each))) for each in with_revisions(self._answered)]
+        check_order(self._result, ordered)
         orders = {key: sorted(versions) for key, versions in self.versions.items()}
-        for operation, wrote in told:
+        for operation, wrote in ordered:
             assert operation.revision is not None
             newest = operation.revision - wrote
             for read in self._reads(operation):
@@ -164,11 +164,11 @@ class _Registers:
                     text = (
                         f"{describe(operation)} saw {read}; versions {order[max(0, place - 2) :]}"
                     )
-                    self._result.add("wrong at its revision", brief(text, 600), operation)
+                    self._result.add("wrong at its revision", truncate(text, 600), operation)
 
-    def graph(self) -> Graph:
+    def graph(self) -> DependencyGraph:
         """Return the dependency graph over ``nodes``."""
-        graph = Graph(len(self.nodes))
+        graph = DependencyGraph(len(self.nodes))
         place = {operation.start: node for node, operation in enumerate(self.nodes)}
         following: dict[tuple[str, int], int] = {}
         for key, versions in self.versions.items():
@@ -191,6 +191,6 @@ class _Registers:
         return graph
 
 
-def writes(operation: Operation) -> dict[str, Any]:
+def final_writes(operation: Operation) -> dict[str, Any]:
     """Return the last value that a transaction writes to each key."""
     return {key: value for name, key, value in operation.request if name == "w"}

@@ -9,20 +9,20 @@ from jepsen.checkers.result import Result, describe
 from jepsen.history import NEVER, Operation
 
 
-def position(operation: Operation, *, writes: bool) -> int:
+def revision_rank(operation: Operation, *, writes: bool) -> int:
     """Return an operation's rank in revision order. A write precedes reads of its revision."""
     assert operation.revision is not None
     return 2 * operation.revision + (0 if writes else 1)
 
 
-class Floor:
+class RevisionFloor:
     """The highest position that a completed operation had reached, at each history index."""
 
-    def __init__(self, told: Iterable[tuple[int, int, Operation]]) -> None:
+    def __init__(self, completed: Iterable[tuple[int, int, Operation]]) -> None:
         """Take (completion index, position, operation) for each successful operation."""
         self._ends: list[int] = []
         self._highest: list[tuple[int, Operation]] = []
-        for end, place, operation in sorted(told, key=lambda each: each[0]):
+        for end, place, operation in sorted(completed, key=lambda each: each[0]):
             if not self._highest or place > self._highest[-1][0]:
                 self._ends.append(end)
                 self._highest.append((place, operation))
@@ -33,7 +33,7 @@ class Floor:
         return self._highest[count - 1] if count else (0, None)
 
 
-def told_revisions(operations: Iterable[Operation]) -> Iterator[Operation]:
+def with_revisions(operations: Iterable[Operation]) -> Iterator[Operation]:
     """Yield the linearizable operations whose response has a revision."""
     for each in operations:
         if each.revision is not None and not each.serializable:
@@ -42,14 +42,14 @@ def told_revisions(operations: Iterable[Operation]) -> Iterator[Operation]:
 
 def check_order(
     result: Result, answered: Iterable[tuple[Operation, bool]], *, kind: str = "real-time order"
-) -> Floor:
+) -> RevisionFloor:
     """Report each operation that took effect before another one that had already completed.
 
     ``answered`` pairs each linearizable operation with whether it created its revision. Two writes
     at the same revision are also a violation.
     """
-    placed = [(each, position(each, writes=writes), writes) for each, writes in answered]
-    floor = Floor((each.end, place, each) for each, place, _ in placed if each.end != NEVER)
+    placed = [(each, revision_rank(each, writes=writes), writes) for each, writes in answered]
+    floor = RevisionFloor((each.end, place, each) for each, place, _ in placed if each.end != NEVER)
     writers: dict[int, Operation] = {}
     for operation, place, writes in placed:
         least, earlier = floor.before(operation.start)

@@ -9,7 +9,7 @@ from typing import Any
 
 from jepsen.history import NEVER, Operation
 
-SHOWN_OF_A_KIND = 8
+MAX_VIOLATIONS_PER_KIND = 8
 """A result stores this many violations of each kind and only counts the rest."""
 
 
@@ -55,9 +55,9 @@ class Result:
     ) -> None:
         """Add a violation, with the operations and event indexes that prove it."""
         self.counts[kind] = self.counts.get(kind, 0) + 1
-        if self.counts[kind] <= SHOWN_OF_A_KIND:
-            found = events_of(involved) | set(indexes)
-            self.violations.append(Violation(kind, message, tuple(sorted(found))))
+        if self.counts[kind] <= MAX_VIOLATIONS_PER_KIND:
+            evidence = events_of(involved) | set(indexes)
+            self.violations.append(Violation(kind, message, tuple(sorted(evidence))))
 
     def kinds(self) -> set[str]:
         """Return the names of the violations."""
@@ -110,15 +110,15 @@ def describe(operation: Operation) -> str:
     return f"[{operation.start}] {operation.f}{key} {operation.request} -> {answer}{revision}"
 
 
-def brief(value: Any, limit: int = 160) -> str:
+def truncate(value: Any, limit: int = 160) -> str:
     """Return a value as text of bounded length."""
     text = str(value)
     return text if len(text) <= limit else text[: limit - 3] + "..."
 
 
-def overlap(one: Operation, other: Operation) -> bool:
+def overlap(first: Operation, second: Operation) -> bool:
     """Return whether neither operation ended before the other began."""
-    return one.start < other.end and other.start < one.end
+    return first.start < second.end and second.start < first.end
 
 
 def by_key(operations: Iterable[Operation]) -> Mapping[str, list[Operation]]:
@@ -129,6 +129,6 @@ def by_key(operations: Iterable[Operation]) -> Mapping[str, list[Operation]]:
     return groups
 
 
-def ended_before(one: Operation, other: Operation) -> bool:
+def ended_before(first: Operation, second: Operation) -> bool:
     """Return whether the first operation completed before the second was invoked."""
-    return one.end != NEVER and one.end < other.start
+    return first.end != NEVER and first.end < second.start

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from jepsen.checkers.prefix import CUT
-from jepsen.checkers.result import Result, brief
+from jepsen.checkers.result import Result, truncate
 from jepsen.history import FAIL, NEMESIS, NEVER, Event, Operation
 
 EPOCH = "epoch"
@@ -83,17 +83,17 @@ class _Checker:
         epoch = next(event for event in actions if event.f == EPOCH)
         self._epoch_s: float = epoch.value["detail"] - epoch.time_ns / 1e9
         self._writes = {write.request: write for write in operations if write.f == "add"}
-        self._listings = self._answered("windows")
-        self._timelines = self._divide([event for event in actions if event.f == CUT])
+        self._listings = self._successful("windows")
+        self._timelines = self._split_timelines([event for event in actions if event.f == CUT])
         self._by_cluster = {timeline.cluster: timeline for timeline in self._timelines}
 
-    def _answered(self, f: str) -> list[Operation]:
+    def _successful(self, f: str) -> list[Operation]:
         return [each for each in self._operations if each.f == f and each.is_ok]
 
     def _time_s(self, event: Event | None) -> float:
         return math.inf if event is None else self._epoch_s + event.time_ns / 1e9
 
-    def _divide(self, cuts: Sequence[Event]) -> list[Timeline]:
+    def _split_timelines(self, cuts: Sequence[Event]) -> list[Timeline]:
         """Assign each write to the timelines that can have committed it."""
         timelines = [Timeline(inherited=set())]
         for cut in cuts:
@@ -118,8 +118,8 @@ class _Checker:
 
     def check_inheritance(self) -> None:
         """Find the elements that each timeline inherited, and check them against its parent."""
-        observations = [(read.extra["cluster"], read) for read in self._answered("read")]
-        observations += [(each.response["cluster"], each) for each in self._answered("rewind")]
+        observations = [(read.extra["cluster"], read) for read in self._successful("read")]
+        observations += [(each.response["cluster"], each) for each in self._successful("rewind")]
         for timeline in self._timelines[1:]:
             proof = next((each for name, each in observations if name == timeline.cluster), None)
             if proof is None:
@@ -134,7 +134,7 @@ class _Checker:
 
     def check_states(self) -> None:
         """Check the content of every successful rewind."""
-        rewinds = self._answered("rewind")
+        rewinds = self._successful("rewind")
         rewinds.sort(key=lambda each: (each.response["cluster"], each.response["index"]))
         previous: tuple[Timeline, Operation, set[int]] | None = None
         for rewind in rewinds:
@@ -146,13 +146,15 @@ class _Checker:
                 )
                 continue
             if state["damage"]:
-                self.result.add("damaged state", brief(state["damage"]), rewind)
+                self.result.add("damaged state", truncate(state["damage"]), rewind)
             position = {"keys": state["revision"], "sql": state["index"]}
             self._check_prefix(timeline, elements, rewind)
             self._check_positions(timeline, elements, rewind, position, position)
             self._check_target(timeline, elements, rewind)
             if previous is not None and previous[0] is timeline and previous[2] - elements:
-                text = f"the state at a later index lacks {_some(previous[2] - elements)}"
+                text = (
+                    f"the state at a later index lacks {_describe_elements(previous[2] - elements)}"
+                )
                 self.result.add("not a prefix", text, previous[1], rewind)
             previous = timeline, rewind, elements
 
@@ -162,10 +164,10 @@ class _Checker:
         inherited = timeline.inherited
         if inherited is not None:
             if extra := older - inherited:
-                text = f"cluster {timeline.cluster} never had {_some(extra)}"
+                text = f"cluster {timeline.cluster} never had {_describe_elements(extra)}"
                 self.result.add("foreign write", text, proof)
             if lost := inherited - elements:
-                text = f"cluster {timeline.cluster} began with {_some(lost)}"
+                text = f"cluster {timeline.cluster} began with {_describe_elements(lost)}"
                 self.result.add("missing write", text, proof)
         present = [self._writes[element] for element in elements - older]
         absent = [timeline.acknowledged[each] for each in timeline.acknowledged.keys() - elements]
@@ -215,13 +217,17 @@ class _Checker:
         if absent:
             oldest = min(absent, key=lambda write: write.end)
             error_s = until_s - self._time_s(oldest.completion)
-            self._note_error(error_s, "missing write", "acknowledged", "before", oldest, rewind)
+            self._record_time_error(
+                error_s, "missing write", "acknowledged", "before", oldest, rewind
+            )
         if present:
             newest = max(present, key=lambda write: write.start)
             error_s = self._time_s(newest.invocation) - until_s
-            self._note_error(error_s, "write from the future", "begun", "after", newest, rewind)
+            self._record_time_error(
+                error_s, "write from the future", "begun", "after", newest, rewind
+            )
 
-    def _note_error(
+    def _record_time_error(
         self, error_s: float, kind: str, verb: str, side: str, write: Operation, rewind: Operation
     ) -> None:
         stats = self.result.stats
@@ -245,7 +251,7 @@ class _Checker:
             following = bisect_right(starts, command.start)
             around = self._listings[max(0, following - 1) : following + 1]
             if len(around) == 2 and all(
-                _promises(each.response, command.request) for each in around
+                _is_listed_as_recoverable(each.response, command.request) for each in around
             ):
                 self.result.add("listed moment refused", error, command, *around)
 
@@ -256,7 +262,7 @@ class _Checker:
                 timeline = self._by_cluster.get(row["timeline"])
                 parent = timeline and timeline.parent
                 if timeline is None or (row["parent"] or None) != (parent and parent.cluster):
-                    self.result.add("wrong parent", brief(row), listing)
+                    self.result.add("wrong parent", truncate(row), listing)
                 elif parent is not None and timeline.inherited is not None:
                     position = {"sql": row["branch_index"]}
                     self._check_positions(parent, timeline.inherited, listing, position, position)
@@ -288,7 +294,9 @@ class _Checker:
             self.result.undecided = "the backups were not verified"
 
 
-def _promises(windows: Sequence[Mapping[str, Any]], request: Mapping[str, Any]) -> bool:
+def _is_listed_as_recoverable(
+    windows: Sequence[Mapping[str, Any]], request: Mapping[str, Any]
+) -> bool:
     """Return whether a listing shows the requested moment as recoverable and unambiguous."""
     if "until_s" not in request:
         return False
@@ -303,5 +311,5 @@ def _promises(windows: Sequence[Mapping[str, Any]], request: Mapping[str, Any]) 
     return is_inside and len({row["timeline"] for row in near}) == 1
 
 
-def _some(elements: set[int]) -> str:
-    return f"{len(elements)} writes: {brief(to_ranges(elements), 80)}"
+def _describe_elements(elements: set[int]) -> str:
+    return f"{len(elements)} writes: {truncate(to_ranges(elements), 80)}"

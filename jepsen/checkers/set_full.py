@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from jepsen.checkers.realtime import check_order, told_revisions
+from jepsen.checkers.realtime import check_order, with_revisions
 from jepsen.checkers.result import Result, by_key, describe
 from jepsen.checkers.stale_reads import check_sets_at_revisions
 from jepsen.history import FAIL, OK, Operation
@@ -26,16 +26,16 @@ def check_sets(operations: Sequence[Operation]) -> Result:
     began_s = time.monotonic()
     counts: Counter[str] = Counter()
     for name, group in by_key(operations).items():
-        _OneSet(name, group, result, counts).check()
+        _SetChecker(name, group, result, counts).check()
     check_sets_at_revisions(result, operations)
-    check_order(result, ((each, each.f == "add") for each in told_revisions(operations)))
+    check_order(result, ((each, each.f == "add") for each in with_revisions(operations)))
     result.stats.update(counts)
     result.operations = sum(1 for each in operations if each.is_ok)
     result.seconds = time.monotonic() - began_s
     return result
 
 
-class _OneSet:
+class _SetChecker:
     def __init__(
         self, name: str, operations: Sequence[Operation], result: Result, counts: Counter[str]
     ) -> None:
@@ -51,7 +51,7 @@ class _OneSet:
             self._check_contents(read)
         missing = self._missing()
         for element, reads in missing.items():
-            self._judge(element, reads)
+            self._classify_missing(element, reads)
         self._counts["elements"] += len(self._adds)
         acknowledged = {each for each, add in self._adds.items() if add.type == OK}
         self._counts["acknowledged"] += len(acknowledged)
@@ -92,7 +92,7 @@ class _OneSet:
                     missing.setdefault(element, []).append(operation)
         return missing
 
-    def _judge(self, element: Any, lacking: Sequence[Operation]) -> None:
+    def _classify_missing(self, element: Any, lacking: Sequence[Operation]) -> None:
         last = max(read.start for read in lacking)
         seen = [read for read in self._reads if element in read.response]
         after = [read for read in seen if read.end > last]

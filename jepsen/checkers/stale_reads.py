@@ -23,7 +23,7 @@ def check_stale_registers(result: Result, operations: Sequence[Operation]) -> No
         for read in group:
             if read.f == "read" and read.serializable and read.is_ok:
                 result.operations += 1
-                count(result, "serializable_reads")
+                increment_stat(result, "serializable_reads")
                 _check_register(result, read, group, writes)
 
 
@@ -52,7 +52,7 @@ def _check_register(
             text = f"{describe(read)} lacks {describe(write)}"
             result.add("wrong at its revision", text, read, write)
     if any(revision > read.revision and w.end < read.start for revision, w in writes.items()):
-        count(result, "stale_serializable_reads")
+        increment_stat(result, "stale_serializable_reads")
 
 
 def _written(write: Operation) -> Any:
@@ -90,6 +90,6 @@ def check_sets_at_revisions(result: Result, operations: Sequence[Operation]) -> 
                     break
 
 
-def count(result: Result, name: str) -> None:
+def increment_stat(result: Result, name: str) -> None:
     """Increment a counter in the statistics of a result."""
     result.stats[name] = result.stats.get(name, 0) + 1

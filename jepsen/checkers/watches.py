@@ -15,17 +15,17 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from jepsen.checkers.evidence import watch_events
-from jepsen.checkers.result import Result, brief
-from jepsen.checkers.whole_store import Replay
+from jepsen.checkers.result import Result, truncate
+from jepsen.checkers.whole_store import StoreReplay
 from jepsen.history import NEMESIS, NEVER, Event, Operation
-from jepsen.model.store import Change, Pair, Store, in_range
+from jepsen.model.store import Change, KeyValue, StoreModel, in_range
 
 EventKey = tuple[int, str]
 """The revision and the key, which together identify a watch event."""
 
 
 @dataclass(slots=True)
-class Truth:
+class ExpectedEvents:
     """The events that a watch should deliver, in order, with each key's pair before and after."""
 
     order: list[EventKey] = field(default_factory=list)
@@ -40,9 +40,9 @@ class Truth:
         return self.order[start : bisect_right(self.order, (high + 1, ""))]
 
 
-def truth_of_store(store: Store) -> Truth:
+def expected_from_store(store: StoreModel) -> ExpectedEvents:
     """Return the events of a replayed store. Within a revision they follow the order of the ops."""
-    truth = Truth()
+    truth = ExpectedEvents()
     for revision in sorted(store.changes):
         for place, change in enumerate(store.changes[revision]):
             truth.positions[revision, change.key] = place
@@ -52,9 +52,9 @@ def truth_of_store(store: Store) -> Truth:
     return truth
 
 
-def truth_of_watchers(watches: Iterable[Operation]) -> Truth:
+def expected_from_watchers(watches: Iterable[Operation]) -> ExpectedEvents:
     """Return the union of the events that all watches delivered."""
-    truth = Truth(has_previous_pairs=False)
+    truth = ExpectedEvents(has_previous_pairs=False)
     for watch in watches:
         for event in watch_events(watch):
             key = _event_key(event)
@@ -71,15 +71,17 @@ def check_watches(
     ``events`` is the complete history, which includes the compactions that a nemesis requested.
     """
     began_s = time.monotonic()
-    replay = Replay(operations, time_limit_s=time_limit_s)
+    replay = StoreReplay(operations, time_limit_s=time_limit_s)
     result = replay.run()
     result.checker = "watch"
     watches = [each for each in operations if each.f == "watch" and each.response is not None]
-    truth = truth_of_store(replay.store) if replay.complete else truth_of_watchers(watches)
+    truth = (
+        expected_from_store(replay.store) if replay.complete else expected_from_watchers(watches)
+    )
     compactions = find_compactions(operations, events)
     delivered = 0
     for watch in watches:
-        checked = OneWatch(watch, truth, compactions, result)
+        checked = WatchChecker(watch, truth, compactions, result)
         checked.check()
         delivered += checked.delivered
     result.operations += len(watches)
@@ -101,19 +103,19 @@ def find_compactions(
     return by_clients + by_faults
 
 
-class OneWatch:
+class WatchChecker:
     """Checks the responses of one watch."""
 
     def __init__(
         self,
         watch: Operation,
-        truth: Truth,
+        truth: ExpectedEvents,
         compactions: Sequence[tuple[int, int]],
         result: Result,
     ) -> None:
         self._watch = watch
         self._request: Mapping[str, Any] = watch.request
-        self._truth = truth
+        self._expected = truth
         self._result = result
         end = watch.completion.index if watch.completion is not None else NEVER
         self._compacted = max(
@@ -147,7 +149,7 @@ class OneWatch:
 
     def _check_events(self, response: Mapping[str, Any]) -> None:
         if self._created_at is None:
-            self._report("events before created", brief(response))
+            self._report("events before created", truncate(response))
         events = response["events"]
         if events and self._seen and _revision(events[0]) == self._seen[-1][0]:
             text = f"revision {self._seen[-1][0]} is in two responses"
@@ -174,7 +176,7 @@ class OneWatch:
     def _comes_before(self, key: EventKey, other: EventKey) -> bool:
         if key[0] != other[0]:
             return key[0] < other[0]
-        places = self._truth.positions
+        places = self._expected.positions
         return places.get(key, 0) < places.get(other, 0)
 
     def _check_event(self, key: EventKey, event: Mapping[str, Any]) -> None:
@@ -183,29 +185,31 @@ class OneWatch:
             self._report("outside of the range", str(key))
         if f"no{event['type']}" in (request.get("filters") or ()):
             self._report("not filtered", str(key))
-        true = self._truth.changes.get(key)
+        true = self._expected.changes.get(key)
         if true is None:
-            self._report("event that did not happen", brief(event))
+            self._report("event that did not happen", truncate(event))
             return
         deleted = event["type"] == "delete"
-        shown = None if deleted else Pair.from_json(event["kv"])
+        shown = None if deleted else KeyValue.from_json(event["kv"])
         if shown != true.after:
-            self._report("wrong event", f"{brief(event)} instead of {true.after}")
-        if self._truth.has_previous_pairs:
+            self._report("wrong event", f"{truncate(event)} instead of {true.after}")
+        if self._expected.has_previous_pairs:
             self._check_previous(key, event, true.before)
 
-    def _check_previous(self, key: EventKey, event: Mapping[str, Any], before: Pair | None) -> None:
+    def _check_previous(
+        self, key: EventKey, event: Mapping[str, Any], before: KeyValue | None
+    ) -> None:
         shown = event.get("prev_kv")
         if not self._request.get("prev_kv"):
             if shown is not None:
-                self._report("prev_kv not asked for", brief(event))
+                self._report("prev_kv not asked for", truncate(event))
             return
         if shown is None:
             # A compaction may have removed the previous pair.
             if before is not None and self._compacted < key[0] - 1:
                 self._report("prev_kv missing", f"{key}: {before}")
-        elif before is None or Pair.from_json(shown) != before:
-            self._report("wrong prev_kv", f"{key}: {brief(shown)} instead of {before}")
+        elif before is None or KeyValue.from_json(shown) != before:
+            self._report("wrong prev_kv", f"{key}: {truncate(shown)} instead of {before}")
 
     def _check_progress(self, response: Mapping[str, Any]) -> None:
         revision = response["revision"]
@@ -236,11 +240,11 @@ class OneWatch:
         high = max([self._bookmark, until, *(revision for revision, _ in self._seen[-1:])])
         if low is None or high < low:
             return
-        expected = [key for key in self._truth.between(low, high) if self._matches(key)]
+        expected = [key for key in self._expected.between(low, high) if self._matches(key)]
         missing = [key for key in expected if key not in self._unique]
         if missing:
             text = f"{len(missing)} events between {low} and {high} did not come: "
-            self._report("not complete", text + brief(missing))
+            self._report("not complete", text + truncate(missing))
 
     def _implicit_start(self) -> int | None:
         """Infer the start revision of a watch from its creation or its first event."""
@@ -253,12 +257,12 @@ class OneWatch:
         request = self._request
         if not in_range(key[1], request["key"], request.get("range_end")):
             return False
-        kind = "delete" if self._truth.changes[key].after is None else "put"
+        kind = "delete" if self._expected.changes[key].after is None else "put"
         return f"no{kind}" not in (request.get("filters") or ())
 
     def _report(self, kind: str, text: str) -> None:
-        who = f"{self._request.get('watcher')} on {self._watch.node} from {self._start}"
-        self._result.add(kind, f"{who}: {text}", self._watch)
+        watcher = f"{self._request.get('watcher')} on {self._watch.node} from {self._start}"
+        self._result.add(kind, f"{watcher}: {text}", self._watch)
 
 
 def _revision(event: Mapping[str, Any]) -> int:
@@ -270,5 +274,5 @@ def _event_key(event: Mapping[str, Any]) -> EventKey:
 
 
 def _change(event: Mapping[str, Any]) -> Change:
-    after = None if event["type"] == "delete" else Pair.from_json(event["kv"])
+    after = None if event["type"] == "delete" else KeyValue.from_json(event["kv"])
     return Change(event["kv"]["key"], after, None)

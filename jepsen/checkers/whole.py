@@ -8,7 +8,7 @@ from jepsen.checkers.result import Result, describe
 from jepsen.history import Operation
 
 
-def check_whole(operations: Sequence[Operation], *, rows: int) -> Result:
+def check_atomicity(operations: Sequence[Operation], *, rows: int) -> Result:
     """Check that no read saw part of a transaction.
 
     For each read, ``extra.marks`` of the response holds the minimum and maximum stamp over all

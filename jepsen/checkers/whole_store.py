@@ -16,18 +16,18 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from jepsen.checkers.evidence import Evidence, collect
-from jepsen.checkers.realtime import Floor, check_order
-from jepsen.checkers.result import Deadline, Result, brief, describe
+from jepsen.checkers.evidence import Evidence, collect_evidence
+from jepsen.checkers.realtime import RevisionFloor, check_order
+from jepsen.checkers.result import Deadline, Result, describe, truncate
 from jepsen.history import Operation
-from jepsen.model.store import FIRST_REVISION, Store, Txn, same_response, txn_of
+from jepsen.model.store import FIRST_REVISION, StoreModel, Txn, same_response, txn_of
 
-KV = frozenset({"txn", "put", "range", "delete", "compact"})
+KV_FUNCTIONS = frozenset({"txn", "put", "range", "delete", "compact"})
 MAX_STEPS = 2_000_000
 
 
 @dataclass(slots=True)
-class Failure:
+class ReplayFailure:
     """The reason why the replay could not continue."""
 
     revision: int
@@ -37,7 +37,7 @@ class Failure:
 
 
 @dataclass(slots=True)
-class Request:
+class TxnOperation:
     """An operation together with its request, normalized to a transaction."""
 
     operation: Operation
@@ -56,29 +56,29 @@ class Request:
         )
 
 
-class Replay:
+class StoreReplay:
     """Replays one history. Afterwards, ``store`` holds all revisions that could be explained."""
 
     def __init__(self, operations: Sequence[Operation], *, time_limit_s: float = 60.0) -> None:
         self._began_s = time.monotonic()
         self.result = Result("whole store")
-        self.store = Store()
+        self.store = StoreModel()
         self.writers: dict[int, Operation] = {}
         self.complete = False
         self._deadline = Deadline(time_limit_s)
         self._steps = 0
-        self._failure: Failure | None = None
-        self._writes: dict[int, Request] = {}
-        self._reads: dict[int, list[Request]] = {}
-        self._unknown: list[Request] = []
+        self._failure: ReplayFailure | None = None
+        self._writes: dict[int, TxnOperation] = {}
+        self._reads: dict[int, list[TxnOperation]] = {}
+        self._unknown: list[TxnOperation] = []
         self._used: set[int] = set()
-        self._pinned: dict[int, Request] = {}
-        self._evidence: Evidence = collect(operations)
-        self._floor: Floor = self._sort(operations)
+        self._pinned: dict[int, TxnOperation] = {}
+        self._evidence: Evidence = collect_evidence(operations)
+        self._floor: RevisionFloor = self._index_operations(operations)
         self._target = max(
             (FIRST_REVISION, self._evidence.last_revision, *self._writes, *self._reads)
         )
-        self._shown = _earliest_shown(operations, self._target)
+        self._first_reported = _earliest_shown(operations, self._target)
         self._pin(operations)
 
     def run(self) -> Result:
@@ -102,13 +102,13 @@ class Replay:
         result.seconds = time.monotonic() - self._began_s
         return result
 
-    def _sort(self, operations: Sequence[Operation]) -> Floor:
+    def _index_operations(self, operations: Sequence[Operation]) -> RevisionFloor:
         """Index the operations by revision, and check their order against real time."""
         ordered: list[tuple[Operation, bool]] = []
         for operation in operations:
-            if operation.f not in KV or not operation.may_have_happened:
+            if operation.f not in KV_FUNCTIONS or not operation.may_have_happened:
                 continue
-            request = Request(operation, txn_of(operation))
+            request = TxnOperation(operation, txn_of(operation))
             if not operation.is_ok:
                 if request.txn.may_write:
                     self._unknown.append(request)
@@ -132,7 +132,7 @@ class Replay:
         """Assign a write of unknown outcome to a revision if only it can have written an observed
         pair.
         """
-        putters: dict[tuple[str, str], list[Request]] = {}
+        putters: dict[tuple[str, str], list[TxnOperation]] = {}
         for request in self._unknown:
             for op in (*request.txn.success, *request.txn.failure):
                 if op["op"] == "put":
@@ -141,24 +141,24 @@ class Replay:
             if revision in self._writes:
                 continue
             for pair in pairs.values():
-                found = putters.get((pair.key, pair.value), [])
-                if len(found) == 1:
-                    self._pinned[revision] = found[0]
+                candidates = putters.get((pair.key, pair.value), [])
+                if len(candidates) == 1:
+                    self._pinned[revision] = candidates[0]
         self._reserved = {request.operation.start for request in self._pinned.values()}
         self._failed = [
-            Request(operation, txn_of(operation))
+            TxnOperation(operation, txn_of(operation))
             for operation in operations
-            if operation.f in KV and operation.type == "fail"
+            if operation.f in KV_FUNCTIONS and operation.type == "fail"
         ]
 
     def _replay(self) -> None:
         if not self._reads_agree(FIRST_REVISION):
             return
-        choices: list[tuple[Iterator[Request], int | None]] = []
-        options = self._options(FIRST_REVISION + 1)
+        choices: list[tuple[Iterator[TxnOperation], int | None]] = []
+        options = self._candidates(FIRST_REVISION + 1)
         while self.store.revision < self._target:
             revision = FIRST_REVISION + len(choices) + 1
-            request = next((each for each in options if self._take(each, revision)), None)
+            request = next((each for each in options if self._try_apply(each, revision)), None)
             if request is not None:
                 start = request.operation.start
                 guessed = None if revision in self._writes else start
@@ -166,7 +166,7 @@ class Replay:
                     self._used.add(guessed)
                 self.writers[revision] = request.operation
                 choices.append((options, guessed))
-                options = self._options(revision + 1)
+                options = self._candidates(revision + 1)
                 continue
             if self.result.undecided is not None or not choices:
                 return
@@ -176,7 +176,7 @@ class Replay:
                 self._used.discard(guessed)
         self.complete = True
 
-    def _options(self, revision: int) -> Iterator[Request]:
+    def _candidates(self, revision: int) -> Iterator[TxnOperation]:
         """Yield the writes that may have created a revision, the most likely first."""
         known = self._writes.get(revision)
         if known is not None:
@@ -189,15 +189,15 @@ class Replay:
         else:
             yield from self._guesses(revision)
         if self._failure is None or self._failure.revision < revision:
-            self._nobody(revision)
+            self._fail_unexplained(revision)
 
-    def _guesses(self, revision: int) -> Iterator[Request]:
+    def _guesses(self, revision: int) -> Iterator[TxnOperation]:
         tried: set[tuple[tuple[str, str | None], ...]] = set()
         for request in reversed(self._unknown):
             start = request.operation.start
             if start in self._used or start in self._reserved:
                 continue
-            shown = self._shown[revision]
+            shown = self._first_reported[revision]
             if shown is not None and start > shown.end:
                 continue
             if self._floor.before(start)[0] >= 2 * revision:
@@ -213,7 +213,7 @@ class Replay:
                 tried.add(effect)
                 yield request
 
-    def _nobody(self, revision: int) -> None:
+    def _fail_unexplained(self, revision: int) -> None:
         seen = self._evidence.puts.get(revision, {})
         kind = "a revision nobody wrote"
         culprits: list[Operation] = []
@@ -223,13 +223,13 @@ class Replay:
                 if op["op"] == "put" and pair is not None and pair.value == op["value"]:
                     kind = "aborted write"
                     culprits.append(request.operation)
-        teller = self._shown[revision]
-        if teller is not None:
-            culprits.append(teller)
-        shown = brief(list(seen.values()))
+        reporter = self._first_reported[revision]
+        if reporter is not None:
+            culprits.append(reporter)
+        shown = truncate(list(seen.values()))
         self._fail(revision, kind, f"no request explains revision {revision}: {shown}", *culprits)
 
-    def _take(self, request: Request, revision: int) -> bool:
+    def _try_apply(self, request: TxnOperation, revision: int) -> bool:
         """Apply a write as ``revision`` and return True, unless an observation contradicts it."""
         if self.result.undecided is not None:
             return False
@@ -254,7 +254,11 @@ class Replay:
         return True
 
     def _response_agrees(
-        self, request: Request, held: bool, responses: Sequence[dict[str, object]], revision: int
+        self,
+        request: TxnOperation,
+        held: bool,
+        responses: Sequence[dict[str, object]],
+        revision: int,
     ) -> bool:
         operation = request.operation
         answer = operation.response
@@ -266,8 +270,8 @@ class Replay:
             and all(map(same_response, ops, responses, given))
         ):
             return True
-        expected = brief(responses) if answer.get("succeeded", True) == held else f"held: {held}"
-        message = f"{brief(describe(operation), 600)}; the model answers {expected}"
+        expected = truncate(responses) if answer.get("succeeded", True) == held else f"held: {held}"
+        message = f"{truncate(describe(operation), 600)}; the model answers {expected}"
         around = [self.writers[each] for each in (revision, revision - 1) if each in self.writers]
         self._fail(revision, "wrong response", message, operation, *around)
         return False
@@ -301,7 +305,7 @@ class Replay:
     def _fail(self, revision: int, kind: str, message: str, *operations: Operation) -> None:
         """Record a failure, keeping only the one at the highest revision."""
         if self._failure is None or revision >= self._failure.revision:
-            self._failure = Failure(revision, kind, message, operations)
+            self._failure = ReplayFailure(revision, kind, message, operations)
 
     def _check_stale_reads(self) -> None:
         """Check that no read shows a write that was invoked after the read completed."""
@@ -322,7 +326,12 @@ def _earliest_shown(operations: Sequence[Operation], target: int) -> list[Operat
     shown: list[Operation | None] = [None] * (target + 2)
     for operation in operations:
         revision = operation.revision
-        if operation.f in KV and operation.is_ok and revision is not None and revision > 0:
+        if (
+            operation.f in KV_FUNCTIONS
+            and operation.is_ok
+            and revision is not None
+            and revision > 0
+        ):
             at = min(revision, target)
             shown[at] = _earlier(shown[at], operation)
     for revision in range(target, -1, -1):
@@ -342,4 +351,4 @@ def check_store(operations: Sequence[Operation], *, time_limit_s: float = 60.0) 
     The store must be empty at its first revision when the history begins, and every write must
     be in the history. Watches in the history are used as evidence.
     """
-    return Replay(operations, time_limit_s=time_limit_s).run()
+    return StoreReplay(operations, time_limit_s=time_limit_s).run()

@@ -16,7 +16,7 @@ OBSERVATIONS = frozenset({"list", "read", "grow"})
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class DatabaseState:
     """The state of one database name."""
 
     exists: bool = False
@@ -24,7 +24,7 @@ class State:
     value: int | None = None
 
 
-class NamedDatabase:
+class DatabaseModel:
     """The sequential specification of the calls on one name, which jepsen/README.md lists."""
 
     def __init__(self, name: str) -> None:
@@ -32,7 +32,7 @@ class NamedDatabase:
 
     def initial(self) -> Hashable:
         """Return the state before the first operation."""
-        return State()
+        return DatabaseState()
 
     def call(self, operation: Operation) -> Call | None:
         """Return the call of an operation; None for an observation without a result."""
@@ -55,7 +55,7 @@ class NamedDatabase:
             effect_key=(operation.f, request.get("quota_bytes"), request.get("value")),
         )
 
-    def step(self, state: State, call: Call) -> Hashable | None:
+    def step(self, state: DatabaseState, call: Call) -> Hashable | None:
         """Return the state after a call; None if the call cannot have had its result."""
         after, answer = _execute(state, call.f, call.request)
         if call.has_response:
@@ -63,20 +63,20 @@ class NamedDatabase:
         return after if after != state else None
 
 
-def _execute(state: State, f: str, request: Any) -> tuple[State, Any]:
+def _execute(state: DatabaseState, f: str, request: Any) -> tuple[DatabaseState, Any]:
     """Return the next state and the correct result."""
     if f == "list":
         return state, state.quota_bytes if state.exists else None
     if f == "create":
         if state.exists:
             return state, DONE if request["if_absent"] else EXISTS
-        return State(exists=True, quota_bytes=request["quota_bytes"]), DONE
+        return DatabaseState(exists=True, quota_bytes=request["quota_bytes"]), DONE
     if f == "drop":
-        return State(), DONE if state.exists or request["if_exists"] else MISSING
+        return DatabaseState(), DONE if state.exists or request["if_exists"] else MISSING
     return _use(state, f, request) if state.exists else (state, MISSING)
 
 
-def _use(state: State, f: str, request: Any) -> tuple[State, Any]:
+def _use(state: DatabaseState, f: str, request: Any) -> tuple[DatabaseState, Any]:
     """Like ``_execute``, for the calls that need the database to exist."""
     if f == "quota":
         return replace(state, quota_bytes=request["quota_bytes"]), DONE

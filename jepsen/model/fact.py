@@ -10,7 +10,7 @@ from jepsen.model.register import Call
 FactName = tuple[str, str, str | int]
 
 
-class Fact:
+class FactModel:
     """The sequential specification of a boolean register."""
 
     def initial(self) -> Hashable:
@@ -29,7 +29,7 @@ class Fact:
         return bool(call.request)
 
 
-def written(operation: Operation, value: bool) -> Call:
+def write_call(operation: Operation, value: bool) -> Call:
     """Return a call that sets a fact to ``value``, or may do so later if its outcome is unknown."""
     return Call(
         operation=operation,
@@ -44,7 +44,7 @@ def written(operation: Operation, value: bool) -> Call:
     )
 
 
-def observed(operation: Operation, value: bool) -> Call:
+def read_call(operation: Operation, value: bool) -> Call:
     """Return a call that observed ``value`` as the state of a fact."""
     return Call(
         operation=operation,

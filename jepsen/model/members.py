@@ -10,7 +10,7 @@ from jepsen.model.register import Call
 Members = frozenset[tuple[str, bool]]
 
 
-class Membership:
+class MembershipModel:
     """The sequential specification of membership. The state is a set of (peer, is_learner)."""
 
     def __init__(self, initial: Iterable[tuple[str, bool]]) -> None:

@@ -75,7 +75,7 @@ def register_call(operation: Operation) -> Call | None:
     )
 
 
-class Register:
+class RegisterModel:
     """The model of a register without revisions. The state is the tuple (value,)."""
 
     def initial(self) -> Hashable:
@@ -100,7 +100,7 @@ class Register:
 
 
 @dataclass(frozen=True, slots=True)
-class Versioned:
+class VersionedValue:
     """A key's value, its mod revision (exact or a lower bound), and the last seen revision."""
 
     value: Any
@@ -109,7 +109,7 @@ class Versioned:
     seen_revision: int
 
 
-class RevisionRegister:
+class RevisionRegisterModel:
     """The model of an etcd key, where each response carries the revision of the store.
 
     A write gets a revision above all revisions seen so far. A read or a failed swap reports a
@@ -118,13 +118,13 @@ class RevisionRegister:
 
     def initial(self) -> Hashable:
         """Return the state of a key that was never written."""
-        return Versioned(None, 0, True, 0)
+        return VersionedValue(None, 0, True, 0)
 
     def call(self, operation: Operation) -> Call | None:
         """Convert an operation to a call; None if it does not constrain the order."""
         return register_call(operation)
 
-    def step(self, state: Versioned, call: Call) -> Hashable | None:
+    def step(self, state: VersionedValue, call: Call) -> Hashable | None:
         """Return the state after a call, or None if the call is impossible in this state."""
         if call.f == "read":
             return self._observe(state, call) if call.response == state.value else None
@@ -135,41 +135,41 @@ class RevisionRegister:
             return self._observe(state, call) if state.value != old else None
         return self._write(state, call, new) if state.value == old else None
 
-    def _write(self, state: Versioned, call: Call, value: Any) -> Versioned | None:
-        least = _least_revision(state)
+    def _write(self, state: VersionedValue, call: Call, value: Any) -> VersionedValue | None:
+        least = _min_revision(state)
         if call.revision is None:
             # A blind write also discards the count of unknown writes before it. Otherwise
             # equivalent states would differ.
             before = least if call.f == "cas" else state.seen_revision
-            return Versioned(value, before + 1, False, state.seen_revision)
+            return VersionedValue(value, before + 1, False, state.seen_revision)
         if call.revision <= least:
             return None
         extra = call.operation.extra
-        if "prev" in extra and not _shows(extra["prev"], state):
+        if "prev" in extra and not _matches_state(extra["prev"], state):
             return None
-        return Versioned(value, call.revision, True, call.revision)
+        return VersionedValue(value, call.revision, True, call.revision)
 
-    def _observe(self, state: Versioned, call: Call) -> Versioned | None:
-        least = _least_revision(state)
+    def _observe(self, state: VersionedValue, call: Call) -> VersionedValue | None:
+        least = _min_revision(state)
         revision = least if call.revision is None else call.revision
         if revision < least:
             return None
         mod = call.operation.extra.get("mod_revision")
         if mod is None:
-            return Versioned(state.value, state.mod_revision, state.is_exact, revision)
+            return VersionedValue(state.value, state.mod_revision, state.is_exact, revision)
         if mod > revision or (
             mod != state.mod_revision if state.is_exact else mod < state.mod_revision
         ):
             return None
-        return Versioned(state.value, mod, True, revision)
+        return VersionedValue(state.value, mod, True, revision)
 
 
-def _least_revision(state: Versioned) -> int:
+def _min_revision(state: VersionedValue) -> int:
     """Return a lower bound on the revision of the store."""
     return max(state.seen_revision, state.mod_revision)
 
 
-def _shows(pair: Any, state: Versioned) -> bool:
+def _matches_state(pair: Any, state: VersionedValue) -> bool:
     """Return whether the previous pair in a response matches the state."""
     if pair is None:
         return state.value is None

@@ -17,7 +17,7 @@ _mod_of = itemgetter(0)
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class KeyValue:
     """A key with its value, revisions, version and lease, like etcd's KeyValue."""
 
     key: str
@@ -28,7 +28,7 @@ class Pair:
     lease: int = 0
 
     @classmethod
-    def from_json(cls, fields: Mapping[str, Any]) -> Pair:
+    def from_json(cls, fields: Mapping[str, Any]) -> KeyValue:
         """Build a pair from a kv object in a history."""
         return cls(
             fields["key"],
@@ -45,8 +45,8 @@ class Change:
     """The change of one key in one revision. ``after`` is None if the key was deleted."""
 
     key: str
-    after: Pair | None
-    before: Pair | None
+    after: KeyValue | None
+    before: KeyValue | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,15 +84,15 @@ def in_range(key: str, start: str, range_end: str | None) -> bool:
     return key >= start and (range_end == "\0" or key < range_end)
 
 
-class Store:
+class StoreModel:
     """An in-memory multi-version store that can be rolled back."""
 
     def __init__(self, revision: int = FIRST_REVISION) -> None:
         self.revision = revision
         self.changes: dict[int, list[Change]] = {}
-        self._versions: dict[str, list[tuple[int, Pair | None]]] = {}
+        self._versions: dict[str, list[tuple[int, KeyValue | None]]] = {}
 
-    def get(self, key: str, revision: int | None = None) -> Pair | None:
+    def get(self, key: str, revision: int | None = None) -> KeyValue | None:
         """Return a key as it was at a revision, by default now."""
         versions = self._versions.get(key)
         if not versions:
@@ -102,7 +102,9 @@ class Store:
         place = bisect_right(versions, revision, key=_mod_of)
         return versions[place - 1][1] if place else None
 
-    def pairs(self, start: str, range_end: str | None, revision: int | None = None) -> list[Pair]:
+    def pairs(
+        self, start: str, range_end: str | None, revision: int | None = None
+    ) -> list[KeyValue]:
         """Return the pairs of a range at a revision, sorted by key."""
         if range_end is None or range_end == "":
             pair = self.get(start, revision)
@@ -144,15 +146,15 @@ class Store:
             before = self._put(op, revision, changes)
             return {"prev_kv": before if op.get("prev_kv") else None}
         if op["op"] == "delete":
-            found = self.pairs(op["key"], op.get("range_end"))
-            for pair in found:
+            pairs = self.pairs(op["key"], op.get("range_end"))
+            for pair in pairs:
                 self._set(Change(pair.key, None, pair), revision, changes)
-            return {"deleted": len(found), "prev_kvs": found if op.get("prev_kv") else []}
+            return {"deleted": len(pairs), "prev_kvs": pairs if op.get("prev_kv") else []}
         return self._range(op)
 
-    def _put(self, op: Mapping[str, Any], revision: int, changes: list[Change]) -> Pair | None:
+    def _put(self, op: Mapping[str, Any], revision: int, changes: list[Change]) -> KeyValue | None:
         before = self.get(op["key"])
-        pair = Pair(
+        pair = KeyValue(
             op["key"],
             op["value"],
             revision if before is None else before.create_revision,
@@ -168,11 +170,11 @@ class Store:
         changes.append(change)
 
     def _range(self, op: Mapping[str, Any]) -> dict[str, Any]:
-        found = self.pairs(op["key"], op.get("range_end"), op.get("revision") or None)
+        pairs = self.pairs(op["key"], op.get("range_end"), op.get("revision") or None)
         if op.get("count_only"):
-            return {"kvs": [], "count": len(found), "more": False}
-        limit = op.get("limit") or len(found)
-        return {"kvs": found[:limit], "count": len(found), "more": len(found) > limit}
+            return {"kvs": [], "count": len(pairs), "more": False}
+        limit = op.get("limit") or len(pairs)
+        return {"kvs": pairs[:limit], "count": len(pairs), "more": len(pairs) > limit}
 
     def _holds(self, comparison: Sequence[Any]) -> bool:
         key, target, relation, operand = comparison
@@ -214,7 +216,7 @@ def same_response(op: Mapping[str, Any], expected: Mapping[str, Any], got: Any) 
     return _same_pairs(expected["kvs"], got.get("kvs"), with_value=not op.get("keys_only"))
 
 
-def _same_pairs(expected: Sequence[Pair], got: Any, *, with_value: bool = True) -> bool:
+def _same_pairs(expected: Sequence[KeyValue], got: Any, *, with_value: bool = True) -> bool:
     pairs = got or []
     return len(pairs) == len(expected) and all(
         _same_pair(pair, fields, with_value=with_value)
@@ -222,7 +224,7 @@ def _same_pairs(expected: Sequence[Pair], got: Any, *, with_value: bool = True) 
     )
 
 
-def _same_pair(expected: Pair | None, got: Any, *, with_value: bool = True) -> bool:
+def _same_pair(expected: KeyValue | None, got: Any, *, with_value: bool = True) -> bool:
     if expected is None or got is None:
         return expected is None and got is None
     return bool(

@@ -14,7 +14,7 @@ from jepsen.nemesis.nemesis import Nemesis, names
 from jepsen.nemesis.partition import REPLACED_S, DeposedLeader, Halves, IsolatedLeader, OneWay
 from jepsen.net.grudges import isolated
 from jepsen.nodes.backups import Backups, CommandFailed, set_reachable
-from jepsen.nodes.equipment import Needs
+from jepsen.nodes.equipment import NemesisNeeds
 
 OFFSETS_S = (-3600, -60, -20, -7, 7, 20, 60, 3600)
 BASE_TIMEOUT_S = 60.0
@@ -25,7 +25,7 @@ class Outage(Nemesis):
     """Makes the backup directory unreachable for all members, or for the leader alone."""
 
     name = "outage"
-    needs = Needs(backups=True)
+    needs = NemesisNeeds(backups=True)
 
     def start(self) -> Any:
         leader = self.cluster.leader() if self.random.random() < 0.3 else None
@@ -47,7 +47,7 @@ class ClockSkew(ClockJumps):
     """
 
     name = "clock-skew"
-    needs = Needs(clock_shim=True, backups=True)
+    needs = NemesisNeeds(clock_shim=True, backups=True)
 
     def start(self) -> Any:
         nodes = self.random.sample(self.cluster.nodes, len(self.cluster.nodes))
@@ -66,7 +66,7 @@ class RestoreDirectory(Nemesis):
     """Destroys all members, and founds a new cluster with ``--restore DIRECTORY``."""
 
     name = "restore-directory"
-    needs = Needs(loses_writes=True, backups=True)
+    needs = NemesisNeeds(loses_writes=True, backups=True)
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -143,7 +143,9 @@ class Disasters(Nemesis):
     """Injects every fault once per round, most of them during clock skew or an outage."""
 
     name = "disasters"
-    needs = Needs(clock_shim=True, backups=True, loses_writes=True, snapshot_count=SNAPSHOT_COUNT)
+    needs = NemesisNeeds(
+        clock_shim=True, backups=True, loses_writes=True, snapshot_count=SNAPSHOT_COUNT
+    )
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)

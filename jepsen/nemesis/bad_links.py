@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis, names
-from jepsen.nodes.equipment import Needs
+from jepsen.nodes.equipment import NemesisNeeds
 
 LOSS_PERCENT = (5, 15, 30)
 
@@ -28,7 +28,7 @@ class Lossy(Slow):
     """Drops a share of the packets between members."""
 
     name = "lossy"
-    needs = Needs(packets=True)
+    needs = NemesisNeeds(packets=True)
 
     def start(self) -> Any:
         percent = self.random.choice(LOSS_PERCENT)

@@ -7,7 +7,7 @@ from typing import Any
 from jepsen.nemesis.nemesis import Nemesis
 
 
-class Calm(Nemesis):
+class NoFault(Nemesis):
     """Injects no fault."""
 
     name = "none"

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen.nemesis.kill import KillOne
-from jepsen.nodes.equipment import Needs
+from jepsen.nodes.equipment import NemesisNeeds
 
 
 class RenewedCertificates(KillOne):
     """Renews every member's certificate, then kills one member to force new connections."""
 
     name = "certificates"
-    needs = Needs(certificates=True)
+    needs = NemesisNeeds(certificates=True)
 
     def start(self) -> Any:
         certificates = self.equipment.certificates

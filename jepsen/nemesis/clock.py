@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nodes.clock import WallClock
-from jepsen.nodes.equipment import Needs
+from jepsen.nodes.equipment import NemesisNeeds
 
 JUMPS_S = (-3600, -60, -2, 2, 60, 3600)
 SPEEDS = (0.5, 0.9, 1.1, 2.0, 5.0)
@@ -16,7 +16,7 @@ class ClockJumps(Nemesis):
     """Sets the wall clocks of some members forward or back, and later corrects them."""
 
     name = "clock-jump"
-    needs = Needs(clock_shim=True)
+    needs = NemesisNeeds(clock_shim=True)
 
     def change(self, clock: WallClock) -> str:
         """Change one member's clock and return a description of the change."""

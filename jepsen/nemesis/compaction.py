@@ -6,11 +6,11 @@ import threading
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.nemesis.kill import KillOne
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.equipment import Equipment, Needs
+from jepsen.nodes.equipment import NemesisNeeds, NodeSetup
 from jepsen.nodes.process import NodeProcess
 
 PERIOD_S = 0.2
@@ -23,26 +23,28 @@ class CompactionStorm(Nemesis):
 
     name = "compact"
 
-    def __init__(self, cluster: Cluster, equipment: Equipment, *more: Any) -> None:
+    def __init__(self, cluster: Cluster, equipment: NodeSetup, *more: Any) -> None:
         super().__init__(cluster, equipment, *more)
-        self._ending = threading.Event()
-        self._storm: threading.Thread | None = None
-        self._done = 0
+        self._stopping = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._compactions = 0
 
     def start(self) -> Any:
-        self._ending.clear()
-        self._storm = threading.Thread(target=self._blow, name="compactions", daemon=True)
-        self._storm.start()
+        self._stopping.clear()
+        self._thread = threading.Thread(
+            target=self._compact_repeatedly, name="compactions", daemon=True
+        )
+        self._thread.start()
 
     def stop(self) -> Any:
-        self._ending.set()
-        if self._storm is not None:
-            self._storm.join()
-            self._storm = None
-        return f"{self._done} compactions"
+        self._stopping.set()
+        if self._thread is not None:
+            self._thread.join()
+            self._thread = None
+        return f"{self._compactions} compactions"
 
-    def _blow(self) -> None:
-        while not self._ending.wait(PERIOD_S):
+    def _compact_repeatedly(self) -> None:
+        while not self._stopping.wait(PERIOD_S):
             running = [node for node in self.cluster.nodes if node.running and not node.paused]
             if running:
                 self._compact(self.random.choice(running))
@@ -55,8 +57,8 @@ class CompactionStorm(Nemesis):
                 # response arrives.
                 self.record("compact", revision)
                 node.client.call(rpc.CompactionRequest(revision=revision, physical=True))
-                self._done += 1
-        except Refused as error:
+                self._compactions += 1
+        except RpcFailed as error:
             # The revision is already compacted, or there is no leader. Neither is a violation.
             self.record("compact-refused", str(error)[:120])
 
@@ -65,7 +67,7 @@ class SnapshotRestarts(KillOne):
     """Keeps members down until the log entries they need are gone, which forces a snapshot."""
 
     name = "snapshot"
-    needs = Needs(snapshot_count=SNAPSHOT_COUNT)
+    needs = NemesisNeeds(snapshot_count=SNAPSHOT_COUNT)
 
     def choose(self) -> list[NodeProcess]:
         return self.minority()

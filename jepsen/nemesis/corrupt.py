@@ -12,16 +12,16 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from jepsen.nemesis.nemesis import Nemesis
-from jepsen.nodes.process import NeverReady, NodeProcess
+from jepsen.nodes.process import NodeProcess, NotReady
 
-MOST_FLIPS = 3
-PATIENCE_S = 6.0
+MAX_FLIPS = 3
+START_TIMEOUT_S = 6.0
 END_BYTES = 256
 LOG, DATABASE = (".seg", ".wal"), (".sqlite", ".db")
 LEFTOVERS = ("staging", "damaged", "LOCK")
 
 
-def _ending(endings: tuple[str, ...]) -> Callable[[Path], bool]:
+def _has_suffix(endings: tuple[str, ...]) -> Callable[[Path], bool]:
     return lambda path: path.suffix in endings or path.name in endings
 
 
@@ -30,9 +30,9 @@ def _is_small(path: Path) -> bool:
 
 
 KINDS: dict[str, Callable[[Path], bool]] = {
-    "log": _ending(LOG),
-    "end of the log": _ending(LOG),
-    "page index": _ending((".base",)),
+    "log": _has_suffix(LOG),
+    "end of the log": _has_suffix(LOG),
+    "page index": _has_suffix((".base",)),
     "small file": _is_small,
 }
 """The files of each kind. The last records of a log hold the term, vote and commit index."""
@@ -50,7 +50,7 @@ class FlippedBits(Nemesis):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._bag: list[str] = []
+        self._remaining_kinds: list[str] = []
 
     def start(self) -> Any:
         (node,) = self.random.sample(self.cluster.nodes, 1)
@@ -68,15 +68,15 @@ class FlippedBits(Nemesis):
             kind = self._next_kind()
             chosen = [path for path in files if self.kinds[kind](path)]
             if chosen:
-                flips = range(self.random.randint(1, MOST_FLIPS))
+                flips = range(self.random.randint(1, MAX_FLIPS))
                 done = [self._flip_one(self.random.choice(chosen), kind, data_dir) for _ in flips]
                 return {"kind": kind, "flipped": done}
         return {"flipped": "nothing: there is no file of any kind"}
 
     def _next_kind(self) -> str:
-        if not self._bag:
-            self._bag = self.random.sample(list(self.kinds), len(self.kinds))
-        return self._bag.pop()
+        if not self._remaining_kinds:
+            self._remaining_kinds = self.random.sample(list(self.kinds), len(self.kinds))
+        return self._remaining_kinds.pop()
 
     def _flip_one(self, path: Path, kind: str, data_dir: Path) -> str:
         used = _used_bytes(path)
@@ -93,12 +93,12 @@ class FlippedBits(Nemesis):
         verdicts = {}
         for node in self.cluster.nodes:
             if not node.running:
-                verdicts[node.name] = self._revive(node)
+                verdicts[node.name] = self._restart_or_replace(node)
         return verdicts
 
-    def _revive(self, node: NodeProcess) -> str:
+    def _restart_or_replace(self, node: NodeProcess) -> str:
         node.start()
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < deadline and node.running:
             if node.is_serving():
                 return "started"
@@ -106,7 +106,7 @@ class FlippedBits(Nemesis):
         why = "did not serve" if node.running else f"refused to start ({node.exit_code})"
         try:
             return f"{why}; replaced by {self.cluster.replace(node.name).name}"
-        except NeverReady as reason:
+        except NotReady as reason:
             return f"{why}; not replaced: {str(reason)[:300]}"
 
 
@@ -114,7 +114,7 @@ class FlippedDatabaseBits(FlippedBits):
     """Flips bits in database files instead of the log."""
 
     name = "corrupt-db"
-    kinds: ClassVar[dict[str, Callable[[Path], bool]]] = {"database": _ending(DATABASE)}
+    kinds: ClassVar[dict[str, Callable[[Path], bool]]] = {"database": _has_suffix(DATABASE)}
 
 
 def _used_bytes(path: Path) -> int:

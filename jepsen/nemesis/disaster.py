@@ -17,36 +17,36 @@ from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.checkers.prefix import CUT
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.nemesis.nemesis import Nemesis, names
 from jepsen.net.grudges import isolated
 from jepsen.nodes.cluster import STATUS_TIMEOUT_S
-from jepsen.nodes.equipment import Needs
-from jepsen.nodes.process import REPOSITORY, NeverReady, NodeProcess
+from jepsen.nodes.equipment import NemesisNeeds
+from jepsen.nodes.process import REPOSITORY, NodeProcess, NotReady
 from jepsen.nodes.products import SECRET
 
 COMMAND_S = 60.0
 BEHIND_S = (0.3, 1.5)
 """How long clients keep writing data that the snapshot or the survivor will not have."""
-BUMP = 1_000_000
-KEPT = re.compile(r"has the log up to index (\d+)")
+REVISION_BUMP = 1_000_000
+KEPT_INDEX_PATTERN = re.compile(r"has the log up to index (\d+)")
 
 
 class Restore(Nemesis):
     """Saves a snapshot, destroys all members, and starts a new cluster from the snapshot."""
 
     name = "restore"
-    needs = Needs(loses_writes=True)
+    needs = NemesisNeeds(loses_writes=True)
 
     def start(self) -> Any:
         nodes = self.cluster.nodes
         self._file = self.cluster.directory / "snapshot.zip"
         self._file.unlink(missing_ok=True)
         servers = self.cluster.servers
-        self._had = position(self.cluster.leader() or servers[0])
+        self._had = applied_position(self.cluster.leader() or servers[0])
         endpoints = ",".join(node.address.client_url for node in servers)
-        told = dqlite_py("snapshot", "save", self._file, f"--endpoints={endpoints}", "-o", "json")
-        (saved,) = json.loads(told)
+        output = run_cli("snapshot", "save", self._file, f"--endpoints={endpoints}", "-o", "json")
+        (saved,) = json.loads(output)
         time.sleep(self.random.uniform(*BEHIND_S))
         for node in nodes:
             node.kill()
@@ -61,8 +61,10 @@ class Restore(Nemesis):
         founder = self.random.choice(self.cluster.servers)
         founder.erase_data()
         founder.address.data_dir.rmdir()
-        flags = [f"--bump-revision={BUMP}", "--mark-compacted"] * (self.random.random() < 0.5)
-        dqlite_py(
+        flags = [f"--bump-revision={REVISION_BUMP}", "--mark-compacted"] * (
+            self.random.random() < 0.5
+        )
+        run_cli(
             "snapshot",
             "restore",
             self._file,
@@ -85,14 +87,14 @@ class Reset(Nemesis):
     """
 
     name = "reset"
-    needs = Needs(loses_writes=True)
+    needs = NemesisNeeds(loses_writes=True)
 
     def start(self) -> Any:
         servers = self.random.sample(self.cluster.servers, len(self.cluster.servers))
         leader = self.cluster.leader()
         survivor = servers[servers[0] is leader]
         others = [node for node in self.cluster.nodes if node is not survivor]
-        self._had = position(survivor)
+        self._had = applied_position(survivor)
         if self.random.random() < 0.7:  # otherwise the survivor has every acknowledged write
             self.cluster.network.cut(isolated(survivor.name, self.cluster.names))
         time.sleep(self.random.uniform(*BEHIND_S))
@@ -113,30 +115,30 @@ class Reset(Nemesis):
         # Heal only now, because the kernel keeps sending what a killed leader wrote to its sockets.
         self.cluster.network.heal()
         with self.cluster.network.all_stopped():  # a reset treats any listener as a live member
-            told = survivor.run_once("--cluster-reset", timeout_s=COMMAND_S)
-        found = KEPT.search(told)
-        if found is None:
-            raise NeverReady(f"{survivor.name} was not reset: {told}")
-        self.record(CUT, {"last": {"sql": int(found[1])}, "had": self._had})
+            output = survivor.run_once("--cluster-reset", timeout_s=COMMAND_S)
+        match = KEPT_INDEX_PATTERN.search(output)
+        if match is None:
+            raise NotReady(f"{survivor.name} was not reset: {output}")
+        self.record(CUT, {"last": {"sql": int(match[1])}, "had": self._had})
         self.cluster.restart_from(survivor)
-        return told
+        return output
 
 
-def position(node: NodeProcess) -> dict[str, int]:
+def applied_position(node: NodeProcess) -> dict[str, int]:
     """Return a member's applied position in each store, or {} if it does not respond."""
     try:
         status = node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S)
-    except Refused:
+    except RpcFailed:
         return {}
     return {"keys": status.header.revision, "sql": status.raftAppliedIndex}
 
 
-def dqlite_py(*arguments: str | Path) -> str:
+def run_cli(*arguments: str | Path) -> str:
     """Run a ``dqlite-py`` command and return its output. Raises NotReady if it fails."""
     command = [sys.executable, "-m", "dqlite_py", *map(str, arguments)]
     done = subprocess.run(
         command, cwd=REPOSITORY, capture_output=True, text=True, timeout=COMMAND_S, check=False
     )
     if done.returncode != 0:
-        raise NeverReady(f"{' '.join(command[2:5])} ended with {done.returncode}: {done.stderr}")
+        raise NotReady(f"{' '.join(command[2:5])} ended with {done.returncode}: {done.stderr}")
     return done.stdout

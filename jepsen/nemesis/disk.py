@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen.nemesis.kill import Kill
 from jepsen.nemesis.nemesis import Nemesis, names
-from jepsen.nodes.equipment import Needs, fill
+from jepsen.nodes.equipment import NemesisNeeds, fill_disk
 from jepsen.nodes.process import NodeProcess
 
 SYNC_DELAYS_MS = (20, 100, 500)
@@ -21,12 +21,12 @@ class DiskFull(Nemesis):
     """
 
     name = "disk-full"
-    needs = Needs(small_disk=True, snapshot_count=SNAPSHOT_COUNT)
+    needs = NemesisNeeds(small_disk=True, snapshot_count=SNAPSHOT_COUNT)
 
     def start(self) -> Any:
         chosen = self.random.choice([self.minority(), self.cluster.nodes])
         for node in chosen:
-            fill(node.address.data_dir / FILLER)
+            fill_disk(node.address.data_dir / FILLER)
         return names(chosen)
 
     def stop(self) -> Any:
@@ -38,7 +38,7 @@ class SlowSync(Nemesis):
     """Delays every fsync on a minority or on all of the members."""
 
     name = "slow-fsync"
-    needs = Needs(disk_shim=True)
+    needs = NemesisNeeds(disk_shim=True)
 
     def start(self) -> Any:
         delay_ms = self.random.choice(SYNC_DELAYS_MS)
@@ -56,7 +56,7 @@ class LostWrites(Kill):
     """Kills members, often all at once, and drops every write that was not synced."""
 
     name = "lost-writes"
-    needs = Needs(disk_shim=True)
+    needs = NemesisNeeds(disk_shim=True)
 
     def choose(self) -> list[NodeProcess]:
         choices = [self.minority(), self.majority(), self.cluster.nodes, self.cluster.nodes]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.nemesis.nemesis import Nemesis
 
 MOVE_TIMEOUT_S = 3.0
@@ -26,7 +26,7 @@ class MoveLeader(Nemesis):
         request = rpc.MoveLeaderRequest(targetID=statuses[target].header.member_id)
         try:
             leader.client.call(request, MOVE_TIMEOUT_S)
-        except Refused as error:
+        except RpcFailed as error:
             return f"{leader.name} to {target}: {error}"
         return f"{leader.name} to {target}"
 

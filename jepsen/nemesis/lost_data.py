@@ -12,10 +12,10 @@ import time
 from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis
-from jepsen.nodes.process import NeverReady, NodeProcess
+from jepsen.nodes.process import NodeProcess, NotReady
 
-PATIENCE_S = 15.0
-OTHERS_S = 20.0
+START_TIMEOUT_S = 15.0
+PEERS_TIMEOUT_S = 20.0
 
 
 class LostDisk(Nemesis):
@@ -30,23 +30,27 @@ class LostDisk(Nemesis):
         return node.name
 
     def stop(self) -> Any:
-        return {node.name: self._revive(node) for node in self.cluster.nodes if not node.running}
+        return {
+            node.name: self._restart_or_replace(node)
+            for node in self.cluster.nodes
+            if not node.running
+        }
 
-    def _revive(self, node: NodeProcess) -> str:
+    def _restart_or_replace(self, node: NodeProcess) -> str:
         if self.cluster.leader() is None:
             # A lost disk cannot be told from a new one until there is a leader to ask.
-            self.cluster.wait_leader(OTHERS_S)
+            self.cluster.wait_leader(PEERS_TIMEOUT_S)
         node.start()
-        served = settled(node)
+        served = wait_serving_or_exited(node)
         if served:
             return "served without its data"  # the checkers detect any harm to clients
         try:
             self.cluster.expel(node.name)
             node.start()
-            if settled(node):
+            if wait_serving_or_exited(node):
                 return "refused; removed; joined by the same line"
             return f"refused; removed; replaced by {self.cluster.replace_expelled(node).name}"
-        except NeverReady as reason:
+        except NotReady as reason:
             return f"refused; not replaced: {str(reason)[:300]}"
 
 
@@ -77,23 +81,23 @@ class OldCopy(Nemesis):
     def _put_back(self, node: NodeProcess) -> str:
         node.kill()
         # Writes that only this member and one other have must first reach the third member.
-        self.cluster.wait_caught_up(OTHERS_S)
+        self.cluster.wait_caught_up(PEERS_TIMEOUT_S)
         node.erase_data()
         shutil.copytree(self._copy, node.address.data_dir, dirs_exist_ok=True)
         shutil.rmtree(self._copy)
         node.start()
-        if settled(node):
+        if wait_serving_or_exited(node):
             return "went on"
         try:
             self.cluster.expel(node.name)
             return f"refused; replaced by {self.cluster.replace_expelled(node).name}"
-        except NeverReady as reason:
+        except NotReady as reason:
             return f"refused; not replaced: {str(reason)[:300]}"
 
 
-def settled(node: NodeProcess) -> bool:
+def wait_serving_or_exited(node: NodeProcess) -> bool:
     """Wait until a member serves or exits, and return whether it serves. An exit is allowed."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + START_TIMEOUT_S
     while time.monotonic() < deadline and node.running:
         if node.is_serving():
             return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis
-from jepsen.nodes.process import NeverReady
+from jepsen.nodes.process import NotReady
 
 
 class MemberChurn(Nemesis):
@@ -19,7 +19,7 @@ class MemberChurn(Nemesis):
                 return f"added {self.cluster.add().name}"
             gone = self.random.choice(self.cluster.names)
             return f"replaced {gone} by {self.cluster.replace(gone).name}"
-        except NeverReady as reason:
+        except NotReady as reason:
             return f"gave up: {str(reason)[:300]}"
 
     def stop(self) -> Any:
@@ -28,6 +28,6 @@ class MemberChurn(Nemesis):
         gone = self.random.choice(self.cluster.names)
         try:
             self.cluster.remove(gone)
-        except NeverReady as reason:
+        except NotReady as reason:
             return f"gave up: {str(reason)[:300]}"
         return f"removed {gone}"

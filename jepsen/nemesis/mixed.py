@@ -12,7 +12,7 @@ from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nemesis.partition import Halves, IsolatedLeader, OneWay
 from jepsen.nemesis.pause import PauseAny, PauseLeader
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.equipment import Equipment, Needs
+from jepsen.nodes.equipment import NemesisNeeds, NodeSetup
 
 KINDS = (
     KillOne,
@@ -34,9 +34,9 @@ class Mixed(Nemesis):
     """Starts one or two faults of different kinds at a time."""
 
     name = "mixed"
-    needs = Needs(snapshot_count=SNAPSHOT_COUNT)
+    needs = NemesisNeeds(snapshot_count=SNAPSHOT_COUNT)
 
-    def __init__(self, cluster: Cluster, equipment: Equipment, *more: Any) -> None:
+    def __init__(self, cluster: Cluster, equipment: NodeSetup, *more: Any) -> None:
         super().__init__(cluster, equipment, *more)
         self._all = [kind(cluster, equipment, *more) for kind in KINDS]
         self._active: list[Nemesis] = []

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, ClassVar
 
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.equipment import Equipment, Needs, Record
+from jepsen.nodes.equipment import NemesisNeeds, NodeSetup, RecordAction
 from jepsen.nodes.process import NodeProcess
 
 
@@ -18,10 +18,10 @@ class Nemesis:
     """
 
     name: ClassVar[str]
-    needs: ClassVar[Needs] = Needs()
+    needs: ClassVar[NemesisNeeds] = NemesisNeeds()
 
     def __init__(
-        self, cluster: Cluster, equipment: Equipment, random: Random, record: Record
+        self, cluster: Cluster, equipment: NodeSetup, random: Random, record: RecordAction
     ) -> None:
         self.cluster = cluster
         self.equipment = equipment

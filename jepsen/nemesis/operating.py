@@ -6,11 +6,11 @@ from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis, names
 from jepsen.nodes import released
-from jepsen.nodes.equipment import Needs
+from jepsen.nodes.equipment import NemesisNeeds
 from jepsen.nodes.process import NodeProcess
 
 
-class Moved(Nemesis):
+class AddressChange(Nemesis):
     """Kills one member or all, and restarts them with new peer addresses.
 
     If all members have moved, none knows a valid address of another, so each gets the new list
@@ -30,10 +30,10 @@ class Moved(Nemesis):
     def stop(self) -> Any:
         nodes = self.cluster.nodes
         down = [node for node in nodes if not node.running]
-        told = f"--initial-cluster={self.cluster.peer_list()}"
+        cluster_flag = f"--initial-cluster={self.cluster.peer_list()}"
         for node in down:
             if len(down) == len(nodes):
-                node.address_flags = (*node.address_flags, told)
+                node.address_flags = (*node.address_flags, cluster_flag)
             node.start()
         return names(down)
 
@@ -42,7 +42,7 @@ class RollingUpgrade(Nemesis):
     """Switches one member at a time between the first release and the checkout."""
 
     name = "upgrade"
-    needs = Needs(released=released.FIRST)
+    needs = NemesisNeeds(released=released.FIRST)
 
     def start(self) -> Any:
         node = self.random.choice(self.cluster.nodes)
@@ -50,7 +50,7 @@ class RollingUpgrade(Nemesis):
             node.kill()
         else:
             node.terminate()
-        return {node.name: exchange(node, self.needs.released)}
+        return {node.name: switch_version(node, self.needs.released)}
 
     def stop(self) -> Any:
         down = [node for node in self.cluster.nodes if not node.running]
@@ -63,10 +63,10 @@ class RollingUpgradeFromSecond(RollingUpgrade):
     """Switches one member at a time between the second release and the checkout."""
 
     name = "upgrade-second"
-    needs = Needs(released=released.SECOND)
+    needs = NemesisNeeds(released=released.SECOND)
 
 
-def exchange(node: NodeProcess, commit: str) -> str:
+def switch_version(node: NodeProcess, commit: str) -> str:
     """Make a member's next start use the other version, and return a description."""
     if node.environment.pop("PYTHONPATH", None) is not None:
         node.environment.pop("PYTHONSAFEPATH")

@@ -7,7 +7,7 @@ from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.net import grudges
-from jepsen.nodes.equipment import Needs
+from jepsen.nodes.equipment import NemesisNeeds
 
 LONG_S = 30.0  # longer than any timeout after which a member must end its streams
 REPLACED_S = 4.0  # long enough for the other members to elect a leader and accept writes
@@ -16,7 +16,7 @@ REPLACED_S = 4.0  # long enough for the other members to elect a leader and acce
 class Partition(Nemesis):
     """Cuts the links that ``links_to_cut`` returns, and later heals the network."""
 
-    def links_to_cut(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.DirectedLink]:
         """Return the directed links to cut."""
         raise AssertionError("a kind of partition chooses")
 
@@ -34,7 +34,7 @@ class IsolatedLeader(Partition):
 
     name = "partition-leader"
 
-    def links_to_cut(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.DirectedLink]:
         leader = self.cluster.leader() or self.random.choice(self.cluster.nodes)
         return grudges.isolated(leader.name, self.cluster.names)
 
@@ -61,7 +61,7 @@ class LongPartition(Partition):
 
     name = "partition-long"
 
-    def links_to_cut(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.DirectedLink]:
         names = self.cluster.names
         both_ways = grudges.isolated(self.random.choice(names), names)
         return self.random.choice([both_ways, grudges.one_way(names, self.random)])
@@ -77,7 +77,7 @@ class Halves(Partition):
 
     name = "partition-halves"
 
-    def links_to_cut(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.DirectedLink]:
         return grudges.halves(self.cluster.names, self.random)
 
 
@@ -86,7 +86,7 @@ class OneWay(Partition):
 
     name = "partition-one-way"
 
-    def links_to_cut(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.DirectedLink]:
         return grudges.one_way(self.cluster.names, self.random)
 
 
@@ -94,9 +94,9 @@ class Bridge(Partition):
     """Splits the cluster into two halves that can both reach one member in the middle."""
 
     name = "partition-bridge"
-    needs = Needs(members=5)
+    needs = NemesisNeeds(members=5)
 
-    def links_to_cut(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.DirectedLink]:
         return grudges.bridge(self.cluster.names, self.random)
 
 
@@ -104,7 +104,7 @@ class Ring(Partition):
     """Lets every member reach a majority, but each a different one."""
 
     name = "partition-ring"
-    needs = Needs(members=5)
+    needs = NemesisNeeds(members=5)
 
-    def links_to_cut(self) -> list[grudges.Pair]:
+    def links_to_cut(self) -> list[grudges.DirectedLink]:
         return grudges.ring(self.cluster.names, self.random)

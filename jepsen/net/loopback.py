@@ -18,7 +18,7 @@ PORTS_PER_RUN = 500
 RANGES = (HIGHEST_PORT - LOWEST_PORT) // PORTS_PER_RUN
 
 
-class Loopback:
+class LoopbackNetwork:
     """A network in which each member advertises a port of the proxy as its peer address.
 
     The proxy cuts and delays connections depending on the member that opened them. Each run uses

@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from jepsen.nodes.address import Address
-from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.ledger import ResourceLedger
 
 CLIENT_PORT, PEER_PORT, METRICS_PORT = 2379, 2380, 2381
 SLOW_RATE = "512kbit"
@@ -31,13 +31,13 @@ def run(*command: str, text: str | None = None) -> str:
     return done.stdout
 
 
-class Namespaces:
+class NamespaceNetwork:
     """A bridge, and for each member a namespace with one veth pair."""
 
     name = "namespaces"
     can_lose_packets = True
 
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: ResourceLedger) -> None:
         self._ledger = ledger
         self._slot = ledger.slot
         self._bridge = f"jpb{self._slot}"

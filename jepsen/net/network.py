@@ -10,10 +10,10 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol
 
-from jepsen.net.loopback import Loopback
-from jepsen.net.namespaces import Namespaces
+from jepsen.net.loopback import LoopbackNetwork
+from jepsen.net.namespaces import NamespaceNetwork
 from jepsen.nodes.address import Address
-from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.ledger import ResourceLedger
 
 
 class Network(Protocol):
@@ -53,15 +53,15 @@ class Network(Protocol):
         """Take the network down."""
 
 
-def choose(ledger: Ledger, *, loopback: bool = False) -> Network:
+def choose_network(ledger: ResourceLedger, *, loopback: bool = False) -> Network:
     """Return a namespace network if this process may create one, otherwise a loopback network."""
     tools = all(shutil.which(tool) for tool in ("ip", "nft", "tc"))
     if loopback or os.geteuid() != 0 or not tools or not _may_make_namespaces(ledger):
-        return Loopback(ledger.slot)
-    return Namespaces(ledger)
+        return LoopbackNetwork(ledger.slot)
+    return NamespaceNetwork(ledger)
 
 
-def _may_make_namespaces(ledger: Ledger) -> bool:
+def _may_make_namespaces(ledger: ResourceLedger) -> bool:
     name = f"jepsen{ledger.slot}probe"
     ledger.add("namespaces", name)
     made = subprocess.run(["ip", "netns", "add", name], capture_output=True, check=False)

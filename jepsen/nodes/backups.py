@@ -17,7 +17,7 @@ from time import monotonic, sleep
 from typing import Any
 
 from jepsen.nodes.address import Address
-from jepsen.nodes.process import REPOSITORY, NeverReady
+from jepsen.nodes.process import REPOSITORY, NotReady
 from jepsen.nodes.products import Product
 
 DIRECTORY = "backups"
@@ -90,5 +90,5 @@ class Backups:
         deadline = monotonic() + timeout_s
         while not any(map(is_wanted, listed := self.windows())):
             if monotonic() > deadline:
-                raise NeverReady(f"the archive did not catch up in {timeout_s} s: {listed[-3:]}")
+                raise NotReady(f"the archive did not catch up in {timeout_s} s: {listed[-3:]}")
             sleep(POLL_S)

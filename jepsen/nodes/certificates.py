@@ -20,28 +20,28 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 LIFETIME = timedelta(days=30)
-SLACK = timedelta(days=1)
+BACKDATE = timedelta(days=1)
 """How far certificates are backdated, because a nemesis may set the wall clocks back."""
 
 
 class Certificates:
     """A certificate authority and the certificates that it issued, stored in ``directory``."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir(parents=True)
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir(parents=True)
+        self._directory = directory
         self._key = ec.generate_private_key(ec.SECP256R1())
-        self._owner = _named("jepsen")
+        self._issuer = _named("jepsen")
         uses = x509.KeyUsage(True, False, False, False, False, True, True, False, False)
-        builder = self._builder(self._owner, self._key)
+        builder = self._builder(self._issuer, self._key)
         builder = builder.add_extension(x509.BasicConstraints(True, None), critical=True)
-        self._own = _pem(
+        self._ca_pem = _pem(
             builder.add_extension(uses, critical=True).sign(self._key, hashes.SHA256())
         )
         self._serials: dict[str, int] = {}
         self._hosts: dict[str, str] = {}
         self._revoked: list[int] = []
-        _replace(self._authorities, self._own)
+        _replace(self._authorities, self._ca_pem)
         self._revoke([])
         # The client's certificate has no common name, which a server would take for a user name.
         self._client = self._sign("", "")
@@ -50,7 +50,7 @@ class Certificates:
 
     def invalid_credentials(self) -> dict[str, grpc.ChannelCredentials | None]:
         """Return, by description, the credentials of clients that no server may serve."""
-        own, (certificate, key) = self._own, self._sign("stranger", "")
+        own, (certificate, key) = self._ca_pem, self._sign("stranger", "")
         self._revoke([self._serials["stranger"]])
         with TemporaryDirectory() as folder:
             other = Certificates(Path(folder) / "other")
@@ -66,11 +66,11 @@ class Certificates:
 
     @property
     def _authorities(self) -> Path:
-        return self._folder / "authority.crt"
+        return self._directory / "authority.crt"
 
     @property
     def _revocations(self) -> Path:
-        return self._folder / "revoked.crl"
+        return self._directory / "revoked.crl"
 
     def issue(self, name: str, host: str) -> list[str]:
         """Create a member's certificate files, and return the server flags that use them."""
@@ -99,7 +99,7 @@ class Certificates:
     def credentials(self) -> grpc.ChannelCredentials:
         """Return the gRPC credentials of a valid client."""
         certificate, key = self._client
-        return grpc.ssl_channel_credentials(self._own, key, certificate)
+        return grpc.ssl_channel_credentials(self._ca_pem, key, certificate)
 
     def client_files(self) -> dict[str, str]:
         """Return the credentials of a valid client as arguments of the driver's ``connect``."""
@@ -111,7 +111,7 @@ class Certificates:
         }
 
     def _paths(self, name: str) -> tuple[Path, Path]:
-        return self._folder / f"{name}.crt", self._folder / f"{name}.key"
+        return self._directory / f"{name}.crt", self._directory / f"{name}.key"
 
     def _write(self, name: str) -> None:
         for path, text in zip(self._paths(name), self._sign(name, self._hosts[name]), strict=True):
@@ -141,10 +141,10 @@ class Certificates:
         return (
             x509.CertificateBuilder()
             .subject_name(owner)
-            .issuer_name(self._owner)
+            .issuer_name(self._issuer)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - SLACK)
+            .not_valid_before(now - BACKDATE)
             .not_valid_after(now + LIFETIME)
         )
 
@@ -153,8 +153,8 @@ class Certificates:
         now = datetime.now(UTC)
         builder = (
             x509.CertificateRevocationListBuilder()
-            .issuer_name(self._owner)
-            .last_update(now - SLACK)
+            .issuer_name(self._issuer)
+            .last_update(now - BACKDATE)
             .next_update(now + LIFETIME)
         )
         for serial in self._revoked:

@@ -11,7 +11,7 @@ import struct
 import time
 from pathlib import Path
 
-from jepsen.nodes.library import build
+from jepsen.nodes.library import compile_library
 
 SOURCE = Path(__file__).with_name("clock_shim.c")
 VERSION = struct.Struct("<Q")
@@ -31,7 +31,7 @@ class WallClock:
 
     def environment(self) -> dict[str, str]:
         """Return the variables that give a server this clock; raises NoCompiler."""
-        return {"LD_PRELOAD": str(build(SOURCE)), "JEPSEN_CLOCK_CONTROL": str(self._path)}
+        return {"LD_PRELOAD": str(compile_library(SOURCE)), "JEPSEN_CLOCK_CONTROL": str(self._path)}
 
     def jump(self, offset_s: float) -> None:
         """Set the clock to true time plus an offset; it runs at the true speed."""

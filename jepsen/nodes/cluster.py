@@ -10,10 +10,10 @@ from types import TracebackType
 from typing import Any, Self
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.net.network import Network
-from jepsen.nodes.ledger import Ledger
-from jepsen.nodes.process import NeverReady, NodeProcess
+from jepsen.nodes.ledger import ResourceLedger
+from jepsen.nodes.process import NodeProcess, NotReady
 from jepsen.nodes.products import Product, Settings
 
 STATUS_TIMEOUT_S = 0.7
@@ -33,7 +33,7 @@ class Cluster:
         self,
         product: Product,
         network: Network,
-        ledger: Ledger,
+        ledger: ResourceLedger,
         directory: Path,
         *,
         settings: Settings,
@@ -45,10 +45,10 @@ class Cluster:
         self._ledger = ledger
         self._settings = settings
         self._prepare = prepare
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._nodes: dict[str, NodeProcess] = {}
-        self._made: list[NodeProcess] = []
-        self._born = 0
+        self._created: list[NodeProcess] = []
+        self._created_count = 0
         network.watch_processes(self._pids)
 
     def __enter__(self) -> Self:
@@ -60,14 +60,14 @@ class Cluster:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        for node in self._made:
+        for node in self._created:
             node.close()
         self.network.close()
 
     @property
     def nodes(self) -> list[NodeProcess]:
         """The current members, in order of creation."""
-        with self._guard:
+        with self._lock:
             return list(self._nodes.values())
 
     @property
@@ -83,24 +83,24 @@ class Cluster:
     @property
     def all_nodes(self) -> list[NodeProcess]:
         """Every member that was ever created, including removed ones."""
-        return list(self._made)
+        return list(self._created)
 
     def __getitem__(self, name: str) -> NodeProcess:
-        with self._guard:
+        with self._lock:
             return self._nodes[name]
 
     def _pids(self) -> dict[str, int]:
-        return {node.name: node.pid for node in list(self._made) if node.running}
+        return {node.name: node.pid for node in list(self._created) if node.running}
 
-    def _make(self) -> NodeProcess:
-        self._born += 1
-        name = f"n{self._born}"
-        address = self.network.place(name, self._born, self.directory / name)
+    def _create_node(self) -> NodeProcess:
+        self._created_count += 1
+        name = f"n{self._created_count}"
+        address = self.network.place(name, self._created_count, self.directory / name)
         node = NodeProcess(address, self._ledger)
         node.environment.update(self.product.environment())
         address.directory.mkdir(parents=True, exist_ok=True)
         self._prepare(node)
-        self._made.append(node)
+        self._created.append(node)
         return node
 
     def start(self, size: int) -> None:
@@ -108,13 +108,13 @@ class Cluster:
 
         If the product has a witness, it is the last member.
         """
-        fresh = [self._make() for _ in range(size)]
+        fresh = [self._create_node() for _ in range(size)]
         fresh[-1].is_witness = self.product.has_witness
         places = [node.address for node in fresh]
         for node in fresh:
             others = [place for place in places if place is not node.address]
             node.command = self.product.command(node.address, others, self._settings, joining=False)
-        with self._guard:
+        with self._lock:
             self._nodes.update({node.name: node for node in fresh})
         for node in fresh:
             node.start()
@@ -125,14 +125,14 @@ class Cluster:
 
     def statuses(self) -> dict[str, Any]:
         """Return the status of each member that responds."""
-        found = {}
+        statuses = {}
         for node in self.servers:
             if node.running and not node.paused:
                 try:
-                    found[node.name] = node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S)
-                except Refused:
+                    statuses[node.name] = node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S)
+                except RpcFailed:
                     continue
-        return found
+        return statuses
 
     def leader(self) -> NodeProcess | None:
         """Return the leader according to the members with the highest term, or None."""
@@ -151,11 +151,13 @@ class Cluster:
             if leader is not None:
                 return leader
             time.sleep(POLL_S)
-        raise NeverReady(f"no leader in {timeout_s} s")
+        raise NotReady(f"no leader in {timeout_s} s")
 
     def timeline(self) -> str:
         """Return the cluster id in the form that backups use. Raises NotReady."""
-        status = self._ask(lambda node: node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S))
+        status = self._retry_on_any_member(
+            lambda node: node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S)
+        )
         return f"{status.header.cluster_id:x}"
 
     def majority(self) -> int:
@@ -168,39 +170,43 @@ class Cluster:
         for node in self.nodes:
             node.wait_ready(max(1.0, deadline - time.monotonic()))
 
-    def _ask(self, change: Callable[[NodeProcess], Any], but: Sequence[str] = ()) -> Any:
+    def _retry_on_any_member(
+        self, change: Callable[[NodeProcess], Any], excluding: Sequence[str] = ()
+    ) -> Any:
         """Call ``change`` on one member after another until it succeeds or time runs out."""
         deadline = time.monotonic() + LEADER_TIMEOUT_S
-        last: Refused | None = None
+        last: RpcFailed | None = None
         while time.monotonic() < deadline:
             for node in self.servers:
-                if node.name in but or not node.running or node.paused:
+                if node.name in excluding or not node.running or node.paused:
                     continue
                 try:
                     return change(node)
-                except Refused as error:
+                except RpcFailed as error:
                     last = error
             time.sleep(POLL_S)
-        raise NeverReady(f"a membership change was refused: {last}")
+        raise NotReady(f"a membership change was refused: {last}")
 
     def member_ids(self) -> dict[str, int]:
         """Return the member ids by name, omitting members that never started."""
         request = rpc.MemberListRequest(linearizable=True)
-        answer = self._ask(lambda node: node.client.call(request, CHANGE_TIMEOUT_S))
-        return {member.name: member.ID for member in answer.members if member.name}
+        response = self._retry_on_any_member(
+            lambda node: node.client.call(request, CHANGE_TIMEOUT_S)
+        )
+        return {member.name: member.ID for member in response.members if member.name}
 
     def add(self, *, is_witness: bool = False) -> NodeProcess:
         """Add a new member and wait until it serves. Raises NotReady."""
-        node = self._make()
+        node = self._create_node()
         node.is_witness = is_witness
         others = [other.address for other in self.servers]
         node.command = self.product.command(node.address, others, self._settings, joining=True)
         if self.product.starts_together:
             request = rpc.MemberAddRequest(peerURLs=[node.address.peer_url])
-            self._ask(lambda other: other.client.call(request, CHANGE_TIMEOUT_S))
+            self._retry_on_any_member(lambda other: other.client.call(request, CHANGE_TIMEOUT_S))
         node.start()
         node.wait_ready()
-        with self._guard:
+        with self._lock:
             self._nodes[node.name] = node
         return node
 
@@ -237,11 +243,11 @@ class Cluster:
             def change(node: NodeProcess) -> None:
                 try:
                     node.client.call(request, CHANGE_TIMEOUT_S)
-                except Refused as error:
+                except RpcFailed as error:
                     if "member not found" not in error.text:
                         raise
 
-            self._ask(change, but=[name])
+            self._retry_on_any_member(change, excluding=[name])
 
     def remove(self, name: str) -> NodeProcess:
         """Remove a member, stop its process, and return it. Raises NotReady."""
@@ -249,7 +255,7 @@ class Cluster:
         return self._retire(name)
 
     def _retire(self, name: str) -> NodeProcess:
-        with self._guard:
+        with self._lock:
             node = self._nodes.pop(name)
         node.resume()
         node.retire()

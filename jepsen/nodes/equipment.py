@@ -15,8 +15,8 @@ from jepsen.nodes import backups, released
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.clock import SOURCE as CLOCK_SOURCE
 from jepsen.nodes.clock import WallClock
-from jepsen.nodes.ledger import Ledger
-from jepsen.nodes.library import NoCompiler, build
+from jepsen.nodes.ledger import ResourceLedger
+from jepsen.nodes.library import NoCompiler, compile_library
 from jepsen.nodes.lossy_disk import SOURCE as DISK_SOURCE
 from jepsen.nodes.lossy_disk import LossyDisk
 from jepsen.nodes.process import NodeProcess
@@ -30,7 +30,7 @@ NO_BACKUPS = "it is about archived changes, which only `rewind` has"
 
 
 @dataclass(frozen=True)
-class Needs:
+class NemesisNeeds:
     """Requirements of a nemesis on the cluster and on the machine."""
 
     members: int = 3
@@ -44,10 +44,10 @@ class Needs:
     loses_writes: bool = False  # the nemesis loses acknowledged writes, as disaster recovery does
     backups: bool = False  # members archive their changes in a shared directory
 
-    def combined_with(self, other: Needs) -> Needs:
+    def combined_with(self, other: NemesisNeeds) -> NemesisNeeds:
         """Return the combined requirements of both."""
         counts = [c for c in (self.snapshot_count, other.snapshot_count) if c is not None]
-        return Needs(
+        return NemesisNeeds(
             members=max(self.members, other.members),
             disk_shim=self.disk_shim or other.disk_shim,
             clock_shim=self.clock_shim or other.clock_shim,
@@ -61,7 +61,9 @@ class Needs:
         )
 
 
-def missing(needs: Needs, product: Product, *, can_lose_packets: bool, secure: bool) -> str | None:
+def why_cannot_run(
+    needs: NemesisNeeds, product: Product, *, can_lose_packets: bool, secure: bool
+) -> str | None:
     """Return why a nemesis cannot run here, or None if it can."""
     if (needs.disk_shim or needs.clock_shim) and not product.uses_libc:
         return f"{product.name} makes its system calls without libc, where nothing can be preloaded"
@@ -81,18 +83,18 @@ def missing(needs: Needs, product: Product, *, can_lose_packets: bool, secure: b
     sources = [DISK_SOURCE] * needs.disk_shim + [CLOCK_SOURCE] * needs.clock_shim
     try:
         for source in sources:
-            build(source)
+            compile_library(source)
     except NoCompiler as reason:
         return str(reason)
     return None
 
 
 @dataclass
-class Equipment:
+class NodeSetup:
     """Sets up each member with the disks, clocks and certificates that a run needs."""
 
-    needs: Needs
-    ledger: Ledger
+    needs: NemesisNeeds
+    ledger: ResourceLedger
     certificates: Certificates | None = None
     login: Login | None = None
     disks: dict[str, LossyDisk] = field(default_factory=dict)
@@ -130,7 +132,7 @@ class Equipment:
             node.environment["LD_PRELOAD"] = ":".join(preload)
 
 
-def mount_small_disk(directory: Path, ledger: Ledger) -> None:
+def mount_small_disk(directory: Path, ledger: ResourceLedger) -> None:
     """Mount a file system of bounded size on a data directory."""
     directory.mkdir(parents=True, exist_ok=True)
     ledger.add("mounts", str(directory))
@@ -145,7 +147,7 @@ def free_bytes(directory: Path) -> int:
     return shutil.disk_usage(directory).free
 
 
-def fill(path: Path) -> None:
+def fill_disk(path: Path) -> None:
     """Extend a file until its file system has no free block."""
     with path.open("ab") as file:
         step_bytes = free_bytes(path.parent)
@@ -159,5 +161,5 @@ def fill(path: Path) -> None:
             step_bytes = min(step_bytes, free_bytes(path.parent))
 
 
-Record = Callable[[str, object], None]
+RecordAction = Callable[[str, object], None]
 """A callback by which a nemesis records an action in the history: its name and its detail."""

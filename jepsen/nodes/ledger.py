@@ -22,7 +22,7 @@ from typing import Any
 FOLDER = Path(tempfile.gettempdir()) / f"jepsen-ledgers-{os.getuid()}"
 SLOTS = range(1, 250)
 GONE_TIMEOUT_S = 10.0
-CLAIM_S = 60.0
+CLAIM_GRACE_S = 60.0
 
 
 def start_time(pid: int) -> int | None:
@@ -34,7 +34,7 @@ def start_time(pid: int) -> int | None:
     return int(stat.rpartition(")")[2].split()[19])
 
 
-class Ledger:
+class ResourceLedger:
     """The ledger of one run; ``slot`` is a number that no other live run has."""
 
     def __init__(self, slot: int, path: Path) -> None:
@@ -52,7 +52,7 @@ class Ledger:
         self._write()
 
     @classmethod
-    def claim(cls) -> Ledger:
+    def claim(cls) -> ResourceLedger:
         """Take a free slot; raises RuntimeError if all are taken."""
         FOLDER.mkdir(mode=0o700, exist_ok=True)
         for slot in SLOTS:
@@ -84,11 +84,11 @@ class Ledger:
 
     def close(self) -> None:
         """Remove all remaining resources and release the slot."""
-        undo(self._entries)
+        remove_resources(self._entries)
         self._path.unlink(missing_ok=True)
 
 
-def undo(entries: dict[str, Any]) -> list[str]:
+def remove_resources(entries: dict[str, Any]) -> list[str]:
     """Remove the resources of a ledger in dependency order, and return a log of the steps."""
     done = []
     for text, started in entries["processes"].items():
@@ -134,14 +134,14 @@ def clean() -> list[str]:
         try:
             entries = json.loads(path.read_text())
         except json.JSONDecodeError:
-            if time.time() - path.stat().st_mtime < CLAIM_S:
+            if time.time() - path.stat().st_mtime < CLAIM_GRACE_S:
                 continue  # being claimed now
             entries = None  # the run died between claiming the slot and its first entry
         if entries is not None:
             pid, started = entries["owner"]
             if start_time(pid) == started:
                 continue
-            done += undo(entries)
+            done += remove_resources(entries)
         path.unlink(missing_ok=True)
         done.append(f"closed ledger {path.name}")
     return done

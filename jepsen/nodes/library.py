@@ -14,7 +14,7 @@ class NoCompiler(Exception):
     """A library cannot be built here."""
 
 
-def build(source: Path) -> Path:
+def compile_library(source: Path) -> Path:
     """Compile a C source, cached by its content, and return the library. Raises NoCompiler."""
     digest = hashlib.sha256(source.read_bytes()).hexdigest()[:16]
     folder = Path(tempfile.gettempdir()) / f"jepsen-shim-{os.getuid()}"

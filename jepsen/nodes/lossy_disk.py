@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from jepsen.nodes.library import build
+from jepsen.nodes.library import compile_library
 
 SOURCE = Path(__file__).with_name("shim.c")
 RECORD = struct.Struct("<IIQQQQ")
@@ -23,7 +23,7 @@ BYTES, CREATE, RENAME, UNLINK, SYNC = (ord(letter) for letter in "WCRUS")
 
 
 @dataclass(frozen=True)
-class Record:
+class JournalRecord:
     """One record of the journal."""
 
     kind: int
@@ -38,7 +38,7 @@ class Record:
         return [Path(os.fsdecode(part)) if part else None for part in self.body.split(b"\0")[:3]]
 
 
-def records(journal: Path) -> Iterator[Record]:
+def read_journal(journal: Path) -> Iterator[JournalRecord]:
     """Yield the complete records of a journal. The kill may have torn the last one."""
     data = journal.read_bytes()
     at = 0
@@ -47,7 +47,7 @@ def records(journal: Path) -> Iterator[Record]:
         at += RECORD.size
         if at + length > len(data):
             return
-        yield Record(kind, sequence, inode, offset, size, data[at : at + length])
+        yield JournalRecord(kind, sequence, inode, offset, size, data[at : at + length])
         at += length
 
 
@@ -65,7 +65,7 @@ class LossyDisk:
     def environment(self) -> dict[str, str]:
         """Return the variables that put a server on this disk; raises NoCompiler."""
         return {
-            "LD_PRELOAD": str(build(SOURCE)),
+            "LD_PRELOAD": str(compile_library(SOURCE)),
             "JEPSEN_DISK_ROOT": str(self.data_dir),
             "JEPSEN_DISK_JOURNAL": str(self.journal),
             "JEPSEN_DISK_CONTROL": str(self.control),
@@ -90,14 +90,14 @@ def drop_unsynced(data_dir: Path, journal: Path) -> int:
     """Undo every change that no sync covered; return how many there were."""
     if not journal.exists():
         return 0
-    found = list(records(journal))
+    entries = list(read_journal(journal))
     covered: dict[int, int] = {}
-    for record in found:
+    for record in entries:
         if record.kind == SYNC:
             covered[record.inode] = max(covered.get(record.inode, 0), record.size)
     paths = _paths_by_inode(data_dir, journal)
     dropped = 0
-    for record in reversed(found):
+    for record in reversed(entries):
         if record.kind == SYNC or record.sequence <= covered.get(record.inode, 0):
             continue
         dropped += 1
@@ -115,7 +115,7 @@ def _paths_by_inode(data_dir: Path, journal: Path) -> dict[int, Path]:
     return {path.stat().st_ino: path for path in (*kept, *inside)}
 
 
-def _undo_bytes(record: Record, paths: dict[int, Path]) -> None:
+def _undo_bytes(record: JournalRecord, paths: dict[int, Path]) -> None:
     path = paths.get(record.inode)
     if path is None:
         return  # the file's creation is already undone, or the file was temporary
@@ -125,7 +125,7 @@ def _undo_bytes(record: Record, paths: dict[int, Path]) -> None:
         file.truncate(record.size)
 
 
-def _undo_names(record: Record) -> None:
+def _undo_names(record: JournalRecord) -> None:
     first, second, kept = record.names()
     assert first is not None
     if record.kind != CREATE:

@@ -20,7 +20,7 @@ PACKAGES: dict[str, tuple[Callable[[], bool], str]] = {
 """For each Debian package, a test of whether it is installed and what it is needed for."""
 
 
-def lacking() -> list[str]:
+def missing_prerequisites() -> list[str]:
     """Return one line for each thing that is missing, with what it is needed for."""
     lines = [
         f"missing: Debian's {name}, for {use}"
@@ -32,7 +32,7 @@ def lacking() -> list[str]:
     return lines
 
 
-def described() -> str:
+def describe_machine() -> str:
     """Return a one-line description of the machine: cores, kernel and Python version."""
     return f"{os.cpu_count()} cores, {platform.system()} {platform.release()}, Python " + (
         platform.python_version()

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import grpc
 
-from jepsen.client import EtcdClient, Login, Refused
+from jepsen.client import EtcdClient, Login, RpcFailed
 from jepsen.nodes.address import Address
-from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.ledger import ResourceLedger
 
 READY_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 10.0
@@ -25,7 +25,7 @@ LOG_TAIL_BYTES = 3000
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 
-class NeverReady(Exception):
+class NotReady(Exception):
     """A server did not start serving in time. The message includes the end of its log."""
 
 
@@ -38,7 +38,7 @@ class NodeProcess:
     If authentication is enabled, the tester itself uses ``login``.
     """
 
-    def __init__(self, address: Address, ledger: Ledger) -> None:
+    def __init__(self, address: Address, ledger: ResourceLedger) -> None:
         self.address = address
         self.name = address.name
         self.launcher: Sequence[str] = ()  # a program that execs the rest of the command line
@@ -58,7 +58,7 @@ class NodeProcess:
         self._ledger = ledger
         self._process: subprocess.Popen[bytes] | None = None
         self._client: EtcdClient | None = None
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
 
     @property
     def running(self) -> bool:
@@ -90,7 +90,7 @@ class NodeProcess:
     @property
     def client(self) -> EtcdClient:
         """The tester's own client of this member, which is reused across restarts."""
-        with self._guard:
+        with self._lock:
             if self._client is None:
                 self._client = self.connect(self.login)
             return self._client
@@ -107,7 +107,7 @@ class NodeProcess:
         self.starts += 1
         with self.log_path.open("wb") as log:
             self._process = subprocess.Popen(
-                self._whole_command(),
+                self._full_command(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -117,7 +117,7 @@ class NodeProcess:
         self._killed = False
         self._ledger.add_process(self._process.pid)
 
-    def _whole_command(self) -> list[str]:
+    def _full_command(self) -> list[str]:
         command = [
             *self.command,
             *["--witness"] * self.is_witness,
@@ -132,7 +132,7 @@ class NodeProcess:
         """Run the server with extra flags that make it exit, and return its output."""
         assert not self.running, f"{self.name} runs already"
         done = subprocess.run(
-            [*self._whole_command(), *flags],
+            [*self._full_command(), *flags],
             cwd=REPOSITORY,
             env={**os.environ, **self.environment},
             stdout=subprocess.PIPE,
@@ -155,7 +155,7 @@ class NodeProcess:
             return self._is_healthy(timeout_s)
         try:
             return self.client.revision(timeout_s=timeout_s) > 0
-        except Refused:
+        except RpcFailed:
             return False
 
     def _is_healthy(self, timeout_s: float) -> bool:
@@ -171,11 +171,11 @@ class NodeProcess:
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             if not self.running:
-                raise NeverReady(f"{self.name} ended with {self.exit_code}:\n{self.log_tail()}")
+                raise NotReady(f"{self.name} ended with {self.exit_code}:\n{self.log_tail()}")
             if self.is_serving():
                 return
             time.sleep(POLL_S)
-        raise NeverReady(f"{self.name}: not ready in {timeout_s} s:\n{self.log_tail()}")
+        raise NotReady(f"{self.name}: not ready in {timeout_s} s:\n{self.log_tail()}")
 
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit."""
@@ -226,7 +226,7 @@ class NodeProcess:
 
     def close(self) -> None:
         """Kill the process if it runs and close the connection."""
-        with self._guard:
+        with self._lock:
             if self._client is not None:
                 self._client.close()
                 self._client = None

@@ -11,7 +11,7 @@ import dqlite_py
 from dqlite_py.pb import auth_pb2 as auth
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as sql
-from jepsen.client import EtcdClient, Login, Refused, prefix_end
+from jepsen.client import EtcdClient, Login, RpcFailed, prefix_end
 
 PASSWORD = "secret"
 ROOT = Login("root", PASSWORD)
@@ -90,7 +90,7 @@ def execute(client: EtcdClient, database: str, statement: str) -> None:
     request = sql.ExecuteRequest(database=database, statements=[sql.Statement(sql=statement)])
     response = client.call(request, TIMEOUT_S)
     if response.HasField("error"):
-        raise Refused(response.error.name, response.error.message)
+        raise RpcFailed(response.error.name, response.error.message)
 
 
 def etcd_client(address: str, login: Login | None = None) -> EtcdClient:

@@ -30,7 +30,7 @@ OUTCOME_CHARACTERS = 140
 QUANTITY = re.compile(r"\d[\d,.]*(?= ?(?:[KMG]?i?B|bytes|s)\b)")
 
 
-class Lane:
+class RequestLoop:
     """A thread that repeats one request, and counts the outcomes."""
 
     def __init__(self, name: str, send: Send, started: threading.Event) -> None:
@@ -85,7 +85,7 @@ def senders(phase: str, addresses: Sequence[str], random: Random) -> list[tuple[
     return list(statement_senders(phase, addresses, random))
 
 
-def tallies(running: Sequence[Lane]) -> dict[str, Any]:
+def tallies(running: Sequence[RequestLoop]) -> dict[str, Any]:
     """Return the totals of the lanes by name; raises RuntimeError if a lane has crashed."""
     totals: dict[str, Any] = {}
     for lane in running:
@@ -104,7 +104,7 @@ def main(config: Mapping[str, Any]) -> None:
     random.shuffle(named)
     os.nice(NICENESS)
     started = threading.Event()
-    prepared = [Lane(name, send, started) for name, send in named]
+    prepared = [RequestLoop(name, send, started) for name, send in named]
     respond()
     next(messages())
     started.set()

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Self
 
-from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.ledger import ResourceLedger
 from jepsen.run import REPOSITORY
 
 RESPONSE_TIMEOUT_S = 120.0
@@ -27,7 +27,7 @@ class ChildFailed(Exception):
 class Child:
     """The suite's end of a client process; a context manager that kills the process."""
 
-    def __init__(self, module: str, ledger: Ledger) -> None:
+    def __init__(self, module: str, ledger: ResourceLedger) -> None:
         self._module = module
         self._ledger = ledger
         self._process = subprocess.Popen(

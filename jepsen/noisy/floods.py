@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 
-from jepsen.client import Login, Refused
+from jepsen.client import Login, RpcFailed
 from jepsen.noisy.accounts import ARCHIVE, GUEST, PASSWORD, TIMEOUT_S, WRITERS, etcd_client
 from jepsen.noisy.senders import OK, Send, basic_authorization, http_call
 
@@ -112,7 +112,7 @@ def _grpc_login(address: str, login: Login) -> Send:
     def send() -> str:
         try:
             client.log_in(login, TIMEOUT_S)
-        except Refused as error:
+        except RpcFailed as error:
             return str(error)
         return OK
 

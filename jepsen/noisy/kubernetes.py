@@ -16,13 +16,13 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.client import EtcdClient, Login, Refused, prefix_end
+from jepsen.client import EtcdClient, Login, RpcFailed, prefix_end
 from jepsen.history import INFO, OK
 from jepsen.noisy.accounts import KUBERNETES, REGISTRY, ROOT, etcd_client
 from jepsen.noisy.child import messages
 from jepsen.noisy.load import TIMEOUT_S, Load, Step
-from jepsen.workloads.requests import ask_one, ask_txn
-from jepsen.workloads.session import Answer
+from jepsen.workloads.requests import send_op, send_txn
+from jepsen.workloads.session import Reply
 from jepsen.workloads.watch import watch_response_json
 
 PODS = [f"{REGISTRY}pods/default/pod-{number:03}" for number in range(300)]
@@ -105,19 +105,19 @@ class Kubernetes(Load):
         self._txn(self._member(random), txn, due_ns)
 
     def _txn(self, member: str, txn: dict[str, Any], due_ns: int | None) -> None:
-        def send() -> Answer:
-            answer = ask_txn(self._clients[member], txn, TIMEOUT_S)
-            return Answer(unpadded(answer.value), answer.extra)
+        def send() -> Reply:
+            reply = send_txn(self._clients[member], txn, TIMEOUT_S)
+            return Reply(unpadded(reply.value), reply.extra)
 
-        answer = self.record("txn", send, due_ns, value=unpadded(txn), node=member)
-        if answer is None or answer.extra is None:
+        reply = self.record("txn", send, due_ns, value=unpadded(txn), node=member)
+        if reply is None or reply.extra is None:
             return
-        self._revision = revision = answer.extra["revision"]
-        if answer.value["succeeded"]:
+        self._revision = revision = reply.extra["revision"]
+        if reply.value["succeeded"]:
             for op in txn["success"]:
                 self._mod_revisions[op["key"]] = revision if op["op"] == "put" else 0
         else:
-            kvs = answer.value["responses"][0]["kvs"]
+            kvs = reply.value["responses"][0]["kvs"]
             self._mod_revisions[txn["failure"][0]["key"]] = kvs[0]["mod_revision"] if kvs else 0
 
     def _get(self, random: Random, due_ns: int) -> None:
@@ -126,30 +126,30 @@ class Kubernetes(Load):
     def _list(self, random: Random, due_ns: int) -> None:
         member = self._member(random)
         page: dict[str, Any] = {"key": REGISTRY, "range_end": REGISTRY_END, "limit": PAGE_KEYS}
-        while (answer := self._range(member, page, due_ns)) and answer.extra:
-            (response,) = answer.value["responses"]
+        while (reply := self._range(member, page, due_ns)) and reply.extra:
+            (response,) = reply.value["responses"]
             if not response["more"]:
                 return
-            page.setdefault("revision", answer.extra["revision"])
+            page.setdefault("revision", reply.extra["revision"])
             page["key"] = response["kvs"][-1]["key"] + "\0"
             due_ns = time.monotonic_ns()
 
-    def _range(self, member: str, fields: Mapping[str, Any], due_ns: int | None) -> Answer | None:
+    def _range(self, member: str, fields: Mapping[str, Any], due_ns: int | None) -> Reply | None:
         op = {"op": "range", **fields}
 
-        def send() -> Answer:
-            answer = ask_one(self._clients[member], op, TIMEOUT_S)
-            return Answer(unpadded(answer.value), answer.extra)
+        def send() -> Reply:
+            reply = send_op(self._clients[member], op, TIMEOUT_S)
+            return Reply(unpadded(reply.value), reply.extra)
 
         return self.record("range", send, due_ns, value=op, node=member)
 
     def _renew_lease(self, random: Random, due_ns: int) -> None:
         member = self._member(random)
 
-        def renew() -> Answer:
+        def renew() -> Reply:
             if self._clients[member].keep_alive(self._lease, TIMEOUT_S).TTL <= 0:
-                raise Refused("NOT_FOUND", "the lease expired although it was kept alive")
-            return Answer()
+                raise RpcFailed("NOT_FOUND", "the lease expired although it was kept alive")
+            return Reply()
 
         self.record("keepalive", renew, due_ns, node=member)
 
@@ -187,13 +187,13 @@ class Kubernetes(Load):
         """Connect, log in and download a snapshot, as a backup job does."""
         client = etcd_client(self.members[member]["client"])
 
-        def log_in() -> Answer:
+        def log_in() -> Reply:
             client.use_token(client.log_in(ROOT, SNAPSHOT_TIMEOUT_S))
-            return Answer()
+            return Reply()
 
-        def download() -> Answer:
+        def download() -> Reply:
             with client.download(method, b"", SNAPSHOT_TIMEOUT_S) as chunks:
-                return Answer(sum(map(len, chunks)))
+                return Reply(sum(map(len, chunks)))
 
         if self.record("login", log_in, None, node=member):
             self.record("snapshot", download, None, value=method, node=member)
@@ -235,7 +235,7 @@ class Watch:
                     break
                 if response.events:
                     self._newest = response.events[-1].kv.mod_revision
-        except Refused as refused:
+        except RpcFailed as refused:
             error = str(refused)
         value = {**self._fields, "responses": responses}
         if self._until is None:
@@ -267,23 +267,23 @@ def _logged_in(address: str, login: Login) -> EtcdClient:
     return client
 
 
-def _call(client: EtcdClient, request: Any) -> Callable[[], Answer]:
-    return lambda: Answer(extra={"revision": client.call(request, TIMEOUT_S).header.revision})
+def _call(client: EtcdClient, request: Any) -> Callable[[], Reply]:
+    return lambda: Reply(extra={"revision": client.call(request, TIMEOUT_S).header.revision})
 
 
-def _probe(address: str, check: str) -> Answer:
+def _probe(address: str, check: str) -> Reply:
     connection = HTTPConnection(address, timeout=TIMEOUT_S)
     try:
         connection.request("GET", f"/{check}")
         response = connection.getresponse()
         body = response.read().decode()
     except (OSError, HTTPException) as error:
-        raise Refused("UNAVAILABLE", repr(error)) from None
+        raise RpcFailed("UNAVAILABLE", repr(error)) from None
     finally:
         connection.close()
     if response.status != 200:
-        raise Refused(f"HTTP {response.status}", body)
-    return Answer()
+        raise RpcFailed(f"HTTP {response.status}", body)
+    return Reply()
 
 
 def _started(work: Callable[[], None]) -> threading.Thread:

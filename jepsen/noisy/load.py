@@ -15,11 +15,11 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from random import Random
 from typing import Any
 
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.history import OK, HistoryWriter
 from jepsen.noisy.child import messages, respond
 from jepsen.workloads.outcome import classify
-from jepsen.workloads.session import Answer
+from jepsen.workloads.session import Reply
 
 TIMEOUT_S = 10.0
 MAX_CONCURRENCY = 256
@@ -50,8 +50,8 @@ class Load:
         """Read the final state, after all scheduled requests have ended."""
 
     def record(
-        self, f: str, work: Callable[[], Answer], due_ns: int | None, **fields: Any
-    ) -> Answer | None:
+        self, f: str, work: Callable[[], Reply], due_ns: int | None, **fields: Any
+    ) -> Reply | None:
         """Run and record one request; return None if it failed.
 
         Requests without ``due_ns`` do not count towards latency.
@@ -59,13 +59,13 @@ class Load:
         extra = {} if due_ns is None else {"delay_ns": time.monotonic_ns() - due_ns}
         invocation = self.history.invoke(next(self.processes), f, extra=extra, **fields)
         try:
-            answer = work()
-        except Refused as error:
+            response = work()
+        except RpcFailed as error:
             outcome = classify(error)
             self.history.complete(invocation, outcome, error=str(error)[:300])
             return None
-        self.history.complete(invocation, OK, answer.value, extra=answer.extra)
-        return answer
+        self.history.complete(invocation, OK, response.value, extra=response.extra)
+        return response
 
     def serve(self) -> None:
         """Run until the suite says FINISH, and record the phases that it announces.

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from jepsen.nodes.equipment import fill, free_bytes
-from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.equipment import fill_disk, free_bytes
+from jepsen.nodes.ledger import ResourceLedger
 from jepsen.nodes.process import NodeProcess
 from jepsen.noisy.accounts import ROOT
 from jepsen.noisy.memory import MemoryCgroup, NoCgroup, take_peak_bytes
@@ -32,7 +32,7 @@ class Machine:
     """Prepares a server before its first start. ``cap`` describes how memory is limited."""
 
     def __init__(
-        self, node: NodeProcess, memory_bytes: int, disk_bytes: int, ledger: Ledger
+        self, node: NodeProcess, memory_bytes: int, disk_bytes: int, ledger: ResourceLedger
     ) -> None:
         self.node = node
         self._memory_bytes = memory_bytes
@@ -61,7 +61,7 @@ class Machine:
         """Measure, and return the extremes since ``reset``. Fills the disk if ``is_filling``."""
         with self._lock:
             if self.is_filling:
-                fill(self.disk / "filler")
+                fill_disk(self.disk / "filler")
             memory_bytes = take_peak_bytes(self.node.pid) if self.node.running else 0
             if self.cgroup is None and memory_bytes > self._memory_bytes:
                 os.kill(self.node.pid, signal.SIGKILL)  # as a cgroup would, to protect the host

@@ -7,7 +7,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.ledger import ResourceLedger
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
@@ -24,7 +24,7 @@ class MemoryCgroup:
     Existing cgroups are never changed. The ledger removes the new one. Raises NoCgroup.
     """
 
-    def __init__(self, name: str, limit_bytes: int, ledger: Ledger) -> None:
+    def __init__(self, name: str, limit_bytes: int, ledger: ResourceLedger) -> None:
         try:
             self.version, parent = _own_memory_cgroup()
             self.path = parent / f"jepsen-{os.getpid()}-{name}"

@@ -9,7 +9,7 @@ from functools import partial
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as sql
-from jepsen.client import EtcdClient, Login, Refused
+from jepsen.client import EtcdClient, Login, RpcFailed
 from jepsen.nodes.process import NodeProcess
 from jepsen.noisy.accounts import PASSWORD, TIMEOUT_S, create_database, etcd_client, execute
 from jepsen.noisy.kubernetes import LEASE_TTL_S
@@ -35,7 +35,7 @@ def recover(nodes: Sequence[NodeProcess], databases: Mapping[str, str]) -> None:
         while True:
             try:
                 work()
-            except Refused as error:
+            except RpcFailed as error:
                 if time.monotonic() > deadline or not all(node.running for node in nodes):
                     raise NotRecovered(f"{step}: {error}") from None
                 time.sleep(RETRY_INTERVAL_S)
@@ -71,4 +71,4 @@ def _write_key(root: EtcdClient) -> None:
 
 def _require_no_alarm(root: EtcdClient) -> None:
     if alarms := root.call(rpc.AlarmRequest(action=rpc.AlarmRequest.GET)).alarms:
-        raise Refused("FAILED_PRECONDITION", f"still raised: {list(alarms)}")
+        raise RpcFailed("FAILED_PRECONDITION", f"still raised: {list(alarms)}")

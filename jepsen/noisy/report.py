@@ -37,16 +37,16 @@ def latencies(operations: Sequence[Operation], events: Sequence[Event]) -> dict[
             groups.setdefault(phase, []).append(operation)
         if phase in PHASES:
             groups.setdefault(OVERALL, []).append(operation)
-    figures = {phase: _figures(group) for phase, group in groups.items()}
-    quiet = figures.get(QUIET, {})
-    for row in figures.values():
+    stats = {phase: _latency_stats(group) for phase, group in groups.items()}
+    quiet = stats.get(QUIET, {})
+    for row in stats.values():
         for name in ("p50", "p99"):
             value, baseline = row[f"{name}_ms"], quiet.get(f"{name}_ms")
             row[f"{name}_ratio"] = round(value / baseline, 1) if value and baseline else None
-    return figures
+    return stats
 
 
-def _figures(operations: Sequence[Operation]) -> dict[str, Any]:
+def _latency_stats(operations: Sequence[Operation]) -> dict[str, Any]:
     served = [operation for operation in operations if not is_nospace(operation)]
     times_ns = sorted(
         each.completion.time_ns - each.invocation.time_ns + each.extra["delay_ns"]

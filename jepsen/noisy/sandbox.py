@@ -14,7 +14,7 @@ from pathlib import Path
 
 from jepsen.net.namespaces import CLIENT_PORT, METRICS_PORT, PEER_PORT, run
 from jepsen.nodes.address import Address
-from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.ledger import ResourceLedger
 from jepsen.run import CannotRun
 
 UNSHARE = ("unshare", "--mount", "--net")
@@ -57,7 +57,7 @@ class PrivateLoopback:
         """Do nothing: the interface belongs to the namespace."""
 
 
-def mount_disk(mount_point: Path, size_bytes: int, ledger: Ledger) -> str:
+def mount_disk(mount_point: Path, size_bytes: int, ledger: ResourceLedger) -> str:
     """Mount an empty file system and return its type: ext4, or tmpfs without loop devices."""
     mount_point.mkdir()
     ledger.add("mounts", str(mount_point))

@@ -16,7 +16,7 @@ from http.client import HTTPConnection, HTTPException
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as sql
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.noisy.accounts import PASSWORD, TIMEOUT_S, connect, etcd_client
 from jepsen.noisy.phases import BACKUP, DRIVER, GRPC, HTTP, Attack
 
@@ -70,7 +70,7 @@ def grpc_sender(attack: Attack, target: Target) -> Send:
             with client.download(f"/dqlite.v1.SQL/{method}", request, None) as responses:
                 for last in responses:
                     _stall_if(attack.unread and len(last) > ERROR_MAX_BYTES)
-        except Refused as error:
+        except RpcFailed as error:
             return str(error)
         if method == "Backup" or len(last) > ERROR_MAX_BYTES:
             return OK

@@ -16,14 +16,14 @@ from typing import Any
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.checkers.set_full import check_sets
 from jepsen.checkers.watches import check_watches
-from jepsen.checkers.whole_store import KV
-from jepsen.client import Refused
-from jepsen.history import Event, pair, read_history
+from jepsen.checkers.whole_store import KV_FUNCTIONS
+from jepsen.client import RpcFailed
+from jepsen.history import Event, pair_events, read_history
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.ledger import Ledger
-from jepsen.nodes.machine import described
-from jepsen.nodes.process import NeverReady, NodeProcess
-from jepsen.nodes.products import Settings, product
+from jepsen.nodes.ledger import ResourceLedger
+from jepsen.nodes.machine import describe_machine
+from jepsen.nodes.process import NodeProcess, NotReady
+from jepsen.nodes.products import Settings, find_product
 from jepsen.noisy import accounts, checks, phases
 from jepsen.noisy.child import Child, ChildFailed
 from jepsen.noisy.load import FINISH
@@ -32,7 +32,7 @@ from jepsen.noisy.pressure import missing_pressure
 from jepsen.noisy.recovery import NotRecovered, recover
 from jepsen.noisy.report import latencies
 from jepsen.noisy.sandbox import PrivateLoopback
-from jepsen.run import OUTCOME_FILE, REPOSITORY, commit, keep_logs, results_directory, verdict
+from jepsen.run import OUTCOME_FILE, REPOSITORY, copy_logs, last_commit, results_directory, verdict
 
 MEMBERS = 3
 TENANT_RATE_PER_S = 10.0
@@ -67,7 +67,7 @@ def execute(options: Options, progress: Callable[[str], None]) -> dict[str, Any]
         (directory / name).unlink(missing_ok=True)
     # As in an installation; otherwise a lazy import would compile a module on the event loop.
     compileall.compile_dir(REPOSITORY / "dqlite_py", quiet=2)
-    with closing(Ledger.claim()) as ledger:
+    with closing(ResourceLedger.claim()) as ledger:
         suite = Suite(options, directory, ledger, progress)
         suite.run()
     outcome = suite.outcome()
@@ -79,7 +79,11 @@ class Suite:
     """The order of events in one run. It stops early if a server exits or does not recover."""
 
     def __init__(
-        self, options: Options, directory: Path, ledger: Ledger, progress: Callable[[str], None]
+        self,
+        options: Options,
+        directory: Path,
+        ledger: ResourceLedger,
+        progress: Callable[[str], None],
     ) -> None:
         self._options = options
         self._directory = directory
@@ -98,7 +102,7 @@ class Suite:
         """Start the servers and the loads, run the phases, and stop everything."""
         members = Path(tempfile.mkdtemp(prefix="jepsen-"))
         self._ledger.add("folders", str(members))
-        server = product(self._options.product, together=True)
+        server = find_product(self._options.product, together=True)
         parts = server, PrivateLoopback(), self._ledger, members
         with Cluster(*parts, settings=Settings(), prepare=self._prepare) as cluster:
             try:
@@ -108,9 +112,9 @@ class Suite:
                     self._start_loads(stack)
                     stack.callback(self._finish_loads)
                     self._run_phases()
-            except (NeverReady, Refused, ChildFailed) as error:
+            except (NotReady, RpcFailed, ChildFailed) as error:
                 self._errors.append(f"{type(error).__name__}: {error}")
-            for log in keep_logs(cluster, self._directory):
+            for log in copy_logs(cluster, self._directory):
                 self._errors.append(f"{log} contains a traceback")
 
     def _prepare(self, node: NodeProcess) -> None:
@@ -249,7 +253,7 @@ class Suite:
         for node in self._nodes:
             try:
                 status = node.client.call(rpc.StatusRequest(), accounts.TIMEOUT_S)
-            except Refused as error:
+            except RpcFailed as error:
                 if self._all_run():
                     self._errors.append(f"{node.name} did not report its term: {error}")
             else:
@@ -259,8 +263,10 @@ class Suite:
     def outcome(self) -> dict[str, Any]:
         """Check the histories and the observations, and return the outcome."""
         etcd_events, tenant_events = (self._history(name) for name in LOADS)
-        etcd, tenant = pair(etcd_events), pair(tenant_events)
-        replayed = [operation for operation in etcd if operation.f in KV or operation.f == "watch"]
+        etcd, tenant = pair_events(etcd_events), pair_events(tenant_events)
+        replayed = [
+            operation for operation in etcd if operation.f in KV_FUNCTIONS or operation.f == "watch"
+        ]
         checked = [
             checks.check_servers(self._records, self._options.memory_mb * 10**6),
             checks.check_requests(etcd, etcd_events),
@@ -273,8 +279,8 @@ class Suite:
             **asdict(self._options),
             "directory": str(self._directory),
             "verdict": verdict(results, self._errors, []),
-            "commit": commit(),
-            "machine": described(),
+            "commit": last_commit(),
+            "machine": describe_machine(),
             "load_average": round(os.getloadavg()[0], 1),
             "memory_cap": "; ".join(sorted({machine.cap for machine in self._machines})),
             "file_system": ", ".join(sorted({machine.file_system for machine in self._machines})),

@@ -9,11 +9,11 @@ from random import Random
 from typing import Any
 
 import dqlite_py
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.noisy.accounts import TENANT, connect
 from jepsen.noisy.child import messages
 from jepsen.noisy.load import TIMEOUT_S, Load, Step
-from jepsen.workloads.session import Answer
+from jepsen.workloads.session import Reply
 
 CONNECTIONS_PER_MEMBER = 2
 
@@ -29,35 +29,35 @@ class Tenant(Load):
         return {self._add: 1, self._look_up: 1}
 
     def close(self) -> None:
-        def read() -> Answer:
-            return Answer([value for (value,) in self._run("SELECT value FROM element")])
+        def read() -> Reply:
+            return Reply([value for (value,) in self._run("SELECT value FROM element")])
 
         self.record("read", read, None, key=TENANT)
 
     def _add(self, random: Random, due_ns: int) -> None:
         element = next(self._elements)
 
-        def insert() -> Answer:
+        def insert() -> Reply:
             self._run("INSERT INTO element VALUES (?)", [element])
-            return Answer(element)
+            return Reply(element)
 
         self.record("add", insert, due_ns, key=TENANT, value=element)
 
     def _look_up(self, random: Random, due_ns: int) -> None:
         query = "SELECT value FROM element WHERE rowid = ?"
-        self.record("lookup", lambda: Answer(self._run(query, [random.randrange(100)])), due_ns)
+        self.record("lookup", lambda: Reply(self._run(query, [random.randrange(100)])), due_ns)
 
     def _run(self, statement: str, parameters: Sequence[Any] = ()) -> list[Any]:
         try:
             connection = self._pool.get(timeout=TIMEOUT_S)
         except queue.Empty:
-            raise Refused("RESOURCE_EXHAUSTED", "all connections are busy") from None
+            raise RpcFailed("RESOURCE_EXHAUSTED", "all connections are busy") from None
         try:
             return connection.execute(statement, parameters).fetchall()
         except dqlite_py.OutcomeUnknown as error:
-            raise Refused("UNKNOWN", str(error)) from None
+            raise RpcFailed("UNKNOWN", str(error)) from None
         except dqlite_py.Error as error:
-            raise Refused("FAILED_PRECONDITION", str(error)) from None
+            raise RpcFailed("FAILED_PRECONDITION", str(error)) from None
         finally:
             self._pool.put(connection)
 

@@ -8,13 +8,13 @@ from itertools import pairwise
 from typing import Any
 
 from jepsen.history import NEMESIS, Event, Operation
-from jepsen.measure import SECOND_NS, windows
+from jepsen.measure import SECOND_NS, fault_periods
 
 QUANTILES = (0.5, 0.95, 0.99, 1.0)
 
 
 @dataclass(frozen=True, slots=True)
-class FaultWindow:
+class FaultStats:
     """The service that clients got during one fault.
 
     ``recovery_s`` is the time from the end of the fault to the first success of a request sent
@@ -30,37 +30,37 @@ class FaultWindow:
     recovery_s: float | None
 
 
-def fault_windows(events: Sequence[Event], operations: Sequence[Operation]) -> list[FaultWindow]:
+def fault_stats(events: Sequence[Event], operations: Sequence[Operation]) -> list[FaultStats]:
     """Return the statistics of every fault in a history."""
     names = [
         str((event.value or {}).get("nemesis", ""))
         for event in events
         if event.process == NEMESIS and event.f == "start"
     ]
-    answers_ns = sorted(
+    successes_ns = sorted(
         each.completion.time_ns for each in operations if each.is_ok and each.completion
     )
-    found = []
-    for name, window in zip(names, windows(events), strict=False):
-        asked = [
+    stats = []
+    for name, window in zip(names, fault_periods(events), strict=False):
+        invoked = [
             each
             for each in operations
             if window.start_ns <= each.invocation.time_ns < window.stop_ns
         ]
-        found.append(
-            FaultWindow(
+        stats.append(
+            FaultStats(
                 nemesis=name,
                 start_s=_seconds(window.start_ns),
                 stop_s=_seconds(window.stop_ns),
-                operations=len(asked),
-                ok_share=round(sum(each.is_ok for each in asked) / len(asked), 4)
-                if asked
+                operations=len(invoked),
+                ok_share=round(sum(each.is_ok for each in invoked) / len(invoked), 4)
+                if invoked
                 else None,
-                longest_gap_s=_longest_gap_s(answers_ns, window.start_ns, window.stop_ns),
+                longest_gap_s=_longest_gap_s(successes_ns, window.start_ns, window.stop_ns),
                 recovery_s=_recovery_s(operations, window.stop_ns),
             )
         )
-    return found
+    return stats
 
 
 def latencies_ms(operations: Sequence[Operation]) -> dict[str, dict[str, float]]:
@@ -85,17 +85,17 @@ def quantile_of(ordered: Sequence[float], quantile: float) -> float:
     return ordered[place]
 
 
-def figures(events: Sequence[Event], operations: Sequence[Operation]) -> dict[str, Any]:
+def run_stats(events: Sequence[Event], operations: Sequence[Operation]) -> dict[str, Any]:
     """Return the latency and fault statistics as a JSON object."""
     return {
         "latency_ms": latencies_ms(operations),
-        "faults": [asdict(window) for window in fault_windows(events, operations)],
+        "faults": [asdict(window) for window in fault_stats(events, operations)],
     }
 
 
-def _longest_gap_s(answers_ns: Sequence[int], start_ns: int, stop_ns: int) -> float:
+def _longest_gap_s(successes_ns: Sequence[int], start_ns: int, stop_ns: int) -> float:
     """Return the longest time without a successful operation within a window."""
-    moments = [start_ns, *(each for each in answers_ns if start_ns < each < stop_ns), stop_ns]
+    moments = [start_ns, *(each for each in successes_ns if start_ns < each < stop_ns), stop_ns]
     return _seconds(max(after - before for before, after in pairwise(moments)))
 
 

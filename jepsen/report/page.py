@@ -8,12 +8,12 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from jepsen.checkers.result import brief
+from jepsen.checkers.result import truncate
 from jepsen.edn import write_edn
-from jepsen.history import Event, Operation, pair
-from jepsen.report.figures import figures
+from jepsen.history import Event, Operation, pair_events
+from jepsen.report.figures import run_stats
 from jepsen.report.plots import AVAILABILITY_FILE, LATENCY_FILE, can_plot, write_plots
-from jepsen.report.timeline import draw, nearby
+from jepsen.report.timeline import draw_timeline, operations_near
 
 REPORT_FILE = "report.html"
 FIGURES_FILE = "figures.json"
@@ -50,8 +50,8 @@ def write_report(
     out if matplotlib is not installed.
     """
     folder = Path(directory)
-    operations = pair(events)
-    numbers = figures(events, operations)
+    operations = pair_events(events)
+    numbers = run_stats(events, operations)
     (folder / FIGURES_FILE).write_text(json.dumps(numbers, indent=2) + "\n")
     write_edn(events, str(folder / EDN_FILE))
     plotted = can_plot()
@@ -117,17 +117,17 @@ def _violations(
     parts = [f"<h2>Violations</h2><p>{len(found)} shown.</p>"] if found else []
     for number, (checker, violation) in enumerate(found):
         kind = escape(f"{checker}: {violation['kind']}")
-        parts.append(f"<h3>{kind}</h3><p>{escape(brief(violation['message'], 4000))}</p>")
+        parts.append(f"<h3>{kind}</h3><p>{escape(truncate(violation['message'], 4000))}</p>")
         if number < SHOWN_TIMELINES:
             indexes = violation["indexes"]
-            parts.append(_picture(nearby(operations, indexes), events, indexes))
+            parts.append(_picture(operations_near(operations, indexes), events, indexes))
     return parts
 
 
 def _picture(
     operations: Sequence[Operation], events: Sequence[Event], indexes: Sequence[int]
 ) -> str:
-    return f'<div class="scroll">{draw(operations, events, indexes)}</div>'
+    return f'<div class="scroll">{draw_timeline(operations, events, indexes)}</div>'
 
 
 def _records(records: Sequence[Mapping[str, Any]]) -> str:
@@ -144,6 +144,6 @@ def _table(columns: Sequence[tuple[str, str]], rows: Sequence[Sequence[Any]]) ->
         for place, value in enumerate(row):
             marked = place < len(columns) and columns[place][1] == "mark"
             css = f' class="{escape(str(value))}"' if marked else ""
-            cells.append(f"<td{css}>{escape(brief(value, 600))}</td>")
+            cells.append(f"<td{css}>{escape(truncate(value, 600))}</td>")
         body.append(f"<tr>{''.join(cells)}</tr>")
     return f"<table><tr>{head}</tr>{''.join(body)}</table>"

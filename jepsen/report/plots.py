@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from jepsen.history import FAIL, INFO, OK, Event, Operation
-from jepsen.measure import SECOND_NS, windows
+from jepsen.measure import SECOND_NS, fault_periods
 
 LATENCY_FILE = "latency.png"
 AVAILABILITY_FILE = "availability.png"
 COLOURS = {OK: "#2a78b5", FAIL: "#e0a030", INFO: "#c0392b"}
 FAULT_COLOUR = "#d9534f"
 BINS = 120
-LEAST_LATENCY_MS = 0.05
+MIN_LATENCY_MS = 0.05
 
 
 def can_plot() -> bool:
@@ -39,7 +39,7 @@ def _plot_latency(path: Path, events: Sequence[Event], operations: Sequence[Oper
         points = [
             (
                 each.invocation.time_ns / SECOND_NS,
-                max(LEAST_LATENCY_MS, (each.completion.time_ns - each.invocation.time_ns) / 1e6),
+                max(MIN_LATENCY_MS, (each.completion.time_ns - each.invocation.time_ns) / 1e6),
             )
             for each in operations
             if each.type == kind and each.completion is not None
@@ -77,7 +77,7 @@ def _axes(events: Sequence[Event], title: str) -> Any:
     from matplotlib import pyplot
 
     _, axes = pyplot.subplots(figsize=(11, 4), dpi=110)
-    for place, fault in enumerate(windows(events)):
+    for place, fault in enumerate(fault_periods(events)):
         start_s, stop_s = fault.start_ns / SECOND_NS, fault.stop_ns / SECOND_NS
         label = "fault" if place == 0 else None
         axes.axvspan(start_s, stop_s, color=FAULT_COLOUR, alpha=0.15, label=label)

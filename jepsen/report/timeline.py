@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from html import escape
 
-from jepsen.checkers.result import brief
+from jepsen.checkers.result import truncate
 from jepsen.history import NEMESIS, NEVER, OK, Event, Operation
 
 AROUND_EVENTS = 6
@@ -17,7 +17,7 @@ MARGIN_PX = 90
 CHARACTER_PX = 6.2
 
 
-def nearby(operations: Sequence[Operation], indexes: Iterable[int]) -> list[Operation]:
+def operations_near(operations: Sequence[Operation], indexes: Iterable[int]) -> list[Operation]:
     """Return the operations with an event among ``indexes``, and those close to them."""
     wanted = set(indexes)
     near = {index + step for index in wanted for step in range(-AROUND_EVENTS, AROUND_EVENTS + 1)}
@@ -28,13 +28,13 @@ def nearby(operations: Sequence[Operation], indexes: Iterable[int]) -> list[Oper
 
 def events_of(operation: Operation) -> set[int]:
     """Return the indexes of the events of an operation."""
-    found = {operation.start}
+    indexes = {operation.start}
     if operation.completion is not None:
-        found.add(operation.completion.index)
-    return found
+        indexes.add(operation.completion.index)
+    return indexes
 
 
-def draw(
+def draw_timeline(
     operations: Sequence[Operation], events: Sequence[Event], highlighted: Iterable[int]
 ) -> str:
     """Return an SVG picture; ``highlighted`` holds the indexes of the events that matter."""
@@ -66,9 +66,9 @@ def _bar(operation: Operation, columns: Sequence[int], row: int, marked: bool) -
     y = ROW_PX * (row + 1) + 2
     css = f"{operation.type}{' marked' if marked else ''}"
     label = _label(operation)
-    room = max(1, int((min(right, _x(columns, NEVER)) - left) / CHARACTER_PX))
-    shown = label if len(label) <= room else label[: max(1, room - 1)] + "…"
-    title = escape(brief(f"{label} | node {operation.node} | {operation.extra}", 1200))
+    max_characters = max(1, int((min(right, _x(columns, NEVER)) - left) / CHARACTER_PX))
+    shown = label if len(label) <= max_characters else label[: max(1, max_characters - 1)] + "…"
+    title = escape(truncate(f"{label} | node {operation.node} | {operation.extra}", 1200))
     return (
         f'<g class="{css}"><title>{title}</title>'
         f'<rect x="{left}" y="{y}" width="{right - left}" height="{ROW_PX - 6}" rx="3"/>'
@@ -79,9 +79,9 @@ def _bar(operation: Operation, columns: Sequence[int], row: int, marked: bool) -
 def _label(operation: Operation) -> str:
     key = "" if operation.key is None else f" {operation.key}"
     value = operation.response if operation.type == OK and operation.response is not None else None
-    told = operation.request if value is None else value
+    shown = operation.request if value is None else value
     revision = "" if operation.revision is None else f" @{operation.revision}"
-    return f"{operation.f}{key} {brief(told, 300)}{revision}"
+    return f"{operation.f}{key} {truncate(shown, 300)}{revision}"
 
 
 def _faults(events: Sequence[Event], columns: Sequence[int], height: int) -> Iterable[str]:
@@ -91,7 +91,7 @@ def _faults(events: Sequence[Event], columns: Sequence[int], height: int) -> Ite
         if event.process != NEMESIS or not columns[0] <= event.index <= columns[-1]:
             continue
         x = _x(columns, event.index) - COLUMN_PX // 4
-        title = escape(brief(f"{event.f} {event.value}", 400))
+        title = escape(truncate(f"{event.f} {event.value}", 400))
         yield (
             f'<g class="fault"><title>{title}</title><line x1="{x}" x2="{x}" y1="0" '
             f'y2="{height}"/><text x="{x + 3}" y="12">{escape(event.f)}</text></g>'

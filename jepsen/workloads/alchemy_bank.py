@@ -18,10 +18,10 @@ from jepsen.checkers.bank import check_bank
 from jepsen.checkers.result import Result
 from jepsen.history import Event, Operation
 from jepsen.nodes.cluster import Cluster
-from jepsen.workloads.driver import Connections, outcomes, security, url
-from jepsen.workloads.session import Answer, Session
-from jepsen.workloads.sql_bank import ACCOUNTS, BALANCE, MOST_MOVED, READ_SHARE
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.driver import Connections, classify_exceptions, tls_arguments, url
+from jepsen.workloads.session import Reply, Session
+from jepsen.workloads.sql_bank import ACCOUNTS, BALANCE, MAX_AMOUNT, READ_SHARE
+from jepsen.workloads.workload import RunSize, Workload
 
 LAYOUT = f"""
 CREATE TABLE accounts(id INTEGER PRIMARY KEY, balance INTEGER NOT NULL CHECK(balance >= 0));
@@ -36,7 +36,7 @@ class AlchemyBank(Workload):
     needs_sql = True
     package = "sqlalchemy"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._connections = Connections(self.name)
         self._guard = threading.Lock()
@@ -65,12 +65,12 @@ class AlchemyBank(Workload):
             self._read(session)
             return
         source, target = random.sample(range(ACCOUNTS), 2)
-        value = {"from": source, "to": target, "amount": random.randint(1, MOST_MOVED)}
+        value = {"from": source, "to": target, "amount": random.randint(1, MAX_AMOUNT)}
         level, move = random.choice((("DEFERRED", self._update), ("SERIALIZABLE", self._change)))
 
-        def work() -> Answer:
+        def work() -> Reply:
             with self._session(session.cluster, level) as open_session:
-                return Answer(value, {"succeeded": self._moved(open_session, move, value)})
+                return Reply(value, {"succeeded": self._moved(open_session, move, value)})
 
         session.record("transfer", work, value=value, extra={"isolation": level})
 
@@ -78,10 +78,10 @@ class AlchemyBank(Workload):
         """Read the total on each member."""
 
         def read(connection: Any) -> bool:
-            def work() -> Answer:
-                with outcomes():
+            def work() -> Reply:
+                with classify_exceptions():
                     rows = connection.execute("SELECT id, balance FROM accounts").fetchall()
-                return Answer({str(account): balance for account, balance in rows})
+                return Reply({str(account): balance for account, balance in rows})
 
             return session.record("read", work, reads_only=True) is not None
 
@@ -93,10 +93,10 @@ class AlchemyBank(Workload):
         return [check_bank(operations, total=ACCOUNTS * BALANCE)]
 
     def _read(self, session: Session) -> None:
-        def work() -> Answer:
+        def work() -> Reply:
             with self._session(session.cluster, "DEFERRED") as open_session:
                 accounts = open_session.scalars(self._sa.select(self._account))
-                return Answer({str(each.id): each.balance for each in accounts})
+                return Reply({str(each.id): each.balance for each in accounts})
 
         session.record("read", work, reads_only=True)
 
@@ -128,7 +128,7 @@ class AlchemyBank(Workload):
     @contextmanager
     def _session(self, cluster: Cluster, level: str) -> Iterator[Any]:
         """Yield an ORM session, and convert its exceptions to outcomes."""
-        with outcomes():
+        with classify_exceptions():
             try:
                 engine = self._engine_of(cluster).execution_options(isolation_level=level)
                 with self._orm.Session(engine) as session:
@@ -144,7 +144,7 @@ class AlchemyBank(Workload):
                 self._names = names
                 self._engine = self._sa.create_engine(
                     url(cluster, self.name),
-                    connect_args=security(cluster),
+                    connect_args=tls_arguments(cluster),
                     pool_size=self.scale.clients,
                 )
             return self._engine

@@ -14,15 +14,15 @@ from typing import Any
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.checkers.list_append import check_list_append
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.workloads.register import RotatingKeys
-from jepsen.workloads.session import TIMEOUT_S, Aborted, Answer, Session, get, put
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Aborted, Reply, Session, get, put
+from jepsen.workloads.workload import RunSize, Workload
 
 LIVE_KEYS = 4
 OPERATIONS_PER_KEY = 60
-MOST_MICRO_OPERATIONS = 4
+MAX_MICRO_OPERATIONS = 4
 READ_SHARE = 0.45
 
 
@@ -31,7 +31,7 @@ class Appends(Workload):
 
     name = "append"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._keys = RotatingKeys("a", LIVE_KEYS, OPERATIONS_PER_KEY)
         self._values = iter(range(1, 1 << 40))
@@ -39,7 +39,7 @@ class Appends(Workload):
     def step(self, session: Session) -> None:
         random = session.random
         micro: list[list[Any]] = []
-        for key in self._keys.sample(random, MOST_MICRO_OPERATIONS):
+        for key in self._keys.sample(random, MAX_MICRO_OPERATIONS):
             if random.random() < READ_SHARE:
                 micro.append(["r", key, None])
             else:
@@ -55,17 +55,17 @@ class Appends(Workload):
         return [check_list_append(operations)]
 
 
-def transact(client: EtcdClient, micro: Sequence[Sequence[Any]]) -> Answer:
+def transact(client: EtcdClient, micro: Sequence[Sequence[Any]]) -> Reply:
     """Run one transaction. Raises Aborted if a list changed between the read and the write."""
     keys = sorted({key for _, key, _ in micro})
     try:
         first = client.call(rpc.TxnRequest(success=[get(key) for key in keys]), TIMEOUT_S)
-    except Refused as error:
+    except RpcFailed as error:
         raise Aborted(f"not read: {error}") from error
     lists, revisions = _read(keys, first.responses)
     appended = {key for name, key, _ in micro if name == "append"}
     if not appended:
-        return Answer(_answers(micro, lists), {"revision": first.header.revision})
+        return Reply(_with_results(micro, lists), {"revision": first.header.revision})
     after = {key: list(values) for key, values in lists.items()}
     for name, key, value in micro:
         if name == "append":
@@ -81,11 +81,11 @@ def transact(client: EtcdClient, micro: Sequence[Sequence[Any]]) -> Answer:
     ]
     writes = [put(key, " ".join(map(str, after[key]))) for key in sorted(appended)]
     request = rpc.TxnRequest(compare=guards, success=[*(get(key) for key in keys), *writes])
-    answer = client.call(request, TIMEOUT_S)
-    if not answer.succeeded:
+    response = client.call(request, TIMEOUT_S)
+    if not response.succeeded:
         raise Aborted("the guard did not hold")
-    seen, _ = _read(keys, answer.responses[: len(keys)])
-    return Answer(_answers(micro, seen), {"revision": answer.header.revision})
+    seen, _ = _read(keys, response.responses[: len(keys)])
+    return Reply(_with_results(micro, seen), {"revision": response.header.revision})
 
 
 def _read(keys: Sequence[str], responses: Any) -> tuple[dict[str, list[int]], dict[str, int]]:
@@ -98,14 +98,14 @@ def _read(keys: Sequence[str], responses: Any) -> tuple[dict[str, list[int]], di
     return lists, revisions
 
 
-def _answers(micro: Sequence[Sequence[Any]], lists: dict[str, list[int]]) -> list[list[Any]]:
+def _with_results(micro: Sequence[Sequence[Any]], lists: dict[str, list[int]]) -> list[list[Any]]:
     """Return the micro-operations with the results of the reads, own appends included."""
     current = {key: list(values) for key, values in lists.items()}
-    answers = []
+    results = []
     for name, key, value in micro:
         if name == "append":
             current[key].append(value)
-            answers.append([name, key, value])
+            results.append([name, key, value])
         else:
-            answers.append([name, key, list(current[key])])
-    return answers
+            results.append([name, key, list(current[key])])
+    return results

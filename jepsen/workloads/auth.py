@@ -16,18 +16,18 @@ from typing import Any
 
 from dqlite_py.pb import auth_pb2 as auth
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.checkers.permissions import BAD_LOGIN, DENIED, DONE, NOBODY, ROOT, check_permissions
+from jepsen.checkers.permissions import BAD_LOGIN, DENIED, DONE, NO_LOGIN, ROOT, check_permissions
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, Login, Refused, prefix_end
+from jepsen.client import EtcdClient, Login, RpcFailed, prefix_end
 from jepsen.history import Event, Operation
-from jepsen.workloads.session import TIMEOUT_S, Answer, Session, put
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Reply, Session, put
+from jepsen.workloads.workload import RunSize, Workload
 
 USERS = ("u0", "u1", "u2", "u3")
 GUESTS = ("g0", "g1")
-RIGHTS_OF_EACH = 2
+RIGHTS_PER_USER = 2
 SPARE_ROLES = 24
-KEYS_OF_A_RANGE = 3
+KEYS_PER_RANGE = 3
 KNOWN_TOKENS = 8
 FORGED = "abcdefghijklmnop.7"
 CLOSING_S = 20.0
@@ -35,7 +35,7 @@ OUTCOMES = {
     "etcdserver: permission denied": DENIED,
     "etcdserver: invalid auth token": BAD_LOGIN,
     "etcdserver: authentication failed, invalid user ID or password": BAD_LOGIN,
-    "etcdserver: user name is empty": NOBODY,
+    "etcdserver: user name is empty": NO_LOGIN,
 }
 
 
@@ -61,14 +61,14 @@ Token = tuple[str, int]
 """A token, and the version of the password that obtained it."""
 
 
-class Users(Workload):
+class AuthWorkload(Workload):
     """Sends requests as users whose rights, passwords and accounts keep changing."""
 
     name = "auth"
     flags = ("--bcrypt-cost=4",)  # otherwise password hashing would take most of the CPU
     login = Login(ROOT, "secret")
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._values = itertools.count()
         self._ranges = itertools.count()
@@ -78,23 +78,23 @@ class Users(Workload):
         self._tokens: list[dict[str, list[Token]]] = [{} for _ in range(scale.clients)]
 
     def open(self, session: Session) -> None:
-        ask = session.cluster.nodes[0].client.call
-        ask(rpc.AuthUserAddRequest(name=ROOT, password=self.login.password))
-        ask(rpc.AuthUserGrantRoleRequest(user=ROOT, role=ROOT))
+        call = session.cluster.nodes[0].client.call
+        call(rpc.AuthUserAddRequest(name=ROOT, password=self.login.password))
+        call(rpc.AuthUserGrantRoleRequest(user=ROOT, role=ROOT))
         for name in USERS:
             self._set_password(session, name, exists=False)
-            ask(rpc.AuthRoleAddRequest(name=f"of-{name}"))
-            ask(rpc.AuthUserGrantRoleRequest(user=name, role=f"of-{name}"))
+            call(rpc.AuthRoleAddRequest(name=f"of-{name}"))
+            call(rpc.AuthUserGrantRoleRequest(user=name, role=f"of-{name}"))
         for _ in range(SPARE_ROLES):
             name = self._new_range()
-            ask(rpc.AuthRoleAddRequest(name=f"on-{name}"))
-            ask(permission_on(f"on-{name}", name))
+            call(rpc.AuthRoleAddRequest(name=f"on-{name}"))
+            call(grant_request(f"on-{name}", name))
             self._roles.append((f"on-{name}", name))
-        ask(rpc.AuthEnableRequest())
+        call(rpc.AuthEnableRequest())
         self._rights = [
             self._right(name, by_role=number % 2 == 0)
             for name in USERS
-            for number in range(RIGHTS_OF_EACH)
+            for number in range(RIGHTS_PER_USER)
         ]
 
     def _new_range(self) -> str:
@@ -114,11 +114,11 @@ class Users(Workload):
         elif kind < 0.16:
             self._change_account(session)
         elif kind < 0.20:
-            self._intrude(session)
+            self._send_unauthenticated(session)
         elif kind < 0.25:
-            self._ask(session, ROOT, session.random.choice(self._rights).range, None)
+            self._read_or_write(session, ROOT, session.random.choice(self._rights).range, None)
         else:
-            self._use(session)
+            self._act_as_user(session)
 
     def _change_right(self, session: Session) -> None:
         mine = range(session.number, len(self._rights), self.scale.clients)
@@ -129,7 +129,7 @@ class Users(Workload):
         value = {"user": right.user, "range": right.range, "may": not right.granted}
         process = session.process
         key = f"{right.user} {right.range}"
-        if _change(session, "permit", key, value, change_of(right)) is not None:
+        if _change(session, "permit", key, value, toggle_request(right)) is not None:
             right.granted = not right.granted
         elif session.process != process:
             # The change may take effect at any time, so this right can no longer be checked.
@@ -163,7 +163,7 @@ class Users(Workload):
         else:
             account.versions = [*account.versions, version]
 
-    def _use(self, session: Session) -> None:
+    def _act_as_user(self, session: Session) -> None:
         """Read or write as a user, usually within one of the user's rights, or log in."""
         random = session.random
         right = random.choice(self._rights)
@@ -173,7 +173,7 @@ class Users(Workload):
             self._log_in(session, user, tokens)
             return
         token = tokens[-1] if random.random() < 0.9 else random.choice(tokens)
-        outcome = self._ask(session, user, right.range, token)
+        outcome = self._read_or_write(session, user, right.range, token)
         if outcome == BAD_LOGIN and token == tokens[-1]:
             self._log_in(session, user, tokens)
 
@@ -189,12 +189,14 @@ class Users(Workload):
             found.append(client.log_in(Login(user, f"{user}.{version}"), TIMEOUT_S))
             return {}
 
-        _judged(session, "login", user, {"user": user, "version": version}, call)
+        _perform_deniable(session, "login", user, {"user": user, "version": version}, call)
         if found:
             tokens.append((found[0], version))
             del tokens[:-KNOWN_TOKENS]
 
-    def _ask(self, session: Session, user: str, keys: str, token: Token | None) -> str | None:
+    def _read_or_write(
+        self, session: Session, user: str, keys: str, token: Token | None
+    ) -> str | None:
         """Read or write as a user or as root, and return the outcome."""
         text, version = token or ("", None)
         value: dict[str, Any] = {"user": user, "range": keys, "version": version}
@@ -202,52 +204,54 @@ class Users(Workload):
         reads = user == ROOT or session.random.random() < 0.5
         if not reads:
             value["value"] = next(self._values)
-        request = reading(keys) if reads else writing(keys, value["value"], session.random)
+        request = (
+            read_request(keys) if reads else write_request(keys, value["value"], session.random)
+        )
 
         def call(client: EtcdClient) -> dict[str, Any]:
             asked = node.client if user == ROOT else client
             return {"values": values_of(asked.call(request, TIMEOUT_S, token=text))}
 
         f = "read" if reads else "write"
-        return _judged(session, f, keys, value, call, reads_only=reads, node=node)
+        return _perform_deniable(session, f, keys, value, call, reads_only=reads, node=node)
 
-    def _intrude(self, session: Session) -> None:
+    def _send_unauthenticated(self, session: Session) -> None:
         random = session.random
         keys = random.choice(self._rights).range
         forged = random.random() < 0.5
         reads = random.random() < 0.5
         number = None if reads else next(self._values)
-        request = reading(keys) if number is None else writing(keys, number, random)
+        request = read_request(keys) if number is None else write_request(keys, number, random)
         value = {"token": "forged" if forged else "none", "range": keys, "value": number}
 
         def call(client: EtcdClient) -> dict[str, Any]:
             answer = client.call(request, TIMEOUT_S, token=FORGED if forged else "")
             return {"values": values_of(answer)}
 
-        _judged(session, "intrude", keys, value, call, reads_only=reads)
+        _perform_deniable(session, "intrude", keys, value, call, reads_only=reads)
 
     def close(self, session: Session) -> None:
         """Read everything that was written."""
         session.retry_until(
-            lambda: self._ask(session, ROOT, "p", None) is not None, within_s=CLOSING_S
+            lambda: self._read_or_write(session, ROOT, "p", None) is not None, within_s=CLOSING_S
         )
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_permissions(operations, time_limit_s=self.scale.check_limit_s)]
 
 
-def _change(session: Session, f: str, key: str, value: Any, request: Any) -> Answer | None:
+def _change(session: Session, f: str, key: str, value: Any, request: Any) -> Reply | None:
     """Send a change of users or roles as root, and record it."""
     node = session.pick_server()
 
-    def call(_: EtcdClient) -> Answer:
+    def call(_: EtcdClient) -> Reply:
         node.client.call(request, TIMEOUT_S)
-        return Answer(value)
+        return Reply(value)
 
     return session.perform(f, call, key=key, value=value, node=node)
 
 
-def _judged(
+def _perform_deniable(
     session: Session,
     f: str,
     key: str,
@@ -257,19 +261,19 @@ def _judged(
 ) -> str | None:
     """Run and record a request that may be denied. A denial counts as its result."""
 
-    def judge(client: EtcdClient) -> Answer:
+    def judge(client: EtcdClient) -> Reply:
         try:
-            return Answer({"outcome": DONE, **call(client)})
-        except Refused as error:
+            return Reply({"outcome": DONE, **call(client)})
+        except RpcFailed as error:
             if error.text not in OUTCOMES:
                 raise
-            return Answer({"outcome": OUTCOMES[error.text]})
+            return Reply({"outcome": OUTCOMES[error.text]})
 
-    answer = session.perform(f, judge, key=key, value=value, **more)
-    return None if answer is None else str(answer.value["outcome"])
+    reply = session.perform(f, judge, key=key, value=value, **more)
+    return None if reply is None else str(reply.value["outcome"])
 
 
-def permission_on(role: str, keys: str) -> rpc.AuthRoleGrantPermissionRequest:
+def grant_request(role: str, keys: str) -> rpc.AuthRoleGrantPermissionRequest:
     """Return the request that lets a role read and write a range."""
     start = keys.encode()
     kind = auth.Permission.READWRITE
@@ -277,7 +281,7 @@ def permission_on(role: str, keys: str) -> rpc.AuthRoleGrantPermissionRequest:
     return rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
 
 
-def change_of(right: Right) -> Any:
+def toggle_request(right: Right) -> Any:
     """Return the request that grants a right, or revokes it if it is granted."""
     if right.role is not None:
         kind = rpc.AuthUserRevokeRoleRequest if right.granted else rpc.AuthUserGrantRoleRequest
@@ -286,25 +290,25 @@ def change_of(right: Right) -> Any:
     if right.granted:
         end = prefix_end(start)
         return rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=end)
-    return permission_on(role, right.range)
+    return grant_request(role, right.range)
 
 
-def reading(keys: str) -> rpc.RangeRequest:
+def read_request(keys: str) -> rpc.RangeRequest:
     """Return the request that reads a range."""
     return rpc.RangeRequest(key=keys.encode(), range_end=prefix_end(keys.encode()))
 
 
-def writing(keys: str, value: int, random: Random) -> Any:
+def write_request(keys: str, value: int, random: Random) -> Any:
     """Return a request that writes a key of a range: a put, or a transaction that reads too."""
-    key = f"{keys}{random.randrange(KEYS_OF_A_RANGE)}"
+    key = f"{keys}{random.randrange(KEYS_PER_RANGE)}"
     if random.random() < 0.5:
         return rpc.PutRequest(key=key.encode(), value=b"%d" % value)
-    read = rpc.RequestOp(request_range=reading(keys))
+    read = rpc.RequestOp(request_range=read_request(keys))
     return rpc.TxnRequest(success=[read, put(key, str(value))])
 
 
-def values_of(answer: Any) -> list[int]:
+def values_of(response: Any) -> list[int]:
     """Return the values in a range or transaction response."""
-    if isinstance(answer, rpc.TxnResponse):
-        answer = answer.responses[0].response_range
-    return [int(kv.value) for kv in answer.kvs] if isinstance(answer, rpc.RangeResponse) else []
+    if isinstance(response, rpc.TxnResponse):
+        response = response.responses[0].response_range
+    return [int(kv.value) for kv in response.kvs] if isinstance(response, rpc.RangeResponse) else []

@@ -11,13 +11,13 @@ from typing import Any
 from dqlite_py.pb import sql_pb2 as sql
 from jepsen.checkers.databases import check_databases
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.model.database import DONE, EXISTS, FULL, GROWTH_BYTES, MISSING
 from jepsen.nodes.process import NodeProcess
-from jepsen.workloads.session import TIMEOUT_S, Answer, Session
-from jepsen.workloads.sql import OPENING_TRIES_S, Database, StatementRefused, statement
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Reply, Session
+from jepsen.workloads.sql import SETUP_TIMEOUT_S, SharedDatabase, StatementRefused, statement
+from jepsen.workloads.workload import RunSize, Workload
 
 # The active names move through all names. An operation of unknown outcome may explain any later
 # result for its name, so the checker is sharper and faster if each name has few of them.
@@ -28,7 +28,7 @@ LENIENT_SHARE = 0.8  # of creates and drops, which then have if_absent or if_exi
 OPERATIONS_PER_PHASE = 200
 PROBE_S = 1.0
 REFUSALS = {"dqlite: no such database": MISSING, "dqlite: the database exists already": EXISTS}
-LAYOUT = (
+SCHEMA = (
     statement("CREATE TABLE IF NOT EXISTS register(id INTEGER PRIMARY KEY, value)"),
     statement("CREATE TABLE IF NOT EXISTS ballast(data)"),
 )
@@ -41,7 +41,7 @@ class Databases(Workload):
     name = "databases"
     needs_sql = True
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._serials = itertools.count()
         self._new_names = itertools.count()
@@ -81,11 +81,11 @@ class Databases(Workload):
             _perform(session, "drop", name, other, if_exists=True)
 
     def close(self, session: Session) -> None:
-        session.retry_until(partial(_perform, session, "list", "", None), within_s=OPENING_TRIES_S)
+        session.retry_until(partial(_perform, session, "list", "", None), within_s=SETUP_TIMEOUT_S)
         for number in range(NAMES):
             read = partial(_perform, session, "read", f"d{number}", None)
-            if not session.retry_until(read, within_s=OPENING_TRIES_S):
-                raise Refused("UNAVAILABLE", f"cannot read d{number} after all faults have ended")
+            if not session.retry_until(read, within_s=SETUP_TIMEOUT_S):
+                raise RpcFailed("UNAVAILABLE", f"cannot read d{number} after all faults have ended")
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         del events
@@ -96,7 +96,7 @@ def _is_current(session: Session, node: NodeProcess) -> bool:
     """Return whether a member serves a linearizable read promptly."""
     try:
         session.client(node).revision(timeout_s=PROBE_S)
-    except Refused:
+    except RpcFailed:
         return False
     return True
 
@@ -107,13 +107,13 @@ def _perform(session: Session, f: str, name: str, node: NodeProcess | None, **re
     "Exists" and "missing" count as results, so the checker verifies them too.
     """
 
-    def call(client: EtcdClient) -> Answer:
+    def call(client: EtcdClient) -> Reply:
         try:
-            return Answer(_CALLS[f](session, client, name, **request))
-        except Refused as error:
+            return Reply(_CALLS[f](session, client, name, **request))
+        except RpcFailed as error:
             if error.text not in REFUSALS:
                 raise
-            return Answer(REFUSALS[error.text])
+            return Reply(REFUSALS[error.text])
 
     key, reads_only = None if f == "list" else name, f in {"list", "read"}
     answer = session.perform(f, call, key=key, value=request, reads_only=reads_only, node=node)
@@ -132,13 +132,13 @@ def _list(_session: Session, client: EtcdClient, _name: str) -> dict[str, int]:
 
 def _swap(session: Session, client: EtcdClient, name: str, value: int) -> list[int | None]:
     write = statement("REPLACE INTO register VALUES (1, ?)", value)
-    *_, before, _ = Database(name).execute(session, client, [*LAYOUT, READ, write])
+    *_, before, _ = SharedDatabase(name).execute(session, client, [*SCHEMA, READ, write])
     return before[0] if before else [None]
 
 
 def _read(_session: Session, client: EtcdClient, name: str) -> list[int | None]:
     try:
-        rows, _ = Database(name).query(client, READ)
+        rows, _ = SharedDatabase(name).query(client, READ)
     except StatementRefused as error:
         if "no such table" not in str(error):
             raise
@@ -149,7 +149,7 @@ def _read(_session: Session, client: EtcdClient, name: str) -> list[int | None]:
 def _grow(session: Session, client: EtcdClient, name: str) -> str:
     write = statement("INSERT INTO ballast VALUES (zeroblob(?))", GROWTH_BYTES)
     try:
-        Database(name).execute(session, client, [*LAYOUT, write])
+        SharedDatabase(name).execute(session, client, [*SCHEMA, write])
     except StatementRefused as error:
         if "the database may have" not in str(error):
             raise

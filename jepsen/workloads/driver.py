@@ -13,11 +13,11 @@ from random import Random
 from typing import Any
 
 import dqlite_py
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.nodes.cluster import Cluster
-from jepsen.workloads.session import AFTER_NO_CONNECTION_S, Aborted, Session
+from jepsen.workloads.session import RECONNECT_DELAY_S, Aborted, Session
 
-OPENING_S = 20.0
+SETUP_TIMEOUT_S = 20.0
 UNKNOWN = "UNKNOWN"
 
 
@@ -29,18 +29,18 @@ def url(cluster: Cluster, database: str, random: Random | None = None) -> str:
     return f"dqlite:///{database}?{'&'.join(f'host={node.address.client}' for node in nodes)}"
 
 
-def security(cluster: Cluster) -> dict[str, str]:
+def tls_arguments(cluster: Cluster) -> dict[str, str]:
     """Return the driver's TLS arguments, which are empty for a cluster without TLS."""
     return dict(cluster.nodes[0].client_files)
 
 
 @contextmanager
-def outcomes() -> Iterator[None]:
+def classify_exceptions() -> Iterator[None]:
     """Convert the driver's exceptions to Aborted (no effect) or RpcFailed (unknown outcome)."""
     try:
         yield
     except dqlite_py.OutcomeUnknown as error:
-        raise Refused(UNKNOWN, str(error)) from error
+        raise RpcFailed(UNKNOWN, str(error)) from error
     except dqlite_py.Error as error:
         raise Aborted(f"{type(error).__name__}: {error}") from error
 
@@ -69,41 +69,41 @@ class Connections:
             connection = self.connect(session, **more)
         except dqlite_py.Error:
             self._open.pop(place, None)
-            session.stopping.wait(AFTER_NO_CONNECTION_S)
+            session.stopping.wait(RECONNECT_DELAY_S)
             return None
         self._open[place] = names, connection
         return connection
 
     def connect(self, session: Session, **more: Any) -> Any:
         """Return a new connection; raises the driver's exceptions."""
-        given = {**security(session.cluster), **more}
+        given = {**tls_arguments(session.cluster), **more}
         return dqlite_py.connect(url(session.cluster, self._database, session.random), **given)
 
     def create_database(self, session: Session, script: str) -> None:
         """Create the database and run a script in it. Raises RpcFailed on failure."""
         try:
-            connection = self.connect(session, create=True, timeout_s=OPENING_S)
+            connection = self.connect(session, create=True, timeout_s=SETUP_TIMEOUT_S)
             connection.executescript(script)
             connection.close()
         except dqlite_py.Error as error:
-            raise Refused("UNAVAILABLE", f"no database before the start: {error}") from error
+            raise RpcFailed("UNAVAILABLE", f"no database before the start: {error}") from error
 
-    def on_each_member(self, session: Session, ask: Callable[[Any], bool]) -> None:
+    def on_each_member(self, session: Session, read: Callable[[Any], bool]) -> None:
         """Call ``read`` for each member, with a connection that knows only that member."""
         for node in session.cluster.servers:
             there = f"dqlite://{node.address.client}/{self._database}"
 
             def attempt(there: str = there) -> bool:
                 try:
-                    connection = dqlite_py.connect(there, **security(session.cluster))
+                    connection = dqlite_py.connect(there, **tls_arguments(session.cluster))
                 except dqlite_py.Error:
                     return False
                 try:
-                    return ask(connection)
+                    return read(connection)
                 finally:
                     connection.close()
 
-            session.retry_until(attempt, within_s=OPENING_S)
+            session.retry_until(attempt, within_s=SETUP_TIMEOUT_S)
 
     def close(self) -> None:
         """Close all connections."""

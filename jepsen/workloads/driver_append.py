@@ -14,19 +14,19 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, ClassVar
 
-from jepsen.checkers.isolation import transactions
+from jepsen.checkers.isolation import group_transactions
 from jepsen.checkers.list_append import check_list_append
 from jepsen.checkers.result import Result
 from jepsen.checkers.staleness import check_staleness
 from jepsen.history import Event, Operation
-from jepsen.workloads.driver import Connections, outcomes
+from jepsen.workloads.driver import Connections, classify_exceptions
 from jepsen.workloads.register import RotatingKeys
-from jepsen.workloads.session import Answer, Session
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import Reply, Session
+from jepsen.workloads.workload import RunSize, Workload
 
 LIVE_KEYS = 5
 OPERATIONS_PER_KEY = 60
-MOST_MICRO_OPERATIONS = 4
+MAX_MICRO_OPERATIONS = 4
 READ_SHARE = 0.5
 UNDONE_SHARE = 0.1
 STALENESS_MS = 500
@@ -34,7 +34,7 @@ STRICT, BOUNDED = "linearizable", f"bounded({STALENESS_MS / 1000})"
 CONSISTENCIES = (STRICT, BOUNDED, "local")
 LEVELS = (*("DEFERRED",) * 5, *("SERIALIZABLE",) * 3, "IMMEDIATE", None)
 """The isolation levels to draw from. None is autocommit, where several statements need a BEGIN."""
-LAYOUT = """
+SCHEMA = """
 CREATE TABLE elements(id INTEGER PRIMARY KEY, list TEXT NOT NULL, element INTEGER NOT NULL);
 CREATE INDEX elements_by_list ON elements(list);
 CREATE TABLE texts(list TEXT PRIMARY KEY, content TEXT NOT NULL) WITHOUT ROWID;
@@ -75,7 +75,7 @@ class DriverAppends(Workload):
     key_prefix: ClassVar[str] = "d"
     """The prefix of the lists' names, which is unique among the workloads."""
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self.connections = Connections(self.name)
         self._keys = RotatingKeys(self.key_prefix, LIVE_KEYS, OPERATIONS_PER_KEY)
@@ -89,7 +89,7 @@ class DriverAppends(Workload):
     def step(self, session: Session) -> None:
         random = session.random
         micro: list[list[Any]] = []
-        for key in self._keys.sample(random, MOST_MICRO_OPERATIONS):
+        for key in self._keys.sample(random, MAX_MICRO_OPERATIONS):
             self._used[key] = None
             if random.random() < READ_SHARE:
                 micro.append(["r", key, None])
@@ -104,7 +104,7 @@ class DriverAppends(Workload):
         elif level in ("DEFERRED", "SERIALIZABLE"):
             self._step_by_step(session, connection, micro, level)
         else:
-            self._together(session, connection, micro, {"isolation": level or "AUTOCOMMIT"})
+            self._run_transaction(session, connection, micro, {"isolation": level or "AUTOCOMMIT"})
 
     def close(self, session: Session) -> None:
         """Read every list on each member, to reveal lost or duplicated elements."""
@@ -116,15 +116,15 @@ class DriverAppends(Workload):
         self.connections.on_each_member(session, read)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
-        return [check_list_append(transactions(operations)), check_staleness(operations)]
+        return [check_list_append(group_transactions(operations)), check_staleness(operations)]
 
     def schema(self) -> str:
         """Return the script that creates the tables."""
-        return LAYOUT
+        return SCHEMA
 
-    def to_reply(self, done: Sequence[Any]) -> Answer:
+    def to_reply(self, done: Sequence[Any]) -> Reply:
         """Return the response of an operation, given its completed micro-operations."""
-        return Answer(done)
+        return Reply(done)
 
     def run(self, connection: Any, name: str, key: str, value: Any, **how: str) -> Sequence[Any]:
         """Run one micro-operation as a statement, and return it with its result."""
@@ -143,8 +143,8 @@ class DriverAppends(Workload):
         if consistency == BOUNDED:
             extra["max_staleness_ms"] = STALENESS_MS
 
-        def work() -> Answer:
-            with outcomes():
+        def work() -> Reply:
+            with classify_exceptions():
                 done = self.run(connection, *micro, consistency=consistency)
                 connection.commit()  # under IMMEDIATE, even a read blocks all writers
                 return self.to_reply([done])
@@ -160,14 +160,14 @@ class DriverAppends(Workload):
         first = next(place for place, each in enumerate(micro) if each[0] == "append")
         for each in micro[:first]:
 
-            def work(each: Sequence[Any] = each) -> Answer:
-                with outcomes():
+            def work(each: Sequence[Any] = each) -> Reply:
+                with classify_exceptions():
                     return self.to_reply([self.run(connection, *each)])
 
             if session.record("txn", work, value=[each], extra=extra, reads_only=True) is None:
                 connection.rollback()
                 return
-        self._together(session, connection, micro[first:], extra)
+        self._run_transaction(session, connection, micro[first:], extra)
 
     def _undo(self, connection: Any, key: str) -> None:
         """Append an element and roll it back. The checker reports it if any read sees it."""
@@ -176,13 +176,13 @@ class DriverAppends(Workload):
         connection.execute("ROLLBACK TO undone")
         connection.execute("RELEASE undone")
 
-    def _together(
+    def _run_transaction(
         self, session: Session, connection: Any, micro: Micro, extra: dict[str, Any]
     ) -> None:
         """Run statements as one transaction and commit it."""
 
-        def work() -> Answer:
-            with outcomes():
+        def work() -> Reply:
+            with classify_exceptions():
                 if connection.isolation_level is None and len(micro) > 1:
                     connection.execute("BEGIN")
                 done: list[Sequence[Any]] = []

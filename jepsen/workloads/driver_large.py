@@ -14,17 +14,17 @@ from collections.abc import Sequence
 from typing import Any, ClassVar
 
 from jepsen.checkers.result import Result
-from jepsen.checkers.whole import check_whole
+from jepsen.checkers.whole import check_atomicity
 from jepsen.controls import SMALL_PARTS
 from jepsen.history import Event, Operation
 from jepsen.workloads.driver_append import DriverAppends
-from jepsen.workloads.session import Answer
+from jepsen.workloads.session import Reply
 
 FILLER_BYTES = 3800
 """Large enough that each row has its own page."""
 SMALL_ROWS = 40
 HUGE_ROWS = 3_000
-LAYOUT = """
+SCHEMA = """
 CREATE TABLE elements(id INTEGER PRIMARY KEY, list TEXT NOT NULL, element INTEGER NOT NULL);
 CREATE INDEX elements_by_list ON elements(list);
 INSERT INTO elements(list, element) VALUES('', 0);
@@ -53,14 +53,14 @@ class DriverLarge(DriverAppends):
     rows: ClassVar[int] = SMALL_ROWS
 
     def schema(self) -> str:
-        return LAYOUT.format(rows=self.rows, filler=FILLER_BYTES)
+        return SCHEMA.format(rows=self.rows, filler=FILLER_BYTES)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
-        return [*super().check(operations, events), check_whole(operations, rows=self.rows)]
+        return [*super().check(operations, events), check_atomicity(operations, rows=self.rows)]
 
-    def to_reply(self, done: Sequence[Any]) -> Answer:
+    def to_reply(self, done: Sequence[Any]) -> Reply:
         marks = [found for *_, found in done if found is not None]
-        return Answer([micro[:3] for micro in done], {"marks": marks})
+        return Reply([micro[:3] for micro in done], {"marks": marks})
 
     def run(self, connection: Any, name: str, key: str, value: Any, **how: str) -> Sequence[Any]:
         if name == "append":

@@ -15,21 +15,21 @@ from typing import Any
 
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as sql
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.workloads import driver
-from jepsen.workloads.session import Answer, Session
-from jepsen.workloads.sql import OPENING_TRIES_S, StatementRefused, statement
-from jepsen.workloads.sql_append import LAYOUT, Micro, SqlAppends, answered
-from jepsen.workloads.workload import Scale
+from jepsen.workloads.session import Reply, Session
+from jepsen.workloads.sql import SETUP_TIMEOUT_S, StatementRefused, statement
+from jepsen.workloads.sql_append import SCHEMA, Micro, SqlAppends, with_results
+from jepsen.workloads.workload import RunSize
 
 FEED_SHARE = 0.5
-ANEW_SHARE = 0.1  # of reads, before which the copy reconnects to a random member
-KEEP = "PRAGMA change_log=ON"
+RECONNECT_SHARE = 0.1  # of reads, before which the copy reconnects to a random member
+ENABLE_CHANGE_LOG = "PRAGMA change_log=ON"
 MARKS = "CREATE TABLE marks(mark TEXT PRIMARY KEY) WITHOUT ROWID"
 FEED_S = 10.0
 
 
-class Copy:
+class FeedCopy:
     """An in-memory copy of the lists, maintained from a change feed."""
 
     def __init__(self, since: str) -> None:
@@ -40,12 +40,12 @@ class Copy:
 
     def follow(self, session: Session, database: str, mark: str) -> dict[str, list[int]]:
         """Follow the feed up to ``mark`` and return the lists. Raises driver exceptions."""
-        if session.random.random() < ANEW_SHARE:
+        if session.random.random() < RECONNECT_SHARE:
             self.close()
         while mark not in self._marks:
             if self._feed is None:
                 url = driver.url(session.cluster, database, session.random)
-                given = driver.security(session.cluster)
+                given = driver.tls_arguments(session.cluster)
                 connection = dqlite_py.connect(url, timeout_s=FEED_S, **given)
                 self._feed = connection.changes(since=self._position)
                 connection.close()
@@ -70,8 +70,8 @@ class Copy:
             self._marks.add(new["mark"])
         elif op != "schema":
             rows, key = self._tables[table], "id" if table == "elements" else "list"
-            found = None if old is None else rows.pop(old[key])
-            assert found == old, (found, old)
+            previous = None if old is None else rows.pop(old[key])
+            assert previous == old, (previous, old)
             assert new[key] not in rows, new
             rows[new[key]] = new
 
@@ -87,9 +87,9 @@ class FeedAppends(SqlAppends):
 
     name = "feed-append"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
-        self._copies: dict[int, Copy] = {}
+        self._copies: dict[int, FeedCopy] = {}
         self._serials = itertools.count()
         self._start = ""
 
@@ -100,30 +100,30 @@ class FeedAppends(SqlAppends):
         def begin() -> bool:
             try:
                 client = session.client(session.pick_server())
-                self._database.execute(session, client, [statement(KEEP)])
-                connection = dqlite_py.connect(names, **driver.security(session.cluster))
+                self._database.execute(session, client, [statement(ENABLE_CHANGE_LOG)])
+                connection = dqlite_py.connect(names, **driver.tls_arguments(session.cluster))
                 with closing(connection), closing(connection.changes()) as feed:
                     self._start = feed.position
-            except (Refused, StatementRefused, dqlite_py.Error):
+            except (RpcFailed, StatementRefused, dqlite_py.Error):
                 return False
             return True
 
-        if not session.retry_until(begin, within_s=OPENING_TRIES_S):
-            raise Refused("UNAVAILABLE", "no feed before the start")
-        self._database.create(session, *map(statement, (*LAYOUT, MARKS)))
+        if not session.retry_until(begin, within_s=SETUP_TIMEOUT_S):
+            raise RpcFailed("UNAVAILABLE", "no feed before the start")
+        self._database.create(session, *map(statement, (*SCHEMA, MARKS)))
 
     def _read(self, session: Session, micro: Micro, consistency: sql.Consistency) -> bool:
         if session.random.random() > FEED_SHARE:
             return super()._read(session, micro, consistency)
-        copy = self._copies.setdefault(session.number, Copy(self._start))
+        copy = self._copies.setdefault(session.number, FeedCopy(self._start))
         mark = f"m{next(self._serials)}"
 
-        def call(client: EtcdClient) -> Answer:
+        def call(client: EtcdClient) -> Reply:
             write = statement("INSERT INTO marks VALUES(?)", mark)
             self._database.execute(session, client, [write])
-            with driver.outcomes():
+            with driver.classify_exceptions():
                 lists = copy.follow(session, self._database.name, mark)
-            return Answer(answered(micro, lists))
+            return Reply(with_results(micro, lists))
 
         return session.perform("txn", call, value=micro, reads_only=True) is not None
 

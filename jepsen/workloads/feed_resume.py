@@ -24,18 +24,18 @@ import dqlite_py
 from dqlite_py.pb import sql_pb2 as sql
 from jepsen.checkers.result import Result
 from jepsen.checkers.resumed_feeds import check_resumed_feeds
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.nodes.process import NodeProcess
 from jepsen.workloads import driver
-from jepsen.workloads.session import TIMEOUT_S, Aborted, Answer, Session
-from jepsen.workloads.sql import OPENING_TRIES_S, Database, statement
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Aborted, Reply, Session
+from jepsen.workloads.sql import SETUP_TIMEOUT_S, SharedDatabase, statement
+from jepsen.workloads.workload import RunSize, Workload
 
 Tables = tuple[str, ...]
 
 FILTERS: tuple[Tables, ...] = ((), ("a",))
-LAYOUT = (
+SCHEMA = (
     "PRAGMA change_log=10000000000",  # nothing is trimmed, so every position stays valid
     *(f"CREATE TABLE {table}(txn, number, data)" for table in ("commits", "a", "b")),
 )
@@ -50,34 +50,34 @@ RETRYABLE = {"UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTE
 REFUSALS = ("no such database", "no changes are kept", "no such position", "not kept any more")
 
 
-class Log:
+class FeedPositions:
     """A database with a change log, and the positions that its feeds have returned."""
 
-    def __init__(self, database: Database, start: str) -> None:
+    def __init__(self, database: SharedDatabase, start: str) -> None:
         self.database = database
         self.start = start
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._positions = {tables: {start} for tables in FILTERS}
 
     def remember(self, tables: Tables, positions: Iterable[str]) -> None:
         """Let later feeds with the same filter resume at these positions."""
-        with self._guard:
+        with self._lock:
             self._positions[tables].update(positions)
 
     def newest(self, tables: Tables) -> str:
         """Return the newest position."""
-        with self._guard:
+        with self._lock:
             return max(self._positions[tables])
 
     def choose(self, tables: Tables, random: Random) -> str:
         """Return the newest position, any position, or one inside a transaction."""
-        with self._guard:
+        with self._lock:
             positions = sorted(self._positions[tables])
         inside = [position for position in positions if position.endswith("m")]
         return random.choice(random.choice([positions[-1:], positions, inside or positions[-1:]]))
 
 
-class Reading:
+class FeedRecording:
     """The responses of one feed, as the history records them."""
 
     def __init__(self) -> None:
@@ -110,15 +110,15 @@ class FeedResume(Workload):
     name = "feed-resume"
     needs_sql = True
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
-        self._logs: list[Log] = []
+        self._logs: list[FeedPositions] = []
         self._serials = itertools.count()
         self._names = itertools.count()
 
     def open(self, session: Session) -> None:
-        if not session.retry_until(partial(self._create, session), within_s=OPENING_TRIES_S):
-            raise Refused("UNAVAILABLE", "no feed before the start")
+        if not session.retry_until(partial(self._create, session), within_s=SETUP_TIMEOUT_S):
+            raise RpcFailed("UNAVAILABLE", "no feed before the start")
 
     def step(self, session: Session) -> None:
         random = session.random
@@ -140,8 +140,8 @@ class FeedResume(Workload):
         for log in self._logs:
             for tables in FILTERS:
                 reach_end = partial(self._reaches_end, session, log, tables)
-                session.retry_until(reach_end, within_s=OPENING_TRIES_S)
-            session.retry_until(partial(_read, session, log.database), within_s=OPENING_TRIES_S)
+                session.retry_until(reach_end, within_s=SETUP_TIMEOUT_S)
+            session.retry_until(partial(_read, session, log.database), within_s=SETUP_TIMEOUT_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         del events
@@ -152,19 +152,19 @@ class FeedResume(Workload):
         number = next(self._names)
         if self._logs and number >= MAX_DATABASES:
             return False
-        database, client = Database(f"feed{number}"), session.client(session.pick_server())
+        database, client = SharedDatabase(f"feed{number}"), session.client(session.pick_server())
         try:
             client.call(sql.CreateDatabaseRequest(name=database.name), TIMEOUT_S)
-            for text in LAYOUT:
+            for text in SCHEMA:
                 database.execute(session, client, [statement(text)])
             with client.changes(sql.ChangesRequest(database=database.name), TIMEOUT_S) as feed:
                 start = next(feed).position
-        except (Refused, Aborted):
+        except (RpcFailed, Aborted):
             return False
-        self._logs.append(Log(database, start))
+        self._logs.append(FeedPositions(database, start))
         return True
 
-    def _write(self, session: Session, database: Database) -> None:
+    def _write(self, session: Session, database: SharedDatabase) -> None:
         random, serial = session.random, next(self._serials)
         tables = ["commits", *random.choice(["a", "b", "ab", "ab", "aab", "ba"])]
         rows = [[table, number] for number, table in enumerate(tables)]
@@ -178,38 +178,38 @@ class FeedResume(Workload):
             for table, number in rows
         ]
 
-        def call(client: EtcdClient) -> Answer:
+        def call(client: EtcdClient) -> Reply:
             database.execute(session, client, statements)
-            return Answer()
+            return Reply()
 
         session.perform("write", call, key=database.name, value={"id": serial, "rows": rows})
 
-    def _reaches_end(self, session: Session, log: Log, tables: Tables) -> bool:
+    def _reaches_end(self, session: Session, log: FeedPositions, tables: Tables) -> bool:
         reading = self._follow(session, log, tables, log.newest(tables), session.pick_server())
         return bool(reading.responses) and reading.responses[0]["rows"] is None
 
     def _follow(
         self,
         session: Session,
-        log: Log,
+        log: FeedPositions,
         tables: Tables,
         since: str,
         node: NodeProcess | None,
         *,
         is_endless: bool = False,
-    ) -> Reading:
+    ) -> FeedRecording:
         """Read and record a feed from ``node``, or through the driver if ``node`` is None."""
         request = sql.ChangesRequest(database=log.database.name, tables=tables, since=since)
-        reading = Reading()
+        reading = FeedRecording()
 
-        def work() -> Answer:
+        def work() -> Reply:
             if node is None:
                 asyncio.run(_read_with_driver(session, request, reading))
             else:
                 is_over = session.stopping.is_set if is_endless else reading.is_stretch_over
                 _read_with_grpc(session.client(node), request, reading, is_over)
             outcome = {"refusal": reading.refusal, "idle_s": round(reading.idle_s, 3)}
-            return Answer({"responses": reading.responses, **outcome})
+            return Reply({"responses": reading.responses, **outcome})
 
         value = {"since": since, "tables": list(tables), "is_start": since == log.start}
         session.record("follow", work, key=request.database, value=value, node=node and node.name)
@@ -217,16 +217,19 @@ class FeedResume(Workload):
         return reading
 
 
-def _read(session: Session, database: Database) -> bool:
-    def call(client: EtcdClient) -> Answer:
+def _read(session: Session, database: SharedDatabase) -> bool:
+    def call(client: EtcdClient) -> Reply:
         rows, _ = database.query(client, statement("SELECT txn FROM commits ORDER BY rowid"))
-        return Answer([number for (number,) in rows])
+        return Reply([number for (number,) in rows])
 
     return session.perform("read", call, key=database.name, reads_only=True) is not None
 
 
 def _read_with_grpc(
-    client: EtcdClient, request: sql.ChangesRequest, reading: Reading, is_over: Callable[[], bool]
+    client: EtcdClient,
+    request: sql.ChangesRequest,
+    reading: FeedRecording,
+    is_over: Callable[[], bool],
 ) -> None:
     ended = threading.Event()
 
@@ -245,7 +248,7 @@ def _read_with_grpc(
                 reading.add(response.position, changes, response.more)
                 if is_over():
                     break
-        except Refused as error:
+        except RpcFailed as error:
             reading.refusal = "" if error.code in RETRYABLE else str(error)
         finally:
             ended.set()
@@ -253,14 +256,14 @@ def _read_with_grpc(
 
 
 async def _read_with_driver(
-    session: Session, request: sql.ChangesRequest, reading: Reading
+    session: Session, request: sql.ChangesRequest, reading: FeedRecording
 ) -> None:
     """Read a short stretch, and cancel the iterator often."""
     url = driver.url(session.cluster, request.database, session.random)
     try:
         async with (
             asyncio.timeout(2 * TIMEOUT_S),
-            dqlite_py.aconnect(url, **driver.security(session.cluster)) as connection,
+            dqlite_py.aconnect(url, **driver.tls_arguments(session.cluster)) as connection,
             await connection.changes(*request.tables, since=request.since) as feed,
         ):
             while not reading.is_stretch_over() and reading.idle_s < 2 * IDLE_S:

@@ -18,4 +18,4 @@ class HttpAppends(SqlAppends):
     def __init__(self, *scale: Any) -> None:
         super().__init__(*scale)
         self._database = self._http = HttpDatabase(self.name.replace("-", "_"))
-        self._ways = {"request": self._at_once}
+        self._ways = {"request": self._in_one_request}

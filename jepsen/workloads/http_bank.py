@@ -17,4 +17,4 @@ class HttpBank(SqlBank):
     def __init__(self, *scale: Any) -> None:
         super().__init__(*scale)
         self._database = HttpDatabase("bank_of_http")
-        self._ways = {"request": self._at_once}
+        self._ways = {"request": self._in_one_request}

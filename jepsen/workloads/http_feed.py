@@ -12,15 +12,15 @@ from typing import Any
 
 from jepsen.checkers.feed import check_feed
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.workloads.http_append import HttpAppends
-from jepsen.workloads.session import Aborted, Answer, Session
-from jepsen.workloads.sql import OPENING_TRIES_S
+from jepsen.workloads.session import Aborted, Reply, Session
+from jepsen.workloads.sql import SETUP_TIMEOUT_S
 
 FOLLOWERS = 3
 FOLLOW_SHARE = 0.2  # of the operations of a follower
-MOST_TRANSACTIONS = 100  # per stretch
+MAX_TRANSACTIONS = 100  # per stretch
 SILENT_S = 0.5
 
 
@@ -42,13 +42,13 @@ class HttpFeed(HttpAppends):
                 client = session.client(session.pick_server())
                 self._http.enable_change_log(client)
                 position, _ = next(self._http.changes(client, "", SILENT_S))
-            except (Refused, Aborted, StopIteration):
+            except (RpcFailed, Aborted, StopIteration):
                 return False
             self._positions = dict.fromkeys(range(FOLLOWERS), position)
             return True
 
-        if not session.retry_until(begin, within_s=OPENING_TRIES_S):
-            raise Refused("UNAVAILABLE", "no feed before the start")
+        if not session.retry_until(begin, within_s=SETUP_TIMEOUT_S):
+            raise RpcFailed("UNAVAILABLE", "no feed before the start")
 
     def step(self, session: Session) -> None:
         if session.number in self._positions and session.random.random() < FOLLOW_SHARE:
@@ -60,16 +60,16 @@ class HttpFeed(HttpAppends):
         super().close(session)
         last = ["append", f"{self.key_prefix}1", next(self._values)]
 
-        def write(client: EtcdClient) -> Answer:
-            return Answer(self._at_once(session, client, [last], ""))
+        def write(client: EtcdClient) -> Reply:
+            return Reply(self._in_one_request(session, client, [last], ""))
 
         def written() -> bool:
             return session.perform("txn", write, value=[last]) is not None
 
-        session.retry_until(written, within_s=OPENING_TRIES_S)
+        session.retry_until(written, within_s=SETUP_TIMEOUT_S)
         for number in self._positions:
             follow = partial(self._follow, session, number, last[1:])
-            session.retry_until(follow, within_s=OPENING_TRIES_S)
+            session.retry_until(follow, within_s=SETUP_TIMEOUT_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         # Workloads that share the cluster may have lists in other databases.
@@ -82,20 +82,22 @@ class HttpFeed(HttpAppends):
     def _follow(self, session: Session, number: int, last: list[Any] | None = None) -> bool:
         """Continue a follower's feed, and return whether it delivered ``last``."""
 
-        def call(client: EtcdClient) -> Answer:
-            told: list[Any] = []
+        def call(client: EtcdClient) -> Reply:
+            delivered: list[Any] = []
             reached = self._positions[number]
             for position, changes in self._http.changes(client, reached, SILENT_S):
                 reached = position
                 if changes:
-                    told.append([one for change in changes for one in _appended(**change)])
-                if len(told) == MOST_TRANSACTIONS or (last and told and last in told[-1]):
+                    delivered.append([one for change in changes for one in _appended(**change)])
+                if len(delivered) == MAX_TRANSACTIONS or (
+                    last and delivered and last in delivered[-1]
+                ):
                     break
             self._positions[number] = reached
-            return Answer(told, {"whole": any(last in one for one in told)})
+            return Reply(delivered, {"whole": any(last in one for one in delivered)})
 
-        answer = session.perform("feed", call, key=str(number), reads_only=True)
-        return answer is not None and bool((answer.extra or {})["whole"])
+        reply = session.perform("feed", call, key=str(number), reads_only=True)
+        return reply is not None and bool((reply.extra or {})["whole"])
 
 
 def _appended(

@@ -10,20 +10,20 @@ from typing import Any
 from jepsen.checkers.result import Result
 from jepsen.checkers.whole_store import check_store
 from jepsen.history import Event, Operation
-from jepsen.workloads.requests import a_range, ask_one, ask_txn
+from jepsen.workloads.requests import random_range, send_op, send_txn
 from jepsen.workloads.session import Session
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.workload import RunSize, Workload
 
 KEYS = [f"k{number}" for number in range(6)]
 HISTORY_DEPTH = 50
 
 
-class WholeStore(Workload):
+class KvWorkload(Workload):
     """Sends puts, deletes, transactions, and ranges at current and past revisions."""
 
     name = "kv"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._values = itertools.count(1)
         self._newest = 1
@@ -33,31 +33,31 @@ class WholeStore(Workload):
         kind = random.random()
         if kind < 0.3:
             op = self._put(random)
-            answer = session.perform(
-                "put", lambda client: ask_one(client, op), key=op["key"], value=op
+            reply = session.perform(
+                "put", lambda client: send_op(client, op), key=op["key"], value=op
             )
         elif kind < 0.4:
             op = self._delete(random)
-            answer = session.perform(
-                "delete", lambda client: ask_one(client, op), key=op["key"], value=op
+            reply = session.perform(
+                "delete", lambda client: send_op(client, op), key=op["key"], value=op
             )
         elif kind < 0.7:
-            answer = self._read(session)
+            reply = self._read(session)
         else:
             txn = self._txn(random)
-            answer = session.perform("txn", lambda client: ask_txn(client, txn), value=txn)
-        if answer is not None and answer.extra is not None:
-            self._newest = max(self._newest, answer.extra["revision"])
+            reply = session.perform("txn", lambda client: send_txn(client, txn), value=txn)
+        if reply is not None and reply.extra is not None:
+            self._newest = max(self._newest, reply.extra["revision"])
 
     def _read(self, session: Session) -> Any:
         random = session.random
-        op = a_range(random, KEYS)
+        op = random_range(random, KEYS)
         if random.random() < 0.15:
             op["revision"] = random.randint(max(2, self._newest - HISTORY_DEPTH), self._newest + 1)
         serializable = random.random() < 0.25
         return session.perform(
             "range",
-            lambda client: ask_one(client, op, serializable=serializable),
+            lambda client: send_op(client, op, serializable=serializable),
             key=op["key"],
             value=op,
             extra={"serializable": True} if serializable else None,
@@ -103,7 +103,7 @@ class WholeStore(Workload):
             elif kind < 0.7:
                 ops.append({"op": "delete", "key": free.pop(), "prev_kv": random.random() < 0.5})
             else:
-                ops.append(a_range(random, KEYS))
+                ops.append(random_range(random, KEYS))
         return ops
 
     def close(self, session: Session) -> None:
@@ -111,7 +111,7 @@ class WholeStore(Workload):
 
         def read() -> bool:
             call = session.perform(
-                "range", lambda client: ask_one(client, op), key=op["key"], value=op,
+                "range", lambda client: send_op(client, op), key=op["key"], value=op,
                 reads_only=True,
             )  # fmt: skip
             return call is not None

@@ -13,8 +13,8 @@ from jepsen.checkers.leases import check_leases
 from jepsen.checkers.result import Result
 from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
-from jepsen.workloads.session import TIMEOUT_S, Answer, Session, kv_json
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Reply, Session, kv_json
+from jepsen.workloads.workload import RunSize, Workload
 
 TTLS_S = (2, 3, 5)
 KNOWN_LEASES = 12
@@ -30,17 +30,17 @@ class Leases(Workload):
 
     name = "lease"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._ids = itertools.count(random.randrange(1 << 40) + 1)
         self._names = itertools.count()
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._leases: list[int] = []
         self._keys: list[str] = []
 
     def step(self, session: Session) -> None:
         random = session.random
-        with self._guard:
+        with self._lock:
             lease = random.choice(self._leases) if self._leases else None
             old = random.random() < OLD_SHARE
             recent = self._keys if old else self._keys[-RECENT_KEYS:]
@@ -60,18 +60,18 @@ class Leases(Workload):
     def _grant(self, session: Session) -> None:
         lease = next(self._ids)
         if grant(session, lease, session.random.choice(TTLS_S)) is not None:
-            with self._guard:
+            with self._lock:
                 self._leases = [*self._leases[-KNOWN_LEASES + 1 :], lease]
 
     def _put(self, session: Session, lease: int) -> None:
         key = f"l{next(self._names)}"
 
-        def call(client: EtcdClient) -> Answer:
-            answer = client.put(key.encode(), b"x", lease=lease, timeout_s=TIMEOUT_S)
-            return Answer({"id": lease, "value": "x"}, {"revision": answer.header.revision})
+        def call(client: EtcdClient) -> Reply:
+            response = client.put(key.encode(), b"x", lease=lease, timeout_s=TIMEOUT_S)
+            return Reply({"id": lease, "value": "x"}, {"revision": response.header.revision})
 
         session.perform("put", call, key=key, value={"id": lease, "value": "x"})
-        with self._guard:
+        with self._lock:
             self._keys.append(key)
 
     def close(self, session: Session) -> None:
@@ -80,8 +80,8 @@ class Leases(Workload):
 
         def look() -> bool:
             for key in list(left):
-                answer = _observe(session, key)
-                if answer is not None and answer.value is None:
+                response = _observe(session, key)
+                if response is not None and response.value is None:
                     left.remove(key)
             session.stopping.wait(CLOSING_PAUSE_S)
             return not left
@@ -92,12 +92,14 @@ class Leases(Workload):
         return [check_leases(operations, events)]
 
 
-def grant(session: Session, lease: int, ttl_s: int) -> Answer | None:
+def grant(session: Session, lease: int, ttl_s: int) -> Reply | None:
     """Grant a lease. Returns None unless the grant was acknowledged."""
 
-    def call(client: EtcdClient) -> Answer:
-        answer = client.call(rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease), TIMEOUT_S)
-        return Answer({"id": answer.ID, "ttl_s": answer.TTL}, {"revision": answer.header.revision})
+    def call(client: EtcdClient) -> Reply:
+        response = client.call(rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease), TIMEOUT_S)
+        return Reply(
+            {"id": response.ID, "ttl_s": response.TTL}, {"revision": response.header.revision}
+        )
 
     return session.perform("grant", call, value={"id": lease, "ttl_s": ttl_s})
 
@@ -105,27 +107,29 @@ def grant(session: Session, lease: int, ttl_s: int) -> Answer | None:
 def revoke(session: Session, lease: int) -> None:
     """Revoke a lease, which deletes its keys."""
 
-    def call(client: EtcdClient) -> Answer:
-        answer = client.call(rpc.LeaseRevokeRequest(ID=lease), TIMEOUT_S)
-        return Answer({"id": lease}, {"revision": answer.header.revision})
+    def call(client: EtcdClient) -> Reply:
+        response = client.call(rpc.LeaseRevokeRequest(ID=lease), TIMEOUT_S)
+        return Reply({"id": lease}, {"revision": response.header.revision})
 
     session.perform("revoke", call, value={"id": lease})
 
 
-def keep_alive(session: Session, lease: int) -> Answer | None:
+def keep_alive(session: Session, lease: int) -> Reply | None:
     """Renew a lease. The TTL in the response is 0 if the lease does not exist."""
 
-    def call(client: EtcdClient) -> Answer:
-        answer = client.keep_alive(lease, TIMEOUT_S)
-        return Answer({"id": answer.ID, "ttl_s": answer.TTL}, {"revision": answer.header.revision})
+    def call(client: EtcdClient) -> Reply:
+        response = client.keep_alive(lease, TIMEOUT_S)
+        return Reply(
+            {"id": response.ID, "ttl_s": response.TTL}, {"revision": response.header.revision}
+        )
 
     return session.perform("keepalive", call, value={"id": lease})
 
 
-def _observe(session: Session, key: str) -> Answer | None:
-    def call(client: EtcdClient) -> Answer:
-        answer = client.range(key.encode(), timeout_s=TIMEOUT_S)
-        found: Any = kv_json(answer.kvs[0]) if answer.kvs else None
-        return Answer(found, {"revision": answer.header.revision})
+def _observe(session: Session, key: str) -> Reply | None:
+    def call(client: EtcdClient) -> Reply:
+        response = client.range(key.encode(), timeout_s=TIMEOUT_S)
+        pair: Any = kv_json(response.kvs[0]) if response.kvs else None
+        return Reply(pair, {"revision": response.header.revision})
 
     return session.perform("observe", call, key=key, reads_only=True)

@@ -20,16 +20,16 @@ from dqlite_py.pb import lock_pb2 as lock
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.checkers.locks import check_locks
 from jepsen.checkers.result import Result
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import Event, Operation
 from jepsen.workloads.lease import grant, keep_alive, revoke
-from jepsen.workloads.session import TIMEOUT_S, Aborted, Answer, Session, put
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Aborted, Reply, Session, put
+from jepsen.workloads.workload import RunSize, Workload
 
 LOCKS = ("l0", "l1")
-OFFICES = ("o0", "o1")
+ELECTIONS = ("o0", "o1")
 TTLS_S = (2, 3, 5)
-NEGLIGENT_SHARE = 0.3
+NEVER_RENEW_SHARE = 0.3
 WRITES_AFTER_THE_END = 4
 NOT_LEADER = "election: not leader"
 
@@ -61,7 +61,7 @@ class Locks(Workload):
 
     name = "lock"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._leases = itertools.count(random.randrange(1 << 40) + 1)
         self._values = itertools.count()
@@ -86,10 +86,10 @@ class Locks(Workload):
 
     def _begin(self, session: Session, contender: Contender) -> None:
         lease, ttl_s = next(self._leases), session.random.choice(TTLS_S)
-        asked_s = time.monotonic()
+        requested_s = time.monotonic()
         if grant(session, lease, ttl_s) is not None:
-            contender.lease, contender.ttl_s, contender.renewed_s = lease, ttl_s, asked_s
-            contender.skips_renewals = session.random.random() < NEGLIGENT_SHARE
+            contender.lease, contender.ttl_s, contender.renewed_s = lease, ttl_s, requested_s
+            contender.skips_renewals = session.random.random() < NEVER_RENEW_SHARE
 
     def _use(self, session: Session, contender: Contender, hold: Hold) -> None:
         if hold.writes_left is not None:
@@ -122,12 +122,12 @@ class Locks(Workload):
 
 
 def _renew(session: Session, contender: Contender) -> None:
-    asked_s = time.monotonic()
-    answer = keep_alive(session, contender.lease)
-    if answer is None:
+    requested_s = time.monotonic()
+    response = keep_alive(session, contender.lease)
+    if response is None:
         return
-    if answer.value["ttl_s"] > 0:
-        contender.renewed_s = asked_s
+    if response.value["ttl_s"] > 0:
+        contender.renewed_s = requested_s
         return
     contender.skips_renewals = True  # the lease has expired
     if contender.hold is None:
@@ -138,25 +138,25 @@ def _renew(session: Session, contender: Contender) -> None:
 
 def _acquire(session: Session, contender: Contender) -> None:
     """Wait for a random lock or election. A timeout leaves the outcome unknown."""
-    name = session.random.choice((*LOCKS, *OFFICES))
+    name = session.random.choice((*LOCKS, *ELECTIONS))
 
-    def call(client: EtcdClient) -> Answer:
-        if name in OFFICES:
+    def call(client: EtcdClient) -> Reply:
+        if name in ELECTIONS:
             campaign = election.CampaignRequest(name=name.encode(), lease=contender.lease)
             leader = client.call(campaign, TIMEOUT_S).leader
-            return Answer({"lock_key": leader.key.decode(), "token": leader.rev})
+            return Reply({"lock_key": leader.key.decode(), "token": leader.rev})
         request = lock.LockRequest(name=name.encode(), lease=contender.lease)
         key = client.call(request, TIMEOUT_S).key
-        found = client.range(key, timeout_s=TIMEOUT_S).kvs
-        if not found:
+        kvs = client.range(key, timeout_s=TIMEOUT_S).kvs
+        if not kvs:
             raise Aborted("the lock was lost before its token was known")
-        return Answer({"lock_key": key.decode(), "token": found[0].create_revision})
+        return Reply({"lock_key": key.decode(), "token": kvs[0].create_revision})
 
-    answer = session.perform("acquire", call, key=name, value={"lease": contender.lease})
-    if answer is None:
+    response = session.perform("acquire", call, key=name, value={"lease": contender.lease})
+    if response is None:
         contender.lease = 0
     else:
-        contender.hold = Hold(name, answer.value["lock_key"], answer.value["token"])
+        contender.hold = Hold(name, response.value["lock_key"], response.value["token"])
 
 
 def _leader(value: dict[str, Any]) -> election.LeaderKey:
@@ -171,7 +171,7 @@ def _leader(value: dict[str, Any]) -> election.LeaderKey:
 def _write_fenced(session: Session, hold: Hold, value: dict[str, Any]) -> bool:
     """Attempt a fenced write. Returns False only if the fence is known to have refused it."""
 
-    def compare(client: EtcdClient) -> Answer:
+    def compare(client: EtcdClient) -> Reply:
         guard = rpc.Compare(
             key=hold.key.encode(),
             target=rpc.Compare.CREATE,
@@ -179,31 +179,31 @@ def _write_fenced(session: Session, hold: Hold, value: dict[str, Any]) -> bool:
             create_revision=hold.token,
         )
         write = put(f"fenced/{hold.name}", str(value["value"]))
-        answer = client.call(rpc.TxnRequest(compare=[guard], success=[write]), TIMEOUT_S)
-        return Answer(value, {"revision": answer.header.revision, "succeeded": answer.succeeded})
+        response = client.call(rpc.TxnRequest(compare=[guard], success=[write]), TIMEOUT_S)
+        return Reply(value, {"revision": response.header.revision, "succeeded": response.succeeded})
 
-    def proclaim(client: EtcdClient) -> Answer:
+    def proclaim(client: EtcdClient) -> Reply:
         request = election.ProclaimRequest(leader=_leader(value), value=b"%d" % value["value"])
         try:
-            answer = client.call(request, TIMEOUT_S)
-        except Refused as error:
+            response = client.call(request, TIMEOUT_S)
+        except RpcFailed as error:
             if error.text != NOT_LEADER:
                 raise
-            return Answer(value, {"succeeded": False})
-        return Answer(value, {"revision": answer.header.revision, "succeeded": True})
+            return Reply(value, {"succeeded": False})
+        return Reply(value, {"revision": response.header.revision, "succeeded": True})
 
-    proclaims = hold.name in OFFICES and session.random.random() < 0.5
+    proclaims = hold.name in ELECTIONS and session.random.random() < 0.5
     call, key = (proclaim, hold.key) if proclaims else (compare, f"fenced/{hold.name}")
-    answer = session.perform("fenced", call, key=key, value=value)
-    return answer is None or bool((answer.extra or {})["succeeded"])
+    response = session.perform("fenced", call, key=key, value=value)
+    return response is None or bool((response.extra or {})["succeeded"])
 
 
 def _write_unfenced(session: Session, name: str, value: dict[str, Any]) -> None:
     key = f"unfenced/{name}"
 
-    def call(client: EtcdClient) -> Answer:
-        answer = client.put(key.encode(), str(value["value"]).encode(), timeout_s=TIMEOUT_S)
-        return Answer(value, {"revision": answer.header.revision})
+    def call(client: EtcdClient) -> Reply:
+        response = client.put(key.encode(), str(value["value"]).encode(), timeout_s=TIMEOUT_S)
+        return Reply(value, {"revision": response.header.revision})
 
     session.perform("unfenced", call, key=key, value=value)
 
@@ -211,11 +211,11 @@ def _write_unfenced(session: Session, name: str, value: dict[str, Any]) -> None:
 def _release(session: Session, hold: Hold, lease: int) -> None:
     value = {"lock": hold.name, "lock_key": hold.key, "token": hold.token, "lease": lease}
 
-    def call(client: EtcdClient) -> Answer:
-        if hold.name in OFFICES:
+    def call(client: EtcdClient) -> Reply:
+        if hold.name in ELECTIONS:
             client.call(election.ResignRequest(leader=_leader(value)), TIMEOUT_S)
         else:
             client.call(lock.UnlockRequest(key=hold.key.encode()), TIMEOUT_S)
-        return Answer(value)
+        return Reply(value)
 
     session.perform("release", call, key=hold.name, value=value)

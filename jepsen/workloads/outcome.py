@@ -7,7 +7,7 @@ before it was proposed.
 
 from __future__ import annotations
 
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.history import FAIL, INFO
 
 NEVER_SENT = ("failed to connect to all addresses", "connection attempt timed out before")
@@ -50,12 +50,12 @@ DEFINITE_CODES = frozenset(
 )
 
 
-def never_sent(error: Refused) -> bool:
+def never_sent(error: RpcFailed) -> bool:
     """Return whether the request never left the client."""
     return error.code == "UNAVAILABLE" and error.text.startswith(NEVER_SENT)
 
 
-def classify(error: Refused, *, reads_only: bool = False) -> str:
+def classify(error: RpcFailed, *, reads_only: bool = False) -> str:
     """Return ``fail`` if the request certainly had no effect, otherwise ``info``."""
     if reads_only or never_sent(error):
         return FAIL

@@ -17,16 +17,16 @@ from http.client import HTTPException
 from typing import Any, Final
 
 from dqlite_py.pb import sql_pb2 as sql
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.workloads.session import TIMEOUT_S, Aborted, Session
-from jepsen.workloads.sql import OPENING_TRIES_S, Database, Rows, plain
+from jepsen.workloads.sql import SETUP_TIMEOUT_S, Rows, SharedDatabase, to_python
 
-OPEN: Final = "nobody knows"
+UNKNOWN_OUTCOME_PREFIX: Final = "nobody knows"
 EXISTS: Final = "already exists"
-KEEP: Final = "PRAGMA change_log=ON"
+ENABLE_CHANGE_LOG: Final = "PRAGMA change_log=ON"
 
 
-class HttpDatabase(Database):
+class HttpDatabase(SharedDatabase):
     """A database over HTTP, without idempotency keys, versions or interactive transactions."""
 
     def create(self, session: Session, *layout: sql.Statement) -> None:
@@ -37,16 +37,16 @@ class HttpDatabase(Database):
         def attempt() -> bool:
             address = session.client(session.pick_server()).address
             try:
-                self._ask(address, "/db/execute?transaction&create", layout)
-            except Refused:
+                self._post(address, "/db/execute?transaction&create", layout)
+            except RpcFailed:
                 return False
             except Aborted as refused:
                 # An earlier attempt of unknown outcome created everything.
                 return EXISTS in str(refused)
             return True
 
-        if not session.retry_until(attempt, within_s=OPENING_TRIES_S):
-            raise Refused("UNAVAILABLE", "no database before the start")
+        if not session.retry_until(attempt, within_s=SETUP_TIMEOUT_S):
+            raise RpcFailed("UNAVAILABLE", "no database before the start")
 
     def execute(
         self,
@@ -63,7 +63,7 @@ class HttpDatabase(Database):
         """
         del session
         assert (key, expected_version) == ("", 0)
-        return self._ask(client.address, "/db/request?transaction", statements)
+        return self._post(client.address, "/db/request?transaction", statements)
 
     def query(
         self, client: EtcdClient, statement: sql.Statement, **consistency: int
@@ -74,12 +74,12 @@ class HttpDatabase(Database):
             level = "none"
         if staleness_ms := consistency.get("max_staleness_ms"):
             level += f"&freshness={staleness_ms}ms"
-        (rows,) = self._ask(client.address, f"/db/query?level={level}", [statement])
+        (rows,) = self._post(client.address, f"/db/query?level={level}", [statement])
         return rows, 0
 
     def enable_change_log(self, client: EtcdClient) -> None:
         """Enable the change log of the database."""
-        self._ask(client.address, "/db/execute?", [sql.Statement(sql=KEEP)])
+        self._post(client.address, "/db/execute?", [sql.Statement(sql=ENABLE_CHANGE_LOG)])
 
     def changes(
         self, client: EtcdClient, since: str, silent_s: float
@@ -89,50 +89,54 @@ class HttpDatabase(Database):
         Raises Aborted if the server refuses the feed or reports an error.
         """
         path = f"/db/changes?database={self.name}&since={since}"
-        with self._answer(client.address, path, None, silent_s) as answer:
+        with self._open_response(client.address, path, None, silent_s) as response:
             while True:
                 try:
-                    line = answer.readline()
+                    line = response.readline()
                 except (OSError, HTTPException):
                     return
                 if not line.endswith(b"\n"):
                     return
-                told = json.loads(line)
-                if "error" in told:
-                    raise Aborted(told["error"])
-                yield told["position"], told.get("changes", [])
+                message = json.loads(line)
+                if "error" in message:
+                    raise Aborted(message["error"])
+                yield message["position"], message.get("changes", [])
 
-    def _ask(self, address: str, path: str, statements: Sequence[sql.Statement]) -> list[Rows]:
-        said = json.dumps([_said(one) for one in statements]).encode()
+    def _post(self, address: str, path: str, statements: Sequence[sql.Statement]) -> list[Rows]:
+        body = json.dumps([_to_json(one) for one in statements]).encode()
         url = f"{path}&database={self.name}"
         try:
-            with self._answer(address, url, said, TIMEOUT_S) as answer:
-                results = json.load(answer)["results"]
+            with self._open_response(address, url, body, TIMEOUT_S) as response:
+                results = json.load(response)["results"]
         except (OSError, HTTPException, ValueError) as error:
-            raise Refused("UNKNOWN", repr(error)) from None
+            raise RpcFailed("UNKNOWN", repr(error)) from None
         for result in results:
             if "error" in result:
                 text = str(result["error"])
-                raise Refused("UNKNOWN", text) if text.startswith(OPEN) else Aborted(text)
+                raise (
+                    RpcFailed("UNKNOWN", text)
+                    if text.startswith(UNKNOWN_OUTCOME_PREFIX)
+                    else Aborted(text)
+                )
         return [result.get("values", []) for result in results]
 
     @contextmanager
-    def _answer(
-        self, address: str, path: str, said: bytes | None, timeout_s: float
+    def _open_response(
+        self, address: str, path: str, body: bytes | None, timeout_s: float
     ) -> Iterator[Any]:
         """Send a request. Raises Aborted for a refused connection or a status other than 200."""
-        request = urllib.request.Request(f"{self._scheme}://{address}{path}", said)
+        request = urllib.request.Request(f"{self._scheme}://{address}{path}", body)
         try:
-            answer = self._opener.open(request, timeout=timeout_s)
+            response = self._opener.open(request, timeout=timeout_s)
         except urllib.error.HTTPError as refused:
             with refused:
                 raise Aborted(f"{refused.code}: {refused.read().decode()}") from None
         except (OSError, HTTPException) as error:
             if isinstance(getattr(error, "reason", None), ConnectionRefusedError):
                 raise Aborted("nobody listens") from None
-            raise Refused("UNKNOWN", repr(error)) from None
-        with answer:
-            yield answer
+            raise RpcFailed("UNKNOWN", repr(error)) from None
+        with response:
+            yield response
 
 
 def _opener(files: Mapping[str, str]) -> urllib.request.OpenerDirector:
@@ -145,6 +149,6 @@ def _opener(files: Mapping[str, str]) -> urllib.request.OpenerDirector:
     return urllib.request.build_opener(*handlers)
 
 
-def _said(statement: sql.Statement) -> list[Any]:
-    values = [plain(one) for each in statement.parameters for one in each.positional]
+def _to_json(statement: sql.Statement) -> list[Any]:
+    values = [to_python(one) for each in statement.parameters for one in each.positional]
     return [statement.sql, *values]

@@ -16,13 +16,13 @@ from jepsen.checkers.prefix import check_prefix
 from jepsen.checkers.result import Result
 from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
-from jepsen.workloads.session import TIMEOUT_S, Answer, Session
-from jepsen.workloads.sql import OPENING_TRIES_S, Database, StatementRefused, statement
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Reply, Session
+from jepsen.workloads.sql import SETUP_TIMEOUT_S, SharedDatabase, StatementRefused, statement
+from jepsen.workloads.workload import RunSize, Workload
 
 READ_SHARE = 0.1
 KEYS, SQL = "keys", "sql"
-FOLDER = b"prefix/"
+KEY_PREFIX = b"prefix/"
 
 
 class Prefixes(Workload):
@@ -32,9 +32,9 @@ class Prefixes(Workload):
     needs_sql = True
     may_lose_writes = True
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
-        self._database = Database(self.name)
+        self._database = SharedDatabase(self.name)
         self._elements = itertools.count()
 
     def open(self, session: Session) -> None:
@@ -47,7 +47,7 @@ class Prefixes(Workload):
         else:
             element = next(self._elements)
 
-            def call(client: EtcdClient) -> Answer:
+            def call(client: EtcdClient) -> Reply:
                 add = _add_key if store == KEYS else self._add_row
                 return add(client, element)
 
@@ -55,35 +55,35 @@ class Prefixes(Workload):
 
     def close(self, session: Session) -> None:
         for store in (KEYS, SQL):
-            session.retry_until(partial(self._read, session, store), within_s=OPENING_TRIES_S)
+            session.retry_until(partial(self._read, session, store), within_s=SETUP_TIMEOUT_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_prefix(operations, events)]
 
-    def _add_row(self, client: EtcdClient, element: int) -> Answer:
+    def _add_row(self, client: EtcdClient, element: int) -> Reply:
         insert = statement("INSERT INTO element VALUES(?)", element)
         request = sql.ExecuteRequest(database=self.name, statements=[insert])
-        answer = client.call(request, TIMEOUT_S)
-        if answer.HasField("error"):
-            raise StatementRefused(answer.error)
+        response = client.call(request, TIMEOUT_S)
+        if response.HasField("error"):
+            raise StatementRefused(response.error)
         # A version is twice the log index of the write, or one less if others have written since.
-        return Answer(element, {"order": (answer.version + 1) // 2})
+        return Reply(element, {"order": (response.version + 1) // 2})
 
     def _read(self, session: Session, store: str) -> bool:
-        def keys(client: EtcdClient) -> Answer:
-            answer = client.prefix(FOLDER, keys_only=True, timeout_s=TIMEOUT_S)
-            found = [int(kv.key.removeprefix(FOLDER)) for kv in answer.kvs]
-            return Answer(found, {"revision": answer.header.revision})
+        def keys(client: EtcdClient) -> Reply:
+            response = client.prefix(KEY_PREFIX, keys_only=True, timeout_s=TIMEOUT_S)
+            elements = [int(kv.key.removeprefix(KEY_PREFIX)) for kv in response.kvs]
+            return Reply(elements, {"revision": response.header.revision})
 
-        def rows(client: EtcdClient) -> Answer:
-            found, _ = self._database.query(client, statement("SELECT id FROM element"))
-            return Answer([row[0] for row in found])
+        def rows(client: EtcdClient) -> Reply:
+            elements, _ = self._database.query(client, statement("SELECT id FROM element"))
+            return Reply([row[0] for row in elements])
 
         call = keys if store == KEYS else rows
         return session.perform("read", call, key=store, reads_only=True) is not None
 
 
-def _add_key(client: EtcdClient, element: int) -> Answer:
-    answer = client.put(FOLDER + str(element).encode(), b"", timeout_s=TIMEOUT_S)
-    revision = answer.header.revision
-    return Answer(element, {"revision": revision, "order": revision})
+def _add_key(client: EtcdClient, element: int) -> Reply:
+    response = client.put(KEY_PREFIX + str(element).encode(), b"", timeout_s=TIMEOUT_S)
+    revision = response.header.revision
+    return Reply(element, {"revision": revision, "order": revision})

@@ -12,8 +12,8 @@ from jepsen.checkers.linearizable import check_registers
 from jepsen.checkers.result import Result
 from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
-from jepsen.workloads.session import TIMEOUT_S, Answer, Session, get, kv_json, put
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Reply, Session, get, kv_json, put
+from jepsen.workloads.workload import RunSize, Workload
 
 LIVE_KEYS = 3
 OPERATIONS_PER_KEY = 200
@@ -26,24 +26,24 @@ class RotatingKeys:
     def __init__(self, prefix: str, live: int, operations_each: int) -> None:
         self._prefix = prefix
         self._each = operations_each
-        self._guard = threading.Lock()
-        self._born = live
-        self._left = {f"{prefix}{number}": operations_each for number in range(live)}
+        self._lock = threading.Lock()
+        self._next_number = live
+        self._remaining_uses = {f"{prefix}{number}": operations_each for number in range(live)}
 
     def pick(self, random: Random) -> str:
         """Return a random active key and count one operation on it."""
-        with self._guard:
-            key = random.choice(list(self._left))
-            self._left[key] -= 1
-            if self._left[key] <= 0:
-                del self._left[key]
-                self._left[f"{self._prefix}{self._born}"] = self._each
-                self._born += 1
+        with self._lock:
+            key = random.choice(list(self._remaining_uses))
+            self._remaining_uses[key] -= 1
+            if self._remaining_uses[key] <= 0:
+                del self._remaining_uses[key]
+                self._remaining_uses[f"{self._prefix}{self._next_number}"] = self._each
+                self._next_number += 1
             return key
 
-    def sample(self, random: Random, most: int) -> list[str]:
+    def sample(self, random: Random, max_count: int) -> list[str]:
         """Return between one and ``max_count`` active keys, possibly with repetitions."""
-        return [self.pick(random) for _ in range(random.randint(1, most))]
+        return [self.pick(random) for _ in range(random.randint(1, max_count))]
 
 
 class Registers(Workload):
@@ -51,7 +51,7 @@ class Registers(Workload):
 
     name = "register"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._keys = RotatingKeys("r", LIVE_KEYS, OPERATIONS_PER_KEY)
 
@@ -71,27 +71,27 @@ class Registers(Workload):
 
 
 def _read(session: Session, key: str, *, serializable: bool) -> None:
-    def call(client: EtcdClient) -> Answer:
-        answer = client.range(key.encode(), serializable=serializable, timeout_s=TIMEOUT_S)
-        kv = answer.kvs[0] if answer.kvs else None
+    def call(client: EtcdClient) -> Reply:
+        response = client.range(key.encode(), serializable=serializable, timeout_s=TIMEOUT_S)
+        kv = response.kvs[0] if response.kvs else None
         extra = {
-            "revision": answer.header.revision,
+            "revision": response.header.revision,
             "mod_revision": kv.mod_revision if kv else 0,
             "version": kv.version if kv else 0,
         }
-        return Answer(int(kv.value) if kv else None, extra)
+        return Reply(int(kv.value) if kv else None, extra)
 
     extra = {"serializable": True} if serializable else None
     session.perform("read", call, key=key, extra=extra, reads_only=True)
 
 
 def _write(session: Session, key: str, value: int) -> None:
-    def call(client: EtcdClient) -> Answer:
-        answer = client.put(key.encode(), b"%d" % value, prev_kv=True, timeout_s=TIMEOUT_S)
-        prev = kv_json(answer.prev_kv) if answer.HasField("prev_kv") else None
+    def call(client: EtcdClient) -> Reply:
+        response = client.put(key.encode(), b"%d" % value, prev_kv=True, timeout_s=TIMEOUT_S)
+        prev = kv_json(response.prev_kv) if response.HasField("prev_kv") else None
         if prev is not None:
             prev["value"] = int(prev["value"])
-        return Answer(value, {"revision": answer.header.revision, "prev": prev})
+        return Reply(value, {"revision": response.header.revision, "prev": prev})
 
     session.perform("write", call, key=key, value=value)
 
@@ -105,12 +105,12 @@ def _swap(session: Session, key: str, old: int, new: int) -> None:
     )
     request = rpc.TxnRequest(compare=[compare], success=[put(key, str(new))], failure=[get(key)])
 
-    def call(client: EtcdClient) -> Answer:
-        answer = client.call(request, TIMEOUT_S)
+    def call(client: EtcdClient) -> Reply:
+        response = client.call(request, TIMEOUT_S)
         extra: dict[str, Any] = {
-            "revision": answer.header.revision,
-            "succeeded": answer.succeeded,
+            "revision": response.header.revision,
+            "succeeded": response.succeeded,
         }
-        return Answer([old, new], extra)
+        return Reply([old, new], extra)
 
     session.perform("cas", call, key=key, value=[old, new])

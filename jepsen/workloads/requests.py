@@ -8,7 +8,7 @@ from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.client import EtcdClient
-from jepsen.workloads.session import TIMEOUT_S, Answer, kv_json
+from jepsen.workloads.session import TIMEOUT_S, Reply, kv_json
 
 TARGETS = {
     "value": rpc.Compare.VALUE,
@@ -26,7 +26,7 @@ RELATIONS = {
 }
 
 
-def message(op: Mapping[str, Any], **more: Any) -> Any:
+def to_request(op: Mapping[str, Any], **more: Any) -> Any:
     """Convert an op to an etcd request message."""
     key = op["key"].encode()
     if op["op"] == "put":
@@ -50,33 +50,33 @@ def message(op: Mapping[str, Any], **more: Any) -> Any:
     )
 
 
-def wrapped(op: Mapping[str, Any]) -> rpc.RequestOp:
+def to_request_op(op: Mapping[str, Any]) -> rpc.RequestOp:
     """Convert an op to a RequestOp of a transaction."""
     field = {"put": "request_put", "delete": "request_delete_range", "range": "request_range"}
-    return rpc.RequestOp(**{field[op["op"]]: message(op)})
+    return rpc.RequestOp(**{field[op["op"]]: to_request(op)})
 
 
-def response_json(op: Mapping[str, Any], answer: Any) -> dict[str, Any]:
+def response_json(op: Mapping[str, Any], response: Any) -> dict[str, Any]:
     """Convert the response to an op to its history form."""
     if op["op"] == "put":
-        return {"prev_kv": kv_json(answer.prev_kv) if answer.HasField("prev_kv") else None}
+        return {"prev_kv": kv_json(response.prev_kv) if response.HasField("prev_kv") else None}
     if op["op"] == "delete":
-        prev_kvs = [kv_json(kv) for kv in answer.prev_kvs]
-        return {"deleted": answer.deleted, "prev_kvs": prev_kvs}
-    kvs = [kv_json(kv) for kv in answer.kvs]
-    return {"kvs": kvs, "count": answer.count, "more": answer.more}
+        prev_kvs = [kv_json(kv) for kv in response.prev_kvs]
+        return {"deleted": response.deleted, "prev_kvs": prev_kvs}
+    kvs = [kv_json(kv) for kv in response.kvs]
+    return {"kvs": kvs, "count": response.count, "more": response.more}
 
 
-def ask_one(
+def send_op(
     client: EtcdClient, op: Mapping[str, Any], timeout_s: float = TIMEOUT_S, **more: Any
-) -> Answer:
+) -> Reply:
     """Send one op as a request of its own."""
-    answer = client.call(message(op, **more), timeout_s)
-    value = {"succeeded": True, "responses": [response_json(op, answer)]}
-    return Answer(value, {"revision": answer.header.revision})
+    response = client.call(to_request(op, **more), timeout_s)
+    value = {"succeeded": True, "responses": [response_json(op, response)]}
+    return Reply(value, {"revision": response.header.revision})
 
 
-def comparison(compare: tuple[str, str, str, Any] | list[Any]) -> rpc.Compare:
+def to_compare(compare: tuple[str, str, str, Any] | list[Any]) -> rpc.Compare:
     """Convert a comparison to an etcd message."""
     key, target, relation, operand = compare
     operand_field = {"value": operand.encode()} if target == "value" else {FIELDS[target]: operand}
@@ -85,24 +85,24 @@ def comparison(compare: tuple[str, str, str, Any] | list[Any]) -> rpc.Compare:
     )
 
 
-def ask_txn(client: EtcdClient, txn: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> Answer:
+def send_txn(client: EtcdClient, txn: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> Reply:
     """Send one transaction."""
     request = rpc.TxnRequest(
-        compare=[comparison(each) for each in txn["compare"]],
-        success=[wrapped(op) for op in txn["success"]],
-        failure=[wrapped(op) for op in txn["failure"]],
+        compare=[to_compare(each) for each in txn["compare"]],
+        success=[to_request_op(op) for op in txn["success"]],
+        failure=[to_request_op(op) for op in txn["failure"]],
     )
-    answer = client.call(request, timeout_s)
-    ops = txn["success"] if answer.succeeded else txn["failure"]
+    txn_response = client.call(request, timeout_s)
+    ops = txn["success"] if txn_response.succeeded else txn["failure"]
     responses = [
         response_json(op, getattr(response, response.WhichOneof("response")))
-        for op, response in zip(ops, answer.responses, strict=True)
+        for op, response in zip(ops, txn_response.responses, strict=True)
     ]
-    value = {"succeeded": answer.succeeded, "responses": responses}
-    return Answer(value, {"revision": answer.header.revision})
+    value = {"succeeded": txn_response.succeeded, "responses": responses}
+    return Reply(value, {"revision": txn_response.header.revision})
 
 
-def a_range(random: Random, keys: list[str]) -> dict[str, Any]:
+def random_range(random: Random, keys: list[str]) -> dict[str, Any]:
     """Return a random range over some of the keys."""
     op: dict[str, Any] = {"op": "range", "key": random.choice(keys)}
     if random.random() < 0.5:

@@ -27,11 +27,11 @@ from jepsen.client import EtcdClient
 from jepsen.controls import SMALL_PARTS
 from jepsen.history import FAIL, OK, Event, Operation
 from jepsen.nodes.backups import Backups, CommandFailed, Window
-from jepsen.nodes.process import NeverReady
+from jepsen.nodes.process import NotReady
 from jepsen.nodes.products import RELEASE
-from jepsen.workloads.session import TIMEOUT_S, Aborted, Answer, Session
-from jepsen.workloads.sql import Database, StatementRefused, statement
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Aborted, Reply, Session
+from jepsen.workloads.sql import SharedDatabase, StatementRefused, statement
+from jepsen.workloads.workload import RunSize, Workload
 
 PREFIX = b"rewind/"
 LARGE_SHARE = 0.03  # of SQL transactions
@@ -60,9 +60,9 @@ class Rewinds(Workload):
     archives = True
     lowered_limits = (SMALL_PARTS,)
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
-        self._database = Database(self.name)
+        self._database = SharedDatabase(self.name)
         self._elements = itertools.count()
         self._rewinds = itertools.count()
         self._began_s = time.time()
@@ -82,7 +82,7 @@ class Rewinds(Workload):
         deadline_s = time.monotonic() + CATCH_UP_TIMEOUT_S
         while not any(self._backups.directory.glob("*.zip")):
             if time.monotonic() > deadline_s:
-                raise NeverReady("the new cluster saved no base snapshot")
+                raise NotReady("the new cluster saved no base snapshot")
             time.sleep(0.1)
         self._began_s = time.time()
         session.history.nemesis(EPOCH, "none", self._began_s)
@@ -102,8 +102,8 @@ class Rewinds(Workload):
         if self._has_timelines:
             self._wait_for_archive(session)
         self._list_windows(session)
-        least, most = FINAL_REWINDS
-        for number in range(min(most, max(least, int(self.scale.time_limit_s / 5)))):
+        min_rewinds, max_rewinds = FINAL_REWINDS
+        for number in range(min(max_rewinds, max(min_rewinds, int(self.scale.time_limit_s / 5)))):
             choose = self._any_moment if number % 2 else self._listed_moment
             self._rewind(session, choose(session.random), is_final=True)
         self._list_windows(session)
@@ -122,37 +122,37 @@ class Rewinds(Workload):
             session.perform("add", call, key="sql", value=element, extra={"is_large": is_large})
             return
         began_s = time.time()
-        answer = session.perform("add", partial(_put, element=element), key="keys", value=element)
-        if answer is None or answer.extra is None:
+        response = session.perform("add", partial(_put, element=element), key="keys", value=element)
+        if response is None or response.extra is None:
             return
-        cluster = answer.extra["cluster"]
+        cluster = response.extra["cluster"]
         self._last_write_s = began_s
-        self._recent_puts.append({"revision": answer.extra["order"], "timeline": cluster})
+        self._recent_puts.append({"revision": response.extra["order"], "timeline": cluster})
         read = partial(self._read, cluster=cluster)
         if cluster not in self._read_clusters and session.perform("read", read, reads_only=True):
             self._read_clusters.add(cluster)
 
-    def _insert(self, client: EtcdClient, element: int, *, is_large: bool) -> Answer:
+    def _insert(self, client: EtcdClient, element: int, *, is_large: bool) -> Reply:
         statements = [statement("INSERT INTO element VALUES(NULL, ?, ?)", element, int(is_large))]
         if is_large:
             rewrite = "UPDATE bulk SET mark = ?, filler = randomblob(?)"
             statements.append(statement(rewrite, element, BULK_ROW_BYTES))
-        answer = client.call(
+        response = client.call(
             sql.ExecuteRequest(database=self.name, statements=statements), TIMEOUT_S
         )
-        if answer.HasField("error"):
-            raise StatementRefused(answer.error)
+        if response.HasField("error"):
+            raise StatementRefused(response.error)
         # A version is twice the log index, or one less.
-        return Answer(element, {"order": (answer.version + 1) // 2})
+        return Reply(element, {"order": (response.version + 1) // 2})
 
-    def _read(self, client: EtcdClient, cluster: str) -> Answer:
+    def _read(self, client: EtcdClient, cluster: str) -> Reply:
         """Read both stores, from which the checker learns what a new cluster inherited."""
         rows, _ = self._database.query(client, statement("SELECT id FROM element"))
         keys = client.prefix(PREFIX, keys_only=True, timeout_s=TIMEOUT_S)
         if f"{keys.header.cluster_id:x}" != cluster:
             raise Aborted("the cluster was replaced during the read")
         elements = [row[0] for row in rows] + [int(kv.key.removeprefix(PREFIX)) for kv in keys.kvs]
-        return Answer({"elements": to_ranges(elements)}, {"cluster": cluster})
+        return Reply({"elements": to_ranges(elements)}, {"cluster": cluster})
 
     # --- choosing targets -------------------------------------------------------------------------
     def _any_moment(self, random: Random) -> Target:
@@ -211,9 +211,9 @@ def _until(row: Window) -> float:
     return float(row["until"])
 
 
-def _put(client: EtcdClient, element: int) -> Answer:
+def _put(client: EtcdClient, element: int) -> Reply:
     header = client.put(PREFIX + str(element).encode(), b"", timeout_s=TIMEOUT_S).header
-    return Answer(element, {"order": header.revision, "cluster": f"{header.cluster_id:x}"})
+    return Reply(element, {"order": header.revision, "cluster": f"{header.cluster_id:x}"})
 
 
 def _record(session: Session, f: str, value: Any, command: Callable[[], Any], **extra: Any) -> Any:
@@ -221,7 +221,7 @@ def _record(session: Session, f: str, value: Any, command: Callable[[], Any], **
     invocation = session.history.invoke(session.process, f, value=value, extra=extra)
     try:
         result = command()
-    except (CommandFailed, NeverReady) as failure:
+    except (CommandFailed, NotReady) as failure:
         kind = {"is_refusal": isinstance(failure, CommandFailed) and failure.is_refusal}
         session.history.complete(invocation, FAIL, value, error=str(failure), extra=kind)
         return None

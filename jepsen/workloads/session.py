@@ -10,14 +10,14 @@ from random import Random
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.history import FAIL, INFO, OK, HistoryWriter
 from jepsen.nodes.cluster import Cluster
 from jepsen.nodes.process import NodeProcess
 from jepsen.workloads.outcome import classify, never_sent
 
 TIMEOUT_S = 2.0
-AFTER_NO_CONNECTION_S = 0.05
+RECONNECT_DELAY_S = 0.05
 PREFER_RUNNING = 0.9
 
 
@@ -26,7 +26,7 @@ class Aborted(Exception):
 
 
 @dataclass(frozen=True)
-class Answer:
+class Reply:
     """The result of a successful operation: the ``value`` and ``extra`` of its completion."""
 
     value: Any = None
@@ -71,14 +71,14 @@ class Session:
     def perform(
         self,
         f: str,
-        call: Callable[[EtcdClient], Answer],
+        call: Callable[[EtcdClient], Reply],
         *,
         key: str | None = None,
         value: Any = None,
         extra: Mapping[str, Any] | None = None,
         reads_only: bool = False,
         node: NodeProcess | None = None,
-    ) -> Answer | None:
+    ) -> Reply | None:
         """Send one operation to one member and record it. Returns None unless it succeeded."""
         node = node or self.pick_server()
         return self.record(
@@ -94,33 +94,33 @@ class Session:
     def record(
         self,
         f: str,
-        work: Callable[[], Answer],
+        work: Callable[[], Reply],
         *,
         key: str | None = None,
         value: Any = None,
         extra: Mapping[str, Any] | None = None,
         reads_only: bool = False,
         node: str | None = None,
-    ) -> Answer | None:
+    ) -> Reply | None:
         """Run ``work`` as one operation and record it. Returns None unless it succeeded."""
         invocation = self.history.invoke(
             self.process, f, key=key, value=value, node=node, extra=extra
         )
         try:
-            answer = work()
+            reply = work()
         except Aborted as reason:
             self.history.complete(invocation, FAIL, value, error=str(reason)[:200])
             return None
-        except Refused as error:
+        except RpcFailed as error:
             outcome = classify(error, reads_only=reads_only)
             self.history.complete(invocation, outcome, value, error=str(error)[:200])
             if outcome == INFO:
                 self.next_process()
             if never_sent(error):
-                self.stopping.wait(AFTER_NO_CONNECTION_S)
+                self.stopping.wait(RECONNECT_DELAY_S)
             return None
-        self.history.complete(invocation, OK, answer.value, extra=answer.extra)
-        return answer
+        self.history.complete(invocation, OK, reply.value, extra=reply.extra)
+        return reply
 
     def next_process(self) -> None:
         """Continue under a new process number, as the last operation may still be in flight."""
@@ -137,7 +137,7 @@ class Session:
         while time.monotonic() < deadline:
             if work():
                 return True
-            time.sleep(AFTER_NO_CONNECTION_S)
+            time.sleep(RECONNECT_DELAY_S)
         return False
 
     def close(self) -> None:

@@ -11,8 +11,8 @@ from jepsen.checkers.result import Result
 from jepsen.checkers.set_full import check_sets
 from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
-from jepsen.workloads.session import TIMEOUT_S, Answer, Session
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Reply, Session
+from jepsen.workloads.workload import RunSize, Workload
 
 ELEMENTS_PER_SET = 250
 SETS_AT_ONCE = 2
@@ -24,10 +24,10 @@ class Sets(Workload):
 
     name = "set"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._elements = itertools.count()
-        self._guard = threading.Lock()
+        self._lock = threading.Lock()
         self._last_set = 0
 
     def step(self, session: Session) -> None:
@@ -35,7 +35,7 @@ class Sets(Workload):
         if random.random() < 0.7:
             element = next(self._elements)
             group = element // ELEMENTS_PER_SET * SETS_AT_ONCE + element % SETS_AT_ONCE
-            with self._guard:
+            with self._lock:
                 self._last_set = max(self._last_set, group)
             _add(session, f"s{group}", element)
         else:
@@ -55,20 +55,20 @@ class Sets(Workload):
 
 
 def _add(session: Session, name: str, element: int) -> None:
-    def call(client: EtcdClient) -> Answer:
-        answer = client.put(f"{name}/{element}".encode(), b"", timeout_s=TIMEOUT_S)
-        return Answer(element, {"revision": answer.header.revision})
+    def call(client: EtcdClient) -> Reply:
+        response = client.put(f"{name}/{element}".encode(), b"", timeout_s=TIMEOUT_S)
+        return Reply(element, {"revision": response.header.revision})
 
     session.perform("add", call, key=name, value=element)
 
 
-def _read(session: Session, name: str, *, serializable: bool) -> Answer | None:
-    def call(client: EtcdClient) -> Answer:
-        answer = client.prefix(
+def _read(session: Session, name: str, *, serializable: bool) -> Reply | None:
+    def call(client: EtcdClient) -> Reply:
+        response = client.prefix(
             f"{name}/".encode(), serializable=serializable, keys_only=True, timeout_s=TIMEOUT_S
         )
-        found = [int(kv.key.rpartition(b"/")[2]) for kv in answer.kvs]
-        return Answer(found, {"revision": answer.header.revision})
+        elements = [int(kv.key.rpartition(b"/")[2]) for kv in response.kvs]
+        return Reply(elements, {"revision": response.header.revision})
 
     extra = {"serializable": True} if serializable else None
     return session.perform("read", call, key=name, extra=extra, reads_only=True)

@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from dqlite_py.pb import sql_pb2 as sql
-from jepsen.client import EtcdClient, Refused, Stream
+from jepsen.client import EtcdClient, RpcFailed, Stream
 from jepsen.history import FAIL
 from jepsen.workloads.outcome import classify
-from jepsen.workloads.session import AFTER_NO_CONNECTION_S, TIMEOUT_S, Aborted, Session
+from jepsen.workloads.session import RECONNECT_DELAY_S, TIMEOUT_S, Aborted, Session
 
 T = TypeVar("T")
 Rows = list[list[Any]]
@@ -25,11 +25,11 @@ Run = Callable[..., Rows]
 """A function that runs one statement, with its parameters, in the current transaction."""
 
 TRANSACTION_S = 4.0
-OTHERS_WAIT_MS = 500
+LOCK_WAIT_MS = 500
 RETRY_TIMEOUT_S = 8.0
 DISCARDED_RESPONSE_SHARE = 0.2
-OPENING_TRIES_S = 20.0
-CHANGED = "SQLITE_BUSY_SNAPSHOT"
+SETUP_TIMEOUT_S = 20.0
+VERSION_CONFLICT = "SQLITE_BUSY_SNAPSHOT"
 COMMIT = sql.TransactRequest(commit=sql.TransactRequest.Commit())
 
 
@@ -41,7 +41,7 @@ class StatementRefused(Aborted):
         self.name = error.name
 
 
-class Database:
+class SharedDatabase:
     """A database that all sessions of a run share."""
 
     def __init__(self, name: str) -> None:
@@ -58,12 +58,12 @@ class Database:
             try:
                 client.call(sql.CreateDatabaseRequest(name=self.name, if_absent=True), TIMEOUT_S)
                 self.execute(session, client, layout, key=key)
-            except Refused:
+            except RpcFailed:
                 return False
             return True
 
-        if not session.retry_until(attempt, within_s=OPENING_TRIES_S):
-            raise Refused("UNAVAILABLE", "no database before the start")
+        if not session.retry_until(attempt, within_s=SETUP_TIMEOUT_S):
+            raise RpcFailed("UNAVAILABLE", "no database before the start")
 
     def new_key(self) -> str:
         """Return a new idempotency key."""
@@ -92,10 +92,10 @@ class Database:
         def ask(asked: EtcdClient) -> Any:
             return asked.call(request, TIMEOUT_S)
 
-        answer = _insist(session, client, ask) if key else ask(client)
-        _require(answer)
-        self._newest = max(self._newest, answer.version)
-        return [_rows(result.rows) for result in answer.results]
+        response = _retry_until_known(session, client, ask) if key else ask(client)
+        _raise_on_error(response)
+        self._newest = max(self._newest, response.version)
+        return [_rows(result.rows) for result in response.results]
 
     def query(
         self, client: EtcdClient, statement: sql.Statement, **consistency: int
@@ -105,10 +105,10 @@ class Database:
         ``consistency`` holds fields of QueryRequest. Raises StatementRefused or RpcFailed.
         """
         request = sql.QueryRequest(database=self.name, statement=statement, **consistency)
-        pieces = client.query(request, TIMEOUT_S)
-        for piece in pieces:
-            _require(piece)
-        return [row for piece in pieces for row in _rows(piece.rows)], pieces[0].version
+        chunks = client.query(request, TIMEOUT_S)
+        for chunk in chunks:
+            _raise_on_error(chunk)
+        return [row for chunk in chunks for row in _rows(chunk.rows)], chunks[0].version
 
     def transact(
         self, session: Session, client: EtcdClient, work: Callable[[Run], T], *, key: str = ""
@@ -118,25 +118,25 @@ class Database:
         Raises Aborted if nothing took effect, and RpcFailed if the outcome is unknown.
         """
         begin = sql.TransactRequest.Begin(
-            database=self.name, timeout_ms=OTHERS_WAIT_MS, idempotency_key=key
+            database=self.name, timeout_ms=LOCK_WAIT_MS, idempotency_key=key
         )
         with client.transact(TRANSACTION_S) as stream:
 
             def run(text: str, *parameters: Any) -> Rows:
                 request = sql.TransactRequest(execute=statement(text, *parameters))
-                return _rows(_next(stream, request).result.rows)
+                return _rows(_exchange(stream, request).result.rows)
 
             try:
-                _require(_next(stream, sql.TransactRequest(begin=begin)))
+                _raise_on_error(_exchange(stream, sql.TransactRequest(begin=begin)))
                 done = work(run)
-            except Refused as error:
+            except RpcFailed as error:
                 raise Aborted(f"lost before its commit: {error}") from error
             if key:
-                answer = _insist(session, client, _Commit(stream, begin))
+                response = _retry_until_known(session, client, _Commit(stream, begin))
             else:
-                answer = _next(stream, COMMIT, refusals=True)
-        _require(answer)
-        self._newest = max(self._newest, answer.version)
+                response = _exchange(stream, COMMIT, refusals=True)
+        _raise_on_error(response)
+        self._newest = max(self._newest, response.version)
         return done
 
 
@@ -150,12 +150,12 @@ class _Commit:
     def __call__(self, client: EtcdClient) -> Any:
         stream, self._stream = self._stream, None
         if stream is not None:
-            return _next(stream, COMMIT, refusals=True)
+            return _exchange(stream, COMMIT, refusals=True)
         with client.transact(TRANSACTION_S) as again:
-            answer = _next(again, self._begin, refusals=True)
-        if answer.open:
+            response = _exchange(again, self._begin, refusals=True)
+        if response.open:
             raise Aborted("lost while it was committed: its key is not known")
-        return answer
+        return response
 
 
 def statement(text: str, *parameters: Any) -> sql.Statement:
@@ -167,57 +167,59 @@ def statement(text: str, *parameters: Any) -> sql.Statement:
     return sql.Statement(sql=text, parameters=[sql.Parameters(positional=values)])
 
 
-def _insist(session: Session, client: EtcdClient, ask: Callable[[EtcdClient], Any]) -> Any:
+def _retry_until_known(
+    session: Session, client: EtcdClient, send: Callable[[EtcdClient], Any]
+) -> Any:
     """Retry a request on random members until its outcome is known. Raises RpcFailed.
 
     Once an earlier attempt may be in flight, an SQLite error decides nothing. The exception is a
     version conflict, because an outdated version never becomes current again.
     """
     deadline_s = time.monotonic() + RETRY_TIMEOUT_S
-    loses_answer = session.random.random() < DISCARDED_RESPONSE_SHARE
-    unknown: Refused | None = None
+    discards_response = session.random.random() < DISCARDED_RESPONSE_SHARE
+    unknown: RpcFailed | None = None
     while True:
         try:
-            answer = ask(client)
-            refused = answer.HasField("error")
-            final = not refused or answer.error.name == CHANGED
-            if final if unknown is not None else refused or not loses_answer:
-                return answer
-            unknown = unknown or Refused("UNKNOWN", "the answer was thrown away")
-        except Refused as error:
+            response = send(client)
+            refused = response.HasField("error")
+            final = not refused or response.error.name == VERSION_CONFLICT
+            if final if unknown is not None else refused or not discards_response:
+                return response
+            unknown = unknown or RpcFailed("UNKNOWN", "the answer was thrown away")
+        except RpcFailed as error:
             if unknown is None and classify(error) == FAIL:
                 raise
             unknown = unknown or error
         if time.monotonic() > deadline_s:
             raise unknown
-        session.stopping.wait(AFTER_NO_CONNECTION_S)
+        session.stopping.wait(RECONNECT_DELAY_S)
         client = session.client(session.pick_server())
 
 
-def _next(stream: Stream, request: sql.TransactRequest, *, refusals: bool = False) -> Any:
+def _exchange(stream: Stream, request: sql.TransactRequest, *, refusals: bool = False) -> Any:
     """Send one request of a transaction and return the response.
 
     Raises RpcFailed. Raises StatementRefused for an SQLite error, unless ``refusals`` is set.
     """
     stream.send(request)
-    answer = next(stream, None)
-    if answer is None:
-        raise Refused("UNAVAILABLE", "the server ended the stream")
+    response = next(stream, None)
+    if response is None:
+        raise RpcFailed("UNAVAILABLE", "the server ended the stream")
     if not refusals:
-        _require(answer)
-    return answer
+        _raise_on_error(response)
+    return response
 
 
-def _require(answer: Any) -> None:
-    if answer.HasField("error"):
-        raise StatementRefused(answer.error)
+def _raise_on_error(response: Any) -> None:
+    if response.HasField("error"):
+        raise StatementRefused(response.error)
 
 
 def _rows(rows: Sequence[sql.Row]) -> Rows:
-    return [[plain(value) for value in row.values] for row in rows]
+    return [[to_python(value) for value in row.values] for row in rows]
 
 
-def plain(value: sql.Value) -> Any:
+def to_python(value: sql.Value) -> Any:
     """Convert a protobuf value to a Python value."""
     kind = value.WhichOneof("kind")
     return None if kind is None else getattr(value, kind)

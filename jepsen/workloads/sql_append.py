@@ -20,17 +20,17 @@ from jepsen.checkers.staleness import check_staleness
 from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.workloads.register import RotatingKeys
-from jepsen.workloads.session import Answer, Session
-from jepsen.workloads.sql import OPENING_TRIES_S, Database, Rows, Run, statement
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import Reply, Session
+from jepsen.workloads.sql import SETUP_TIMEOUT_S, Rows, Run, SharedDatabase, statement
+from jepsen.workloads.workload import RunSize, Workload
 
 LIVE_KEYS = 4
 OPERATIONS_PER_KEY = 60
-MOST_MICRO_OPERATIONS = 4
+MAX_MICRO_OPERATIONS = 4
 READ_SHARE = 0.45
 KEYED_SHARE = 0.5
 STALENESS_MS = 500
-LAYOUT = (
+SCHEMA = (
     "CREATE TABLE elements(id INTEGER PRIMARY KEY, list TEXT NOT NULL, element INTEGER NOT NULL)",
     "CREATE INDEX elements_by_list ON elements(list)",
     "CREATE TABLE texts(list TEXT PRIMARY KEY, content TEXT NOT NULL) WITHOUT ROWID",
@@ -56,25 +56,25 @@ class SqlAppends(Workload):
     """The first letter of the lists' names."""
     keyed_share: ClassVar[float] = KEYED_SHARE
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
-        self._database = Database("lists")
+        self._database = SharedDatabase("lists")
         self._keys = RotatingKeys(self.key_prefix, LIVE_KEYS, OPERATIONS_PER_KEY)
         self._used: dict[str, None] = {}
         self._values = iter(range(1, 1 << 40))
         self._ways = {
-            "batch": self._at_once,
-            "interactive": self._step_by_step,
-            "optimistic": self._on_a_version,
+            "batch": self._in_one_request,
+            "interactive": self._interactively,
+            "optimistic": self._optimistically,
         }
 
     def open(self, session: Session) -> None:
-        self._database.create(session, *map(statement, LAYOUT))
+        self._database.create(session, *map(statement, SCHEMA))
 
     def step(self, session: Session) -> None:
         random = session.random
         micro: list[list[Any]] = []
-        for key in self._keys.sample(random, MOST_MICRO_OPERATIONS):
+        for key in self._keys.sample(random, MAX_MICRO_OPERATIONS):
             self._used[key] = None
             if random.random() < READ_SHARE:
                 micro.append(["r", key, None])
@@ -87,7 +87,7 @@ class SqlAppends(Workload):
         key = self._database.new_key() if random.random() < self.keyed_share else ""
         session.perform(
             "txn",
-            lambda client: Answer(self._ways[way](session, client, micro, key)),
+            lambda client: Reply(self._ways[way](session, client, micro, key)),
             value=micro,
             extra={"way": way, "idempotency_key": key},
         )
@@ -96,7 +96,7 @@ class SqlAppends(Workload):
         """Read every list of the run, to reveal lost or duplicated elements."""
         micro = [["r", key, None] for key in self._used]
         session.retry_until(
-            lambda: self._read(session, micro, sql.LINEARIZABLE), within_s=OPENING_TRIES_S
+            lambda: self._read(session, micro, sql.LINEARIZABLE), within_s=SETUP_TIMEOUT_S
         )
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
@@ -105,9 +105,9 @@ class SqlAppends(Workload):
     def _read(self, session: Session, micro: Micro, consistency: sql.Consistency) -> bool:
         bound_ms = STALENESS_MS if consistency == sql.BOUNDED else 0
 
-        def call(client: EtcdClient) -> Answer:
+        def call(client: EtcdClient) -> Reply:
             wanted = {"consistency": consistency, "max_staleness_ms": bound_ms}
-            return Answer(answered(micro, self._lists(client, micro, **wanted)[0]))
+            return Reply(with_results(micro, self._lists(client, micro, **wanted)[0]))
 
         extra: dict[str, Any] = {"serializable": consistency != sql.LINEARIZABLE}
         if bound_ms:
@@ -120,27 +120,31 @@ class SqlAppends(Workload):
         """Read a transaction's lists in one query, and return them with their version."""
         keys = json.dumps(sorted({key for _, key, _ in micro}))
         rows, version = self._database.query(client, statement(READ_SOME, keys), **consistency)
-        return parsed(rows), version
+        return parse_lists(rows), version
 
-    def _at_once(self, session: Session, client: EtcdClient, micro: Micro, key: str) -> Micro:
+    def _in_one_request(
+        self, session: Session, client: EtcdClient, micro: Micro, key: str
+    ) -> Micro:
         results = self._database.execute(session, client, [_statement(*m) for m in micro], key=key)
-        return [answer_of(m, rows) for m, rows in zip(micro, results, strict=True)]
+        return [with_result(m, rows) for m, rows in zip(micro, results, strict=True)]
 
-    def _step_by_step(self, session: Session, client: EtcdClient, micro: Micro, key: str) -> Micro:
+    def _interactively(self, session: Session, client: EtcdClient, micro: Micro, key: str) -> Micro:
         def work(run: Run) -> Micro:
-            return [answer_of(m, run(*text_of(*m))) for m in micro]
+            return [with_result(m, run(*to_sql(*m))) for m in micro]
 
         return self._database.transact(session, client, work, key=key)
 
-    def _on_a_version(self, session: Session, client: EtcdClient, micro: Micro, key: str) -> Micro:
+    def _optimistically(
+        self, session: Session, client: EtcdClient, micro: Micro, key: str
+    ) -> Micro:
         consistency = session.random.choice((sql.LINEARIZABLE, sql.LOCAL))
         lists, version = self._lists(client, micro, consistency=consistency)
         appends = [_statement(*m) for m in micro if m[0] == "append"]
         self._database.execute(session, client, appends, key=key, expected_version=version)
-        return answered(micro, lists)
+        return with_results(micro, lists)
 
 
-def text_of(name: str, key: str, value: int | None) -> tuple[Any, ...]:
+def to_sql(name: str, key: str, value: int | None) -> tuple[Any, ...]:
     """Return a micro-operation as SQL and parameters. The list's number selects its table."""
     if name == "r":
         return READ, key
@@ -148,26 +152,26 @@ def text_of(name: str, key: str, value: int | None) -> tuple[Any, ...]:
 
 
 def _statement(name: str, key: str, value: int | None) -> sql.Statement:
-    return statement(*text_of(name, key, value))
+    return statement(*to_sql(name, key, value))
 
 
-def parsed(rows: Rows) -> dict[str, list[int]]:
+def parse_lists(rows: Rows) -> dict[str, list[int]]:
     return {key: [int(part) for part in content.split()] for key, content in rows}
 
 
-def answer_of(asked: Sequence[Any], rows: Rows) -> Sequence[Any]:
-    name, key, _ = asked
-    return [name, key, parsed(rows).get(key, [])] if name == "r" else asked
+def with_result(micro: Sequence[Any], rows: Rows) -> Sequence[Any]:
+    name, key, _ = micro
+    return [name, key, parse_lists(rows).get(key, [])] if name == "r" else micro
 
 
-def answered(micro: Micro, lists: dict[str, list[int]]) -> Micro:
+def with_results(micro: Micro, lists: dict[str, list[int]]) -> Micro:
     """Return the micro-operations with the results of the reads, own appends included."""
     current = {key: list(values) for key, values in lists.items()}
-    answers = []
+    results = []
     for name, key, value in micro:
         if name == "append":
             current.setdefault(key, []).append(value)
-            answers.append([name, key, value])
+            results.append([name, key, value])
         else:
-            answers.append([name, key, list(current.get(key, []))])
-    return answers
+            results.append([name, key, list(current.get(key, []))])
+    return results

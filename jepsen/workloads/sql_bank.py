@@ -18,13 +18,13 @@ from jepsen.checkers.result import Result
 from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.nodes.process import NodeProcess
-from jepsen.workloads.session import Answer, Session
-from jepsen.workloads.sql import OPENING_TRIES_S, Database, Run, StatementRefused, statement
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import Reply, Session
+from jepsen.workloads.sql import SETUP_TIMEOUT_S, Run, SharedDatabase, StatementRefused, statement
+from jepsen.workloads.workload import RunSize, Workload
 
 ACCOUNTS = 6
 BALANCE = 20
-MOST_MOVED = 8
+MAX_AMOUNT = 8
 READ_SHARE = 0.4
 KEYED_SHARE = 0.5
 STALENESS_MS = 500
@@ -34,7 +34,7 @@ CONSISTENCIES: dict[str, dict[str, int]] = {
     "bounded": {"consistency": sql.BOUNDED, "max_staleness_ms": STALENESS_MS},
     "local": {"consistency": sql.LOCAL},
 }
-LAYOUT = (
+SCHEMA = (
     "CREATE TABLE accounts(id INTEGER PRIMARY KEY, balance INTEGER NOT NULL CHECK(balance >= 0))",
     f"INSERT INTO accounts VALUES {', '.join(f'({each}, {BALANCE})' for each in range(ACCOUNTS))}",
 )
@@ -50,17 +50,17 @@ class SqlBank(Workload):
     needs_sql = True
     keyed_share: ClassVar[float] = KEYED_SHARE
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
-        self._database = Database("bank")
+        self._database = SharedDatabase("bank")
         self._ways = {
-            "batch": self._at_once,
-            "interactive": self._step_by_step,
-            "optimistic": self._on_a_version,
+            "batch": self._in_one_request,
+            "interactive": self._interactively,
+            "optimistic": self._optimistically,
         }
 
     def open(self, session: Session) -> None:
-        self._database.create(session, *map(statement, LAYOUT))
+        self._database.create(session, *map(statement, SCHEMA))
 
     def step(self, session: Session) -> None:
         random = session.random
@@ -68,12 +68,12 @@ class SqlBank(Workload):
             self._read(session, random.choice(list(CONSISTENCIES)))
             return
         source, target = random.sample(range(ACCOUNTS), 2)
-        value = {"from": source, "to": target, "amount": random.randint(1, MOST_MOVED)}
+        value = {"from": source, "to": target, "amount": random.randint(1, MAX_AMOUNT)}
         way = random.choice(list(self._ways))
         key = self._database.new_key() if random.random() < self.keyed_share else ""
 
-        def call(client: EtcdClient) -> Answer:
-            return Answer(value, {"succeeded": self._ways[way](session, client, value, key)})
+        def call(client: EtcdClient) -> Reply:
+            return Reply(value, {"succeeded": self._ways[way](session, client, value, key)})
 
         session.perform("transfer", call, value=value, extra={"way": way, "idempotency_key": key})
 
@@ -81,23 +81,23 @@ class SqlBank(Workload):
         """Read the total on each member."""
         for node in session.cluster.servers:
             read = partial(self._read, session, "local", node)
-            session.retry_until(read, within_s=OPENING_TRIES_S)
+            session.retry_until(read, within_s=SETUP_TIMEOUT_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_bank(operations, total=ACCOUNTS * BALANCE)]
 
     def _read(self, session: Session, consistency: str, node: NodeProcess | None = None) -> bool:
-        def call(client: EtcdClient) -> Answer:
+        def call(client: EtcdClient) -> Reply:
             rows, version = self._database.query(
                 client, statement(READ), **CONSISTENCIES[consistency]
             )
             balances = {str(account): balance for account, balance in rows}
-            return Answer(balances, {"version": version})
+            return Reply(balances, {"version": version})
 
         extra = {"consistency": consistency}
         return session.perform("read", call, extra=extra, reads_only=True, node=node) is not None
 
-    def _at_once(
+    def _in_one_request(
         self, session: Session, client: EtcdClient, value: dict[str, Any], key: str
     ) -> bool:
         """Credit the target first, so that a refused debit has something to roll back."""
@@ -113,7 +113,7 @@ class SqlBank(Workload):
             return False
         return True
 
-    def _step_by_step(
+    def _interactively(
         self, session: Session, client: EtcdClient, value: dict[str, Any], key: str
     ) -> bool:
         def move(run: Run) -> bool:
@@ -124,7 +124,7 @@ class SqlBank(Workload):
 
         return self._database.transact(session, client, move, key=key)
 
-    def _on_a_version(
+    def _optimistically(
         self, session: Session, client: EtcdClient, value: dict[str, Any], key: str
     ) -> bool:
         consistency = CONSISTENCIES[session.random.choice(list(CONSISTENCIES))]

@@ -11,11 +11,11 @@ from typing import Any
 
 from jepsen.checkers.result import Result
 from jepsen.checkers.watches import check_watches
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.history import INFO, OK, Event, Operation
-from jepsen.workloads.requests import ask_one, ask_txn
+from jepsen.workloads.requests import send_op, send_txn
 from jepsen.workloads.session import Session, kv_json
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.workload import RunSize, Workload
 
 KEYS = [f"w{number}" for number in range(5)]
 ALL_KEYS = ("w", "x")
@@ -53,7 +53,7 @@ class Watches(Workload):
 
     name = "watch"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._values = itertools.count(1)
         ranges = [ALL_KEYS, (KEYS[0], None), ALL_KEYS]
@@ -77,14 +77,14 @@ class Watches(Workload):
             op: dict[str, Any] = {"op": "delete", "key": random.choice(KEYS), "prev_kv": False}
             if kind < 0.05:
                 op["range_end"] = "x"
-            session.perform("delete", lambda c: ask_one(c, op), key=op["key"], value=op)
+            session.perform("delete", lambda c: send_op(c, op), key=op["key"], value=op)
         elif kind < 0.75:
             op = self._put(random.choice(KEYS))
-            session.perform("put", lambda c: ask_one(c, op), key=op["key"], value=op)
+            session.perform("put", lambda c: send_op(c, op), key=op["key"], value=op)
         else:
             keys = random.sample(KEYS, random.randint(2, 4))
             txn = {"compare": [], "success": [self._put(key) for key in keys], "failure": []}
-            session.perform("txn", lambda c: ask_txn(c, txn), value=txn)
+            session.perform("txn", lambda c: send_txn(c, txn), value=txn)
 
     def _put(self, key: str) -> dict[str, Any]:
         return {"op": "put", "key": key, "value": f"v{next(self._values)}", "prev_kv": False}
@@ -95,10 +95,10 @@ class Watches(Workload):
 
         def write() -> bool:
             op = self._put(LAST_KEY)
-            answer = session.perform("put", lambda c: ask_one(c, op), key=LAST_KEY, value=op)
-            if answer is None or answer.extra is None:
+            response = session.perform("put", lambda c: send_op(c, op), key=LAST_KEY, value=op)
+            if response is None or response.extra is None:
                 return False
-            last[0] = answer.extra["revision"]
+            last[0] = response.extra["revision"]
             return True
 
         if not session.retry_until(write, within_s=CONVERGE_S):
@@ -136,7 +136,7 @@ def watch_once(session: Session, watcher: Watcher, window_s: float, until: int =
     node = session.pick_server()
     invocation = session.history.invoke(session.process, "watch", value=fields, node=node.name)
     responses: list[dict[str, Any]] = []
-    error: Refused | None = None
+    error: RpcFailed | None = None
     try:
         with session.client(node).watch(timeout_s=window_s) as stream:
             first = stream.watch_key(
@@ -147,11 +147,11 @@ def watch_once(session: Session, watcher: Watcher, window_s: float, until: int =
                 progress_notify=True,
             )
             responses.append(watch_response_json(first))
-            for answer in stream:
-                responses.append(watch_response_json(answer))
-                if answer.canceled or (until and _newest(responses) >= until):
+            for response in stream:
+                responses.append(watch_response_json(response))
+                if response.canceled or (until and _newest(responses) >= until):
                     break
-    except Refused as refused:
+    except RpcFailed as refused:
         error = refused
     ended = error is None or error.code == "DEADLINE_EXCEEDED"
     session.history.complete(
@@ -184,25 +184,25 @@ def _newest(responses: Sequence[dict[str, Any]]) -> int:
     return newest
 
 
-def watch_response_json(answer: Any) -> dict[str, Any]:
+def watch_response_json(response: Any) -> dict[str, Any]:
     """Convert a watch response to its history form."""
-    if answer.created:
+    if response.created:
         kind = "created"
-    elif answer.canceled:
+    elif response.canceled:
         kind = "canceled"
     else:
-        kind = "events" if answer.events else "progress"
+        kind = "events" if response.events else "progress"
     return {
         "kind": kind,
         "time_ns": time.monotonic_ns(),
-        "revision": answer.header.revision,
-        "compact_revision": answer.compact_revision,
+        "revision": response.header.revision,
+        "compact_revision": response.compact_revision,
         "events": [
             {
                 "type": "put" if event.type == event.PUT else "delete",
                 "kv": kv_json(event.kv),
                 "prev_kv": kv_json(event.prev_kv) if event.HasField("prev_kv") else None,
             }
-            for event in answer.events
+            for event in response.events
         ],
     }

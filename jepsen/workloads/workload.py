@@ -14,7 +14,7 @@ from jepsen.workloads.session import Session
 
 
 @dataclass(frozen=True)
-class Scale:
+class RunSize:
     """The size of a run: the number of clients, their combined rate, and the time limits."""
 
     clients: int = 8
@@ -50,7 +50,7 @@ class Workload:
     login: ClassVar[Login | None] = None
     """The tester's own login, if the workload enables authentication."""
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         self.random = random
         self.scale = scale
 

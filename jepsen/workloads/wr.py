@@ -12,12 +12,12 @@ from jepsen.checkers.result import Result
 from jepsen.client import EtcdClient
 from jepsen.history import Event, Operation
 from jepsen.workloads.register import RotatingKeys
-from jepsen.workloads.session import TIMEOUT_S, Answer, Session, get, put
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.session import TIMEOUT_S, Reply, Session, get, put
+from jepsen.workloads.workload import RunSize, Workload
 
 LIVE_KEYS = 4
 OPERATIONS_PER_KEY = 150
-MOST_MICRO_OPERATIONS = 4
+MAX_MICRO_OPERATIONS = 4
 
 
 class ReadsAndWrites(Workload):
@@ -25,7 +25,7 @@ class ReadsAndWrites(Workload):
 
     name = "wr"
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         self._keys = RotatingKeys("w", LIVE_KEYS, OPERATIONS_PER_KEY)
         self._values = iter(range(1, 1 << 40))
@@ -34,7 +34,7 @@ class ReadsAndWrites(Workload):
         random = session.random
         micro: list[list[Any]] = []
         written: set[str] = set()
-        for key in self._keys.sample(random, MOST_MICRO_OPERATIONS):
+        for key in self._keys.sample(random, MAX_MICRO_OPERATIONS):
             if key in written or random.random() < 0.5:
                 micro.append(["r", key, None])
             else:
@@ -48,13 +48,13 @@ class ReadsAndWrites(Workload):
         return [check_read_write(operations)]
 
 
-def transact(client: EtcdClient, micro: Sequence[Sequence[Any]]) -> Answer:
+def transact(client: EtcdClient, micro: Sequence[Sequence[Any]]) -> Reply:
     """Send one transaction."""
     ops = [put(key, str(value)) if name == "w" else get(key) for name, key, value in micro]
-    answer = client.call(rpc.TxnRequest(success=ops), TIMEOUT_S)
+    txn_response = client.call(rpc.TxnRequest(success=ops), TIMEOUT_S)
     values: list[list[Any]] = []
     revisions: list[int | None] = []
-    for (name, key, value), response in zip(micro, answer.responses, strict=True):
+    for (name, key, value), response in zip(micro, txn_response.responses, strict=True):
         if name == "w":
             values.append([name, key, value])
             revisions.append(None)
@@ -62,4 +62,4 @@ def transact(client: EtcdClient, micro: Sequence[Sequence[Any]]) -> Answer:
             kvs = response.response_range.kvs
             values.append([name, key, int(kvs[0].value) if kvs else None])
             revisions.append(kvs[0].mod_revision if kvs else 0)
-    return Answer(values, {"revision": answer.header.revision, "mod_revisions": revisions})
+    return Reply(values, {"revision": txn_response.header.revision, "mod_revisions": revisions})

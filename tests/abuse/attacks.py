@@ -25,7 +25,7 @@ TLS_HELLO_START = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
 
 
 @dataclass
-class Outcome:
+class AttackOutcome:
     """What happened to an attack's connections."""
 
     first: str  # what happened to the first connection
@@ -34,16 +34,16 @@ class Outcome:
     ends: dict[str, int] = field(default_factory=dict)  # the outcomes of all connections, counted
 
 
-Attack = Callable[[int, float], Outcome]
+Attack = Callable[[int, float], AttackOutcome]
 Burst = Callable[[int], bytes]  # returns the frames of the n-th burst
 
 
 def flood(
     port: int, seconds: float, start: bytes, burst: Burst, frames_of_burst: int = BURST
-) -> Outcome:
+) -> AttackOutcome:
     """Send bursts as fast as the server reads them, and reconnect after each disconnect."""
     deadline = time.monotonic() + seconds
-    outcome: Outcome | None = None
+    outcome: AttackOutcome | None = None
     ends: dict[str, int] = {}
     connections = 0
     while time.monotonic() < deadline:
@@ -56,13 +56,13 @@ def flood(
             connection.listen(0.05)
             ends[connection.outcome] = ends.get(connection.outcome, 0) + 1
             if outcome is None:
-                outcome = Outcome(connection.outcome, frames=number * frames_of_burst)
+                outcome = AttackOutcome(connection.outcome, frames=number * frames_of_burst)
     assert outcome is not None
     outcome.connections, outcome.ends = connections, ends
     return outcome
 
 
-def rapid_reset(port: int, seconds: float) -> Outcome:
+def rapid_reset(port: int, seconds: float) -> AttackOutcome:
     """Requests that are reset immediately, to evade the limit on concurrent streams."""
     block = h2.block(h2.request_fields(RANGE))
 
@@ -73,7 +73,7 @@ def rapid_reset(port: int, seconds: float) -> Outcome:
     return flood(port, seconds, b"", burst, 2 * BURST)
 
 
-def made_resets(port: int, seconds: float) -> Outcome:
+def made_resets(port: int, seconds: float) -> AttackOutcome:
     """Requests that the server itself must reset: a WINDOW_UPDATE of 0 on each."""
     block = h2.block(h2.request_fields(RANGE))
 
@@ -84,52 +84,52 @@ def made_resets(port: int, seconds: float) -> Outcome:
     return flood(port, seconds, b"", burst, 2 * BURST)
 
 
-def continuation_flood(port: int, seconds: float) -> Outcome:
+def continuation_flood(port: int, seconds: float) -> AttackOutcome:
     """A header block that never ends."""
     start = h2.headers(1, b"", end_headers=False)
     part = h2.continuation(1, h2.field(b"x-a", b"a" * 50)) * BURST
     return flood(port, seconds, start, lambda _number: part)
 
 
-def empty_continuation_flood(port: int, seconds: float) -> Outcome:
+def empty_continuation_flood(port: int, seconds: float) -> AttackOutcome:
     """A header block that never ends and never grows."""
     start = h2.headers(1, b"", end_headers=False)
     part = h2.continuation(1, b"") * BURST
     return flood(port, seconds, start, lambda _number: part)
 
 
-def settings_flood(port: int, seconds: float) -> Outcome:
+def settings_flood(port: int, seconds: float) -> AttackOutcome:
     """SETTINGS frames, each of which requires an acknowledgement."""
     part = h2.settings((h2.HEADER_TABLE_SIZE, 100)) * BURST
     return flood(port, seconds, b"", lambda _number: part)
 
 
-def ping_flood(port: int, seconds: float) -> Outcome:
+def ping_flood(port: int, seconds: float) -> AttackOutcome:
     """PING frames, each of which requires an acknowledgement."""
     part = h2.ping() * BURST
     return flood(port, seconds, b"", lambda _number: part)
 
 
-def empty_data_flood(port: int, seconds: float) -> Outcome:
+def empty_data_flood(port: int, seconds: float) -> AttackOutcome:
     """Empty DATA frames, which flow control does not limit."""
     start = h2.headers(1, h2.request_fields(WATCH))
     part = h2.data(1) * BURST
     return flood(port, seconds, start, lambda _number: part)
 
 
-def window_update_flood(port: int, seconds: float) -> Outcome:
+def window_update_flood(port: int, seconds: float) -> AttackOutcome:
     """WINDOW_UPDATE of one byte."""
     part = h2.window_update(0, 1) * BURST
     return flood(port, seconds, b"", lambda _number: part)
 
 
-def priority_flood(port: int, seconds: float) -> Outcome:
+def priority_flood(port: int, seconds: float) -> AttackOutcome:
     """PRIORITY on idle streams."""
     part = b"".join(h2.priority(2 * one + 1) for one in range(BURST))
     return flood(port, seconds, b"", lambda _number: part)
 
 
-def header_bomb(port: int, seconds: float) -> Outcome:
+def header_bomb(port: int, seconds: float) -> AttackOutcome:
     """A 4,000-byte header, referenced by index 15,000 times per request: a 60 MB header list."""
     block = h2.block(h2.request_fields(RANGE))
     big = b"\x40" + h2.field(b"x-bomb", b"b" * 3900)[1:]
@@ -141,7 +141,7 @@ def header_bomb(port: int, seconds: float) -> Outcome:
     return flood(port, seconds, start, burst, 1)
 
 
-def huge_message(port: int, seconds: float) -> Outcome:
+def huge_message(port: int, seconds: float) -> AttackOutcome:
     """Messages that declare 4 GiB."""
     block = h2.block(h2.request_fields(PUT))
     promise = h2.message(bytes(1000), declared=2**32 - 1)
@@ -153,7 +153,7 @@ def huge_message(port: int, seconds: float) -> Outcome:
     return flood(port, seconds, b"", burst, 2)
 
 
-def hold(connections: list[RawConnection], deadline: float) -> None:
+def hold_open(connections: list[RawConnection], deadline: float) -> None:
     """Keep the connections open, and read their input, until the deadline."""
     while time.monotonic() < deadline:
         for connection in connections:
@@ -162,26 +162,26 @@ def hold(connections: list[RawConnection], deadline: float) -> None:
         time.sleep(0.05)
 
 
-def summed(connections: list[RawConnection], frames: int = 0) -> Outcome:
+def summarize(connections: list[RawConnection], frames: int = 0) -> AttackOutcome:
     ends: dict[str, int] = {}
     for connection in connections:
         ends[connection.outcome] = ends.get(connection.outcome, 0) + 1
     most = max(ends, key=lambda end: ends[end])
-    return Outcome(most, len(connections), frames, ends)
+    return AttackOutcome(most, len(connections), frames, ends)
 
 
-def shut_windows(port: int, seconds: float) -> Outcome:
+def shut_windows(port: int, seconds: float) -> AttackOutcome:
     """A client with a zero window requests large responses on 250 streams."""
     deadline = time.monotonic() + seconds
     with RawConnection(port, (h2.INITIAL_WINDOW_SIZE, 0)) as connection:
         for one in range(1, 501, 2):
             connection.send(h2.headers(one, h2.request_fields(RANGE)))
             connection.send(h2.data(one, GET_BIG, end_stream=True))
-        hold([connection], deadline)
-        return summed([connection], 250)
+        hold_open([connection], deadline)
+        return summarize([connection], 250)
 
 
-def deaf_readers(port: int, seconds: float) -> Outcome:
+def deaf_readers(port: int, seconds: float) -> AttackOutcome:
     """20 clients open their windows, request five large responses each, and never read."""
     deadline = time.monotonic() + seconds
     readers = []
@@ -196,12 +196,12 @@ def deaf_readers(port: int, seconds: float) -> Outcome:
     time.sleep(max(0.0, deadline - time.monotonic()))
     for reader in readers:
         reader.listen(0.0)
-    outcome = summed(readers)
+    outcome = summarize(readers)
     close_all(readers)
     return outcome
 
 
-def unfinished_messages(port: int, seconds: float) -> Outcome:
+def unfinished_messages(port: int, seconds: float) -> AttackOutcome:
     """1,000 streams send 200 KiB each of a message that never ends."""
     deadline = time.monotonic() + seconds
     fields = h2.block(h2.request_fields(PUT))
@@ -213,48 +213,48 @@ def unfinished_messages(port: int, seconds: float) -> Outcome:
             if time.monotonic() > deadline or not connection.send(frames, 1.0):
                 break
             sent += 1
-        hold([connection], deadline)
-        outcome = summed([connection], sent)
+        hold_open([connection], deadline)
+        outcome = summarize([connection], sent)
         outcome.first = f"{outcome.first} ({sent} streams taken)"
         return outcome
 
 
-def _stuck(port: int, seconds: float, count: int, begin: bytes, *, preface: bool) -> Outcome:
+def _stuck(port: int, seconds: float, count: int, begin: bytes, *, preface: bool) -> AttackOutcome:
     deadline = time.monotonic() + seconds
     held = []
     for _ in range(count):
         connection = RawConnection(port, preface=preface)
         connection.send(begin)
         held.append(connection)
-    hold(held, deadline)
-    outcome = summed(held)
+    hold_open(held, deadline)
+    outcome = summarize(held)
     close_all(held)
     return outcome
 
 
-def half_requests(port: int, seconds: float) -> Outcome:
+def half_requests(port: int, seconds: float) -> AttackOutcome:
     """200 connections send half a request and then stall."""
     begin = h2.headers(1, h2.request_fields(PUT)) + h2.data(1, h2.message(b"half", declared=8))
     return _stuck(port, seconds, 200, begin, preface=True)
 
 
-def half_frames(port: int, seconds: float) -> Outcome:
+def half_frames(port: int, seconds: float) -> AttackOutcome:
     """200 connections send half a frame and then stall."""
     begin = h2.headers(1, h2.request_fields(PUT)) + h2.data(1, bytes(100))[:50]
     return _stuck(port, seconds, 200, begin, preface=True)
 
 
-def half_prefaces(port: int, seconds: float) -> Outcome:
+def half_prefaces(port: int, seconds: float) -> AttackOutcome:
     """200 connections send half a preface and then stall."""
     return _stuck(port, seconds, 200, h2.PREFACE[:12], preface=False)
 
 
-def half_hellos(port: int, seconds: float) -> Outcome:
+def half_hellos(port: int, seconds: float) -> AttackOutcome:
     """200 connections start a TLS handshake and then stall."""
     return _stuck(port, seconds, 200, TLS_HELLO_START, preface=False)
 
 
-def many_connections(port: int, seconds: float) -> Outcome:
+def many_connections(port: int, seconds: float) -> AttackOutcome:
     """Thousands of connections that send nothing after their preface."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -268,8 +268,8 @@ def many_connections(port: int, seconds: float) -> Outcome:
                 held.append(RawConnection(port))
             except OSError:
                 break
-        hold(held, deadline)
-        outcome = summed(held)
+        hold_open(held, deadline)
+        outcome = summarize(held)
         refused = sum(connection.ended is not None for connection in held)
         outcome.first = f"{len(held) - refused} kept, {refused} closed"
         return outcome
@@ -278,7 +278,7 @@ def many_connections(port: int, seconds: float) -> Outcome:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def many_streams(port: int, seconds: float) -> Outcome:
+def many_streams(port: int, seconds: float) -> AttackOutcome:
     """One connection keeps opening watch streams."""
     block = h2.block(h2.request_fields(WATCH))
 
@@ -289,7 +289,7 @@ def many_streams(port: int, seconds: float) -> Outcome:
     return flood(port, seconds, b"", burst)
 
 
-def many_watchers(port: int, seconds: float) -> Outcome:
+def many_watchers(port: int, seconds: float) -> AttackOutcome:
     """One connection keeps opening watch streams, and watches a key on each."""
     block, create = h2.block(h2.request_fields(WATCH)), h2.message(b"\x0a\x03\x0a\x01k")
 

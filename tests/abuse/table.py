@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 from tests.abuse.attacks import ATTACKS
-from tests.abuse.victim import Result, attacked, is_under_tls, victim
+from tests.abuse.victim import AttackResult, is_under_tls, run_attack, victim_server
 
 HEAD = (
     "| attack | what happens to the attacker | came back | p99 (slowest) alone | beside it "
@@ -16,7 +16,7 @@ HEAD = (
 )
 
 
-def row(result: Result) -> str:
+def row(result: AttackResult) -> str:
     """Return one line of the table; times in ms, memory in MB of 10^6 bytes."""
     text = (ATTACKS[result.attack].__doc__ or "").split("\n")[0].rstrip(".")
     outcome = result.outcome
@@ -34,13 +34,13 @@ def row(result: Result) -> str:
     )
 
 
-def measure(attack: str, seconds: float, calm_s: float) -> Result:
+def measure(attack: str, seconds: float, calm_s: float) -> AttackResult:
     """Start a new server and run one attack against it."""
     with (
         tempfile.TemporaryDirectory(prefix="abuse-") as folder,
-        victim(Path(folder), tls=is_under_tls(attack)) as (server, bystander),
+        victim_server(Path(folder), tls=is_under_tls(attack)) as (server, bystander),
     ):
-        return attacked(attack, server, bystander, seconds, calm_s)
+        return run_attack(attack, server, bystander, seconds, calm_s)
 
 
 def main() -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.abuse.attacks import ATTACKS, UNDER_TLS
-from tests.abuse.victim import Bystander, attacked, victim
+from tests.abuse.victim import Bystander, run_attack, victim_server
 from tests.kit.processes import ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
@@ -39,7 +39,7 @@ GROWTH_MB = 350.0  # 128 MiB of that are unread responses
 def in_the_clear(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[tuple[ServerProcess, Bystander]]:
-    with victim(tmp_path_factory.mktemp("abuse"), tls=False) as pair:
+    with victim_server(tmp_path_factory.mktemp("abuse"), tls=False) as pair:
         yield pair
 
 
@@ -47,7 +47,7 @@ def in_the_clear(
 def under_tls(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[tuple[ServerProcess, Bystander]]:
-    with victim(tmp_path_factory.mktemp("abuse"), tls=True) as pair:
+    with victim_server(tmp_path_factory.mktemp("abuse"), tls=True) as pair:
         yield pair
 
 
@@ -61,7 +61,7 @@ def under_tls(
 def test_an_attack_does_not_harm_other_clients(attack: str, request: pytest.FixtureRequest) -> None:
     name = "under_tls" if attack in UNDER_TLS else "in_the_clear"
     server, bystander = request.getfixturevalue(name)
-    result = attacked(attack, server, bystander, SECONDS, calm_s=0.1)
+    result = run_attack(attack, server, bystander, SECONDS, calm_s=0.1)
     assert result.alive
     assert result.during.failures == []
     assert max(result.during.rss_mb) - result.before.rss_mb[0] < GROWTH_MB

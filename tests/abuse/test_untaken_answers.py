@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.abuse.attacks import GET_BIG, RANGE
-from tests.abuse.victim import BIG_BYTES, victim
+from tests.abuse.victim import BIG_BYTES, victim_server
 from tests.kit import raw_h2 as h2
 from tests.kit.memory import peak_bytes
 from tests.kit.processes import eventually
@@ -36,7 +36,7 @@ def ask_for_much(client: RawConnection, question: bytes = GET_BIG) -> None:
 @pytest.mark.dqlite_only
 def test_reads_are_paused_while_responses_are_unread(tmp_path: Path, question: bytes) -> None:
     with (
-        victim(tmp_path, tls=False) as (server, bystander),
+        victim_server(tmp_path, tls=False) as (server, bystander),
         RawConnection(server.address.client_port, (h2.INITIAL_WINDOW_SIZE, 0)) as slow,
     ):
         for number in range(LISTED):
@@ -58,7 +58,7 @@ def test_reads_are_paused_while_responses_are_unread(tmp_path: Path, question: b
 @pytest.mark.dqlite_only
 def test_reads_resume_when_the_client_cancels_its_requests(tmp_path: Path) -> None:
     with (
-        victim(tmp_path, tls=False) as (server, _),
+        victim_server(tmp_path, tls=False) as (server, _),
         RawConnection(server.address.client_port, (h2.INITIAL_WINDOW_SIZE, 0)) as slow,
     ):
         ask_for_much(slow)

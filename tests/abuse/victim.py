@@ -17,7 +17,7 @@ import grpc
 
 from bench.measure import rss_mb
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.abuse.attacks import BIG_KEY, UNDER_TLS, Outcome
+from tests.abuse.attacks import BIG_KEY, UNDER_TLS, AttackOutcome
 from tests.kit.etcd_client import CHANNEL_OPTIONS
 from tests.kit.pki import Authority
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess
@@ -31,7 +31,7 @@ PAUSE_S = 0.005  # between calls, so that the client adds little load
 
 
 @dataclass
-class Watched:
+class Measurements:
     """The well-behaved client's latencies and failures, and the server's memory use."""
 
     latencies_s: list[float] = field(default_factory=list)
@@ -75,7 +75,7 @@ class Bystander:
         found = self._range(rpc.RangeRequest(key=b"good"), timeout=CALL_TIMEOUT_S)
         assert found.kvs[0].value == value
 
-    def watch(self, watched: Watched, done: threading.Event, least: int = 20) -> None:
+    def watch(self, watched: Measurements, done: threading.Event, least: int = 20) -> None:
         """Make calls and record measurements until ``done`` is set, with a minimum count."""
         number = 0
         while not done.is_set() or number < least:
@@ -101,19 +101,19 @@ class Bystander:
 
 
 @dataclass
-class Result:
+class AttackResult:
     """The measurements of one attack: one row of the table."""
 
     attack: str
-    outcome: Outcome
-    before: Watched
-    during: Watched
+    outcome: AttackOutcome
+    before: Measurements
+    during: Measurements
     rss_after_mb: float
     alive: bool
 
 
 @contextmanager
-def victim(folder: Path, *, tls: bool) -> Iterator[tuple[ServerProcess, Bystander]]:
+def victim_server(folder: Path, *, tls: bool) -> Iterator[tuple[ServerProcess, Bystander]]:
     """Start a single server and its well-behaved client."""
     if tls:
         authority = Authority(folder / "pki")
@@ -135,11 +135,11 @@ def _with_bystander(
         bystander.close()
 
 
-def attacked(
+def run_attack(
     attack: str, server: ServerProcess, bystander: Bystander, seconds: float, calm_s: float
-) -> Result:
+) -> AttackResult:
     """Measure the client alone for ``calm_s``, then during the attack, run as a subprocess."""
-    before, during = Watched(), Watched()
+    before, during = Measurements(), Measurements()
     done = threading.Event()
     timer = threading.Timer(calm_s, done.set)
     timer.start()
@@ -162,8 +162,8 @@ def attacked(
         ended.set()
         client.join()
     time.sleep(SETTLE_S)
-    outcome = Outcome(**json.loads(output))
-    return Result(attack, outcome, before, during, rss_mb(server.pid), server.running)
+    outcome = AttackOutcome(**json.loads(output))
+    return AttackResult(attack, outcome, before, during, rss_mb(server.pid), server.running)
 
 
 def is_under_tls(attack: str) -> bool:

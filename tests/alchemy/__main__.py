@@ -38,13 +38,13 @@ def main(arguments: list[str]) -> int:
         "--asyncio", action="store_true", help="dqlite+aio:// in place of dqlite://"
     )
     parser.add_argument("--part", action="store_true", help="only what takes seconds")
-    told, rest = parser.parse_known_args(arguments)
-    with servers(told.members) as addresses:
+    options, rest = parser.parse_known_args(arguments)
+    with servers(options.members) as addresses:
         hosts = "&".join(f"host={address}" for address in addresses)
-        name = "dqlite+aio" if told.asyncio else "dqlite"
+        name = "dqlite+aio" if options.asyncio else "dqlite"
         url = f"{name}:///alchemy?create=true&{hosts}"
         command = [sys.executable, "-m", "pytest", "-c", str(HERE / "setup.cfg")]
-        tests = HERE / ("part.py" if told.part else "suite.py")
+        tests = HERE / ("part.py" if options.part else "suite.py")
         command += ["--rootdir", str(HERE), str(tests), "--dburi", url, "-q", *rest]
         return subprocess.run(command, check=False, cwd=HERE.parents[1]).returncode
 

@@ -16,7 +16,7 @@ from tests.kit import dialects
 
 dialects.register()
 
-CAN = {
+SUPPORTED = {
     "autocommit", "check_constraint_reflection", "computed_columns",
     "computed_columns_reflect_persisted", "computed_columns_stored", "computed_columns_virtual",
     "create_table_as", "ctes", "ctes_with_update_delete", "ctes_with_values", "date_historic",
@@ -47,13 +47,13 @@ NO_TYPE = "SQLite has no such type"
 NO_DECIMALS = "SQLite's numbers are binary; SQLAlchemy makes decimals of them"
 NO_COMMENTS = "SQLite keeps no comments on tables"
 AS_TEXT = "SQLite keeps dates and times as text, SQLAlchemy's without a time zone"
-BY_PYTHON = "with sqlite3 it is a function in Python, which a server can not call"
-NOT_TOLD = "SQLAlchemy's SQLite dialect does not tell it"
+NEEDS_PYTHON_FUNCTION = "with sqlite3 it is a function in Python, which a server can not call"
+NOT_REFLECTED = "SQLAlchemy's SQLite dialect does not tell it"
 
-CAN_NOT = {
+UNSUPPORTED = {
     "array_type": NO_TYPE,
     "cast_precision_numerics_many_significant_digits": NO_DECIMALS,
-    "column_collation_reflection": NOT_TOLD,
+    "column_collation_reflection": NOT_REFLECTED,
     "comment_reflection": NO_COMMENTS,
     "comment_reflection_full_unicode": NO_COMMENTS,
     "computed_columns_default_persisted": "SQLite computes a column when it is read, unless told",
@@ -87,11 +87,11 @@ CAN_NOT = {
     "parens_in_union_contained_select_wo_limit_offset": NO_SYNTAX,
     "precision_numerics_many_significant_digits": NO_DECIMALS,
     "precision_numerics_retains_significant_digits": NO_DECIMALS,
-    "reflect_indexes_with_ascdesc_as_expression": NOT_TOLD,
-    "reflect_indexes_with_expressions": NOT_TOLD,
+    "reflect_indexes_with_ascdesc_as_expression": NOT_REFLECTED,
+    "reflect_indexes_with_expressions": NOT_REFLECTED,
     "reflect_tables_no_columns": NO_SYNTAX,
-    "regexp_match": BY_PYTHON,
-    "regexp_replace": BY_PYTHON,
+    "regexp_match": NEEDS_PYTHON_FUNCTION,
+    "regexp_replace": NEEDS_PYTHON_FUNCTION,
     "schema_create_delete": NO_SCHEMAS,
     "schemas": NO_SCHEMAS,
     "sequences": NO_SYNTAX,
@@ -108,8 +108,8 @@ CAN_NOT = {
     "temporary_views": NO_TEMPORARY,
     "time_timezone": AS_TEXT,
     "timestamp_microseconds_implicit_bound": AS_TEXT,
-    "unique_constraints_reflect_as_index": NOT_TOLD,
-    "unique_index_reflect_as_unique_constraints": NOT_TOLD,
+    "unique_constraints_reflect_as_index": NOT_REFLECTED,
+    "unique_index_reflect_as_unique_constraints": NOT_REFLECTED,
     "uuid_data_type": NO_TYPE,
     "window_range_non_numeric": "a RANGE of SQLite's is in numbers",
 }
@@ -134,9 +134,9 @@ def _requirement(reason: str) -> property:
     return property(lambda self: exclusions.skip_if(predicate))
 
 
-for name in CAN:
+for name in SUPPORTED:
     setattr(Requirements, name, _requirement(""))
-for name, reason in CAN_NOT.items():
+for name, reason in UNSUPPORTED.items():
     setattr(Requirements, name, _requirement(reason))
 
 

@@ -9,7 +9,7 @@ from dqlite_py.auth.state import AuthState
 from dqlite_py.system.audit import AuditLog
 
 
-class NoUsers:
+class DisabledAuth:
     """The part of `AuthService` that the gate uses with auth off; also its own auth cache."""
 
     is_auth_disabled = True
@@ -26,7 +26,7 @@ class NoUsers:
     state_for_authorizing_change = committed_state
 
 
-def gate_of(replica: Any, election_timeout_s: float) -> AccessGate:
+def gate_without_auth(replica: Any, election_timeout_s: float) -> AccessGate:
     """Return the access gate of a member on which authentication is disabled."""
-    users: Any = NoUsers()
+    users: Any = DisabledAuth()
     return AccessGate(users, replica, election_timeout_s=election_timeout_s)

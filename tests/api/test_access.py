@@ -101,8 +101,8 @@ def every_route() -> dict[str, Route]:
 
 
 def test_each_route_has_the_expected_access_level() -> None:
-    found = {path: route.access for path, route in every_route().items() if path != ALARM}
-    assert found == {f"/{path}": access for access, paths in EXPECTED.items() for path in paths}
+    levels = {path: route.access for path, route in every_route().items() if path != ALARM}
+    assert levels == {f"/{path}": access for access, paths in EXPECTED.items() for path in paths}
 
 
 def test_every_etcd_method_has_a_route() -> None:
@@ -124,7 +124,7 @@ def test_a_route_requires_an_access_level() -> None:
         incomplete("/etcdserverpb.KV/Put", None)
 
 
-class Lagging:
+class LaggingAuth:
     """The auth service of a lagging member, whose stale state has authentication enabled."""
 
     is_auth_disabled = False
@@ -154,17 +154,17 @@ def test_a_lagging_member_allows_anonymous_calls_once_auth_is_disabled(method: s
     async def handler(_request: Any, _call: CallContext) -> str:
         return "done"
 
-    def asked(*, enabled: bool) -> Any:
+    def call_route(*, enabled: bool) -> Any:
         path = f"/etcdserverpb.{method}"
         one = make_route(path, handler, every_route()[path].access)
-        gate: Any = AccessGate(Lagging(enabled=enabled))  # type: ignore[arg-type]
+        gate: Any = AccessGate(LaggingAuth(enabled=enabled))  # type: ignore[arg-type]
         return asyncio.run(
             gate.guard_routes([one])[0].handler(one.request_type(), CallContext({}, None))
         )
 
-    assert asked(enabled=False) == "done"
+    assert call_route(enabled=False) == "done"
     with pytest.raises(UserEmpty):
-        asked(enabled=True)
+        call_route(enabled=True)
 
 
 @pytest.mark.parametrize(
@@ -183,15 +183,15 @@ def test_gate_only_routes_are_denied_on_a_member_unaware_that_auth_is_enabled(
     async def handler(_request: Any, _call: CallContext) -> str:
         return "done"
 
-    def asked(*, enabled: bool) -> Any:
+    def call_route(*, enabled: bool) -> Any:
         one = make_route(f"/{method}", handler, every_route()[f"/{method}"].access)
-        member = Lagging(enabled=enabled)
+        member = LaggingAuth(enabled=enabled)
         member.is_auth_disabled, member.heard = True, AuthState()
         gate: Any = AccessGate(member)  # type: ignore[arg-type]
         return asyncio.run(
             gate.guard_routes([one])[0].handler(one.request_type(), CallContext({}, None))
         )
 
-    assert asked(enabled=False) == "done"
+    assert call_route(enabled=False) == "done"
     with pytest.raises(UserEmpty):
-        asked(enabled=True)
+        call_route(enabled=True)

@@ -10,22 +10,22 @@ from dqlite_py.api.error_codes import Code
 from dqlite_py.api.gateway import METHOD_BY_URL_PATH
 from dqlite_py.api.web import ANY_ORIGIN, WebApp
 from dqlite_py.errors import Compacted, LeaseNotFound, NoLeader, NoSpace
-from tests.api.gateway_site import KEY, Site, with_site
+from tests.api.gateway_site import RANGE_BODY, FakeGateway, run_with_gateway
 from tests.kit.fake_transport import settle
-from tests.kit.web_client import ask, pieces, request
+from tests.kit.web_client import call_handler, chunks_of, request
 
 
 @pytest.mark.parametrize("prefix", ["/v3", "/v3beta"])
 def test_the_response_is_compact_json(prefix: str) -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post(f"{prefix}/kv/range", KEY)
-        assert answer.body == (
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post(f"{prefix}/kv/range", RANGE_BODY)
+        assert response.body == (
             b'{"header":{"revision":"7"},"kvs":[{"key":"Zm9v","value":"dg=="}],"count":"1"}'
         )
-        assert (answer.status, answer.body_bytes) == (200, len(answer.body))
-        assert answer.headers["content-type"] == "application/json"
+        assert (response.status, response.body_bytes) == (200, len(response.body))
+        assert response.headers["content-type"] == "application/json"
 
-    assert with_site(scenario).handled == [("Range", Code.OK)]
+    assert run_with_gateway(scenario).finished_calls == [("Range", Code.OK)]
 
 
 @pytest.mark.parametrize(
@@ -40,70 +40,70 @@ def test_the_response_is_compact_json(prefix: str) -> None:
     ],
 )
 def test_errors_have_etcds_format(error: Exception, status: int, code: int, text: str) -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: FakeGateway) -> None:
         site.error = error
-        answer = await site.post("/v3/kv/range", KEY)
-        assert answer.status == status
-        assert answer.json() == {"error": text, "code": code, "message": text}
-        assert answer.headers["content-type"] == "application/json"
+        response = await site.post("/v3/kv/range", RANGE_BODY)
+        assert response.status == status
+        assert response.json() == {"error": text, "code": code, "message": text}
+        assert response.headers["content-type"] == "application/json"
 
-    site = with_site(scenario)
-    assert site.handled == [("Range", Code(code))]
+    site = run_with_gateway(scenario)
+    assert site.finished_calls == [("Range", Code(code))]
     assert len(site.failures) == (1 if code == 13 else 0)
 
 
 @pytest.mark.parametrize("body", [b"{", b"[]", b'{"key":5}', b'{"key":"\xff"}', b'{"limit":"x"}'])
 def test_a_malformed_body_is_rejected_before_the_call_starts(body: bytes) -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/kv/range", body)
-        assert (answer.status, answer.json()["code"]) == (400, 3)
-        assert answer.json()["message"]
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/kv/range", body)
+        assert (response.status, response.json()["code"]) == (400, 3)
+        assert response.json()["message"]
 
-    assert with_site(scenario).handled == []
+    assert run_with_gateway(scenario).finished_calls == []
 
 
 def test_no_body_is_an_empty_request() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: FakeGateway) -> None:
         assert (await site.post("/v3/kv/range")).status == 200
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 def test_large_requests_are_refused() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: FakeGateway) -> None:
         value = b'{"key":"' + b"AAAA" * 350 + b'"}'  # 1,050 bytes as 1,400 characters of base64
-        answer = await site.post("/v3/kv/range", value)
+        response = await site.post("/v3/kv/range", value)
         text = "grpc: received message larger than max (1053 vs. 1000)"
-        assert (answer.status, answer.json()["message"]) == (429, text)
-        answer = await site.post("/v3/kv/range", pieces(*[b" " * 500] * 5))
-        assert (answer.status, answer.json()["code"]) == (429, 8)
+        assert (response.status, response.json()["message"]) == (429, text)
+        response = await site.post("/v3/kv/range", chunks_of(*[b" " * 500] * 5))
+        assert (response.status, response.json()["code"]) == (429, 8)
 
-    assert with_site(scenario).handled == []
+    assert run_with_gateway(scenario).finished_calls == []
 
 
 def test_unknown_paths_methods_and_services_get_distinct_errors() -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/kv/nothing")
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/kv/nothing")
         error = {"error": "Not Found", "code": 5, "message": "Not Found"}
-        assert (answer.status, answer.json()) == (404, error)
+        assert (response.status, response.json()) == (404, error)
         assert (await site.post("/v3/kv/range/")).status == 404
-        answer = await ask(site.gateway, request("/v3/kv/range", method="GET"))
-        assert (answer.status, answer.json()["code"]) == (501, 12)
-        assert answer.json()["message"] == "Method Not Allowed"
-        answer = await site.post("/v3/auth/enable", b"{}")
+        response = await call_handler(site.gateway, request("/v3/kv/range", method="GET"))
+        assert (response.status, response.json()["code"]) == (501, 12)
+        assert response.json()["message"] == "Method Not Allowed"
+        response = await site.post("/v3/auth/enable", b"{}")
         text = "unknown method AuthEnable for service etcdserverpb.Auth"
-        assert (answer.status, answer.json()["code"]) == (501, 12)
-        assert answer.json()["message"] == text
+        assert (response.status, response.json()["code"]) == (501, 12)
+        assert response.json()["message"] == text
         assert not site.gateway.serves("/v3alpha/kv/range")
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 def test_headers_become_metadata() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: FakeGateway) -> None:
         await site.post(
             "/v3/kv/range",
-            KEY,
+            RANGE_BODY,
             authorization="Bearer token",
             grpc_metadata_hasleader="true",
             grpc_metadata_raw_bin="AAAA",
@@ -118,80 +118,84 @@ def test_headers_become_metadata() -> None:
         }
         assert call.time_to_deadline_s is None
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 @pytest.mark.parametrize(
     ("timeout", "seconds"), [("1H", 3600), ("2M", 120), ("3S", 3), ("4m", 0.004), ("5u", 5e-6)]
 )
 def test_a_timeout_is_the_calls_deadline(timeout: str, seconds: float) -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: FakeGateway) -> None:
         loop = asyncio.get_running_loop()
-        answer = await site.post("/v3/kv/range", b'{"limit":99}', grpc_timeout=timeout)
+        response = await site.post("/v3/kv/range", b'{"limit":99}', grpc_timeout=timeout)
         assert loop.time() == pytest.approx(seconds)
-        assert answer.status == 504
+        assert response.status == 504
         expected = "context deadline exceeded"
-        assert answer.json() == {"error": expected, "code": 4, "message": expected}
+        assert response.json() == {"error": expected, "code": 4, "message": expected}
         assert site.calls[0].time_to_deadline_s == pytest.approx(seconds)
 
-    assert with_site(scenario).handled == [("Range", Code.DEADLINE_EXCEEDED)]
+    assert run_with_gateway(scenario).finished_calls == [("Range", Code.DEADLINE_EXCEEDED)]
 
 
 @pytest.mark.parametrize("timeout", ["", "5", "S", "5x", "-1S", "1.5S", "123456789S", "\u0661S"])
 def test_an_invalid_timeout_is_rejected(timeout: str) -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/kv/range", KEY, grpc_timeout=timeout)
-        assert (answer.status, answer.json()["code"]) == (400, 3)
-        assert answer.json()["message"] == f"invalid grpc-timeout: {timeout}"
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/kv/range", RANGE_BODY, grpc_timeout=timeout)
+        assert (response.status, response.json()["code"]) == (400, 3)
+        assert response.json()["message"] == f"invalid grpc-timeout: {timeout}"
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 def test_a_client_disconnect_cancels_the_call() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: FakeGateway) -> None:
         async with asyncio.TaskGroup() as group:
             task = group.create_task(site.post("/v3/kv/range", b'{"limit":99}'))
             await settle()
-            assert site.waiting == 1
+            assert site.blocked_handlers == 1
             task.cancel()
 
-    assert with_site(scenario).handled == [("Range", Code.CANCELLED)]
+    assert run_with_gateway(scenario).finished_calls == [("Range", Code.CANCELLED)]
 
 
 # --- the gateway inside WebApp --------------------------------------------------------------------
 def test_cors_allows_any_origin_if_configured() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: FakeGateway) -> None:
         app = WebApp({}, site.gateway, ANY_ORIGIN)
-        answer = await ask(app, request("/v3/kv/range", KEY))
-        assert answer.headers["access-control-allow-origin"] == "*"
-        assert answer.headers["access-control-allow-headers"] == (
+        response = await call_handler(app, request("/v3/kv/range", RANGE_BODY))
+        assert response.headers["access-control-allow-origin"] == "*"
+        assert response.headers["access-control-allow-headers"] == (
             "accept, content-type, authorization"
         )
-        before = await ask(app, request("/v3/kv/range", method="OPTIONS"))
+        before = await call_handler(app, request("/v3/kv/range", method="OPTIONS"))
         assert (before.status, before.body) == (200, b"")
         assert before.headers["access-control-allow-methods"] == "POST, GET, OPTIONS, PUT, DELETE"
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 def test_cors_headers_are_omitted_for_other_origins() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: FakeGateway) -> None:
         app = WebApp({}, site.gateway, ("http://a",))
-        own = await ask(app, request("/v3/kv/range", KEY, headers={"origin": "http://a"}))
-        other = await ask(app, request("/v3/kv/range", KEY, headers={"origin": "http://b"}))
+        own = await call_handler(
+            app, request("/v3/kv/range", RANGE_BODY, headers={"origin": "http://a"})
+        )
+        other = await call_handler(
+            app, request("/v3/kv/range", RANGE_BODY, headers={"origin": "http://b"})
+        )
         assert own.headers["access-control-allow-origin"] == "http://a"
         assert "access-control-allow-origin" not in other.headers
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 def test_without_a_gateway_its_paths_do_not_exist() -> None:
-    async def scenario(_site: Site) -> None:
-        answer = await ask(WebApp({}), request("/v3/kv/range", KEY))
-        assert (answer.status, answer.body) == (404, b"404 page not found\n")
-        assert "access-control-allow-origin" not in answer.headers
+    async def scenario(_site: FakeGateway) -> None:
+        response = await call_handler(WebApp({}), request("/v3/kv/range", RANGE_BODY))
+        assert (response.status, response.body) == (404, b"404 page not found\n")
+        assert "access-control-allow-origin" not in response.headers
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 def test_the_path_table_covers_48_methods() -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.api import gateway
-from tests.api.gateway_site import Site
+from tests.api.gateway_site import FakeGateway
 
 KEY_BYTES = 300
 
@@ -25,7 +25,7 @@ KEY_BYTES = 300
     ],
 )
 def test_large_messages_are_converted_off_the_event_loop(
-    monkeypatch: pytest.MonkeyPatch, path: str, limit_bytes: int, aside: bool
+    monkeypatch: pytest.MonkeyPatch, path: str, limit_bytes: int, is_offloaded: bool
 ) -> None:
     threads: list[tuple[str, bool]] = []
 
@@ -43,8 +43,8 @@ def test_large_messages_are_converted_off_the_event_loop(
     body = b'{"key":"%s","ID":1}' % base64.b64encode(bytes(KEY_BYTES))
 
     async def scene() -> None:
-        answer = await Site().post(path, body)
-        assert answer.status == 200
+        response = await FakeGateway().post(path, body)
+        assert response.status == 200
 
     asyncio.run(scene())
-    assert threads == [("from_json", aside), ("to_json", aside)]
+    assert threads == [("from_json", is_offloaded), ("to_json", is_offloaded)]

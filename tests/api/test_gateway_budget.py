@@ -9,44 +9,44 @@ import pytest
 
 from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.web import BodyReadError, WebRequest
-from tests.api.gateway_site import Site
+from tests.api.gateway_site import FakeGateway
 from tests.kit.fake_transport import settle
-from tests.kit.web_client import RecordedAnswer
+from tests.kit.web_client import RecordedResponse
 
 SIZE_BYTES = 200
-BEGUN = b'{"ID":1,"unknown":"' + b"x" * 150
+INCOMPLETE_OBJECT = b'{"ID":1,"unknown":"' + b"x" * 150
 
 
-class Stream:
+class KeepAliveStream:
     """A LeaseKeepAlive stream whose body the test sends chunk by chunk."""
 
-    def __init__(self, site: Site, budget: RequestMemoryBudget) -> None:
-        self._pieces: asyncio.Queue[bytes] = asyncio.Queue()
-        self.answer = RecordedAnswer()
+    def __init__(self, site: FakeGateway, budget: RequestMemoryBudget) -> None:
+        self._queue: asyncio.Queue[bytes] = asyncio.Queue()
+        self.response = RecordedResponse()
         request = WebRequest("POST", "/v3/lease/keepalive", "", {}, self._chunks(), budget=budget)
-        self.task = asyncio.ensure_future(site.gateway(request, self.answer))
+        self.task = asyncio.ensure_future(site.gateway(request, self.response))
 
-    async def say(self, *pieces: bytes) -> None:
+    async def send(self, *pieces: bytes) -> None:
         for piece in pieces:
-            self._pieces.put_nowait(piece)
+            self._queue.put_nowait(piece)
         await settle()
 
     async def _chunks(self) -> AsyncIterator[bytes]:
-        while piece := await self._pieces.get():
+        while piece := await self._queue.get():
             yield piece
 
 
 def test_the_oldest_incomplete_object_is_evicted() -> None:
     async def scene() -> None:
-        site, budget = Site(), RequestMemoryBudget(SIZE_BYTES)
-        idle, busy = Stream(site, budget), Stream(site, budget)
-        await idle.say(BEGUN)
-        assert budget.available_bytes == SIZE_BYTES - len(BEGUN)
-        await busy.say(BEGUN, b'"}', b"")
+        site, budget = FakeGateway(), RequestMemoryBudget(SIZE_BYTES)
+        idle, busy = KeepAliveStream(site, budget), KeepAliveStream(site, budget)
+        await idle.send(INCOMPLETE_OBJECT)
+        assert budget.available_bytes == SIZE_BYTES - len(INCOMPLETE_OBJECT)
+        await busy.send(INCOMPLETE_OBJECT, b'"}', b"")
         await busy.task
-        assert busy.answer.status == 200
+        assert busy.response.status == 200
         assert budget.available_bytes == SIZE_BYTES
-        await idle.say(b'"}')
+        await idle.send(b'"}')
         with pytest.raises(BodyReadError):
             await idle.task
 
@@ -56,12 +56,12 @@ def test_the_oldest_incomplete_object_is_evicted() -> None:
 def test_complete_objects_release_their_budget() -> None:
     async def scene() -> None:
         budget = RequestMemoryBudget(SIZE_BYTES)
-        stream = Stream(Site(), budget)
+        stream = KeepAliveStream(FakeGateway(), budget)
         for _ in range(20):
-            await stream.say(b'{"ID":1}{"ID":2', b"}")
+            await stream.send(b'{"ID":1}{"ID":2', b"}")
         assert budget.available_bytes == SIZE_BYTES
-        await stream.say(b"")
+        await stream.send(b"")
         await stream.task
-        assert len(stream.answer.body.splitlines()) == 40
+        assert len(stream.response.body.splitlines()) == 40
 
     asyncio.run(scene())

@@ -9,28 +9,28 @@ import pytest
 
 from dqlite_py.api.error_codes import Code
 from dqlite_py.http.web import BodyReadError
-from tests.api.gateway_site import Site, with_site
+from tests.api.gateway_site import FakeGateway, run_with_gateway
 from tests.kit.fake_transport import settle
-from tests.kit.web_client import RecordedAnswer, pieces, request
+from tests.kit.web_client import RecordedResponse, chunks_of, request
 
 
 def test_a_stream_sends_one_line_per_response() -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/lease/keepalive", pieces(b'{"ID":5}{"I', b'D":"7"}'))
-        assert answer.body == (
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/lease/keepalive", chunks_of(b'{"ID":5}{"I', b'D":"7"}'))
+        assert response.body == (
             b'{"result":{"ID":"5","TTL":"10"}}\n{"result":{"ID":"7","TTL":"10"}}\n'
         )
-        assert (answer.status, answer.body_bytes) == (200, None)
+        assert (response.status, response.body_bytes) == (200, None)
 
-    assert with_site(scenario).handled == [("LeaseKeepAlive", Code.OK)]
+    assert run_with_gateway(scenario).finished_calls == [("LeaseKeepAlive", Code.OK)]
 
 
 def test_a_stream_without_requests_is_empty() -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/lease/keepalive")
-        assert (answer.status, answer.body) == (200, b"")
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/lease/keepalive")
+        assert (response.status, response.body) == (200, b"")
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 def test_a_response_is_sent_before_the_next_request_arrives() -> None:
@@ -41,47 +41,47 @@ def test_a_response_is_sent_before_the_next_request_arrives() -> None:
         await more.wait()
         yield b'{"ID":2}'
 
-    async def scenario(site: Site) -> None:
-        answer = RecordedAnswer()
-        asked = request("/v3/lease/keepalive", slowly())
+    async def scenario(site: FakeGateway) -> None:
+        response = RecordedResponse()
+        http_request = request("/v3/lease/keepalive", slowly())
         async with asyncio.TaskGroup() as group:
-            group.create_task(site.gateway(asked, answer))
-            await answer.next()
+            group.create_task(site.gateway(http_request, response))
+            await response.next()
             await settle()
-            assert [line["result"]["ID"] for line in answer.lines()] == ["1"]
+            assert [line["result"]["ID"] for line in response.lines()] == ["1"]
             more.set()
-        assert [line["result"]["ID"] for line in answer.lines()] == ["1", "2"]
+        assert [line["result"]["ID"] for line in response.lines()] == ["1", "2"]
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 def test_a_watch_outlives_its_requests_until_the_client_disconnects() -> None:
-    async def scenario(site: Site) -> None:
-        answer = RecordedAnswer()
-        asked = request("/v3/watch", b'{"create_request":{"watch_id":3}}')
+    async def scenario(site: FakeGateway) -> None:
+        response = RecordedResponse()
+        http_request = request("/v3/watch", b'{"create_request":{"watch_id":3}}')
         async with asyncio.TaskGroup() as group:
-            task = group.create_task(site.gateway(asked, answer))
+            task = group.create_task(site.gateway(http_request, response))
             await asyncio.sleep(1000.0)
-            assert answer.lines() == [{"result": {"watch_id": "3", "created": True}}]
+            assert response.lines() == [{"result": {"watch_id": "3", "created": True}}]
             task.cancel()
 
-    assert with_site(scenario).handled == [("Watch", Code.CANCELLED)]
+    assert run_with_gateway(scenario).finished_calls == [("Watch", Code.CANCELLED)]
 
 
 def test_an_error_before_the_first_message_sets_the_http_status() -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/lease/keepalive", b'{"ID":13}')
-        assert (answer.status, answer.json()["code"]) == (404, 5)
-        assert answer.json()["error"]["code"] == 5
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/lease/keepalive", b'{"ID":13}')
+        assert (response.status, response.json()["code"]) == (404, 5)
+        assert response.json()["error"]["code"] == 5
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 def test_an_error_after_messages_is_the_last_line() -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/lease/keepalive", b'{"ID":5}{"ID":13}{"ID":6}')
-        assert answer.status == 200
-        assert answer.lines()[1:] == [
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/lease/keepalive", b'{"ID":5}{"ID":13}{"ID":6}')
+        assert response.status == 200
+        assert response.lines()[1:] == [
             {
                 "error": {
                     "grpc_code": 5,
@@ -93,38 +93,38 @@ def test_an_error_after_messages_is_the_last_line() -> None:
             }
         ]
 
-    assert with_site(scenario).handled == [("LeaseKeepAlive", Code.NOT_FOUND)]
+    assert run_with_gateway(scenario).finished_calls == [("LeaseKeepAlive", Code.NOT_FOUND)]
 
 
 def test_a_deadline_ends_a_stream_with_an_error() -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/watch", b'{"create_request":{}}', grpc_timeout="300m")
-        created, error = answer.lines()
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/watch", b'{"create_request":{}}', grpc_timeout="300m")
+        created, error = response.lines()
         assert created["result"]["created"]
         assert error["error"]["message"] == "context deadline exceeded"
         assert (error["error"]["grpc_code"], error["error"]["http_code"]) == (4, 504)
 
-    with_site(scenario)
+    run_with_gateway(scenario)
 
 
 @pytest.mark.parametrize("body", [b"x", b"[]", b'{"ID":true}', b"{"])
 def test_a_malformed_first_request_is_rejected_before_the_call_starts(body: bytes) -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/lease/keepalive", body)
-        assert (answer.status, answer.json()["code"]) == (400, 3)
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/lease/keepalive", body)
+        assert (response.status, response.json()["code"]) == (400, 3)
 
-    assert with_site(scenario).handled == []
+    assert run_with_gateway(scenario).finished_calls == []
 
 
 @pytest.mark.parametrize("rest", [b"x", b'{"ID":true}', b"{"])
 def test_a_malformed_later_request_ends_the_stream_with_an_error(rest: bytes) -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/lease/keepalive", b'{"ID":5}' + rest)
-        result, error = answer.lines()
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/lease/keepalive", b'{"ID":5}' + rest)
+        result, error = response.lines()
         assert result["result"]["ID"] == "5"
         assert error["error"]["grpc_code"] == 3
 
-    assert with_site(scenario).handled == [("LeaseKeepAlive", Code.INVALID_ARGUMENT)]
+    assert run_with_gateway(scenario).finished_calls == [("LeaseKeepAlive", Code.INVALID_ARGUMENT)]
 
 
 def test_a_broken_body_propagates_to_the_http_server() -> None:
@@ -132,21 +132,21 @@ def test_a_broken_body_propagates_to_the_http_server() -> None:
         yield b'{"ID":5}'
         raise BodyReadError(400, "bad chunk")
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: FakeGateway) -> None:
         for path in ("/v3/lease/keepalive", "/v3/kv/range"):
             with pytest.raises(BodyReadError):
                 await site.post(path, broken())
 
-    assert with_site(scenario).failures == []
+    assert run_with_gateway(scenario).failures == []
 
 
 def test_a_server_stream_takes_one_request() -> None:
-    async def scenario(site: Site) -> None:
-        answer = await site.post("/v3/maintenance/snapshot", b"{}")
-        assert answer.lines() == [
+    async def scenario(site: FakeGateway) -> None:
+        response = await site.post("/v3/maintenance/snapshot", b"{}")
+        assert response.lines() == [
             {"result": {"remaining_bytes": "2", "blob": "eA=="}},
             {"result": {"remaining_bytes": "1", "blob": "eA=="}},
             {"result": {"blob": "eA=="}},
         ]
 
-    with_site(scenario)
+    run_with_gateway(scenario)

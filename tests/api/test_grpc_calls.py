@@ -31,7 +31,7 @@ from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.pb import health_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.sqlite.supervisor import OutOfMemory
-from tests.api.no_users import gate_of
+from tests.api.no_users import gate_without_auth
 from tests.kit.fake_replica import FakeReplica
 
 TIMEOUT_S = 10.0
@@ -44,7 +44,7 @@ async def no_pages(request: WebRequest, response: WebResponse) -> None:
     raise AssertionError(request.path)
 
 
-class Services:
+class FakeServices:
     """Fake KV, Lease and Maintenance services, which raise ``outcome`` if it is set."""
 
     revision = 5
@@ -130,11 +130,11 @@ class Services:
         return rpc.LeaseLeasesResponse(header=self._header())
 
 
-class Served:
+class RunningServer:
     """One running server and a client channel to it."""
 
     def __init__(self) -> None:
-        self.services = Services()
+        self.services = FakeServices()
         self.replica = FakeReplica()
         self.failures: list[tuple[str, str]] = []
         self.calls: CallDispatcher
@@ -186,12 +186,14 @@ class Served:
         return method(timeout=TIMEOUT_S, **kwargs)
 
 
-def served(scenario: Callable[[Served], Awaitable[None]]) -> None:
+def run_with_server(scenario: Callable[[RunningServer], Awaitable[None]]) -> None:
     """Run ``scenario`` against a server on a loopback port of its own."""
 
     async def main() -> None:
-        world = Served()
-        routes = routes_by_path(gate_of(world.replica, 0.005).guard_routes(world.routes()))
+        world = RunningServer()
+        routes = routes_by_path(
+            gate_without_auth(world.replica, 0.005).guard_routes(world.routes())
+        )
         calls = CallDispatcher(
             routes.values(), lambda path, error: world.failures.append((path, repr(error)))
         )
@@ -212,14 +214,14 @@ PUT = ("/etcdserverpb.KV/Put", rpc.PutRequest(key=b"k"), rpc.PutResponse)
 RANGE = ("/etcdserverpb.KV/Range", rpc.RangeRequest(key=b"abc"), rpc.RangeResponse)
 
 
-async def refused(call: Awaitable[Any]) -> tuple[str, str]:
+async def grpc_error_of(call: Awaitable[Any]) -> tuple[str, str]:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
     return caught.value.code().name, caught.value.details() or ""
 
 
 def test_response_headers_carry_the_ids_and_term_of_the_member() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         response = await world.call(*RANGE)
         assert response.count == 3
         assert response.header == rpc.ResponseHeader(
@@ -228,86 +230,86 @@ def test_response_headers_carry_the_ids_and_term_of_the_member() -> None:
         assert world.calls.finished_count(["/etcdserverpb.KV/Range"], list(Code)) == 1
         assert world.calls.finished_count(["/etcdserverpb.KV/Range"], [Code.OK]) == 1
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_a_large_response_arrives_intact() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         request = rpc.RangeRequest(key=b"a", range_end=b"b")
         for compression in (grpc.Compression.NoCompression, grpc.Compression.Gzip):
             response = await world.call(RANGE[0], request, RANGE[2], compression=compression)
             assert (response.count, list(response.kvs)) == (len(LARGE), LARGE)
             assert (response.header.revision, response.header.member_id) == (5, 11)
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_every_error_of_the_table_arrives_with_its_code_and_text() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         for cls, (code, text) in STATUS_BY_ERROR.items():
             world.services.outcome = cls(**dict.fromkeys(cls.FIELDS, "secret"))
-            assert await refused(world.call(*PUT)) == (code.name, text)
+            assert await grpc_error_of(world.call(*PUT)) == (code.name, text)
         assert world.failures == []
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_an_unknown_error_is_internal_hides_its_details_and_is_reported_once() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         world.services.outcome = ValueError("secret")
-        assert await refused(world.call(*PUT)) == ("INTERNAL", "internal error")
+        assert await grpc_error_of(world.call(*PUT)) == ("INTERNAL", "internal error")
         assert world.failures == [("/etcdserverpb.KV/Put", "ValueError('secret')")]
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_methods_that_are_not_in_the_table_are_unimplemented() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         call = world.call(
             "/etcdserverpb.Auth/AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse
         )
-        assert (await refused(call))[0] == "UNIMPLEMENTED"
+        assert (await grpc_error_of(call))[0] == "UNIMPLEMENTED"
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_requests_up_to_two_mebibytes_are_received_and_larger_ones_are_not() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         fits = rpc.PutRequest(key=b"k", value=bytes(2 * 1024 * 1024 - 100))
         await world.call(PUT[0], fits, PUT[2])
         too_large = rpc.PutRequest(key=b"k", value=bytes(2 * 1024 * 1024))
-        code, _ = await refused(world.call(PUT[0], too_large, PUT[2]))
+        code, _ = await grpc_error_of(world.call(PUT[0], too_large, PUT[2]))
         assert code == "RESOURCE_EXHAUSTED"
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_hasleader_fails_immediately_without_a_leader() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         world.replica.leader_id = 0
         call = world.call(*RANGE, metadata=(("hasleader", "true"),))
-        assert await refused(call) == ("UNAVAILABLE", "etcdserver: no leader")
+        assert await grpc_error_of(call) == ("UNAVAILABLE", "etcdserver: no leader")
         assert (await world.call(*RANGE)).count == 3
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_an_open_stream_with_hasleader_ends_after_three_leaderless_timeouts() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         path = "/etcdserverpb.Watch/Watch"
         stream = world.stream(path, rpc.WatchResponse, metadata=(("hasleader", "true"),))
         await stream.write(rpc.WatchRequest())
         assert (await stream.read()).created
         world.replica.leader_id = 0
-        assert await refused(stream.read()) == ("UNAVAILABLE", "etcdserver: no leader")
+        assert await grpc_error_of(stream.read()) == ("UNAVAILABLE", "etcdserver: no leader")
         assert world.calls.finished_count([path], list(Code)) == 1
         assert world.calls.finished_count([path], [Code.UNAVAILABLE]) == 1
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_a_cancelled_stream_cancels_its_handler() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         stream = world.stream("/etcdserverpb.Watch/Watch", rpc.WatchResponse)
         await stream.write(rpc.WatchRequest())
         await stream.read()
@@ -315,17 +317,17 @@ def test_a_cancelled_stream_cancels_its_handler() -> None:
         async with asyncio.timeout(TIMEOUT_S):
             await world.cancelled.wait()
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_a_learner_serves_status_and_serializable_range_only() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         world.replica.is_leader, world.replica.is_learner = False, True
         refusal = ("FAILED_PRECONDITION", "etcdserver: rpc not supported for learner")
-        assert await refused(world.call(*RANGE)) == refusal
-        assert await refused(world.call(*PUT)) == refusal
+        assert await grpc_error_of(world.call(*RANGE)) == refusal
+        assert await grpc_error_of(world.call(*PUT)) == refusal
         stream = world.stream("/etcdserverpb.Watch/Watch", rpc.WatchResponse)
-        assert await refused(stream.read()) == refusal
+        assert await grpc_error_of(stream.read()) == refusal
         local = rpc.RangeRequest(key=b"abc", serializable=True)
         assert (await world.call(RANGE[0], local, RANGE[2])).count == 3
         status = await world.call(
@@ -333,11 +335,11 @@ def test_a_learner_serves_status_and_serializable_range_only() -> None:
         )
         assert status.isLearner
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_keepalives_get_responses_until_an_error_ends_the_stream() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         stream = world.stream("/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveResponse)
         for lease_id in (4, 5):
             await stream.write(rpc.LeaseKeepAliveRequest(ID=lease_id))
@@ -345,39 +347,39 @@ def test_keepalives_get_responses_until_an_error_ends_the_stream() -> None:
             assert (answer.ID, answer.TTL, answer.header.member_id) == (lease_id, 9, 11)
         world.services.outcome = LeaseNotFound()
         await stream.write(rpc.LeaseKeepAliveRequest(ID=6))
-        assert await refused(stream.read()) == (
+        assert await grpc_error_of(stream.read()) == (
             "NOT_FOUND",
             "etcdserver: requested lease not found",
         )
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 @pytest.mark.parametrize("url", ["", "127.0.0.1:1", "http://x", "ftp://x:1", "http://x:1/y"])
 def test_members_with_unusable_peer_urls_are_refused(url: str) -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         request = rpc.MemberAddRequest(peerURLs=[url] if url else [])
         call = world.call("/etcdserverpb.Cluster/MemberAdd", request, rpc.MemberAddResponse)
-        assert await refused(call) == (
+        assert await grpc_error_of(call) == (
             "INVALID_ARGUMENT",
             "etcdserver: given member URLs are invalid",
         )
         assert world.replica.calls == []
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_member_update_reports_an_unknown_member_before_invalid_urls() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         path = "/etcdserverpb.Cluster/MemberUpdate"
         call = world.call(path, rpc.MemberUpdateRequest(ID=99), rpc.MemberUpdateResponse)
-        assert await refused(call) == ("NOT_FOUND", "etcdserver: member not found")
+        assert await grpc_error_of(call) == ("NOT_FOUND", "etcdserver: member not found")
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_a_member_is_added_as_learner_and_listed_linearizably() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         request = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:2390"], isLearner=True)
         added = await world.call("/etcdserverpb.Cluster/MemberAdd", request, rpc.MemberAddResponse)
         assert (added.member.ID, added.member.isLearner, added.header.revision) == (12, True, 0)
@@ -389,18 +391,18 @@ def test_a_member_is_added_as_learner_and_listed_linearizably() -> None:
         assert listed.members == added.members
         assert world.replica.calls[-1] == ("barrier",)
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_health_is_serving() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         path, answer = "/grpc.health.v1.Health/Check", health_pb2.HealthCheckResponse
         response = await world.call(path, health_pb2.HealthCheckRequest(), answer)
         assert response.status == health_pb2.HealthCheckResponse.SERVING
         unknown = world.call(path, health_pb2.HealthCheckRequest(service="x"), answer)
-        assert await refused(unknown) == ("NOT_FOUND", "unknown service")
+        assert await grpc_error_of(unknown) == ("NOT_FOUND", "unknown service")
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_a_second_server_on_the_same_port_is_refused_in_one_line() -> None:

@@ -23,7 +23,7 @@ from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.server.ports import LazySqlHttpHandler
 from tests.kit.fake_replica import FakeReplica
-from tests.kit.web_client import RecordedAnswer, request
+from tests.kit.web_client import RecordedResponse, request
 
 TIMEOUT_S = 5.0
 
@@ -35,7 +35,7 @@ class Store:
         self.alarms: frozenset[tuple[int, int]] = frozenset()
 
 
-class Site:
+class PageServer:
     """One running HTTP server."""
 
     def __init__(self, tasks: asyncio.TaskGroup) -> None:
@@ -73,10 +73,10 @@ class Site:
         return int(first.split()[1]), headers, body
 
 
-def serving(scenario: Callable[[Site], Awaitable[None]]) -> None:
+def run_with_server(scenario: Callable[[PageServer], Awaitable[None]]) -> None:
     async def main() -> None:
         async with asyncio.TaskGroup() as tasks:
-            site = Site(tasks)
+            site = PageServer(tasks)
             [site.port] = await site.server.start(["127.0.0.1:0"], tasks)
             await scenario(site)
             await site.server.stop()
@@ -85,28 +85,28 @@ def serving(scenario: Callable[[Site], Awaitable[None]]) -> None:
 
 
 def test_a_member_with_a_leader_is_healthy() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         status, headers, body = await site.get("/health")
         assert (status, body) == (200, b'{"health":"true","reason":""}')
         assert headers["content-type"] == "application/json"
         assert site.replica.calls == [("barrier",)]
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_without_a_leader_only_the_local_check_is_healthy() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         site.replica.leader_id = 0
         status, _, body = await site.get("/health")
         assert (status, body) == (503, b'{"health":"false","reason":"RAFT NO LEADER"}')
         status, _, body = await site.get("/health?serializable=true")
         assert (status, json.loads(body)["health"]) == (200, "true")
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_a_failed_linearizable_read_is_reported_with_its_reason() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         site.replica.barrier_error = LeaderChanged()
         status, _, body = await site.get("/health")
         assert status == 503
@@ -116,11 +116,11 @@ def test_a_failed_linearizable_read_is_reported_with_its_reason() -> None:
         assert b"[-]linearizable_read failed: etcdserver: leader changed" in body
         assert (await site.get("/livez"))[::2] == (200, b"ok\n")
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_each_check_has_its_own_path() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         site.replica.barrier_error = LeaderChanged()
         assert (await site.get("/readyz/serializable_read"))[::2] == (200, b"ok\n")
         status, _, body = await site.get("/readyz/linearizable_read")
@@ -130,11 +130,11 @@ def test_each_check_has_its_own_path() -> None:
         assert (await site.get("/readyz?exclude=linearizable_read&exclude=unknown"))[0] == 200
         assert (await site.get("/readyz?noleader"))[0] == 200
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_verbose_lists_the_checks_that_ran() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         _, headers, body = await site.get("/readyz?verbose&exclude=data_corruption")
         assert body.decode().splitlines() == [
             "[+]serializable_read ok",
@@ -146,22 +146,22 @@ def test_verbose_lists_the_checks_that_ran() -> None:
         _, _, body = await site.get("/livez/serializable_read?verbose")
         assert body == b"[+]serializable_read ok\nok\n"
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_a_learner_is_alive_but_not_ready() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         site.replica.is_learner = True
         assert (await site.get("/livez"))[0] == 200
         status, _, body = await site.get("/readyz")
         assert status == 503
         assert b"[-]non_learner failed: not supported for learner\n" in body
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_an_alarm_fails_the_health_check_unless_excluded() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         site.store.alarms = frozenset({(11, rpc.NOSPACE)})
         status, _, body = await site.get("/health")
         assert (status, json.loads(body)["reason"]) == (503, "ALARM NOSPACE")
@@ -172,18 +172,18 @@ def test_an_alarm_fails_the_health_check_unless_excluded() -> None:
         assert status == 200
         assert body.splitlines()[-1] == b"ok"
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_versions_are_plain_numbers() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         _, _, body = await site.get("/version")
         versions = json.loads(body)
         assert set(versions) == {"etcdserver", "etcdcluster", "storage"}
         for version in versions.values():
             assert len([int(part) for part in version.split(".")]) == 3
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def unknown() -> float:
@@ -191,7 +191,7 @@ def unknown() -> float:
 
 
 def test_the_metrics_page_shows_bound_series_and_call_counts() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         fsyncs = Histogram()
         fsyncs.observe(0.003)
         site.metrics.register(etcd_server_has_leader=lambda: True)
@@ -216,31 +216,31 @@ def test_the_metrics_page_shows_bound_series_and_call_counts() -> None:
         assert not any("etcd_mvcc_db_total_size" in line for line in lines)
         assert not any("_created" in line for line in lines)
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_unknown_paths_methods_and_bad_requests_are_refused() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         assert (await site.get("/nothing"))[0] == 404
         assert (await site.get("/health", "POST"))[0] == 405
         assert (await site.exchange(b"nonsense\r\n\r\n")).startswith(b"HTTP/1.1 400")
         endless = b"GET /health HTTP/1.1\r\nhost: x\r\nx: " + b"a" * 20_000
         assert (await site.exchange(endless)).startswith(b"HTTP/1.1 431")
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_a_failing_page_is_reported_but_hides_its_error_from_the_client() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         status, _, body = await site.get("/broken")
         assert (status, body) == (500, b"internal error\n")
         assert site.failures == [("/broken", "ValueError('secret')")]
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_one_connection_carries_several_requests_and_head_has_no_body() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: PageServer) -> None:
         first = b"HEAD /version HTTP/1.1\r\nhost: x\r\n\r\n"
         last = b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
         answer = await site.exchange(first + last)
@@ -248,18 +248,18 @@ def test_one_connection_carries_several_requests_and_head_has_no_body() -> None:
         assert b"etcdserver" not in answer
         assert answer.endswith(b"ok\n")
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_a_taken_port_is_refused_in_one_line() -> None:
-    async def scenario(site: Site) -> None:
-        other = Site(site.tasks)
+    async def scenario(site: PageServer) -> None:
+        other = PageServer(site.tasks)
         with pytest.raises(StartRefused) as caught:
             await other.server.start([f"127.0.0.1:{site.port}"], site.tasks)
         assert str(site.port) in caught.value.reason
         assert "\n" not in caught.value.reason
 
-    serving(scenario)
+    run_with_server(scenario)
 
 
 def test_sql_over_http_returns_503_if_its_modules_were_replaced(
@@ -270,7 +270,7 @@ def test_sql_over_http_returns_503_if_its_modules_were_replaced(
     )  # makes the import fail
     pages = LazySqlHttpHandler({}, Mock(), Mock(), 1000)
     with pytest.raises(BodyReadError) as refused:
-        asyncio.run(pages(request("/db/execute"), RecordedAnswer()))
+        asyncio.run(pages(request("/db/execute"), RecordedResponse()))
     assert refused.value.status == 503
     assert "dqlite_py.api.sql_http.handler" in refused.value.reason
     assert "restart" in refused.value.reason

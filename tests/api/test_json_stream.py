@@ -11,8 +11,8 @@ from dqlite_py.api.json_messages import JsonObjectSplitter
 from dqlite_py.errors import MalformedJson
 
 
-def split(*data: bytes, most_bytes: int = 1000) -> list[str]:
-    splitter = JsonObjectSplitter(most_bytes)
+def split(*data: bytes, max_bytes: int = 1000) -> list[str]:
+    splitter = JsonObjectSplitter(max_bytes)
     result = [text for piece in data for text in splitter.feed(piece)]
     splitter.finish()
     return result
@@ -57,12 +57,12 @@ def test_input_that_is_not_a_sequence_of_objects_is_rejected(data: bytes) -> Non
 @pytest.mark.parametrize("data", [b'{"a":"' + b"x" * 100, b'{"a":"' + b"x" * 100 + b'"}'])
 def test_an_oversized_object_is_rejected(data: bytes) -> None:
     with pytest.raises(MalformedJson) as caught:
-        split(data, most_bytes=100)
+        split(data, max_bytes=100)
     assert "100 bytes" in caught.value.reason
 
 
 def test_the_size_limit_applies_to_each_object_separately() -> None:
-    assert len(split(b"{}" * 1000, most_bytes=10)) == 1000
+    assert len(split(b"{}" * 1000, max_bytes=10)) == 1000
 
 
 @pytest.mark.parametrize("seed", range(50))

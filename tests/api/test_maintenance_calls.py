@@ -15,13 +15,13 @@ from dqlite_py.api.routes import CallContext
 from dqlite_py.errors import NotRead, RequestTimeout
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import DatabaseCopy
-from tests.api.test_grpc_calls import Served, refused, served
+from tests.api.test_grpc_calls import RunningServer, grpc_error_of, run_with_server
 from tests.kit.fake_replica import FakeReplica
 from tests.kit.loop import run_virtual
 
 
 def test_status_names_alarms_and_a_missing_leader() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         world.replica.leader_id = 0
         status = await world.call(
             "/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse
@@ -32,35 +32,38 @@ def test_status_names_alarms_and_a_missing_leader() -> None:
         assert status.dbSizeQuota == 2**31
         assert status.downgradeInfo == rpc.DowngradeInfo(enabled=True, targetVersion="3.5.0")
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_only_the_leader_moves_leadership() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         path = "/etcdserverpb.Maintenance/MoveLeader"
         request = rpc.MoveLeaderRequest(targetID=12)
-        answer = await world.call(path, request, rpc.MoveLeaderResponse)
-        assert not answer.HasField("header")
+        response = await world.call(path, request, rpc.MoveLeaderResponse)
+        assert not response.HasField("header")
         world.replica.leader_id = 12
-        refusal = await refused(world.call(path, request, rpc.MoveLeaderResponse))
+        refusal = await grpc_error_of(world.call(path, request, rpc.MoveLeaderResponse))
         assert refusal == ("FAILED_PRECONDITION", "etcdserver: not leader")
         assert world.replica.calls == [("barrier",), ("transfer", 12)]
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_move_leader_requires_a_target() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         path = "/etcdserverpb.Maintenance/MoveLeader"
         call = world.call(path, rpc.MoveLeaderRequest(), rpc.MoveLeaderResponse)
-        assert await refused(call) == ("FAILED_PRECONDITION", "etcdserver: bad leader transferee")
+        assert await grpc_error_of(call) == (
+            "FAILED_PRECONDITION",
+            "etcdserver: bad leader transferee",
+        )
         assert world.replica.calls == []
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_a_transfer_timeout_has_etcds_message() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         async def too_slow(_target_id: int) -> None:
             raise RequestTimeout
 
@@ -68,32 +71,38 @@ def test_a_transfer_timeout_has_etcds_message() -> None:
         request = rpc.MoveLeaderRequest(targetID=12)
         call = world.call("/etcdserverpb.Maintenance/MoveLeader", request, rpc.MoveLeaderResponse)
         text = "etcdserver: request timed out, leader transfer took too long"
-        assert await refused(call) == ("UNKNOWN", text)
+        assert await grpc_error_of(call) == ("UNKNOWN", text)
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_maintenance_responses_have_the_same_headers_as_etcds() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         path = "/etcdserverpb.Maintenance/"
-        answer = await world.call(path + "Hash", rpc.HashRequest(), rpc.HashResponse)
-        assert (answer.hash, answer.header.revision, answer.header.member_id) == (2, 5, 11)
-        answer = await world.call(path + "Downgrade", rpc.DowngradeRequest(), rpc.DowngradeResponse)
-        assert (answer.version, answer.header.revision, answer.header.raft_term) == ("3.6", 5, 3)
-        answer = await world.call(
+        response = await world.call(path + "Hash", rpc.HashRequest(), rpc.HashResponse)
+        assert (response.hash, response.header.revision, response.header.member_id) == (2, 5, 11)
+        response = await world.call(
+            path + "Downgrade", rpc.DowngradeRequest(), rpc.DowngradeResponse
+        )
+        assert (response.version, response.header.revision, response.header.raft_term) == (
+            "3.6",
+            5,
+            3,
+        )
+        response = await world.call(
             path + "Defragment", rpc.DefragmentRequest(), rpc.DefragmentResponse
         )
-        assert not answer.HasField("header")
+        assert not response.HasField("header")
 
-    served(scenario)
+    run_with_server(scenario)
 
 
-class Copies:
+class FakeCopies:
     """Fake database copies of ``image`` that are read in chunks; counts the open ones."""
 
-    def __init__(self, image: bytes, piece_bytes: int) -> None:
+    def __init__(self, image: bytes, chunk_bytes: int) -> None:
         self.image = image
-        self.piece_bytes = piece_bytes
+        self.chunk_bytes = chunk_bytes
         self.open = 0
 
     async def copy(self) -> DatabaseCopy:
@@ -102,59 +111,59 @@ class Copies:
         return DatabaseCopy(7, len(self.image), digest, self.read, self.close)
 
     async def read(self, offset: int) -> bytes:
-        return self.image[offset : offset + self.piece_bytes]
+        return self.image[offset : offset + self.chunk_bytes]
 
     def close(self) -> None:
         self.open -= 1
 
 
-async def snapshot(world: Served) -> AsyncIterator[rpc.SnapshotResponse]:
+async def snapshot(world: RunningServer) -> AsyncIterator[rpc.SnapshotResponse]:
     call = world.channel.unary_stream(
         "/etcdserverpb.Maintenance/Snapshot",
         request_serializer=lambda message: message.SerializeToString(),
         response_deserializer=rpc.SnapshotResponse.FromString,
     )
-    async for piece in call(rpc.SnapshotRequest(), timeout=10.0):
-        yield piece
+    async for chunk in call(rpc.SnapshotRequest(), timeout=10.0):
+        yield chunk
 
 
 def test_a_snapshot_is_the_file_in_chunks_followed_by_its_digest() -> None:
-    async def scenario(world: Served) -> None:
+    async def scenario(world: RunningServer) -> None:
         image = bytes(range(256)) * 16 * 41  # 41 pages: not a multiple of the chunk size
-        copies = Copies(image, 64 * 1024)
+        copies = FakeCopies(image, 64 * 1024)
         world.replica.copy_primary = copies.copy  # type: ignore[attr-defined]
-        pieces = [piece async for piece in snapshot(world)]
-        *blobs, digest = (piece.blob for piece in pieces)
+        chunks = [chunk async for chunk in snapshot(world)]
+        *blobs, digest = (chunk.blob for chunk in chunks)
         assert b"".join(blobs) == image
         assert digest == hashlib.sha256(image).digest()
         assert max(map(len, blobs)) == 32 * 1024
         left = [len(image) - sum(map(len, blobs[: n + 1])) for n in range(len(blobs))]
-        assert [piece.remaining_bytes for piece in pieces] == [*left, 0]
-        assert {piece.version for piece in pieces} == {"3.6.0"}
-        assert not any(piece.HasField("header") for piece in pieces)
+        assert [chunk.remaining_bytes for chunk in chunks] == [*left, 0]
+        assert {chunk.version for chunk in chunks} == {"3.6.0"}
+        assert not any(chunk.HasField("header") for chunk in chunks)
         assert copies.open == 0
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_a_disconnect_during_a_snapshot_releases_the_copy() -> None:
-    async def scenario(world: Served) -> None:
-        copies = Copies(bytes(8 << 20), 1 << 20)
+    async def scenario(world: RunningServer) -> None:
+        copies = FakeCopies(bytes(8 << 20), 1 << 20)
         world.replica.copy_primary = copies.copy  # type: ignore[attr-defined]
-        pieces = snapshot(world)
-        await anext(pieces)
+        chunks = snapshot(world)
+        await anext(chunks)
         assert copies.open == 1
-        await pieces.aclose()
+        await chunks.aclose()
         await world.channel.close()
         while copies.open:
             await asyncio.sleep(0.01)
 
-    served(scenario)
+    run_with_server(scenario)
 
 
 def test_a_stalled_snapshot_is_aborted_and_releases_the_copy() -> None:
     async def main() -> None:
-        replica, copies = FakeReplica(), Copies(bytes(1 << 20), 1 << 20)
+        replica, copies = FakeReplica(), FakeCopies(bytes(1 << 20), 1 << 20)
         replica.copy_primary = copies.copy  # type: ignore[attr-defined]
         headers = HeaderFiller(replica)  # type: ignore[arg-type]
         services: Any = None
@@ -169,8 +178,8 @@ def test_a_stalled_snapshot_is_aborted_and_releases_the_copy() -> None:
         snapshot = next(route for route in listed if route.path.endswith("/Snapshot"))
         taken: list[rpc.SnapshotResponse] = []
 
-        async def slow(piece: rpc.SnapshotResponse) -> None:
-            taken.append(piece)
+        async def slow(chunk: rpc.SnapshotResponse) -> None:
+            taken.append(chunk)
             await asyncio.sleep(59.0 if len(taken) < 5 else 61.0)
 
         with pytest.raises(NotRead):

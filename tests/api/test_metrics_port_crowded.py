@@ -20,7 +20,7 @@ async def healthy(_query: QueryParams) -> PageResponse:
     return PageResponse(b"well")
 
 
-async def asked(port: int, text: bytes) -> tuple[bytes, asyncio.StreamWriter]:
+async def connect_and_send(port: int, text: bytes) -> tuple[bytes, asyncio.StreamWriter]:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(text)
     return (await reader.readuntil(b"well") if text == REQUEST else b""), writer
@@ -35,9 +35,9 @@ def test_a_probe_evicts_an_idle_connection(
         server = HttpServer(WebApp({"/health": healthy}), failed)
         async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:
             (port,) = await server.start(["127.0.0.1:0"], tasks)
-            held = [(await asked(port, text))[1] for _ in range(MAX_HTTP_CONNECTIONS)]
+            held = [(await connect_and_send(port, text))[1] for _ in range(MAX_HTTP_CONNECTIONS)]
             await asyncio.sleep(0.1)
-            answer, probe = await asked(port, REQUEST)
+            answer, probe = await connect_and_send(port, REQUEST)
             assert answer.endswith(b"well")
             for writer in (*held, probe):
                 writer.transport.abort()

@@ -16,39 +16,39 @@ PATHS = ("/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put", "/v3lockpb.Lock/Lock"
 VERSIONS = sorted(reflection.PROTO_BY_VERSION)
 
 
-def ask(version: str, *fields: dict[str, Any]) -> list[Any]:
+def reflect(version: str, *fields: dict[str, Any]) -> list[Any]:
     """Send requests on one reflection stream, and return the responses."""
     route = routes_by_path(reflection.routes(PATHS))[
         reflection.METHOD_PATH_TEMPLATE.format(version)
     ]
-    answers: list[Any] = []
+    responses: list[Any] = []
 
     async def requests() -> Any:
         for one in fields:
             yield route.request_type(**one)
 
-    async def send(answer: Any) -> None:
-        answers.append(answer)
+    async def send(response: Any) -> None:
+        responses.append(response)
 
     asyncio.run(route.handler(requests(), send, CallContext()))
-    assert [answer.original_request for answer in answers] == [
+    assert [response.original_request for response in responses] == [
         route.request_type(**one) for one in fields
     ]
-    return answers
+    return responses
 
 
-def files_of(answer: Any) -> list[descriptor_pb2.FileDescriptorProto]:
+def files_of(response: Any) -> list[descriptor_pb2.FileDescriptorProto]:
     return [
         descriptor_pb2.FileDescriptorProto.FromString(one)
-        for one in answer.file_descriptor_response.file_descriptor_proto
+        for one in response.file_descriptor_response.file_descriptor_proto
     ]
 
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_every_service_is_listed(version: str) -> None:
-    [answer] = ask(version, {"host": "h", "list_services": "*"})
-    assert answer.valid_host == "h"
-    assert [one.name for one in answer.list_services_response.service] == [
+    [response] = reflect(version, {"host": "h", "list_services": "*"})
+    assert response.valid_host == "h"
+    assert [one.name for one in response.list_services_response.service] == [
         "etcdserverpb.KV",
         "grpc.reflection.v1.ServerReflection",
         "grpc.reflection.v1alpha.ServerReflection",
@@ -58,9 +58,9 @@ def test_every_service_is_listed(version: str) -> None:
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_the_descriptors_suffice_to_build_a_call(version: str) -> None:
-    [answer] = ask(version, {"file_containing_symbol": "v3lockpb.Lock"})
+    [response] = reflect(version, {"file_containing_symbol": "v3lockpb.Lock"})
     pool = descriptor_pool.DescriptorPool()
-    waiting = files_of(answer)
+    waiting = files_of(response)
     assert waiting[0].name == lock_pb2.DESCRIPTOR.name
     while waiting:  # add the files in dependency order
         known = [one for one in waiting if all(_is_known(pool, name) for name in one.dependency)]
@@ -94,13 +94,13 @@ def _is_known(pool: descriptor_pool.DescriptorPool, name: str) -> bool:
     ],
 )
 def test_symbols_of_every_kind_are_found(symbol: str) -> None:
-    [answer] = ask("v1", {"file_containing_symbol": symbol})
-    assert files_of(answer)[0].package == "etcdserverpb"
+    [response] = reflect("v1", {"file_containing_symbol": symbol})
+    assert files_of(response)[0].package == "etcdserverpb"
 
 
 def test_each_import_is_sent_once_per_stream() -> None:
     name = rpc_pb2.DESCRIPTOR.name
-    first, again, other = ask(
+    first, again, other = reflect(
         "v1",
         {"file_by_filename": name},
         {"file_by_filename": name},
@@ -114,7 +114,7 @@ def test_each_import_is_sent_once_per_stream() -> None:
 @pytest.mark.parametrize("version", VERSIONS)
 def test_an_unknown_name_gets_an_error_response_and_the_stream_continues(version: str) -> None:
     extension = {"containing_type": "etcdserverpb.RangeRequest", "extension_number": 1}
-    *missing, nothing, numbers, listed = ask(
+    *missing, nothing, numbers, listed = reflect(
         version,
         {"file_by_filename": "none.proto"},
         {"file_containing_symbol": "none.None"},
@@ -125,7 +125,7 @@ def test_an_unknown_name_gets_an_error_response_and_the_stream_continues(version
         {"all_extension_numbers_of_type": "etcdserverpb.RangeRequest"},
         {"list_services": ""},
     )
-    assert [answer.error_response.error_code for answer in missing] == [5] * 5
+    assert [response.error_response.error_code for response in missing] == [5] * 5
     assert nothing.error_response.error_code == 3
     assert numbers.all_extension_numbers_response.base_type_name == "etcdserverpb.RangeRequest"
     assert listed.list_services_response.service

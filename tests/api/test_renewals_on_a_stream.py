@@ -18,7 +18,7 @@ from tests.kit.fake_replica import FakeReplica
 LATEST = 5
 
 
-class Leader:
+class AuthorizingLeases:
     """A fake lease service with authentication, so each renewal is a separate call.
 
     It responds only after the request for ``LATEST``, in reverse order. Lease 3 fails.
@@ -27,16 +27,16 @@ class Leader:
     grant = revoke = time_to_live = leases = None  # these tests call only LeaseKeepAlive
 
     def __init__(self) -> None:
-        self.asked: list[int] = []
-        self.all_asked = asyncio.Event()
+        self.requested: list[int] = []
+        self.all_requested = asyncio.Event()
 
     async def keep_alive(
         self, request: rpc.LeaseKeepAliveRequest, _caller: Caller | None
     ) -> rpc.LeaseKeepAliveResponse:
-        self.asked.append(request.ID)
+        self.requested.append(request.ID)
         if request.ID == LATEST:
-            self.all_asked.set()
-        await self.all_asked.wait()
+            self.all_requested.set()
+        await self.all_requested.wait()
         for _ in range(LATEST - request.ID):
             await asyncio.sleep(0)
         if request.ID == 3:
@@ -47,7 +47,7 @@ class Leader:
         return None
 
 
-class Unguarded:
+class SharedRenewals:
     """A fake lease service without authentication. Lease 3 fails; the others share a future."""
 
     grant = revoke = time_to_live = leases = None
@@ -69,7 +69,9 @@ class Unguarded:
         return self.revision, self.shared
 
 
-async def renewed(ids: list[int], told: list[int], leader: Leader | Unguarded) -> None:
+async def renew_all(
+    ids: list[int], responded: list[int], leader: AuthorizingLeases | SharedRenewals
+) -> None:
     """Renew leases on one stream, and record the ids in the responses."""
 
     async def requests() -> AsyncIterator[rpc.LeaseKeepAliveRequest]:
@@ -77,9 +79,9 @@ async def renewed(ids: list[int], told: list[int], leader: Leader | Unguarded) -
             yield rpc.LeaseKeepAliveRequest(ID=number)
 
     async def send(sent: list[bytes]) -> None:
-        answers = [rpc.LeaseKeepAliveResponse.FromString(one) for one in sent]
-        assert all(answer.TTL == 9 for answer in answers)
-        told.extend(answer.ID for answer in answers)
+        responses = [rpc.LeaseKeepAliveResponse.FromString(one) for one in sent]
+        assert all(response.TTL == 9 for response in responses)
+        responded.extend(response.ID for response in responses)
 
     routes = lease.routes(leader, HeaderFiller(FakeReplica()))  # type: ignore[arg-type]
     stream = next(route for route in routes if route.path.endswith("/LeaseKeepAlive"))
@@ -87,24 +89,24 @@ async def renewed(ids: list[int], told: list[int], leader: Leader | Unguarded) -
 
 
 def test_renewals_run_concurrently_and_respond_in_order() -> None:
-    told: list[int] = []
-    leader = Leader()
-    asyncio.run(renewed([2, 1, 4, LATEST], told, leader))
-    assert leader.asked == [2, 1, 4, LATEST]
-    assert told == [2, 1, 4, LATEST]
+    responded: list[int] = []
+    leader = AuthorizingLeases()
+    asyncio.run(renew_all([2, 1, 4, LATEST], responded, leader))
+    assert leader.requested == [2, 1, 4, LATEST]
+    assert responded == [2, 1, 4, LATEST]
 
 
-@pytest.mark.parametrize("leader", [Leader, Unguarded])
+@pytest.mark.parametrize("leader", [AuthorizingLeases, SharedRenewals])
 def test_a_failed_renewal_ends_the_stream_after_the_earlier_responses(
-    leader: type[Leader | Unguarded],
+    leader: type[AuthorizingLeases | SharedRenewals],
 ) -> None:
-    told: list[int] = []
+    responded: list[int] = []
     with pytest.raises(errors.RequestTimeout):
-        asyncio.run(renewed([1, 2, 3, 4, LATEST], told, leader()))
-    assert told == [1, 2]
+        asyncio.run(renew_all([1, 2, 3, 4, LATEST], responded, leader()))
+    assert responded == [1, 2]
 
 
 def test_shared_renewals_still_get_one_response_each() -> None:
-    told: list[int] = []
-    asyncio.run(renewed([2, 1, 2, 4, LATEST], told, Unguarded()))
-    assert told == [2, 1, 2, 4, LATEST]
+    responded: list[int] = []
+    asyncio.run(renew_all([2, 1, 2, 4, LATEST], responded, SharedRenewals()))
+    assert responded == [2, 1, 2, 4, LATEST]

@@ -24,7 +24,7 @@ from tests.kit.single_auth import SingleAuth
 from tests.kit.users import add_user, grant_role
 
 
-class Member:
+class AuthMember:
     """One member's state machine. Two members can share a database file to imitate replication."""
 
     def __init__(self, path: Path) -> None:
@@ -32,14 +32,14 @@ class Member:
         self.machine = EtcdStateMachine()
 
     @property
-    def book(self) -> AuthCache:
+    def auth_cache(self) -> AuthCache:
         return self.machine.auth
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         with self.session:
             self.machine.open(self.session)
 
-    def add(self, name: str) -> bytes:
+    def add_user_batch(self, name: str) -> bytes:
         """Add a user in a batch of one command, and return the batch's entry metadata."""
         command = KvCommand(KvCommandKind.USER_ADD, add_user(name))
         with self.session:
@@ -50,39 +50,39 @@ class Member:
         self.machine.before_apply(note)
         self.machine.on_applied(1, note)
 
-    def load(self) -> None:
+    def reload_state(self) -> None:
         """Reload the stale state once, as the auth service does in the background."""
 
         async def load() -> None:
-            serial = await self.book.wait_until_stale()
-            self.book.finish_reload(serial, tables.load_state(self.session))
+            serial = await self.auth_cache.wait_until_stale()
+            self.auth_cache.finish_reload(serial, tables.load_state(self.session))
 
         asyncio.run(load())
 
 
 @pytest.fixture
-def member(tmp_path: Path) -> Member:
-    one = Member(tmp_path / "one")
-    one.lead()
+def member(tmp_path: Path) -> AuthMember:
+    one = AuthMember(tmp_path / "one")
+    one.become_leader()
     return one
 
 
-def users(member: Member) -> list[str]:
+def users(member: AuthMember) -> list[str]:
     async def known() -> list[str]:
-        return list((await member.book.committed_state()).users)
+        return list((await member.auth_cache.committed_state()).users)
 
     return asyncio.run(known())
 
 
-def test_a_change_is_invisible_until_it_is_committed(member: Member) -> None:
-    note = member.add("alice")
+def test_a_change_is_invisible_until_it_is_committed(member: AuthMember) -> None:
+    note = member.add_user_batch("alice")
     assert users(member) == []
     member.apply(note)
     assert users(member) == ["alice"]
 
 
-def test_a_rolled_back_change_is_not_mistaken_for_another_leaders(member: Member) -> None:
-    lost = member.add("alice")
+def test_a_rolled_back_change_is_not_mistaken_for_another_leaders(member: AuthMember) -> None:
+    lost = member.add_user_batch("alice")
     # Leadership is lost: the tables are rolled back, and another leader's change replaces ours.
     with member.session:
         member.session.execute("DELETE FROM auth_users")
@@ -94,23 +94,23 @@ def test_a_rolled_back_change_is_not_mistaken_for_another_leaders(member: Member
     note = other.entry_metadata()
     assert decode_kv_metadata(note).auth_version != decode_kv_metadata(lost).auth_version
     member.apply(note)
-    assert not member.book.is_auth_disabled  # the state is stale
-    member.load()
+    assert not member.auth_cache.is_auth_disabled  # the state is stale
+    member.reload_state()
     assert users(member) == ["bob"]
 
 
 def test_equal_changes_make_equal_versions_everywhere(tmp_path: Path) -> None:
     notes = []
     for name in ("one", "two"):
-        member = Member(tmp_path / name)
-        member.lead()
-        notes.append([member.add("alice"), member.add("bob")])
+        member = AuthMember(tmp_path / name)
+        member.become_leader()
+        notes.append([member.add_user_batch("alice"), member.add_user_batch("bob")])
     assert notes[0] == notes[1]
     assert notes[0][0] != notes[0][1]
 
 
-def test_a_refused_request_leaves_no_auth_version_in_the_metadata(member: Member) -> None:
-    member.add("alice")
+def test_a_refused_request_leaves_no_auth_version_in_the_metadata(member: AuthMember) -> None:
+    member.add_user_batch("alice")
     mark = member.machine.save_counters()
     with pytest.raises(refusals.UserAlreadyExists):
         member.machine.execute(member.session, KvCommand(KvCommandKind.USER_ADD, add_user("alice")))
@@ -118,76 +118,76 @@ def test_a_refused_request_leaves_no_auth_version_in_the_metadata(member: Member
     assert decode_kv_metadata(member.machine.entry_metadata()).auth_version is None
 
 
-def test_rolling_back_a_savepoint_undoes_its_user_changes(member: Member) -> None:
+def test_rolling_back_a_savepoint_undoes_its_user_changes(member: AuthMember) -> None:
     mark = member.machine.save_counters()
     member.machine.execute(member.session, KvCommand(KvCommandKind.USER_ADD, add_user("alice")))
     member.machine.restore_counters(mark)
-    assert list(member.book.writer_state.users) == []
+    assert list(member.auth_cache.writer_state.users) == []
     assert decode_kv_metadata(member.machine.entry_metadata()).auth_version is None
 
 
 def test_a_reader_of_a_stale_state_waits_for_the_reload(tmp_path: Path) -> None:
-    leader, follower = Member(tmp_path / "shared"), Member(tmp_path / "shared")
-    leader.lead()
-    note = leader.add("alice")
+    leader, follower = AuthMember(tmp_path / "shared"), AuthMember(tmp_path / "shared")
+    leader.become_leader()
+    note = leader.add_user_batch("alice")
     follower.apply(note)
-    assert not follower.book.is_auth_disabled
+    assert not follower.auth_cache.is_auth_disabled
 
     async def wait() -> list[str]:
-        waiting = asyncio.ensure_future(follower.book.committed_state())
+        waiting = asyncio.ensure_future(follower.auth_cache.committed_state())
         await asyncio.sleep(0)
         assert not waiting.done()
-        serial = await follower.book.wait_until_stale()
-        follower.book.finish_reload(serial, tables.load_state(follower.session))
+        serial = await follower.auth_cache.wait_until_stale()
+        follower.auth_cache.finish_reload(serial, tables.load_state(follower.session))
         return list((await waiting).users)
 
     assert asyncio.run(wait()) == ["alice"]
 
 
 def test_a_reload_that_precedes_the_latest_change_is_discarded(tmp_path: Path) -> None:
-    leader, follower = Member(tmp_path / "shared"), Member(tmp_path / "shared")
-    leader.lead()
-    follower.apply(leader.add("alice"))
+    leader, follower = AuthMember(tmp_path / "shared"), AuthMember(tmp_path / "shared")
+    leader.become_leader()
+    follower.apply(leader.add_user_batch("alice"))
 
     async def race() -> None:
-        serial = await follower.book.wait_until_stale()
+        serial = await follower.auth_cache.wait_until_stale()
         read = tables.load_state(follower.session)
-        follower.apply(leader.add("bob"))
-        follower.book.finish_reload(serial, read)
+        follower.apply(leader.add_user_batch("bob"))
+        follower.auth_cache.finish_reload(serial, read)
 
     asyncio.run(race())
-    assert not follower.book.is_auth_disabled
-    follower.load()
+    assert not follower.auth_cache.is_auth_disabled
+    follower.reload_state()
     assert users(follower) == ["alice", "bob"]
 
 
 def test_listeners_are_notified_at_apply_and_waiters_after_the_reload(tmp_path: Path) -> None:
-    leader, follower = Member(tmp_path / "shared"), Member(tmp_path / "shared")
-    leader.lead()
-    follower.apply(leader.add("alice"))
-    follower.load()  # loaded, but ``wait_for_change`` has not consumed it
+    leader, follower = AuthMember(tmp_path / "shared"), AuthMember(tmp_path / "shared")
+    leader.become_leader()
+    follower.apply(leader.add_user_batch("alice"))
+    follower.reload_state()  # loaded, but ``wait_for_change`` has not consumed it
     told: list[bool] = []
-    follower.book.subscribe(lambda: told.append(True))
-    follower.apply(leader.add("bob"))
+    follower.auth_cache.subscribe(lambda: told.append(True))
+    follower.apply(leader.add_user_batch("bob"))
     assert told
 
     async def wait() -> None:
-        known = asyncio.ensure_future(follower.book.wait_for_change())
+        known = asyncio.ensure_future(follower.auth_cache.wait_for_change())
         await asyncio.sleep(0)
         assert not known.done()  # otherwise watchers would be authorized by the old state
-        serial = await follower.book.wait_until_stale()
-        follower.book.finish_reload(serial, tables.load_state(follower.session))
+        serial = await follower.auth_cache.wait_until_stale()
+        follower.auth_cache.finish_reload(serial, tables.load_state(follower.session))
         await known
 
     asyncio.run(wait())
 
 
-def test_users_are_known_after_a_restart(member: Member, tmp_path: Path) -> None:
-    member.apply(member.add("alice"))
-    again = Member(tmp_path / "one")
+def test_users_are_known_after_a_restart(member: AuthMember, tmp_path: Path) -> None:
+    member.apply(member.add_user_batch("alice"))
+    again = AuthMember(tmp_path / "one")
     again.machine.reload_state(again.session)
     assert users(again) == ["alice"]
-    assert again.book.state == member.book.state
+    assert again.auth_cache.state == member.auth_cache.state
 
 
 def test_a_database_without_auth_tables_has_no_users(tmp_path: Path) -> None:
@@ -200,14 +200,14 @@ def test_a_database_without_auth_tables_has_no_users(tmp_path: Path) -> None:
 
 
 def test_a_request_times_out_if_the_reload_takes_too_long(
-    member: Member, monkeypatch: pytest.MonkeyPatch
+    member: AuthMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dqlite_py.auth.cache.RELOAD_TIMEOUT_S", 0.01)
-    member.book.on_applied(b"unknown!")
+    member.auth_cache.on_applied(b"unknown!")
 
     async def wait() -> None:
         with pytest.raises(errors.RequestTimeout):
-            await member.book.committed_state()
+            await member.auth_cache.committed_state()
 
     asyncio.run(wait())
 

@@ -18,7 +18,7 @@ from tests.kit.single_auth import SingleAuth
 from tests.kit.single_etcd import op_delete, op_put, op_range, op_txn
 from tests.kit.users import READ, WRITE, add_user, grant, grant_role
 
-Ask = Callable[[SingleAuth, Caller | None], Any]
+RequestSender = Callable[[SingleAuth, Caller | None], Any]
 
 
 @pytest.fixture
@@ -43,23 +43,23 @@ def etcd() -> SingleAuth:
     return etcd
 
 
-def range_(*interval: bytes, **fields: Any) -> Ask:
+def range_(*interval: bytes, **fields: Any) -> RequestSender:
     key, end = (*interval, b"")[:2]
     request = rpc.RangeRequest(key=key, range_end=end, **fields)
     return lambda etcd, caller: etcd.run(etcd.kv.range(request, caller))
 
 
-def put(key: bytes, **fields: Any) -> Ask:
+def put(key: bytes, **fields: Any) -> RequestSender:
     request = rpc.PutRequest(key=key, **fields)
     return lambda etcd, caller: etcd.run(etcd.kv.put(request, caller))
 
 
-def delete(key: bytes, end: bytes = b"", **fields: Any) -> Ask:
+def delete(key: bytes, end: bytes = b"", **fields: Any) -> RequestSender:
     request = rpc.DeleteRangeRequest(key=key, range_end=end, **fields)
     return lambda etcd, caller: etcd.run(etcd.kv.delete_range(request, caller))
 
 
-def txn(*success: rpc.RequestOp, **fields: Any) -> Ask:
+def txn(*success: rpc.RequestOp, **fields: Any) -> RequestSender:
     request = rpc.TxnRequest(success=success, **fields)
     return lambda etcd, caller: etcd.run(etcd.kv.txn(request, caller))
 
@@ -68,27 +68,27 @@ def compare(key: bytes, end: bytes = b"") -> list[rpc.Compare]:
     return [rpc.Compare(key=key, range_end=end, target=rpc.Compare.MOD, result=rpc.Compare.GREATER)]
 
 
-def grants(lease: int) -> Ask:
+def grant_lease(lease: int) -> RequestSender:
     request = rpc.LeaseGrantRequest(ID=lease, TTL=100)
     return lambda etcd, caller: etcd.run(
         LeaseStore(etcd.replica, etcd.machine).grant(request, caller)
     )
 
 
-def revoke(lease: int) -> Ask:
+def revoke(lease: int) -> RequestSender:
     request = rpc.LeaseRevokeRequest(ID=lease)
     return lambda etcd, caller: etcd.run(
         LeaseStore(etcd.replica, etcd.machine).revoke(request, caller)
     )
 
 
-def renew(lease: int) -> Ask:
+def renew(lease: int) -> RequestSender:
     return lambda etcd, caller: etcd.run(
         LeaseStore(etcd.replica, etcd.machine).authorize_renewal(lease, caller)
     )
 
 
-def see(*keys: bytes) -> Ask:
+def list_lease_keys(*keys: bytes) -> RequestSender:
     return lambda etcd, caller: etcd.run(
         LeaseStore(etcd.replica, etcd.machine).authorize_key_read(keys, caller)
     )
@@ -98,7 +98,7 @@ def list_leases(etcd: SingleAuth, caller: Caller | None) -> Any:
     return etcd.run(LeaseStore(etcd.replica, etcd.machine).authorize_list(caller))
 
 
-FOR_BOB: dict[str, Ask] = {
+PERMITTED_FOR_BOB: dict[str, RequestSender] = {
     "read": range_(b"rk"),
     "read an interval": range_(b"r", b"s"),
     "read serializably": range_(b"r", b"s", serializable=True),
@@ -111,14 +111,14 @@ FOR_BOB: dict[str, Ask] = {
     "writes in a transaction": txn(op_put(b"wa"), op_delete(b"wk")),
     "nested": txn(op_txn(success=[op_put(b"wa")], compare=compare(b"rk"))),
     "empty transaction": txn(),
-    "grant a lease": grants(5),
+    "grant a lease": grant_lease(5),
     "revoke a lease with keys of his": revoke(1),
     "renew a lease with keys of his": renew(1),
     "renew a lease that there is not": renew(99),
-    "see keys of a lease": see(b"rk"),
-    "see a lease without keys": see(),
+    "see keys of a lease": list_lease_keys(b"rk"),
+    "see a lease without keys": list_lease_keys(),
 }
-NOT_FOR_BOB: dict[str, Ask] = {
+DENIED_FOR_BOB: dict[str, RequestSender] = {
     "read": range_(b"wk"),
     "read from a key on": range_(b"rk", b"\0"),
     "read more than is his": range_(b"r", b"t"),
@@ -144,19 +144,22 @@ NOT_FOR_BOB: dict[str, Ask] = {
     "delete in a transaction and see": txn(op_delete(b"wk", prev_kv=True)),
     "revoke a lease with a key of others": revoke(2),
     "renew a lease with a key of others": renew(2),
-    "see a key of a lease": see(b"rk", b"zl"),
+    "see a key of a lease": list_lease_keys(b"rk", b"zl"),
     "list leases": list_leases,
 }
-ALL = {**FOR_BOB, **{f"not for bob: {name}": ask for name, ask in NOT_FOR_BOB.items()}}
+ALL_REQUESTS = {
+    **PERMITTED_FOR_BOB,
+    **{f"not for bob: {name}": ask for name, ask in DENIED_FOR_BOB.items()},
+}
 
 
-@pytest.mark.parametrize("ask", FOR_BOB.values(), ids=FOR_BOB)
-def test_permitted_requests_succeed(etcd: SingleAuth, ask: Ask) -> None:
+@pytest.mark.parametrize("ask", PERMITTED_FOR_BOB.values(), ids=PERMITTED_FOR_BOB)
+def test_permitted_requests_succeed(etcd: SingleAuth, ask: RequestSender) -> None:
     ask(etcd, etcd.who("bob"))
 
 
-@pytest.mark.parametrize("ask", NOT_FOR_BOB.values(), ids=NOT_FOR_BOB)
-def test_denied_requests_have_no_effect(etcd: SingleAuth, ask: Ask) -> None:
+@pytest.mark.parametrize("ask", DENIED_FOR_BOB.values(), ids=DENIED_FOR_BOB)
+def test_denied_requests_have_no_effect(etcd: SingleAuth, ask: RequestSender) -> None:
     revision = etcd.machine.revision
     with pytest.raises(refusals.PermissionDenied):
         ask(etcd, etcd.who("bob"))
@@ -164,15 +167,15 @@ def test_denied_requests_have_no_effect(etcd: SingleAuth, ask: Ask) -> None:
     assert LeaseStore(etcd.replica, etcd.machine).load(etcd.replica.session) == [(1, 60), (2, 60)]
 
 
-@pytest.mark.parametrize("ask", ALL.values(), ids=ALL)
-def test_root_may_make_every_request(etcd: SingleAuth, ask: Ask) -> None:
+@pytest.mark.parametrize("ask", ALL_REQUESTS.values(), ids=ALL_REQUESTS)
+def test_root_may_make_every_request(etcd: SingleAuth, ask: RequestSender) -> None:
     ask(etcd, etcd.root)
 
 
-@pytest.mark.parametrize("ask", ALL.values(), ids=ALL)
+@pytest.mark.parametrize("ask", ALL_REQUESTS.values(), ids=ALL_REQUESTS)
 @pytest.mark.parametrize("forwarded", [False, True])
 def test_an_anonymous_caller_may_make_no_request(
-    etcd: SingleAuth, ask: Ask, forwarded: bool
+    etcd: SingleAuth, ask: RequestSender, forwarded: bool
 ) -> None:
     etcd.replica.forwards = forwarded
     for caller in (None, Caller("", 0)):
@@ -180,7 +183,7 @@ def test_an_anonymous_caller_may_make_no_request(
             ask(etcd, caller)
 
 
-NO_KEYS = {
+REQUESTS_WITHOUT_KEYS = {
     "empty transaction",
     "grant a lease",
     "renew a lease that there is not",
@@ -188,28 +191,28 @@ NO_KEYS = {
 }
 
 
-@pytest.mark.parametrize("name", ALL)
+@pytest.mark.parametrize("name", ALL_REQUESTS)
 def test_a_user_without_roles_may_make_only_requests_without_keys(
     etcd: SingleAuth, name: str
 ) -> None:
-    if name in NO_KEYS:
-        ALL[name](etcd, etcd.who("carol"))
+    if name in REQUESTS_WITHOUT_KEYS:
+        ALL_REQUESTS[name](etcd, etcd.who("carol"))
         return
     with pytest.raises(refusals.PermissionDenied):
-        ALL[name](etcd, etcd.who("carol"))
+        ALL_REQUESTS[name](etcd, etcd.who("carol"))
 
 
-KEYED = [name for name in FOR_BOB if name not in NO_KEYS]
+REQUESTS_WITH_KEYS = [name for name in PERMITTED_FOR_BOB if name not in REQUESTS_WITHOUT_KEYS]
 
 
-@pytest.mark.parametrize("name", KEYED)
+@pytest.mark.parametrize("name", REQUESTS_WITH_KEYS)
 def test_a_caller_authenticated_before_a_change_gets_old_revision(
     etcd: SingleAuth, name: str
 ) -> None:
     before = etcd.who("bob")
     etcd.change(add_user("dave", "x"), etcd.root)
     with pytest.raises(refusals.AuthOldRevision):
-        FOR_BOB[name](etcd, before)
+        PERMITTED_FOR_BOB[name](etcd, before)
 
 
 def test_a_denied_lease_list_leaves_no_statement_open(etcd: SingleAuth) -> None:

@@ -34,10 +34,10 @@ from tests.kit.users import grant, grant_role
 
 STEPS = 60
 LIMIT_S = 900.0
-PATIENCE_S = 30.0
+RETRY_TIMEOUT_S = 30.0
 
 # Simulated users have no passwords, because hashing takes real time.
-FOUNDING = (
+SETUP_REQUESTS = (
     rpc.AuthUserAddRequest(name="root", options={"no_password": True}),
     grant_role("root", "root"),
     rpc.AuthUserAddRequest(name="alice", options={"no_password": True}),
@@ -80,13 +80,15 @@ class UserCluster(SimCluster):
         return UserMember(self, number)
 
 
-async def insist(cluster: SimCluster, method: str, request: Any, token: str = "") -> Any:
+async def call_until_response(
+    cluster: SimCluster, method: str, request: Any, token: str = ""
+) -> Any:
     """Heal all faults and retry until a member responds. A rejection of the request is raised."""
     cluster.network.heal()
     for member in cluster.members:
         if not member.up:
             await member.start()
-    deadline_s = asyncio.get_running_loop().time() + PATIENCE_S
+    deadline_s = asyncio.get_running_loop().time() + RETRY_TIMEOUT_S
     while True:
         for member in cluster.members:
             assert asyncio.get_running_loop().time() < deadline_s, f"nobody answers {method}"
@@ -98,7 +100,7 @@ async def insist(cluster: SimCluster, method: str, request: Any, token: str = ""
         await asyncio.sleep(0.1)
 
 
-class Story:
+class RoleModel:
     """One client's model of whether alice has her role, according to the responses so far."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
@@ -109,7 +111,7 @@ class Story:
         self.told: list[str] = []
 
     async def begin(self) -> None:
-        for request in FOUNDING:
+        for request in SETUP_REQUESTS:
             await self._cluster.members[0].call(f"Auth/{_METHODS[type(request)]}", request)
         for name in ("root", "alice"):
             member = self._cluster.members[1]
@@ -156,8 +158,10 @@ class Story:
         elif outcome == "unknown":
             # It may still take effect later, so follow it with a call that is certain to come
             # after.
-            await insist(self._cluster, "Auth/UserAdd", _nobody(len(self.told)), self._root)
-            answer = await insist(
+            await call_until_response(
+                self._cluster, "Auth/UserAdd", _nobody(len(self.told)), self._root
+            )
+            answer = await call_until_response(
                 self._cluster, "Auth/UserGet", rpc.AuthUserGetRequest(name="alice"), self._root
             )
             self._granted = "as" in answer.roles
@@ -217,11 +221,11 @@ def test_every_member_reflects_acknowledged_auth_changes(seed: int, tmp_path: Pa
         cluster = UserCluster(seed, tmp_path)
         await cluster.start()
         await cluster.wait_for(lambda: cluster.leader, "a first leader")
-        story = Story(cluster, seed)
+        story = RoleModel(cluster, seed)
         await story.begin()
         for _ in range(STEPS):
             await story.step()
-        await insist(cluster, "Auth/UserList", rpc.AuthUserListRequest(), story._root)
+        await call_until_response(cluster, "Auth/UserList", rpc.AuthUserListRequest(), story._root)
         states = []
         for member in cluster.members:
             state = await member.auth.linearizable_state()

@@ -14,7 +14,7 @@ from tests.kit.loop import run_virtual
 from tests.kit.single_auth import SingleAuth
 
 
-class Here:
+class InlineReader:
     """A fake reader that runs its jobs inline instead of on a thread."""
 
     def run(self, job: Callable[[], Any]) -> Awaitable[Any]:
@@ -35,7 +35,7 @@ def test_a_client_that_reads_no_responses_keeps_its_leases_and_its_token() -> No
     tables, read = LeaseStore(etcd.replica, etcd.machine), etcd.replica.read_inline
 
     async def main() -> None:
-        turns = ReadScheduler([Here()])
+        turns = ReadScheduler([InlineReader()])
         etcd.replica.read_committed = lambda query: turns.run(lambda _stop: read(query))  # type: ignore[method-assign]
         client = ClientState()
         client.reads_paused = True

@@ -44,7 +44,7 @@ KEYS = {
 }
 
 
-class Clock:
+class FakeWallClock:
     def __init__(self) -> None:
         self.time_s = 1_700_000_000.0
 
@@ -52,9 +52,9 @@ class Clock:
         return self.time_s
 
 
-def signer(method: str, clock: Clock | None = None, ttl_s: float = 300.0) -> JwtTokens:
+def signer(method: str, clock: FakeWallClock | None = None, ttl_s: float = 300.0) -> JwtTokens:
     private, public = KEYS[method]
-    wall_s = (clock or Clock()).wall_s
+    wall_s = (clock or FakeWallClock()).wall_s
     return JwtTokens(load_signing_keys(method, private, public), ttl_s=ttl_s, wall_s=wall_s)
 
 
@@ -68,7 +68,7 @@ def assign(tokens: JwtTokens, who: Caller = ALICE) -> str:
 
 @pytest.mark.parametrize("method", KEYS)
 def test_a_token_identifies_its_user_and_revision_until_it_expires(method: str) -> None:
-    clock = Clock()
+    clock = FakeWallClock()
     tokens = signer(method, clock)
     token = assign(tokens)
     assert caller(tokens, token) == ALICE
@@ -88,7 +88,7 @@ def test_a_token_identifies_its_user_and_revision_until_it_expires(method: str) 
 def test_a_public_key_alone_verifies_tokens_but_issues_none(method: str) -> None:
     token = assign(signer(method))
     keys = load_signing_keys(method, b"", KEYS[method][1])
-    verifier = JwtTokens(keys, ttl_s=300.0, wall_s=Clock().wall_s)
+    verifier = JwtTokens(keys, ttl_s=300.0, wall_s=FakeWallClock().wall_s)
     assert caller(verifier, token) == ALICE
     with pytest.raises(VerifyOnlyKey):
         assign(verifier)
@@ -98,7 +98,7 @@ def forged(claims: dict[str, Any], key: bytes = SECRET, method: str = "HS256") -
     return jwt.encode(claims, key, algorithm=method)
 
 
-GOOD = {"username": "alice", "revision": 7, "exp": 1_700_000_300}
+VALID_CLAIMS = {"username": "alice", "revision": 7, "exp": 1_700_000_300}
 
 
 @pytest.mark.parametrize(
@@ -107,15 +107,15 @@ GOOD = {"username": "alice", "revision": 7, "exp": 1_700_000_300}
         "",
         "abcdefghijklmnop.5",
         "a.b.c",
-        forged(GOOD, b"t" * 64),  # another key
-        forged(GOOD, method="HS512"),  # another method
-        jwt.encode(GOOD, None, algorithm="none"),
-        forged({**GOOD, "username": 7}),
-        forged({**GOOD, "revision": "7"}),
-        forged({**GOOD, "revision": True}),
-        forged({**GOOD, "exp": "soon"}),
-        forged({key: value for key, value in GOOD.items() if key != "username"}),
-        forged({key: value for key, value in GOOD.items() if key != "revision"}),
+        forged(VALID_CLAIMS, b"t" * 64),  # another key
+        forged(VALID_CLAIMS, method="HS512"),  # another method
+        jwt.encode(VALID_CLAIMS, None, algorithm="none"),
+        forged({**VALID_CLAIMS, "username": 7}),
+        forged({**VALID_CLAIMS, "revision": "7"}),
+        forged({**VALID_CLAIMS, "revision": True}),
+        forged({**VALID_CLAIMS, "exp": "soon"}),
+        forged({key: value for key, value in VALID_CLAIMS.items() if key != "username"}),
+        forged({key: value for key, value in VALID_CLAIMS.items() if key != "revision"}),
     ],
 )
 def test_invalid_tokens_are_refused(token: str) -> None:
@@ -124,14 +124,14 @@ def test_invalid_tokens_are_refused(token: str) -> None:
 
 
 def test_unused_claims_are_ignored() -> None:
-    token = forged({**GOOD, "aud": "somebody", "iss": "somebody", "sub": "x"})
+    token = forged({**VALID_CLAIMS, "aud": "somebody", "iss": "somebody", "sub": "x"})
     assert caller(signer("HS256"), token) == ALICE
 
 
 def test_a_public_key_is_not_accepted_as_an_hmac_secret() -> None:
     public = KEYS["RS256"][1]
-    header = jwt.encode(GOOD, "x" * 64, algorithm="HS256").split(".")[0]
-    body = jwt.encode(GOOD, "x" * 64, algorithm="HS256").split(".")[1]
+    header = jwt.encode(VALID_CLAIMS, "x" * 64, algorithm="HS256").split(".")[0]
+    body = jwt.encode(VALID_CLAIMS, "x" * 64, algorithm="HS256").split(".")[1]
     signature = hmac.digest(public, f"{header}.{body}".encode(), "sha256")
     token = f"{header}.{body}.{base64.urlsafe_b64encode(signature).decode().rstrip('=')}"
     with pytest.raises(InvalidAuthToken):
@@ -162,7 +162,7 @@ def test_unusable_keys_are_named_in_the_error(method: str, private: bytes, publi
 def test_a_certificate_works_as_a_public_key(tmp_path: Any) -> None:
     pair = Authority(tmp_path).issue("signer")
     signing, verifying = (
-        JwtTokens(keys, ttl_s=60.0, wall_s=Clock().wall_s)
+        JwtTokens(keys, ttl_s=60.0, wall_s=FakeWallClock().wall_s)
         for keys in (
             load_signing_keys("ES256", pair.key.read_bytes(), b""),
             load_signing_keys("ES256", b"", pair.certificate.read_bytes()),

@@ -25,7 +25,7 @@ def etcd() -> SingleAuth:
     return etcd
 
 
-def look_round(etcd: SingleAuth) -> None:
+def report_and_expire(etcd: SingleAuth) -> None:
     etcd.run(etcd.tokens.report_usage_and_expire())
 
 
@@ -173,7 +173,7 @@ def test_an_unused_token_expires_and_a_used_one_stays(etcd: SingleAuth) -> None:
     idle, used = etcd.log_in("alice", "wonder"), etcd.log_in("alice", "wonder")
     for _ in range(30):
         assert is_known(etcd, used)
-        look_round(etcd)
+        report_and_expire(etcd)
         etcd.now_s += TTL_S / 10
     assert not is_known(etcd, idle)
     assert is_known(etcd, used)
@@ -184,10 +184,10 @@ def test_many_tokens_expire_in_commands_of_bounded_size(etcd: SingleAuth) -> Non
     with etcd.replica.session:
         for number in range(2500):
             tables.add_token(etcd.replica.session, number.to_bytes(32, "big"), "alice")
-    look_round(etcd)
+    report_and_expire(etcd)
     etcd.now_s = 2 * TTL_S
     etcd.replica.written.clear()
-    look_round(etcd)
+    report_and_expire(etcd)
     assert tables.token_hashes(etcd.replica.session) == []
     assert max(command.size_bytes for command in etcd.replica.written) <= 32_000
 
@@ -195,7 +195,7 @@ def test_many_tokens_expire_in_commands_of_bounded_size(etcd: SingleAuth) -> Non
 def test_a_token_expires_soon_after_its_ttl(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
     while tables.token_hashes(etcd.replica.session):
-        look_round(etcd)
+        report_and_expire(etcd)
         etcd.now_s += TTL_S / 10
     assert TTL_S <= etcd.now_s <= 1.4 * TTL_S
     assert not is_known(etcd, token)
@@ -203,7 +203,7 @@ def test_a_token_expires_soon_after_its_ttl(etcd: SingleAuth) -> None:
 
 def test_a_failed_usage_report_is_retried(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
-    look_round(etcd)  # the leader learns of the token
+    report_and_expire(etcd)  # the leader learns of the token
 
     async def fail(*_: object) -> bytes:
         raise errors.NoLeader
@@ -212,22 +212,22 @@ def test_a_failed_usage_report_is_retried(etcd: SingleAuth) -> None:
     etcd.now_s = 0.9 * TTL_S
     assert is_known(etcd, token)
     with pytest.raises(errors.NoLeader):
-        look_round(etcd)
+        report_and_expire(etcd)
     etcd.replica.call_leader = call  # type: ignore[method-assign]
     etcd.now_s = 1.2 * TTL_S
-    look_round(etcd)
+    report_and_expire(etcd)
     assert is_known(etcd, token)
 
 
 def test_a_new_leader_gives_every_token_a_full_ttl(etcd: SingleAuth) -> None:
     token = etcd.log_in("alice", "wonder")
-    look_round(etcd)
+    report_and_expire(etcd)
     etcd.now_s = TTL_S
     etcd.replica.lose_leadership()
-    look_round(etcd)  # another member leads, so nothing expires
+    report_and_expire(etcd)  # another member leads, so nothing expires
     etcd.now_s = 2 * TTL_S
     etcd.replica.gain_leadership()
-    look_round(etcd)
+    report_and_expire(etcd)
     assert is_known(etcd, token)
 
 

@@ -20,7 +20,7 @@ from tests.kit.single_auth import SingleAuth
 REVOKE = rpc.AuthUserRevokeRoleRequest(name="alice", role="as")
 
 
-class Client:
+class WatchingClient:
     """Creates watches on ``a`` repeatedly, and reads responses only while ``reads`` is set."""
 
     def __init__(self, etcd: SingleAuth, call: CallContext) -> None:
@@ -50,7 +50,7 @@ class Client:
             self.answers.append(rpc.WatchResponse.FromString(data))
 
 
-async def turns() -> None:
+async def run_loop_iterations() -> None:
     for _ in range(50):
         await asyncio.sleep(0)
 
@@ -62,14 +62,16 @@ def test_a_permission_revoked_during_backpressure_is_enforced(enabled: bool) -> 
     metadata = {"token": etcd.log_in("alice", "wonder")} if enabled else {}
 
     async def scene() -> list[rpc.WatchResponse]:
-        client = Client(etcd, CallContext(metadata))
+        client = WatchingClient(etcd, CallContext(metadata))
         async with asyncio.TaskGroup() as group:
             stream = group.create_task(client.run())
-            await turns()  # the second request was authorized, and waits for the client to read
+            await (
+                run_loop_iterations()
+            )  # the second request was authorized, and waits for the client to read
             await etcd.auth.apply_change(REVOKE if enabled else rpc.AuthEnableRequest(), etcd.root)
             await client.hub.reauthorize_watchers()
             client.reads.set()
-            await turns()
+            await run_loop_iterations()
             stream.cancel()
         return client.answers
 
@@ -88,16 +90,16 @@ def test_no_write_after_a_revocation_is_delivered() -> None:
 
     async def put(value: bytes) -> None:
         await etcd.kv.put(rpc.PutRequest(key=b"a", value=value), etcd.root)
-        await turns()
+        await run_loop_iterations()
 
     async def scene() -> list[rpc.WatchResponse]:
-        client = Client(etcd, call)
+        client = WatchingClient(etcd, call)
         client.reads.set()
         etcd.machine.subscribe_revision(client.hub.on_revision)
         etcd.book.subscribe(client.hub.pause_for_auth_change)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(client.hub.run()), group.create_task(client.run())]
-            await turns()
+            await run_loop_iterations()
             await put(b"before")
             await etcd.auth.apply_change(REVOKE, etcd.root)
             await put(b"after")  # before the task that reauthorizes watchers has run
@@ -118,19 +120,19 @@ def test_a_permitted_watch_misses_nothing_while_users_change() -> None:
     call = CallContext({"token": etcd.log_in("alice", "wonder")})
 
     async def scene() -> list[rpc.WatchResponse]:
-        client = Client(etcd, call)
+        client = WatchingClient(etcd, call)
         client.reads.set()
         etcd.machine.subscribe_revision(client.hub.on_revision)
         etcd.book.subscribe(client.hub.pause_for_auth_change)
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(client.hub.run()), group.create_task(client.run())]
-            await turns()
+            await run_loop_iterations()
             await etcd.auth.apply_change(rpc.AuthRoleAddRequest(name="more"), etcd.root)
             await etcd.kv.put(rpc.PutRequest(key=b"a", value=b"meanwhile"), etcd.root)
-            await turns()
+            await run_loop_iterations()
             assert not any(one.events for one in client.answers)
             await client.hub.reauthorize_watchers()
-            await turns()
+            await run_loop_iterations()
             for task in tasks:
                 task.cancel()
         return client.answers

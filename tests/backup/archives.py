@@ -24,7 +24,7 @@ def manifest_of(path: Path) -> SnapshotManifest:
         return opened.manifest
 
 
-def rewound(place: Path, out: Path, target: RecoveryTarget | None = None) -> SnapshotManifest:
+def rewind_to(place: Path, out: Path, target: RecoveryTarget | None = None) -> SnapshotManifest:
     """Rewind to the target, by default the latest state; warnings go to the test's output."""
     return write_snapshot_at(str(place), target or RecoveryTarget(), str(out), warn=print)
 

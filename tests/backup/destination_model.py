@@ -23,7 +23,7 @@ from dqlite_py.backup.storage import FileMissing
 from tests.backup.test_archive import ORIGIN, keyspace, table
 
 NAMES = ("own-1.zip", "own-2.zip.age", "own-3.zip.age")
-FOREIGN = ("notes.txt", "other.zip.part", "other.zip.age.json")
+FOREIGN_FILES = ("notes.txt", "other.zip.part", "other.zip.age.json")
 
 Faults = Callable[[random.Random], AbstractContextManager[object]]
 
@@ -37,7 +37,7 @@ def new_key() -> tuple[AgeRecipients, AgeIdentities]:
     return AgeRecipients((str(identity.to_public()),)), AgeIdentities([identity])
 
 
-class Model:
+class DestinationModel:
     def __init__(self, place: str, scratch: Path, seed: int, faults: Faults) -> None:
         print(f"seed {seed}")
         self._place, self._faults, self._random = place, faults, random.Random(seed)
@@ -49,7 +49,7 @@ class Model:
 
     def run(self, steps: int) -> None:
         storage.create_destination(self._place)
-        for name in FOREIGN:
+        for name in FOREIGN_FILES:
             storage.store_bytes(f"{self._place}/{name}", [b"foreign"])
         for step in range(steps):
             name = self._random.choice(NAMES)
@@ -61,7 +61,7 @@ class Model:
         assert {name for name, _ in storage.list_files(self._place)} == {
             *present,
             *sidecars,
-            *FOREIGN,
+            *FOREIGN_FILES,
         }
 
     def _change(self, name: str, origin: SnapshotOrigin | None) -> None:

@@ -53,7 +53,7 @@ def _template() -> bytes:
         return path.read_bytes()
 
 
-class State(NamedTuple):
+class KeyspaceState(NamedTuple):
     """The content of the keyspace."""
 
     revision: int
@@ -72,45 +72,45 @@ class State(NamedTuple):
         return image
 
 
-class Span(NamedTuple):
+class StateInterval(NamedTuple):
     """A closed interval of the clock in which a state is a correct result."""
 
     from_ms: int
     until_ms: int
-    state: State
+    state: KeyspaceState
 
 
 @dataclass
-class Member:
+class ArchivingMember:
     name: str
     samples: CommitSamples = field(default_factory=CommitSamples)
     builder: SegmentBuilder | None = None  # None while the member is down
     steps: int = 0  # of the clock, since it started
 
 
-class History:
+class HistoryModel:
     """Writes the backups of one timeline to ``place``."""
 
     def __init__(self, place: Path, rng: Random, cluster_id: int = 7, start_ms: int = START_MS):
         self.place, self.cluster_id, self.now_ms = place, cluster_id, start_ms
         self.log = [Entry(1, 1, EntryKind.NORMAL, b"")]
-        self.states = [State(FIRST_REVISION, 0)] * 2  # by index
+        self.states = [KeyspaceState(FIRST_REVISION, 0)] * 2  # by index
         self.repeated: list[tuple[int, int]] = []  # intervals that the clock showed twice
         self._rng = rng
-        self._spans: list[Span] = []
+        self._spans: list[StateInterval] = []
         self._since_ms = start_ms  # from when the current state is a correct result
         self._scheduled_ms = 0
         self._stamping = "reliable"
         self._stamp_ms, self._is_stepped = 0, False
         self._stored: list[segments.ArchiveSegment] = []
-        self._members = [Member(f"n{number + 1}") for number in range(rng.randint(1, 3))]
+        self._members = [ArchivingMember(f"n{number + 1}") for number in range(rng.randint(1, 3))]
         for member in self._members:
             member.builder = SegmentBuilder(member.samples, 1, 1, None)
         self._sample()
         self._upload(self._members[0])
         self.save(snapshot_names.BASE_PREFIX, trigger="base")
 
-    def run(self, steps: int) -> History:
+    def run(self, steps: int) -> HistoryModel:
         """Take random steps, and then archive what is left."""
         actions = {
             self._write: 30,
@@ -131,15 +131,15 @@ class History:
         return self
 
     # --- expected results -------------------------------------------------------------------------
-    def states_at(self, unix_ms: int) -> set[State]:
+    def states_at(self, unix_ms: int) -> set[KeyspaceState]:
         """Return the correct results of a rewind to a time."""
-        spans = [*self._spans, Span(self._since_ms, self.now_ms, self.states[-1])]
+        spans = [*self._spans, StateInterval(self._since_ms, self.now_ms, self.states[-1])]
         return {span.state for span in spans if span.from_ms <= unix_ms <= span.until_ms}
 
     def is_repeated(self, unix_ms: int) -> bool:
         return any(from_ms <= unix_ms <= until_ms for from_ms, until_ms in self.repeated)
 
-    def state_in(self, manifest: SnapshotManifest) -> State:
+    def state_in(self, manifest: SnapshotManifest) -> KeyspaceState:
         """Return the state in a snapshot, which must be that of its index, byte for byte."""
         state = self.states[manifest.origin.index]
         assert manifest.origin.cluster_id == self.cluster_id
@@ -154,7 +154,7 @@ class History:
     # --- the cluster --------------------------------------------------------------------------
     def _write(self) -> None:
         index, term, old = len(self.log) + 1, self.log[-1].term, self.states[-1]
-        new = State(old.revision + self._rng.choice((0, 1, 1, 1, 3)), index)
+        new = KeyspaceState(old.revision + self._rng.choice((0, 1, 1, 1, 3)), index)
         before, after = old.image(), new.image()
         pages = tuple(
             (start // PAGE + 1, after[start : start + PAGE])
@@ -170,7 +170,7 @@ class History:
         error_ms = (
             0 if self._stamping == "reliable" else segments.to_ms(COMMIT_TIME_PRECISION_S / 2) + 1
         )
-        self._spans.append(Span(self._since_ms, self.now_ms - 1 + error_ms, old))
+        self._spans.append(StateInterval(self._since_ms, self.now_ms - 1 + error_ms, old))
         self._since_ms = self.now_ms - error_ms
 
     def _stamped(self, data: bytes) -> bytes:
@@ -192,7 +192,7 @@ class History:
     def _step_clock(self) -> None:
         step_ms = self._rng.choice((-1, 1)) * self._rng.randint(5000, 15_000)
         if step_ms < 0:
-            self._spans.append(Span(self._since_ms, self.now_ms, self.states[-1]))
+            self._spans.append(StateInterval(self._since_ms, self.now_ms, self.states[-1]))
             self._since_ms = self.now_ms + step_ms
             margin_ms = segments.to_ms(COMMIT_TIME_PRECISION_S)
             self.repeated.append((self._since_ms - margin_ms, self.now_ms + margin_ms))
@@ -202,7 +202,7 @@ class History:
             member.steps += 1
 
     # --- the members --------------------------------------------------------------------------
-    def _sample_of(self, member: Member) -> CommitSample | None:
+    def _sample_of(self, member: ArchivingMember) -> CommitSample | None:
         if self._stamping == "unreliable":
             return None
         sample = CommitSample(len(self.log), self.now_ms / 1000, self.now_ms / 1000, member.steps)
@@ -214,7 +214,7 @@ class History:
             if member.builder is not None:
                 self._sample_of(member)
 
-    def _upload(self, member: Member) -> None:
+    def _upload(self, member: ArchivingMember) -> None:
         builder = member.builder
         if builder is None:
             return
@@ -275,7 +275,7 @@ class History:
         return path
 
 
-def damage(path: Path, rng: Random, *, keeps_manifest: bool = False) -> None:
+def damage_file(path: Path, rng: Random, *, keeps_manifest: bool = False) -> None:
     """Truncate a file, or invert bytes near its beginning, where a snapshot has its database."""
     data = bytearray(path.read_bytes())
     if keeps_manifest or rng.random() < 0.6:

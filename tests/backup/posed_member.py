@@ -34,7 +34,7 @@ def write_empty_snapshot(path: Path | str, origin: SnapshotOrigin) -> SnapshotMa
         )
 
 
-class PosedMember:
+class FakeBackupMember:
     """The replica, the saver and the clock of member n1, which has applied ten empty entries."""
 
     cluster_id, member_id, applied_index, branch_origin = CLUSTER, 1, 10, (0, 0)

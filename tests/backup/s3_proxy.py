@@ -13,7 +13,7 @@ from jepsen.nodes.bucket import HOST
 FAULTS = ("unavailable", "lost-response", "truncated-response", "damaged-request")
 
 
-class Proxy(ThreadingHTTPServer):
+class FaultInjectingProxy(ThreadingHTTPServer):
     """``choose_fault`` gets each request's method and path, and returns one of FAULTS or ""."""
 
     def __init__(self, upstream_port: int) -> None:
@@ -36,7 +36,7 @@ class Proxy(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
-    server: Proxy
+    server: FaultInjectingProxy
 
     def forward(self) -> None:
         request = f"{self.command} {self.path}"

@@ -12,7 +12,7 @@ from dqlite_py.backup.snapshot_file import SnapshotRefused
 from tests.backup.archives import (
     manifest_of,
     moment_between_writes,
-    rewound,
+    rewind_to,
     segments_in,
     wait_recoverable,
 )
@@ -85,10 +85,10 @@ def require_refusals(place: Path, tmp_path: Path) -> None:
     data = needed[0].read_bytes()
     needed[0].write_bytes(data[:-1])
     with pytest.raises(SnapshotRefused, match="is damaged"):
-        rewound(place, out)
+        rewind_to(place, out)
     needed[0].unlink()
     with pytest.raises(SnapshotRefused, match=r"gap.*recoverable"):
-        rewound(place, out)
+        rewind_to(place, out)
     assert not out.exists()
 
 

@@ -13,12 +13,12 @@ from dqlite_py.backup.segment_builder import CommitSample, CommitSamples, Segmen
 from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.core import entries
-from tests.backup.archives import rewound
-from tests.backup.test_parts_of_changes import BASE, CLUSTER, others, save
+from tests.backup.archives import rewind_to
+from tests.backup.test_parts_of_changes import BASE, CLUSTER, other_database_entry, save
 
 
 def write(index: int, unix_s: int, *, is_stepped: bool = False) -> Entry:
-    data = entries.with_stamp(others(), unix_s * 1_000_000, True, is_stepped)
+    data = entries.with_stamp(other_database_entry(), unix_s * 1_000_000, True, is_stepped)
     return Entry(1, index, EntryKind.NORMAL, data)
 
 
@@ -48,9 +48,9 @@ def test_a_time_that_was_repeated_after_an_idle_period_is_refused(tmp_path: Path
     builder.extend_period(sample(samples, BASE + 2, 2060, steps=1))
     place = archived(tmp_path, builder)
     with pytest.raises(SnapshotRefused, match="--revision"):
-        rewound(place, out, RecoveryTarget(2030.0))
-    assert rewound(place, out, RecoveryTarget(2010.0)).origin.index == BASE + 1
-    assert rewound(place, out, RecoveryTarget(2055.0)).origin.index == BASE + 2
+        rewind_to(place, out, RecoveryTarget(2030.0))
+    assert rewind_to(place, out, RecoveryTarget(2010.0)).origin.index == BASE + 1
+    assert rewind_to(place, out, RecoveryTarget(2055.0)).origin.index == BASE + 2
 
 
 def test_a_slow_commit_is_not_taken_for_a_step_of_the_clock(tmp_path: Path) -> None:
@@ -63,5 +63,5 @@ def test_a_slow_commit_is_not_taken_for_a_step_of_the_clock(tmp_path: Path) -> N
     builder.add(write(BASE + 2, 2000))  # proposed at 2000 s, committed at 2004 s
     builder.extend_period(last)
     place = archived(tmp_path, builder)
-    assert rewound(place, out, RecoveryTarget(2001.0)).origin.index == BASE + 1
-    assert rewound(place, out, RecoveryTarget(2005.0)).origin.index == BASE + 2
+    assert rewind_to(place, out, RecoveryTarget(2001.0)).origin.index == BASE + 1
+    assert rewind_to(place, out, RecoveryTarget(2005.0)).origin.index == BASE + 2

@@ -12,8 +12,8 @@ from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
-from tests.backup.archives import rewound
-from tests.backup.test_parts_of_changes import APP, BASE, PAGE, record, save
+from tests.backup.archives import rewind_to
+from tests.backup.test_parts_of_changes import APP, BASE, PAGE, save, write_old_segment
 
 
 def delta(old: bytes, new: bytes) -> bytes:
@@ -28,14 +28,14 @@ def test_a_delta_rebuilds_its_page_or_the_recovery_is_refused(tmp_path: Path) ->
     first = snapshot_file.empty_database_image(PAGE)
     second = first[:-500] + Random(1).randbytes(500)
     third = second[:-5] + b"other"
-    path = record(place, BASE + 1, delta(first, second), delta(second, third))
+    path = write_old_segment(place, BASE + 1, delta(first, second), delta(second, third))
     made = tmp_path / "made.zip"
-    rewound(place, made)
+    rewind_to(place, made)
     with SnapshotFileReader(str(made)) as opened:
         app = opened.manifest.databases[1]
         opened.extract(app, str(tmp_path / "app"), lambda: None)
     assert (tmp_path / "app").read_bytes() == third
     path.unlink()
-    record(place, BASE + 1, delta(second, third))
+    write_old_segment(place, BASE + 1, delta(second, third))
     with pytest.raises(SnapshotRefused, match=r"page 1 .*app"):
-        rewound(place, tmp_path / "other.zip")
+        rewind_to(place, tmp_path / "other.zip")

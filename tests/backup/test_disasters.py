@@ -24,17 +24,17 @@ from dqlite_py.client.transport import DROP_DATABASE_RPC, run_blocking
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2
 from dqlite_py.vfs.file_header import empty_database_image
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import Dqlite, Options, etcd_binary
 from tests.kit.requirements import ETCD
-from tests.kit.users import UserClient, found, grant
+from tests.kit.users import UserClient, enable_auth_with_users, grant
 
 pytestmark = pytest.mark.process
 
-CHEAP = Options(extra=("--bcrypt-cost=4",))
+FAST_BCRYPT = Options(extra=("--bcrypt-cost=4",))
 ROOT = {"user": "root", "password": "secret"}
-AT_LEAST = 50  # writes of each kind around the moment of the snapshot
+MIN_WRITES = 50  # writes of each kind around the moment of the snapshot
 
 
 def run_snapshot(*arguments: str) -> Any:
@@ -54,7 +54,7 @@ def database(cluster: Cluster, name: str, **more: Any) -> Any:
 
 
 @contextmanager
-def repeated(work: Callable[[int], Any]) -> Iterator[list[Any]]:
+def run_repeatedly(work: Callable[[int], Any]) -> Iterator[list[Any]]:
     """Call ``work`` with 0, 1, 2 and so on in a thread; yield the growing list of its results."""
     done: list[Any] = []
     failed: list[BaseException] = []
@@ -77,9 +77,9 @@ def repeated(work: Callable[[int], Any]) -> Iterator[list[Any]]:
     assert not failed, failed
 
 
-def more_of(*lists: list[Any]) -> None:
+def wait_for_growth(*lists: list[Any]) -> None:
     """Wait until each list has gained many more items."""
-    wanted = [len(one) + AT_LEAST for one in lists]
+    wanted = [len(one) + MIN_WRITES for one in lists]
     eventually(
         lambda: all(len(one) >= least for one, least in zip(lists, wanted, strict=True)),
         "writes go on",
@@ -88,7 +88,7 @@ def more_of(*lists: list[Any]) -> None:
 
 
 @dataclass
-class Kept:
+class ExpectedData:
     """The data that the old cluster held when the snapshot was taken."""
 
     token: str
@@ -99,9 +99,9 @@ class Kept:
     hashed: Any = None
 
 
-def fill(cluster: Cluster, client: UserClient) -> Kept:
+def fill(cluster: Cluster, client: UserClient) -> ExpectedData:
     """Make users, a key with a lease, and two databases."""
-    token = found(client)
+    token = enable_auth_with_users(client)
     client.call(grant("as", b"b", b"c"), token)
     lease = client.call(rpc.LeaseGrantRequest(TTL=600), token).ID
     client.call(rpc.PutRequest(key=b"leased", value=b"x", lease=lease), token)
@@ -114,10 +114,10 @@ def fill(cluster: Cluster, client: UserClient) -> Kept:
             "CREATE INDEX by_text ON child(text); INSERT INTO parent VALUES(1);"
             "INSERT INTO child VALUES(1, 'one');"
         )
-        return Kept(token, lease, list(ledger.iterdump()))
+        return ExpectedData(token, lease, list(ledger.iterdump()))
 
 
-def save_under_writes(cluster: Cluster, client: UserClient, path: str) -> Kept:
+def save_under_writes(cluster: Cluster, client: UserClient, path: str) -> ExpectedData:
     """Save a snapshot through a follower while keys and rows are written."""
     kept = fill(cluster, client)
     endpoint = f"--endpoints={follower_of(cluster, kept.token).address.client}"
@@ -132,14 +132,14 @@ def save_under_writes(cluster: Cluster, client: UserClient, path: str) -> Kept:
 
     with (
         closing(database(cluster, "app", **ROOT)) as app,
-        repeated(insert) as rows,
-        repeated(put) as revisions,
+        run_repeatedly(insert) as rows,
+        run_repeatedly(put) as revisions,
     ):
-        more_of(rows, revisions)
+        wait_for_growth(rows, revisions)
         least = len(rows), revisions[-1]
         snapshot("save", path, endpoint, "--user=root:secret")
         most = len(rows) + 1, revisions[-1] + 1
-        more_of(rows, revisions)
+        wait_for_growth(rows, revisions)
     refused = run_snapshot("save", path, endpoint)
     assert refused.returncode == 1
     assert "--user" in refused.stderr
@@ -152,9 +152,9 @@ def save_under_writes(cluster: Cluster, client: UserClient, path: str) -> Kept:
     return kept
 
 
-def require_keys(client: UserClient, kept: Kept) -> None:
+def require_keys(client: UserClient, kept: ExpectedData) -> None:
     """Raise AssertionError unless one member has all keys, leases and users."""
-    with pytest.raises(Refused):
+    with pytest.raises(RpcFailed):
         client.call(rpc.RangeRequest(key=b"k1"), kept.token)
     token = client.log_in("root", "secret")
     answer = client.call(rpc.RangeRequest(key=b"leased"), token)
@@ -168,11 +168,11 @@ def require_keys(client: UserClient, kept: Kept) -> None:
 
 def test_a_cluster_is_restored_after_losing_all_machines(tmp_path: Path) -> None:
     path = str(tmp_path / "last-night.zip")
-    with Cluster(Dqlite(), 3, options=CHEAP) as old:
+    with Cluster(Dqlite(), 3, options=FAST_BCRYPT) as old:
         old.start()
         with UserClient(old.members[0].address.client) as client:
             kept = save_under_writes(old, client, path)
-    with Cluster(Dqlite(), 3, options=CHEAP) as new:  # on other disks and ports
+    with Cluster(Dqlite(), 3, options=FAST_BCRYPT) as new:  # on other disks and ports
         new.members[0].command.append(f"--restore={path}")
         for member in new.members:
             member.start(wait=False)

@@ -17,7 +17,13 @@ from dqlite_py.backup.retention import RetentionPolicy
 from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cli.main import main
-from tests.backup.test_parts_of_changes import BASE, CLUSTER, others, record, save
+from tests.backup.test_parts_of_changes import (
+    BASE,
+    CLUSTER,
+    other_database_entry,
+    save,
+    write_old_segment,
+)
 
 AGE_FILE = b"age-encryption.org/v1\n"
 
@@ -44,7 +50,7 @@ def newest_index(place: Path, target: RecoveryTarget | None = None) -> int:
 def place(tmp_path: Path) -> Path:
     """A destination with a snapshot at ``BASE`` and two later entries."""
     save(tmp_path / "kept")
-    record(tmp_path / "kept", BASE + 1, others(), others())
+    write_old_segment(tmp_path / "kept", BASE + 1, other_database_entry(), other_database_entry())
     return tmp_path / "kept"
 
 

@@ -22,10 +22,10 @@ from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
-from tests.backup.archives import rewound, segments_in
+from tests.backup.archives import rewind_to, segments_in
 from tests.backup.posed_member import (
     CLUSTER,
-    PosedMember,
+    FakeBackupMember,
     fail_first_listings,
     write_empty_snapshot,
 )
@@ -47,7 +47,7 @@ def part(number: int, total: int, page: int, byte: int) -> bytes:
     return entries.encode_part(content, number, total)
 
 
-def others() -> bytes:
+def other_database_entry() -> bytes:
     """Return an entry of another database, to interleave with the transaction."""
     batch = FrameBatch(PAGE, 1, ((1, snapshot_file.empty_database_image(PAGE)),))
     return entries.encode_frames(ETCD, 1, 0, b"", frames.encode(batch))
@@ -65,7 +65,7 @@ def save(place: Path, changes_from: int = 0) -> None:
     snapshot_file.write_snapshot(str(place / "scheduled-n1-1000.zip"), origin, sources)
 
 
-def record(place: Path, first: int, *data: bytes | None, node: str = "n1") -> Path:
+def write_old_segment(place: Path, first: int, *data: bytes | None, node: str = "n1") -> Path:
     """Write a segment in format 1, archived at 2000 s, and return its path."""
     taken = [[number, 1, 2000.0, one] for number, one in enumerate(data, first)]
     path = place / f"{node}-{CLUSTER:x}-{first}-{taken[-1][0]}-2001.changes"
@@ -93,14 +93,22 @@ def header() -> bytes:
     return entries.encode_part(FramesEntry(APP, 1, 0, b"", frames.encode(batch)), 3, 4)
 
 
-PARTS = (part(0, 4, 2, 1), others(), None, part(1, 4, 3, 2), others(), part(2, 4, 4, 3), header())
+PARTS = (
+    part(0, 4, 2, 1),
+    other_database_entry(),
+    None,
+    part(1, 4, 3, 2),
+    other_database_entry(),
+    part(2, 4, 4, 3),
+    header(),
+)
 
 
 def test_other_databases_write_between_the_parts(tmp_path: Path) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
-    record(place, BASE + 1, *PARTS)
-    manifest = rewound(place, out)
+    write_old_segment(place, BASE + 1, *PARTS)
+    manifest = rewind_to(place, out)
     assert (manifest.origin.index, manifest.origin.open_transaction_index) == (BASE + 7, 0)
     assert pages(out, tmp_path) == [1, 2, 3]
 
@@ -108,16 +116,16 @@ def test_other_databases_write_between_the_parts(tmp_path: Path) -> None:
 def test_replay_completes_a_transaction_that_was_open_at_the_snapshot(tmp_path: Path) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place, changes_from=BASE - 3)
-    record(place, BASE - 3, *PARTS)
-    assert rewound(place, out).origin.index == BASE + 3
+    write_old_segment(place, BASE - 3, *PARTS)
+    assert rewind_to(place, out).origin.index == BASE + 3
     assert pages(out, tmp_path) == [1, 2, 3]
 
 
 def test_a_moment_in_the_middle_of_a_transaction_has_nothing_of_it(tmp_path: Path) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
-    record(place, BASE + 1, *PARTS[:-1])
-    manifest = rewound(place, out)
+    write_old_segment(place, BASE + 1, *PARTS[:-1])
+    manifest = rewind_to(place, out)
     assert (manifest.origin.index, manifest.origin.open_transaction_index) == (BASE + 6, BASE + 1)
     assert pages(out, tmp_path) == []
 
@@ -125,9 +133,9 @@ def test_a_moment_in_the_middle_of_a_transaction_has_nothing_of_it(tmp_path: Pat
 def test_a_transaction_without_its_beginning_is_refused(tmp_path: Path) -> None:
     place = tmp_path / "kept"
     save(place)
-    record(place, BASE + 1, *PARTS[3:])
+    write_old_segment(place, BASE + 1, *PARTS[3:])
     with pytest.raises(SnapshotRefused, match="beginning"):
-        rewound(place, tmp_path / "out.zip")
+        rewind_to(place, tmp_path / "out.zip")
     assert not (tmp_path / "out.zip").exists()
 
 
@@ -135,8 +143,8 @@ def test_a_transaction_without_its_beginning_is_refused(tmp_path: Path) -> None:
 def test_an_abandoned_transaction_has_no_effect(tmp_path: Path, end: bytes) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
-    record(place, BASE + 1, *PARTS[:2], end, others())
-    assert rewound(place, out).origin.open_transaction_index == 0
+    write_old_segment(place, BASE + 1, *PARTS[:2], end, other_database_entry())
+    assert rewind_to(place, out).origin.open_transaction_index == 0
     assert pages(out, tmp_path) == []
 
 
@@ -144,8 +152,8 @@ def test_only_etcds_changes_have_a_revision(tmp_path: Path) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
     page = frames.encode(FrameBatch(PAGE, 1, ((1, snapshot_file.empty_database_image(PAGE)),)))
-    record(place, BASE + 1, entries.encode_frames(APP, 1, 0, b"3.50.1", page), *PARTS)
-    manifest = rewound(place, out, RecoveryTarget(revision=1))
+    write_old_segment(place, BASE + 1, entries.encode_frames(APP, 1, 0, b"3.50.1", page), *PARTS)
+    manifest = rewind_to(place, out, RecoveryTarget(revision=1))
     assert manifest.origin.index == BASE + 8
 
 
@@ -154,7 +162,7 @@ def test_a_time_after_the_end_of_the_archive_is_refused(
 ) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
-    record(place, BASE + 1, *PARTS)
+    write_old_segment(place, BASE + 1, *PARTS)
     rewind = ["snapshot", "rewind", str(out), "--dir", str(place), "--until"]
     assert main([*rewind, "1970-01-01T01:00:00Z"]) == 1
     error = capsys.readouterr().err
@@ -170,29 +178,31 @@ def test_a_time_in_an_archive_without_commit_times_comes_with_a_warning(
 ) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
-    record(place, BASE + 1, *PARTS)
-    assert rewound(place, out, RecoveryTarget(unix_s=1999.0)).origin.index == BASE
+    write_old_segment(place, BASE + 1, *PARTS)
+    assert rewind_to(place, out, RecoveryTarget(unix_s=1999.0)).origin.index == BASE
     assert "--revision" in capsys.readouterr().out
 
 
 def test_another_members_segment_replaces_a_damaged_one(tmp_path: Path) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
-    damaged = record(place, BASE + 1, *PARTS)
+    damaged = write_old_segment(place, BASE + 1, *PARTS)
     damaged.write_bytes(damaged.read_bytes()[:-1])
     with pytest.raises(SnapshotRefused, match="is damaged"):
-        rewound(place, out)
-    record(place, BASE + 1, *PARTS, node="n2")
-    rewound(place, out)
+        rewind_to(place, out)
+    write_old_segment(place, BASE + 1, *PARTS, node="n2")
+    rewind_to(place, out)
     assert pages(out, tmp_path) == [1, 2, 3]
 
 
 def test_a_member_deletes_only_its_own_unfinished_segments(tmp_path: Path) -> None:
-    record(tmp_path, 1, b"", b"")
+    write_old_segment(tmp_path, 1, b"", b"")
     others = {"n1-x-7-1-2-3.changes.part", "n2-7-1-2-3.changes.part"}
     for name in (*others, "n1-7-3-9-9.changes.part", "n1-1+00000000+5+5-7-3-9-9.changes.part"):
         (tmp_path / name).touch()
-    PosedMember().run_backups(SnapshotConfig(directory=str(tmp_path), archive_interval_s=1.0), 0.1)
+    FakeBackupMember().run_backups(
+        SnapshotConfig(directory=str(tmp_path), archive_interval_s=1.0), 0.1
+    )
     assert {path.name for path in tmp_path.glob("*.part")} == others
     assert segments_in(tmp_path)[0].last_index == 2
 
@@ -200,13 +210,13 @@ def test_a_member_deletes_only_its_own_unfinished_segments(tmp_path: Path) -> No
 def test_an_unreachable_bucket_at_startup_leaves_no_gap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    record(tmp_path, 1, b"", b"", b"")
+    write_old_segment(tmp_path, 1, b"", b"", b"")
     write_empty_snapshot(
         tmp_path / "on-demand-n1-1000.zip", SnapshotOrigin("", CLUSTER, 0, 1, 1000.0)
     )
     fail_first_listings(monkeypatch, 6)
     config = SnapshotConfig(directory=str(tmp_path), archive_interval_s=1.0)
-    health = PosedMember().run_backups(config, 10.0)
+    health = FakeBackupMember().run_backups(config, 10.0)
     assert (health.archive_failures > 0, health.archive_error) == (True, "")
     ranges = [(segment.first_index, segment.last_index) for segment in segments_in(tmp_path)]
     assert ranges == [(1, 3), (4, 10), (11, 10)]  # the idle time has a single segment

@@ -16,7 +16,13 @@ from dqlite_py.backup.rewind import write_snapshot_at
 from dqlite_py.backup.segments import to_ms
 from dqlite_py.backup.snapshot_file import SnapshotManifest, SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget, parse_time
-from tests.backup.history_model import FIRST_REVISION, START_MS, History, State, damage
+from tests.backup.history_model import (
+    FIRST_REVISION,
+    START_MS,
+    HistoryModel,
+    KeyspaceState,
+    damage_file,
+)
 
 SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 100))]
 PROBES = 8  # of each kind
@@ -24,7 +30,7 @@ FOREIGN = ("notes.txt", "photos-2024.zip", "scheduled-n1-x.zip", "n1-7-9-1-3.cha
 
 
 def rewind(
-    history: History, unix_ms: int | None = None, revision: int | None = None
+    history: HistoryModel, unix_ms: int | None = None, revision: int | None = None
 ) -> SnapshotManifest:
     target = RecoveryTarget(
         None if unix_ms is None else unix_ms / 1000, revision, history.cluster_id
@@ -38,21 +44,21 @@ def rewind(
         raise
 
 
-def exact_at_time(history: History, unix_ms: int) -> State:
+def exact_at_time(history: HistoryModel, unix_ms: int) -> KeyspaceState:
     state = history.state_in(rewind(history, unix_ms))
     assert state in history.states_at(unix_ms), f"wrong state at {format_time(unix_ms)}"
     return state
 
 
-def exact_at_revision(history: History, revision: int) -> None:
+def exact_at_revision(history: HistoryModel, revision: int) -> None:
     assert history.state_in(rewind(history, revision=revision)).revision == revision
 
 
-def timeline_of(history: History) -> Timeline:
+def timeline_of(history: HistoryModel) -> Timeline:
     return BackupLister(str(history.place)).list().timeline(history.cluster_id)
 
 
-def times_in_windows(history: History, rng: Random) -> list[int]:
+def times_in_windows(history: HistoryModel, rng: Random) -> list[int]:
     """Return the ends of each window and times inside, except those that the clock repeated."""
     times = [
         unix_ms
@@ -63,7 +69,7 @@ def times_in_windows(history: History, rng: Random) -> list[int]:
     return rng.sample(times, min(len(times), 2 * PROBES))
 
 
-def require_named_points(history: History, refusal: SnapshotRefused) -> None:
+def require_named_points(history: HistoryModel, refusal: SnapshotRefused) -> None:
     nearest = refusal.reason.partition("Nearest recoverable: ")[2]
     for revision in re.findall(r"revision (\d+)", nearest):
         exact_at_revision(history, int(revision))
@@ -72,7 +78,7 @@ def require_named_points(history: History, refusal: SnapshotRefused) -> None:
             exact_at_time(history, unix_ms)
 
 
-def probe(history: History, rng: Random, *, is_damaged: bool) -> Counter[str]:
+def probe(history: HistoryModel, rng: Random, *, is_damaged: bool) -> Counter[str]:
     """Rewind to random points, and count the outcomes. Damage shows only when a file is read."""
     times = [rng.randint(START_MS - 2000, history.now_ms + 2000) for _ in range(PROBES)]
     times += rng.choices(history.boundaries_ms(), k=PROBES)
@@ -95,7 +101,7 @@ def probe(history: History, rng: Random, *, is_damaged: bool) -> Counter[str]:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_rewind_is_exact_or_refused(tmp_path: Path, seed: int) -> None:
     rng, place = Random(seed), tmp_path / "backup"
-    history = History(place, rng).run(100)
+    history = HistoryModel(place, rng).run(100)
     outcomes: Counter[str] = Counter()
     for _ in range(2):  # with all files, and after some were deleted
         for unix_ms in times_in_windows(history, rng):
@@ -107,16 +113,16 @@ def test_a_rewind_is_exact_or_refused(tmp_path: Path, seed: int) -> None:
             path.unlink()
     files = sorted(place.iterdir())
     for path in rng.sample(files, len(files) // 5):
-        damage(path, rng)
+        damage_file(path, rng)
     outcomes += probe(history, rng, is_damaged=True)
     assert outcomes.keys() == {"exact", "refused"}
 
 
 # --- retention ------------------------------------------------------------------------------------
-def shared_destination(place: Path, rng: Random) -> list[History]:
+def shared_destination(place: Path, rng: Random) -> list[HistoryModel]:
     """Return two timelines in one directory, which also has files that are not backups."""
-    first = History(place, rng).run(60)
-    second = History(place, rng, cluster_id=8, start_ms=first.now_ms + 60_000).run(60)
+    first = HistoryModel(place, rng).run(60)
+    second = HistoryModel(place, rng, cluster_id=8, start_ms=first.now_ms + 60_000).run(60)
     for name in FOREIGN:
         (place / name).write_bytes(b"not a backup")
     return [first, second]
@@ -126,7 +132,7 @@ def random_policy(rng: Random) -> RetentionPolicy:
     return RetentionPolicy(rng.randint(1, 3), rng.choice((0.0, 0.0, 1.0, 150.0)))
 
 
-def recoverable(history: History, rng: Random) -> dict[int, SnapshotManifest]:
+def recoverable(history: HistoryModel, rng: Random) -> dict[int, SnapshotManifest]:
     """Return the results of rewinds to random times in the windows."""
     return {unix_ms: rewind(history, unix_ms) for unix_ms in times_in_windows(history, rng)}
 
@@ -193,7 +199,7 @@ def test_prune_keeps_the_newest_good_snapshot_of_each_timeline(tmp_path: Path, s
     damaged = set()
     for history in rng.sample(histories, rng.randint(1, 2)):
         path = history.save_scheduled()
-        damage(path, rng, keeps_manifest=rng.random() < 0.7)
+        damage_file(path, rng, keeps_manifest=rng.random() < 0.7)
         damaged.add(path.name)
     before, deleted, now_s = names_in(place), list[str](), histories[-1].now_ms / 1000
     inventory = BackupLister(str(place)).list()

@@ -24,7 +24,7 @@ from tests.backup.archives import (
     wait_archived,
     wait_recoverable,
 )
-from tests.backup.history_model import damage
+from tests.backup.history_model import damage_file
 from tests.backup.posed_member import write_empty_snapshot
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import Dqlite, Options
@@ -32,13 +32,13 @@ from tests.kit.products import Dqlite, Options
 pytestmark = pytest.mark.process
 
 
-class Result(NamedTuple):
+class CommandResult(NamedTuple):
     code: int
     out: str
     err: str
 
 
-class Operator:
+class SnapshotCommands:
     """Runs ``dqlite-py snapshot`` on one backup directory."""
 
     def __init__(self, directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -46,10 +46,10 @@ class Operator:
         self.out = directory / "rewound.zip"
         self._capsys = capsys
 
-    def run(self, *arguments: object) -> Result:
+    def run(self, *arguments: object) -> CommandResult:
         self._capsys.readouterr()
         code = main(["snapshot", *map(str, arguments), f"--dir={self.place}"])
-        return Result(code, *self._capsys.readouterr())
+        return CommandResult(code, *self._capsys.readouterr())
 
     def rows(self, *arguments: object) -> list[dict[str, Any]]:
         """Return the JSON output of a command that must succeed."""
@@ -73,8 +73,8 @@ class Operator:
 
 
 @pytest.fixture
-def operator(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Operator:
-    return Operator(tmp_path, capsys)
+def operator(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> SnapshotCommands:
+    return SnapshotCommands(tmp_path, capsys)
 
 
 def lone_server(*flags: str) -> Cluster:
@@ -91,7 +91,7 @@ def stop(member: ServerProcess) -> None:
 
 
 def test_an_encrypted_mirror_gets_the_last_changes_while_the_primary_fails(
-    tmp_path: Path, operator: Operator
+    tmp_path: Path, operator: SnapshotCommands
 ) -> None:
     key_file, primary = tmp_path / "key.txt", tmp_path / "primary"
     flags = (f"--snapshot-dir={primary}", f"--snapshot-mirror={operator.place}")
@@ -120,7 +120,7 @@ def test_an_encrypted_mirror_gets_the_last_changes_while_the_primary_fails(
     require_verify_to_find_damage(operator, identity)
 
 
-def require_verify_to_find_damage(operator: Operator, identity: str) -> None:
+def require_verify_to_find_damage(operator: SnapshotCommands, identity: str) -> None:
     last = segments_in(operator.place)[-1]
     (row,) = operator.rows("verify", identity)
     assert (row["result"], row["problem"], row["last_index"]) == ("ok", "", last.last_index)
@@ -135,12 +135,12 @@ def require_verify_to_find_damage(operator: Operator, identity: str) -> None:
     assert (failed.code, row["result"], last.name in row["problem"]) == (1, "failed", True)
 
 
-def test_rewind_and_prune_across_a_damaged_snapshot_and_a_reset(operator: Operator) -> None:
+def test_rewind_and_prune_across_a_damaged_snapshot_and_a_reset(operator: SnapshotCommands) -> None:
     with lone_server(*operator.server_flags()) as cluster:
         (member,) = cluster.start().members
         put(member, "first")
         wait_recoverable(member, operator.place)
-        damage(damaged := operator.save(member, "manual"), Random(0), keeps_manifest=True)
+        damage_file(damaged := operator.save(member, "manual"), Random(0), keeps_manifest=True)
         put(member, "second")
         before_reset = moment_between_writes()
         stop(member)
@@ -176,7 +176,7 @@ def test_rewind_and_prune_across_a_damaged_snapshot_and_a_reset(operator: Operat
 
 @pytest.mark.long
 def test_the_archive_of_an_abandoned_history_does_not_pass_for_the_newest_state(
-    tmp_path: Path, operator: Operator
+    tmp_path: Path, operator: SnapshotCommands
 ) -> None:
     with lone_server(*operator.server_flags()) as cluster:
         (member,) = cluster.start().members
@@ -253,7 +253,9 @@ def only_archiver(cluster: Cluster, place: Path) -> ServerProcess:
 
 
 @pytest.mark.long
-def test_members_that_share_a_directory_upload_once_and_take_over(operator: Operator) -> None:
+def test_members_that_share_a_directory_upload_once_and_take_over(
+    operator: SnapshotCommands,
+) -> None:
     place = operator.place
     with Cluster(Dqlite(), 3) as cluster:
         cluster.start()
@@ -291,15 +293,17 @@ def test_members_that_share_a_directory_upload_once_and_take_over(operator: Oper
 
 
 @pytest.mark.long
-def test_a_gap_gets_a_base_and_a_snapshot_without_a_quorum_is_stale(operator: Operator) -> None:
+def test_a_gap_gets_a_base_and_a_snapshot_without_a_quorum_is_stale(
+    operator: SnapshotCommands,
+) -> None:
     short_log = Options(snapshot_count=50, extra=("--snapshot-catchup-entries=10",))
     with Cluster(Dqlite(), 3, options=short_log) as cluster:
         first, second, archiver = cluster.start().members
         archiver.command += operator.server_flags()
         restart_with(cluster)  # the first leader would retain its log for the members that joined
-        cluster.let_lead(first)
+        cluster.move_leader_to(first)
         put(first, "before")
-        cluster.wait_level()
+        cluster.wait_same_revision()
         wait_recoverable(archiver, operator.place)
         stop(archiver)
         for _ in range(200):
@@ -309,7 +313,7 @@ def test_a_gap_gets_a_base_and_a_snapshot_without_a_quorum_is_stale(operator: Op
             put(first, "meanwhile")
         archiver.start()
         put(first, "afterwards")
-        cluster.wait_level()
+        cluster.wait_same_revision()
         wait_recoverable(archiver, operator.place)
         assert operator.rewound_keys() == {"before", "meanwhile", "afterwards"}
         refused = operator.run("rewind", operator.out, f"--until={in_the_gap}")

@@ -54,7 +54,7 @@ def beginning() -> InitialState:
     return create_single_member_cluster(ServerConfig(), Random(1).randbytes)
 
 
-def require_whole(folder: Path) -> None:
+def assert_complete_member(folder: Path) -> None:
     """Raise AssertionError unless a server could start here with the snapshot's data."""
     datadir = DataDir.open(OsDisk(), str(folder))
     assert datadir.identity is not None
@@ -77,7 +77,7 @@ def require_whole(folder: Path) -> None:
 def test_a_restore_creates_the_first_members_directory(snapshot: str, tmp_path: Path) -> None:
     target = tmp_path / "data"
     restore_data_dir(RestoreSource(snapshot), str(target), OsDisk(), beginning())
-    require_whole(target)
+    assert_complete_member(target)
     assert {path.name for path in tmp_path.iterdir()} == {"etcd", "app", "saved.zip", "data"}
 
 
@@ -113,7 +113,7 @@ def test_concurrent_restores_exclude_each_other(snapshot: str, tmp_path: Path) -
     restore_data_dir(RestoreSource(snapshot), target, OsDisk(), beginning())
 
 
-class Mortal(OsDisk):
+class CrashingDisk(OsDisk):
     """A disk that kills the process before its n-th operation that changes a name or a file."""
 
     def __init__(self, left: int) -> None:
@@ -145,7 +145,7 @@ class Mortal(OsDisk):
         super().sync_dir(path)
 
 
-def ended(work: Any) -> int:
+def run_in_child(work: Any) -> int:
     """Run ``work`` in a process of its own; return its exit code."""
     child = os.fork()
     if child == 0:
@@ -166,7 +166,7 @@ def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(
         folder = tmp_path / f"data{left}"
 
         def begin(left: int = left, folder: Path = folder) -> None:
-            disk = Mortal(left)
+            disk = CrashingDisk(left)
             datadir = DataDir.open(disk, str(folder))
             staged = stage_backup(datadir, disk, RestoreSource(snapshot))
             beginnings.store_initial_state(
@@ -174,7 +174,7 @@ def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(
             )
             install_staged(datadir, disk)
 
-        code = ended(begin)
+        code = run_in_child(begin)
         assert code in (0, KILLED)
         datadir = DataDir.open(OsDisk(), str(folder))  # refuses a half-finished directory
         install_staged(datadir, OsDisk())
@@ -183,7 +183,7 @@ def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(
         datadir.close()
         if is_member:
             whole += code == KILLED
-            require_whole(folder)
+            assert_complete_member(folder)
         if code == 0:
             assert is_member
             assert whole, "none was killed between its identity and the end"
@@ -196,14 +196,14 @@ def test_a_command_killed_while_it_restores_leaves_no_directory(
 ) -> None:
     target = tmp_path / "data"
     for left in range(0, 500, 3):
-        code = ended(
+        code = run_in_child(
             lambda left=left: restore_data_dir(
-                RestoreSource(snapshot), str(target), Mortal(left), beginning()
+                RestoreSource(snapshot), str(target), CrashingDisk(left), beginning()
             )
         )
         assert code in (0, KILLED)
         if target.exists():
-            require_whole(target)
+            assert_complete_member(target)
             return
     pytest.fail("it never ended")
 

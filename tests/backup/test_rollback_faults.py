@@ -26,7 +26,7 @@ from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
 from tests.backup.test_archive import keyspace, table
 
-ASIDE = "before-restore"
+OLD_DATA_DIRECTORY = "before-restore"
 OLD_ROWS, NEW_ROWS = 3, 10
 
 
@@ -64,7 +64,8 @@ def roll_back(data: Path, disk: OsDisk, path: str, new: InitialState) -> None:
     ):
         rollback.prepare_rollback(datadir, disk, snapshot, new, NO_REVISION_BUMP)
         rollback.commit_rollback(
-            datadir, rollback.RollbackRecord(new.identity.cluster_id, ASIDE, "request", ())
+            datadir,
+            rollback.RollbackRecord(new.identity.cluster_id, OLD_DATA_DIRECTORY, "request", ()),
         )
 
 
@@ -105,9 +106,9 @@ def test_an_interrupted_rollback_leaves_one_complete_member(
         assert state in (before, after), renames
         if state == before:
             assert disk.left < 0
-            assert not (data / ASIDE).exists()
+            assert not (data / OLD_DATA_DIRECTORY).exists()
         else:
-            assert state_of(data / ASIDE) == before
+            assert state_of(data / OLD_DATA_DIRECTORY) == before
         shutil.rmtree(data)
         if disk.left >= 0:
             break

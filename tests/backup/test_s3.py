@@ -20,10 +20,10 @@ from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, S
 from dqlite_py.backup.storage import FileMissing
 from dqlite_py.cli.main import main
 from jepsen.nodes.bucket import BUCKET, HOST, BucketServer, why_no_bucket
-from tests.backup.destination_model import Crash, Model, new_key
-from tests.backup.s3_proxy import FAULTS, Proxy
+from tests.backup.destination_model import Crash, DestinationModel, new_key
+from tests.backup.s3_proxy import FAULTS, FaultInjectingProxy
 from tests.backup.test_archive import ORIGIN, keyspace
-from tests.docs.pages import DOCS, blocks
+from tests.docs.pages import DOCS, code_blocks
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, run
 from tests.kit.products import Dqlite
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.process
 
 (POLICY,) = (
     json.loads(block.text)
-    for block in blocks(DOCS / "backup-storage.md")
+    for block in code_blocks(DOCS / "backup-storage.md")
     if block.language == "json"
 )
 (STATEMENT,) = POLICY["Statement"]
@@ -60,9 +60,9 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BucketServer]:
 
 
 @pytest.fixture
-def proxy(server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
+def proxy(server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultInjectingProxy]:
     """Direct this process and its children to the server, through a proxy."""
-    with Proxy(server.port) as started:
+    with FaultInjectingProxy(server.port) as started:
         for name, value in server.environment(endpoint=started.url).items():
             monkeypatch.setenv(name, value)
         # Retries happen without their back-off.
@@ -74,7 +74,7 @@ def proxy(server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pro
 
 
 @pytest.fixture
-def place(proxy: Proxy) -> str:
+def place(proxy: FaultInjectingProxy) -> str:
     return f"s3://{BUCKET}/{os.urandom(4).hex()} a+b%20ü"
 
 
@@ -102,7 +102,7 @@ def test_a_listing_has_only_the_files_of_its_own_prefix(place: str) -> None:
             operation(f"{place}/a")
 
 
-def test_a_missing_bucket_is_not_an_empty_destination(proxy: Proxy) -> None:
+def test_a_missing_bucket_is_not_an_empty_destination(proxy: FaultInjectingProxy) -> None:
     with pytest.raises(SnapshotRefused, match="NoSuchBucket") as refused:
         storage.list_files("s3://absent/x")
     assert not isinstance(refused.value, FileMissing)
@@ -110,7 +110,7 @@ def test_a_missing_bucket_is_not_an_empty_destination(proxy: Proxy) -> None:
 
 
 def test_reads_take_few_requests_on_one_connection(
-    proxy: Proxy, place: str, tmp_path: Path
+    proxy: FaultInjectingProxy, place: str, tmp_path: Path
 ) -> None:
     sources = [keyspace(tmp_path / "etcd"), incompressible(tmp_path / "app", 18 << 20)]
     path = f"{place}/a.zip"
@@ -141,7 +141,7 @@ def test_a_file_that_is_replaced_during_a_read_is_refused(place: str) -> None:
 
 @pytest.mark.parametrize("fault", FAULTS[:3])
 def test_a_transient_fault_is_retried_a_limited_number_of_times(
-    proxy: Proxy, place: str, fault: str
+    proxy: FaultInjectingProxy, place: str, fault: str
 ) -> None:
     storage.store_bytes(f"{place}/a", [b"content"])
     faults = iter([fault, fault])
@@ -168,7 +168,7 @@ def test_a_silent_service_times_out(
 
 
 def test_a_failed_multipart_upload_is_aborted(
-    proxy: Proxy, place: str, monkeypatch: pytest.MonkeyPatch
+    proxy: FaultInjectingProxy, place: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted() -> Iterator[bytes]:
         yield bytes(SMALL_PART_BYTES + 1)
@@ -195,7 +195,10 @@ def test_only_own_abandoned_uploads_are_aborted(place: str) -> None:
 
 
 def test_the_documented_policy_is_sufficient(
-    server: BucketServer, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    server: BucketServer,
+    proxy: FaultInjectingProxy,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
 ) -> None:
     monkeypatch.setattr(s3, "_PART_BYTES", SMALL_PART_BYTES)
     sources = [keyspace(tmp_path / "etcd"), incompressible(tmp_path / "app", SMALL_PART_BYTES)]
@@ -219,7 +222,7 @@ def test_the_documented_policy_is_sufficient(
     "action", [name for name in STATEMENT["Action"] if name != "s3:ListBucketMultipartUploads"]
 )
 def test_the_check_names_a_missing_permission(
-    server: BucketServer, proxy: Proxy, monkeypatch: pytest.MonkeyPatch, action: str
+    server: BucketServer, proxy: FaultInjectingProxy, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
     log_in(monkeypatch, server, user_without(action))
     with pytest.raises(SnapshotRefused, match=f"policy allows {action}$"):
@@ -255,7 +258,11 @@ def test_check_config_warns_about_an_unreachable_bucket(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))]
 )
 def test_a_bucket_under_faults_matches_the_model(
-    proxy: Proxy, place: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, seed: int
+    proxy: FaultInjectingProxy,
+    place: str,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    seed: int,
 ) -> None:
     @contextmanager
     def faults(generator: random.Random) -> Iterator[None]:
@@ -268,14 +275,16 @@ def test_a_bucket_under_faults_matches_the_model(
 
     if seed % 2 == 0:
         monkeypatch.setattr(s3, "_PART_BYTES", 2000)  # SeaweedFS has no minimum
-    model = Model(place, tmp_path, seed, faults)
+    model = DestinationModel(place, tmp_path, seed, faults)
     model.run(steps=100 if seed else 15)
     assert s3.unfinished_uploads(place) == []
     assert min(model.outcomes["succeeded"], model.outcomes["failed"]) > 0
 
 
 @pytest.mark.long
-def test_a_cluster_is_backed_up_to_a_bucket_and_restored(proxy: Proxy, place: str) -> None:
+def test_a_cluster_is_backed_up_to_a_bucket_and_restored(
+    proxy: FaultInjectingProxy, place: str
+) -> None:
     def snapshot(*arguments: str) -> Any:
         command = [sys.executable, "-m", "dqlite_py", "snapshot", *arguments]
         done = run(command, 120.0, env=dict(os.environ))

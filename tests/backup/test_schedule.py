@@ -18,7 +18,7 @@ from dqlite_py.errors import DiskFailed, InvalidSetting, TooManyRequests
 from tests.backup.posed_member import (
     CLUSTER,
     NOON_S,
-    PosedMember,
+    FakeBackupMember,
     fail_first_listings,
     write_empty_snapshot,
 )
@@ -29,7 +29,7 @@ from tests.kit.scraping import scrape
 YEARS_S = 1e8
 
 
-def play(place: Path, member: PosedMember, minutes: int) -> DestinationHealth:
+def run_schedule(place: Path, member: FakeBackupMember, minutes: int) -> DestinationHealth:
     """Run a once-a-minute schedule that retains two snapshots, for the given number of minutes."""
     return member.run_backups(
         SnapshotConfig("* * * * *", 2, directory=str(place)), 60 * minutes + 30
@@ -52,10 +52,10 @@ def test_retention_keeps_the_newest_snapshots(tmp_path: Path) -> None:
         save_earlier(tmp_path, series, 5)
     for name in ("scheduled-n1-x.zip", "notes"):
         (tmp_path / name).touch()
-    others, member = names(tmp_path), PosedMember()
+    others, member = names(tmp_path), FakeBackupMember()
     save_earlier(tmp_path, "scheduled-n1", 5)
     (tmp_path / "scheduled-n1-6.zip.part").touch()
-    health = play(tmp_path, member, 3)
+    health = run_schedule(tmp_path, member, 3)
     assert names(tmp_path) == others | set(member.saved[-2:])
     assert member.saved[-1] == f"scheduled-n1-{int(health.snapshot_unix_s)}.zip"
     assert health.snapshot_size_bytes == (tmp_path / member.saved[-1]).stat().st_size
@@ -63,8 +63,8 @@ def test_retention_keeps_the_newest_snapshots(tmp_path: Path) -> None:
 
 
 def test_a_failure_is_counted_and_retried(tmp_path: Path) -> None:
-    member = PosedMember(TooManyRequests(), SnapshotRefused(reason="full"))
-    health = play(tmp_path, member, 1)
+    member = FakeBackupMember(TooManyRequests(), SnapshotRefused(reason="full"))
+    health = run_schedule(tmp_path, member, 1)
     assert (health.snapshot_failures, health.snapshot_error) == (2, "")
     assert len(member.saved) == 1
     assert names(tmp_path) == set(member.saved)
@@ -72,20 +72,20 @@ def test_a_failure_is_counted_and_retried(tmp_path: Path) -> None:
 
 def test_a_disk_failure_stops_the_scheduler(tmp_path: Path) -> None:
     with pytest.RaisesGroup(DiskFailed):
-        play(tmp_path, PosedMember(DiskFailed(path="p", detail="d")), 1)
+        run_schedule(tmp_path, FakeBackupMember(DiskFailed(path="p", detail="d")), 1)
 
 
 def test_snapshots_of_an_earlier_process_are_reported(tmp_path: Path) -> None:
     earlier = save_earlier(tmp_path, "scheduled-n1", NOON_S)
-    health = play(tmp_path, PosedMember(), 0)
+    health = run_schedule(tmp_path, FakeBackupMember(), 0)
     assert (health.snapshot_unix_s, health.snapshot_duration_s) == (NOON_S, 0)
     assert health.snapshot_size_bytes == earlier.stat().st_size
 
 
 def test_a_scheduled_time_missed_during_a_stop_is_caught_up(tmp_path: Path) -> None:
     save_earlier(tmp_path, "scheduled-n1", NOON_S - 3600)
-    member = PosedMember()
-    play(tmp_path, member, 0)
+    member = FakeBackupMember()
+    run_schedule(tmp_path, member, 0)
     assert member.saved == [f"scheduled-n1-{int(NOON_S)}.zip"]
 
 
@@ -123,9 +123,9 @@ def test_a_repeated_hour_yields_no_due_time_in_the_past(schedule: str) -> None:
 def test_a_clock_that_was_years_ahead_does_not_block_snapshots(tmp_path: Path) -> None:
     for ahead_s in (1, 2):
         save_earlier(tmp_path, "scheduled-n1", NOON_S + YEARS_S + ahead_s)
-    member = PosedMember()
+    member = FakeBackupMember()
     member.clock_error_s = lambda elapsed_s: YEARS_S if elapsed_s < 1 else 0.0
-    health = play(tmp_path, member, 2)
+    health = run_schedule(tmp_path, member, 2)
     assert member.saved == [f"scheduled-n1-{int(NOON_S) + later_s}.zip" for later_s in (60, 120)]
     assert names(tmp_path) == set(member.saved)
     assert health.snapshot_unix_s == NOON_S + 120
@@ -134,8 +134,8 @@ def test_a_clock_that_was_years_ahead_does_not_block_snapshots(tmp_path: Path) -
 def test_a_failure_of_retention_is_reported_and_saves_no_more_snapshots(tmp_path: Path) -> None:
     (tmp_path / "scheduled-n1-5.zip").write_bytes(b"damaged")
     (tmp_path / "n1-7-1-2-3.changes").touch()  # the damaged snapshot may need it
-    before, member = names(tmp_path), PosedMember()
-    health = play(tmp_path, member, 1)
+    before, member = names(tmp_path), FakeBackupMember()
+    health = run_schedule(tmp_path, member, 1)
     assert (len(member.saved), health.snapshot_failures, health.retention_failures) == (1, 0, 1)
     assert "scheduled-n1-5.zip" in health.retention_error
     assert before < names(tmp_path)
@@ -145,8 +145,8 @@ def test_an_unreadable_directory_at_startup_is_not_fatal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fail_first_listings(monkeypatch, 1)
-    member = PosedMember()
-    health = play(tmp_path, member, 1)
+    member = FakeBackupMember()
+    health = run_schedule(tmp_path, member, 1)
     assert (health.snapshot_failures, health.snapshot_error, len(member.saved)) == (1, "", 1)
     assert names(tmp_path) == set(member.saved)
 
@@ -154,7 +154,7 @@ def test_an_unreadable_directory_at_startup_is_not_fatal(
 def test_another_members_file_is_left_alone(tmp_path: Path) -> None:
     for name in ("scheduled-n1-7.zip.part", "scheduled-n1-1-7.zip.part"):
         (tmp_path / name).touch()
-    play(tmp_path, PosedMember(), 0)
+    run_schedule(tmp_path, FakeBackupMember(), 0)
     assert names(tmp_path) == {"scheduled-n1-1-7.zip.part"}
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.backup import scratch
 
-HOLDS = """
+HOLDER_PROGRAM = """
 import sys
 from dqlite_py.backup import scratch
 with scratch.temporary_directory(sys.argv[1]) as path:
@@ -22,7 +22,7 @@ with scratch.temporary_directory(sys.argv[1]) as path:
 
 
 def test_a_new_directory_removes_those_of_killed_processes(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", HOLDS, str(tmp_path)]
+    command = [sys.executable, "-c", HOLDER_PROGRAM, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         assert other.stdout is not None
         theirs = Path(other.stdout.readline().decode().strip())

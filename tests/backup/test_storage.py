@@ -22,7 +22,7 @@ from dqlite_py.backup import snapshot_file, storage
 from dqlite_py.backup.encryption import NO_RECIPIENTS
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused
 from dqlite_py.backup.storage import FileMissing
-from tests.backup.destination_model import Model, new_key
+from tests.backup.destination_model import DestinationModel, new_key
 from tests.backup.test_archive import ORIGIN, keyspace
 from tests.kit.requirements import MOUNTS, requires
 
@@ -250,6 +250,6 @@ def failing_system_calls(generator: random.Random) -> Iterator[None]:
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))]
 )
 def test_a_directory_under_faults_matches_the_model(tmp_path: Path, seed: int) -> None:
-    model = Model(f"{tmp_path}/backup", tmp_path, seed, failing_system_calls)
+    model = DestinationModel(f"{tmp_path}/backup", tmp_path, seed, failing_system_calls)
     model.run(steps=150)
     assert min(model.outcomes["succeeded"], model.outcomes["failed"]) > 10

@@ -11,7 +11,7 @@ from bench import alone
 def test_listing_and_hashing_read_every_row(capsys: pytest.CaptureFixture[str]) -> None:
     connection = apsw.Connection(":memory:")
     alone.fill(connection, 700)
-    assert sum(alone.pieces(connection)) == 700
-    assert sum(alone.history(connection)) == 1400
+    assert sum(alone.list_in_batches(connection)) == 700
+    assert sum(alone.hash_in_batches(connection)) == 1400
     alone.main(100)
     assert "found and encoded" in capsys.readouterr().out

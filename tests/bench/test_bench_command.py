@@ -13,7 +13,7 @@ from bench.failures import CannotMeasure
 
 
 def run(tmp_path: Path, *more: str) -> int:
-    arguments = command.parser().parse_args(["run", "--rounds=1", f"--out={tmp_path}", *more])
+    arguments = command.build_parser().parse_args(["run", "--rounds=1", f"--out={tmp_path}", *more])
     result: int = arguments.command(arguments)
     return result
 

@@ -10,12 +10,12 @@ from typing import Any, cast
 import pytest
 
 from bench import counters, h2load, load
-from bench.counters import Reading, Socket
+from bench.counters import CounterReading, PeerSocket
 from bench.failures import CannotMeasure
-from bench.load import summary
-from bench.measure import spread
+from bench.load import summarize_latencies
+from bench.measure import spread_concurrency
 from bench.scenarios import attempt, check_perf_verdicts
-from bench.wire import KEY_COUNT, METHODS, request, update
+from bench.wire import KEY_COUNT, METHODS, encode_request, encode_update_txn
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.processes import ServerProcess
 
@@ -39,7 +39,7 @@ def member(answer: bytes = b"") -> ServerProcess:
     return cast("ServerProcess", SimpleNamespace(name="n1", client=client, address=address))
 
 
-def reading(**changes: Any) -> Reading:
+def reading(**changes: Any) -> CounterReading:
     values: dict[str, Any] = {
         "at_s": 0.0,
         "members_cpu_s": 0.0,
@@ -51,21 +51,21 @@ def reading(**changes: Any) -> Reading:
         "leader_inodes": frozenset({11}),
         "revision": 1,
     }
-    return Reading(**(values | changes))
+    return CounterReading(**(values | changes))
 
 
-def peers(*sockets: Socket) -> dict[tuple[tuple[str, str], int], Socket]:
+def peers(*sockets: PeerSocket) -> dict[tuple[tuple[str, str], int], PeerSocket]:
     return {(socket.ends, socket.inode): socket for socket in sockets}
 
 
 def test_h2load_counts_and_latencies_are_parsed() -> None:
-    seen = h2load.parsed(H2LOAD_OUTPUT, H2LOAD_LOG)
-    assert seen == h2load.Seen(1.5, 4, 1, 90, [0.00173, 0.003148, 0.0009])
+    seen = h2load.parse_h2load_output(H2LOAD_OUTPUT, H2LOAD_LOG)
+    assert seen == h2load.H2loadResult(1.5, 4, 1, 90, [0.00173, 0.003148, 0.0009])
 
 
 def test_h2load_without_a_result_is_a_failure() -> None:
     with pytest.raises(CannotMeasure, match="Could not connect"):
-        h2load.parsed("Could not connect to host", "")
+        h2load.parse_h2load_output("Could not connect to host", "")
 
 
 def test_a_missing_h2load_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -81,17 +81,19 @@ def test_a_missing_ss_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
 
 
 def test_trailers_only_reads_are_errors_despite_http_200() -> None:
-    message = request("range", b"k", b"")
-    answered = h2load.Seen(1.0, done=100, not_2xx=0, answer_bytes=100 * 300, latencies_s=[])
-    assert h2load.unanswered(member(b"x" * 295), "range", message, answered) == 0
-    some = h2load.Seen(1.0, done=100, not_2xx=0, answer_bytes=60 * 300, latencies_s=[])
-    assert h2load.unanswered(member(b"x" * 295), "range", message, some) == 40
+    message = encode_request("range", b"k", b"")
+    answered = h2load.H2loadResult(
+        1.0, done=100, not_2xx=0, response_bytes=100 * 300, latencies_s=[]
+    )
+    assert h2load.count_failures(member(b"x" * 295), "range", message, answered) == 0
+    some = h2load.H2loadResult(1.0, done=100, not_2xx=0, response_bytes=60 * 300, latencies_s=[])
+    assert h2load.count_failures(member(b"x" * 295), "range", message, some) == 40
 
 
 def test_streams_are_spread_with_the_leader_first() -> None:
     members = [member(), member(), member()]
-    assert [width for _, width in spread(members, 16)] == [6, 5, 5]
-    assert spread(members, 1) == [(members[0], 1)]
+    assert [width for _, width in spread_concurrency(members, 16)] == [6, 5, 5]
+    assert spread_concurrency(members, 1) == [(members[0], 1)]
 
 
 def test_the_h2load_command_uses_one_connection_with_many_streams() -> None:
@@ -103,16 +105,16 @@ def test_the_h2load_command_uses_one_connection_with_many_streams() -> None:
 
 
 def test_peer_sockets_are_parsed_including_one_that_sent_nothing() -> None:
-    assert counters.peer_sockets(SS_OUTPUT) == [
-        Socket(("127.0.0.1:42204", "127.0.0.1:29962"), 11, 42958),
-        Socket(("127.0.0.1:29962", "127.0.0.1:42204"), 12, 0),
+    assert counters.parse_peer_sockets(SS_OUTPUT) == [
+        PeerSocket(("127.0.0.1:42204", "127.0.0.1:29962"), 11, 42958),
+        PeerSocket(("127.0.0.1:29962", "127.0.0.1:42204"), 12, 0),
     ]
 
 
 def test_peer_bytes_are_differences_and_closed_sockets_are_counted() -> None:
     ends, others, gone = ("a", "b"), ("b", "a"), ("c", "d")
-    before = reading(peers=peers(Socket(ends, 11, 100), Socket(gone, 13, 7)))
-    after = reading(peers=peers(Socket(ends, 11, 400), Socket(others, 12, 50)))
+    before = reading(peers=peers(PeerSocket(ends, 11, 100), PeerSocket(gone, 13, 7)))
+    after = reading(peers=peers(PeerSocket(ends, 11, 400), PeerSocket(others, 12, 50)))
     assert counters.peer_bytes(before, after) == (350, 300, 1)
 
 
@@ -128,27 +130,27 @@ def test_costs_are_per_revision_for_puts_and_per_response_for_reads() -> None:
         at_s=10.0, members_cpu_s=2.0, leader_cpu_s=1.0, machine_cpu_s=4.0, own_cpu_s=1.0,
         disk_bytes=3000, revision=1001,
     )  # fmt: skip
-    puts = counters.costs(before, after, 900, "put", [])
+    puts = counters.costs_per_call(before, after, 900, "put", [])
     assert (puts["cpu_s_per_1000"], puts["leader_cpu_s_per_1000"]) == (2.0, 1.0)
     assert puts["disk_bytes_per_call"] == 3.0
     assert puts["others_cpu_percent"] == round(100 * 1.0 / (10.0 * (os.cpu_count() or 1)), 1)
-    assert counters.costs(before, after, 500, "range", [])["cpu_s_per_1000"] == 4.0
+    assert counters.costs_per_call(before, after, 500, "range", [])["cpu_s_per_1000"] == 4.0
 
 
 def test_a_load_without_responses_has_no_costs() -> None:
     with pytest.raises(CannotMeasure):
-        counters.costs(reading(), reading(), 0, "range", [])
+        counters.costs_per_call(reading(), reading(), 0, "range", [])
     with pytest.raises(CannotMeasure):
-        counters.costs(reading(), reading(), 10, "put", [])
+        counters.costs_per_call(reading(), reading(), 10, "put", [])
 
 
 def test_a_missing_disk_counter_gives_no_disk_cost() -> None:
     after = reading(at_s=1.0, disk_bytes=None, revision=2)
-    assert counters.costs(reading(), after, 1, "put", [])["disk_bytes_per_call"] is None
+    assert counters.costs_per_call(reading(), after, 1, "put", [])["disk_bytes_per_call"] is None
 
 
 def test_latencies_without_calls_are_none_rather_than_zero() -> None:
-    found = summary([], 3, 1.0)
+    found = summarize_latencies([], 3, 1.0)
     assert (found["p50_ms"], found["p99_ms"], found["errors"]) == (None, None, 3)
 
 
@@ -173,7 +175,9 @@ def test_a_failing_server_is_recorded_with_its_reason() -> None:
 
 def test_an_update_is_what_kube_apiserver_sends() -> None:
     key = rpc.RangeRequest(key=b"k")
-    assert rpc.TxnRequest.FromString(update(b"k", b"v" * 300, 1 << 20)) == rpc.TxnRequest(
+    assert rpc.TxnRequest.FromString(
+        encode_update_txn(b"k", b"v" * 300, 1 << 20)
+    ) == rpc.TxnRequest(
         compare=[rpc.Compare(key=b"k", target=rpc.Compare.MOD, mod_revision=1 << 20)],
         success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"k", value=b"v" * 300))],
         failure=[rpc.RequestOp(request_range=key)],
@@ -182,9 +186,11 @@ def test_an_update_is_what_kube_apiserver_sends() -> None:
 
 def test_updates_compare_the_revision_of_the_last_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        load, "revisions", lambda _: {load.rotating_key(number): 5 for number in range(KEY_COUNT)}
+        load,
+        "read_mod_revisions",
+        lambda _: {load.rotating_key(number): 5 for number in range(KEY_COUNT)},
     )
-    updates = load.Updates("127.0.0.1:1", seed=1)
+    updates = load.UpdateTxnGenerator("127.0.0.1:1", seed=1)
 
     def compared(stream: int) -> tuple[bytes, int]:
         compare = rpc.TxnRequest.FromString(updates.next(stream)).compare[0]
@@ -193,9 +199,9 @@ def test_updates_compare_the_revision_of_the_last_response(monkeypatch: pytest.M
     key, revision = compared(1)
     assert revision == 5
     answer = rpc.TxnResponse(header=rpc.ResponseHeader(revision=9), succeeded=True)
-    assert updates.is_good(1, answer.SerializeToString())
+    assert updates.is_success(1, answer.SerializeToString())
     others = [compared(stream) for stream in range(3, 2 * KEY_COUNT + 1, 2)]
     assert {revision for _, revision in others} == {5}
     assert compared(1) == (key, 9)
     answer.succeeded = False
-    assert not updates.is_good(1, answer.SerializeToString())
+    assert not updates.is_success(1, answer.SerializeToString())

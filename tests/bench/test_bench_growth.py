@@ -7,7 +7,7 @@ import pytest
 
 from bench import __main__ as command
 from bench import growth
-from bench.caller import Caller
+from bench.caller import BlockingGrpcClient
 from bench.failures import CannotMeasure
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.processes import Cluster
@@ -22,11 +22,11 @@ ASKED = "/etcdserverpb.KV/Range"
 def test_every_step_is_measured_on_both_products(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(growth, "AGAIN_S", 0.0)
+    monkeypatch.setattr(growth, "REPEAT_S", 0.0)
     monkeypatch.setattr(growth, "TTL_S", 5)
-    monkeypatch.setattr(growth, "LEASES_MOST", 20)
+    monkeypatch.setattr(growth, "MAX_LEASES", 20)
     flags = ["growth", f"--keys={KEYS}", "--megabytes=2", f"--out={tmp_path}"]
-    arguments = command.parser().parse_args(flags)
+    arguments = command.build_parser().parse_args(flags)
     assert arguments.command(arguments) == 0
     (path,) = tmp_path.glob("*-growth.json")
     rows = json.loads(path.read_text())["growth"]
@@ -41,10 +41,10 @@ def test_every_step_is_measured_on_both_products(
 
 
 def test_steps_are_selected_by_title_prefix(capfd: pytest.CaptureFixture[str]) -> None:
-    found = growth.chosen("load,compaction")
+    found = growth.select_steps("load,compaction")
     assert [step.title for step in found] == ["load, each key twice", "compaction"]
-    assert growth.chosen("") == (*growth.STEPS, *growth.LARGE_STEPS)
-    arguments = command.parser().parse_args(["growth", "--steps=load,shrink"])
+    assert growth.select_steps("") == (*growth.STEPS, *growth.LARGE_STEPS)
+    arguments = command.build_parser().parse_args(["growth", "--steps=load,shrink"])
     assert arguments.command(arguments) == 2
     assert "no step begins with 'shrink'" in "".join(capfd.readouterr())
 
@@ -53,7 +53,7 @@ def test_a_step_that_failed_is_named_and_has_no_ratio() -> None:
     figures = {"p50_ms": 1.0, "p99_ms": 2.0, "max_ms": 3.0, "errors": 0}
     others = {"range": figures, "put": figures | {"errors": 2}}
     done = {"s": 1.5, "cpu_s": 0.5, "peak_mb": 80.4, "more_mb": 3.2, "others": others}
-    line = growth.told({"step": "compaction", "keys": 10_000, "etcd": done})
+    line = growth.format_row({"step": "compaction", "keys": 10_000, "etcd": done})
     assert line == (
         "compaction | 10,000 | failed | 1.5 | - | failed | 0.5 | failed | 1 / 2 / 3"
         " | failed | 1 / 2 / 3, 2 errors | failed | 80 (+3)"
@@ -64,7 +64,7 @@ def test_a_step_that_failed_is_named_and_has_no_ratio() -> None:
 def test_an_error_response_fails_the_measurement() -> None:
     with Cluster(size=1) as cluster:
         (server,) = cluster.start().members
-        with Caller(server.address.client, 30.0) as caller:
+        with BlockingGrpcClient(server.address.client, 30.0) as caller:
             future = rpc.RangeRequest(key=b"key", revision=1_000_000).SerializeToString()
             with pytest.raises(CannotMeasure, match="an error after 0 bytes"):
                 caller.call(ASKED, future)

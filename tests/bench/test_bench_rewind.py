@@ -22,7 +22,7 @@ def test_wrong_keys_and_too_much_memory_are_failures() -> None:
 def test_a_small_archive_is_rewound_plain_and_encrypted() -> None:
     requires(Requirement("s3-server", rewind.why_not_measurable))
     results: Result = {"when": "", "command": "", "machine": "", "settings": "", "failed": []}
-    rewind.measure(rewind.Size(4 << 20, files=20, writes_per_file=30), results, print)
+    rewind.measure(rewind.ArchiveSize(4 << 20, files=20, writes_per_file=30), results, print)
     assert results["failed"] == []
     assert results["archive"]["files"] >= 20
     assert [row["archive"] for row in results["rewinds"]] == ["plain", "encrypted"]

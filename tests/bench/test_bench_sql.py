@@ -13,14 +13,14 @@ from bench import sql
 @pytest.mark.process
 def test_every_load_runs_on_every_target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sides = {
-        sql.PEER: sql.plain,
-        "embedded": partial(sql.embedded, size=2),
-        "served": partial(sql.served, size=1),
+        sql.PEER: sql.sqlite3_file,
+        "embedded": partial(sql.embedded_cluster, size=2),
+        "served": partial(sql.server_cluster, size=1),
     }
-    monkeypatch.setattr(sql, "SIDES", sides)
-    monkeypatch.setattr(sql, "ASKED", 10)
+    monkeypatch.setattr(sql, "TARGETS", sides)
+    monkeypatch.setattr(sql, "REPETITIONS", 10)
     flags = ["sql", "--rounds=1", "--seconds=0.001", f"--out={tmp_path}"]
-    arguments = command.parser().parse_args(flags)
+    arguments = command.build_parser().parse_args(flags)
     assert arguments.command(arguments) == 0
     (path,) = tmp_path.glob("*-sql.json")
     results = json.loads(path.read_text())
@@ -33,7 +33,7 @@ def test_every_load_runs_on_every_target(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_a_ratio_is_the_median_of_the_per_round_ratios(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sql, "SIDES", {sql.PEER: None, "ours": None})
+    monkeypatch.setattr(sql, "TARGETS", {sql.PEER: None, "ours": None})
     results = {
         "when": "now",
         "command": "bench",

@@ -7,9 +7,15 @@ from typing import Any
 
 import pytest
 
-from bench.load import Connection, Requests
-from bench.watch_load import FanOut, PacedWriter, Stamped, Watchers, fields_of
-from bench.wire import DATA, END_STREAM, GOAWAY, HEADERS, PREFACE, frame, prefixed
+from bench.load import LoadConnection, RequestGenerator
+from bench.watch_load import (
+    FanOutLoad,
+    PacedWriter,
+    TimestampedPutGenerator,
+    WatcherConnection,
+    fields_of,
+)
+from bench.wire import DATA, END_STREAM, GOAWAY, HEADERS, PREFACE, frame, with_grpc_prefix
 from dqlite_py.pb import kv_pb2 as kv
 from dqlite_py.pb import rpc_pb2 as rpc
 
@@ -31,14 +37,16 @@ class Transport:
         return found
 
 
-def watchers(count: int = 2) -> Watchers:
-    made = Watchers("host:1", count, lambda: None)
+def watchers(count: int = 2) -> WatcherConnection:
+    made = WatcherConnection("host:1", count, lambda: None)
     made._transport = Transport()  # type: ignore[assignment]
     return made
 
 
 def events(count: int, **fields: Any) -> bytes:
-    event = kv.Event(kv=kv.KeyValue(key=b"bench/1", value=Stamped(1).next(1)[-256:]))
+    event = kv.Event(
+        kv=kv.KeyValue(key=b"bench/1", value=TimestampedPutGenerator(1).next(1)[-256:])
+    )
     return bytes(rpc.WatchResponse(events=[event] * count, **fields).SerializeToString())
 
 
@@ -55,9 +63,11 @@ def test_the_fields_of_a_response_are_identified() -> None:
 def test_creations_and_events_are_counted_for_each_stream() -> None:
     client = watchers()
     for stream in (1, 3):
-        client.data_received(frame(DATA, 0, stream, prefixed(created())))
-    client.data_received(frame(DATA, 0, 1, prefixed(events(3)) + prefixed(events(2))))
-    client.data_received(frame(DATA, 0, 3, prefixed(events(2))))
+        client.data_received(frame(DATA, 0, stream, with_grpc_prefix(created())))
+    client.data_received(
+        frame(DATA, 0, 1, with_grpc_prefix(events(3)) + with_grpc_prefix(events(2)))
+    )
+    client.data_received(frame(DATA, 0, 3, with_grpc_prefix(events(2))))
     assert client.created == 2
     assert client.delivered == {1: 5, 3: 2}
     assert len(client.latencies) == 2
@@ -67,7 +77,7 @@ def test_creations_and_events_are_counted_for_each_stream() -> None:
 @pytest.mark.parametrize("size", [1, 7, 64])
 def test_a_message_is_reassembled_from_any_split(size: int) -> None:
     client = watchers()
-    message = prefixed(events(2))
+    message = with_grpc_prefix(events(2))
     data = b"".join(
         [
             frame(DATA, 0, 1, message[:100]),
@@ -85,7 +95,7 @@ def test_a_message_is_reassembled_from_any_split(size: int) -> None:
     [
         frame(HEADERS, END_STREAM, 1, b"\x88"),
         frame(GOAWAY, 0, 0, b"\0" * 8),
-        frame(DATA, 0, 1, prefixed(events(0, canceled=True))),
+        frame(DATA, 0, 1, with_grpc_prefix(events(0, canceled=True))),
     ],
     ids=["trailers", "goaway", "cancelled"],
 )
@@ -96,12 +106,14 @@ def test_a_watch_that_the_server_ends_is_a_failure(data: bytes) -> None:
 
 
 def answer(stream: int) -> bytes:
-    return frame(DATA, 0, stream, prefixed(b"")) + frame(HEADERS, END_STREAM, stream, b"\x88")
+    return frame(DATA, 0, stream, with_grpc_prefix(b"")) + frame(
+        HEADERS, END_STREAM, stream, b"\x88"
+    )
 
 
 def test_undelivered_puts_are_limited_to_the_concurrency() -> None:
     async def scene() -> list[int]:
-        writer, transport = PacedWriter(b"", Stamped(1), 4), Transport()
+        writer, transport = PacedWriter(b"", TimestampedPutGenerator(1), 4), Transport()
         writer.connection_made(transport)  # type: ignore[arg-type]
         seen = [writer.sent]
         writer.data_received(b"".join(answer(stream) for stream in (1, 3, 5)))
@@ -119,7 +131,7 @@ def test_undelivered_puts_are_limited_to_the_concurrency() -> None:
 
 def test_the_slowest_watcher_paces_the_writer() -> None:
     async def scene() -> int:
-        fan_out = FanOut(4)
+        fan_out = FanOutLoad(4)
         fan_out.watchers = [watchers(1), watchers(2)]
         fan_out.watchers[0].delivered = {1: 9}
         fan_out.watchers[1].delivered = {1: 5, 3: 7}
@@ -130,7 +142,7 @@ def test_the_slowest_watcher_paces_the_writer() -> None:
 
 def test_a_trailers_only_response_is_an_error() -> None:
     async def scene() -> tuple[int, int]:
-        load, transport = Connection(b"", Requests("put", 1), 2), Transport()
+        load, transport = LoadConnection(b"", RequestGenerator("put", 1), 2), Transport()
         load.recording = True
         load.connection_made(transport)  # type: ignore[arg-type]
         load.data_received(answer(1) + frame(HEADERS, END_STREAM, 3, b"\x88"))

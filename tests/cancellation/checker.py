@@ -18,18 +18,18 @@ from tests.cancellation.steps import (
     COUNTERS,
     INSERT,
     ROLLBACK,
-    Client,
-    Model,
+    Sqlite3StepRunner,
     Step,
+    StepRunner,
 )
 from tests.programs.contents import contents
 
-INTERRUPTED, LOST, UNKNOWN, BROKE_OFF = "interrupted", "lost", "unknown", "broke off"
+INTERRUPTED, LOST, UNKNOWN, STREAM_BROKEN = "interrupted", "lost", "unknown", "broke off"
 OBSERVE = Step("observe")
 READS = ("open", "fetch", "read_blob")
 
 
-class Event(NamedTuple):
+class HistoryEvent(NamedTuple):
     """A step, its result or error, and ``in_transaction`` after it."""
 
     step: Step
@@ -50,10 +50,10 @@ def outcome_of(client, step):
         _, is_refused, reason = str(error).partition("the latest did not: ")
         return ("error", reason) if is_refused else UNKNOWN
     except sqlite3.Error as error:
-        return BROKE_OFF if "rows broke off" in str(error) else ("error", str(error))
+        return STREAM_BROKEN if "rows broke off" in str(error) else ("error", str(error))
 
 
-class Run:
+class InterruptedRun:
     """The history of one program. ``observer`` is another connection, which is not interrupted."""
 
     def __init__(self, injector, observer, change_leader, *, retries):
@@ -68,17 +68,17 @@ class Run:
         if connection is INTERRUPTED:
             connection = connect()
         with closing(connection):
-            client = Client(connection)
+            client = StepRunner(connection)
             for step in steps:
                 if step is CHANGE_LEADER:
                     self._change_leader()
-                elif self._take(client, step) is INTERRUPTED and self._retries:
-                    self._take(client, step)
+                elif self._run_step(client, step) is INTERRUPTED and self._retries:
+                    self._run_step(client, step)
             # A write settles an interrupted one that is still in flight.
             for step in (COMMIT, ROLLBACK, Step("execute", ("PRAGMA user_version = 99", ()))):
-                self._take(client, step, armed=False)
-            self._take(client, COMMIT, armed=False)
-            self.history.append(Event(OBSERVE, contents(self._observer), False))
+                self._run_step(client, step, armed=False)
+            self._run_step(client, COMMIT, armed=False)
+            self.history.append(HistoryEvent(OBSERVE, contents(self._observer), False))
 
     def _interruptible(self, call):
         if self._injector.fired:
@@ -91,18 +91,20 @@ class Run:
         assert not self._injector.fired, "the driver swallowed the interruption"
         return result
 
-    def _take(self, client, step, *, armed=True):
+    def _run_step(self, client, step, *, armed=True):
         if armed:
             outcome = self._interruptible(lambda: outcome_of(client, step))
         else:
             self._injector.disarm()
             outcome = outcome_of(client, step)
-        self.history.append(Event(step, outcome, client.connection.in_transaction))
-        if outcome is BROKE_OFF or (outcome is INTERRUPTED and not self._injector.exact):
+        self.history.append(HistoryEvent(step, outcome, client.connection.in_transaction))
+        if outcome is STREAM_BROKEN or (outcome is INTERRUPTED and not self._injector.exact):
             client.forget_reads()
-            self.history.append(Event(Step("forget_reads"), None, self.history[-1].in_transaction))
+            self.history.append(
+                HistoryEvent(Step("forget_reads"), None, self.history[-1].in_transaction)
+            )
         if outcome in (LOST, UNKNOWN):
-            self._take(client, ROLLBACK, armed=False)
+            self._run_step(client, ROLLBACK, armed=False)
             self._wait_for_writers()
         return outcome
 
@@ -112,12 +114,12 @@ class Run:
         self._observer.rollback()
 
 
-def check(history, open_model):
+def check_history(history, open_model):
     """Raise AssertionError unless some outcome of the interrupted step explains the history."""
     differences = []
     for description, events in _explanations(history):
         with closing(open_model()) as connection:
-            difference = _first_difference(Model(connection), events)
+            difference = _first_difference(Sqlite3StepRunner(connection), events)
         if difference is None:
             return
         differences.append(f"{description}: {difference}")
@@ -131,14 +133,16 @@ def _report(history, *findings):
 def _explanations(history):
     """Yield the history with the interrupted step left out, and with it applied."""
     outcomes = [event.outcome for event in history]
-    failures = [place for place, outcome in enumerate(outcomes) if outcome in (LOST, UNKNOWN)]
-    place = next((place for place, outcome in enumerate(outcomes) if outcome is INTERRUPTED), None)
-    assert len(failures) <= (place is not None), _report(history, "too many failures")
-    if place is None:
+    failures = [position for position, outcome in enumerate(outcomes) if outcome in (LOST, UNKNOWN)]
+    position = next(
+        (position for position, outcome in enumerate(outcomes) if outcome is INTERRUPTED), None
+    )
+    assert len(failures) <= (position is not None), _report(history, "too many failures")
+    if position is None:
         yield "no interruption", history
         return
-    assert all(failure > place for failure in failures), _report(history, "an early failure")
-    before, event, after = history[:place], history[place], history[place + 1 :]
+    assert all(failure > position for failure in failures), _report(history, "an early failure")
+    before, event, after = history[:position], history[position], history[position + 1 :]
     if event.step.action == "open":
         before = [*before, event._replace(step=Step("forget_reads"))]
     yield "not applied", [*before, *after]
@@ -173,7 +177,7 @@ def _first_difference(model, events):
             if parts:
                 return f"{parts[0]}: {outcome.get(parts[0])!r:.600} {expected.get(parts[0])!r:.600}"
             continue
-        if outcome in (LOST, UNKNOWN, BROKE_OFF):
+        if outcome in (LOST, UNKNOWN, STREAM_BROKEN):
             has_counters = False
             continue
         expected = outcome_of(model, step)

@@ -76,7 +76,7 @@ def _fragments(number):
 PATHS = tuple(_fragments(0))
 
 
-def through(paths, seed):
+def program_for_paths(paths, seed):
     """Return a program that takes these paths, between a first write and a final commit."""
     random = Random(seed)
     steps = [execute(INSERT, 0, "first")] if random.random() < 0.5 else []
@@ -85,7 +85,7 @@ def through(paths, seed):
     return [*steps, execute(TOTALS, 0), COMMIT]
 
 
-def general(seed, length, isolation_level):
+def general_program(seed, length, isolation_level):
     """Return a program of the general generator, with schema changes, triggers and FTS5."""
     random, steps = Random(seed), []
     for step in generator.program(seed, length, isolation_level=isolation_level):
@@ -100,7 +100,7 @@ def general(seed, length, isolation_level):
     return [*steps, COMMIT]
 
 
-class Client:
+class StepRunner:
     """Runs steps on a connection, and returns what the application sees."""
 
     def __init__(self, connection):
@@ -148,7 +148,7 @@ class Client:
         self._cursor = self._blob = None
 
 
-class Model(Client):
+class Sqlite3StepRunner(StepRunner):
     """Runs steps on ``sqlite3``, without open cursors or blobs, which would hold a transaction."""
 
     def open(self, sql):

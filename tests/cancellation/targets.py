@@ -12,10 +12,10 @@ from random import Random
 import dqlite_py
 from dqlite_py.client import admin
 from dqlite_py.client.transport import run_blocking
-from tests.cancellation.checker import Run, check
+from tests.cancellation.checker import InterruptedRun, check_history
 from tests.cancellation.injection import SignalAnywhere, SignalAtBlockingCalls, TaskCanceller
 from tests.cancellation.steps import SETUP
-from tests.kit.sql_drivers import Awaited
+from tests.kit.sql_drivers import BlockingAdapter
 
 _NUMBERS = count()
 
@@ -27,7 +27,7 @@ class SoftTimeLimitError(Exception):
 SIGNAL_ERRORS = (KeyboardInterrupt, TimeoutError, SoftTimeLimitError)
 
 
-class Servers:
+class ClusterTarget:
     """A target of real servers. Its leader can change only if there are several."""
 
     def __init__(self, cluster):
@@ -47,13 +47,13 @@ class Servers:
         if len(self._cluster.members) > 1:
             leader = self._cluster.wait_leader()
             others = [member for member in self._cluster.members if member is not leader]
-            self._cluster.let_lead(random.choice(others))
+            self._cluster.move_leader_to(random.choice(others))
 
     def settle(self):
         """Prepare for the next run."""
 
 
-class OlderServer(Servers):
+class OlderServerTarget(ClusterTarget):
     """A fake service that requires a login and, like older servers, echoes no sequence numbers."""
 
     def __init__(self, fake):
@@ -69,7 +69,7 @@ class OlderServer(Servers):
         self._fake.faults.clear()
 
 
-class Embedded:
+class EmbeddedTarget:
     """A target that is an embedded member in this process."""
 
     def __init__(self, node):
@@ -82,7 +82,7 @@ class Embedded:
         """Do nothing: runs share no state."""
 
 
-class Checker:
+class InterruptionChecker:
     """Interrupts programs on one target. ``kind`` is asyncio, blocking or anywhere."""
 
     def __init__(self, target, kind):
@@ -107,7 +107,7 @@ class Checker:
         self._target.settle()
         self._reset(setup)
         injector = self._injector(point, random)
-        run = Run(
+        run = InterruptedRun(
             injector,
             self._observer,
             lambda: self._target.change_leader(random),
@@ -115,7 +115,7 @@ class Checker:
         )
         try:
             run.play(lambda: self._connect(injector, level), steps)
-            check(run.history, lambda: _model(level, setup))
+            check_history(run.history, lambda: _model(level, setup))
         except Exception as error:
             error.add_note(
                 f"seed {seed}, {self._kind}, {level}, {injector.error_type}, point {point}"
@@ -160,7 +160,7 @@ class Checker:
         if self._kind != "asyncio":
             return self._target.connect(self._name, **settings)
         connection = injector.run(self._target.aconnect(self._name, **settings))
-        return Awaited(connection, injector.run)
+        return BlockingAdapter(connection, injector.run)
 
 
 def _model(level, setup):

@@ -17,7 +17,12 @@ from dqlite_py.client import blob, scripts, session
 from jepsen.nodes import released
 from tests.cancellation import steps
 from tests.cancellation.injection import EXPECTED_WARNINGS
-from tests.cancellation.targets import Checker, Embedded, OlderServer, Servers
+from tests.cancellation.targets import (
+    ClusterTarget,
+    EmbeddedTarget,
+    InterruptionChecker,
+    OlderServerTarget,
+)
 from tests.kit.fake_sql import FakeSql
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite
@@ -28,16 +33,16 @@ pytestmark = [pytest.mark.process, EXPECTED_WARNINGS]
 LEVELS = ("DEFERRED", None)
 KINDS = ("asyncio", "blocking", "anywhere")
 DRIVERS = list(product(("server", "older", "embedded"), KINDS))
-QUICK = (
+QUICK_CASES = (
     ("server", "asyncio", "large value", "DEFERRED"),
     ("server", "asyncio", "executemany", None),
     ("server", "blocking", "executemany", "DEFERRED"),
     ("older", "asyncio", "replay", "DEFERRED"),
 )
-EVERY = [
+LONG_CASES = [
     (*driver, path, level)
     for driver, path, level in product(DRIVERS, steps.PATHS, LEVELS)
-    if driver[1] != "anywhere" and (*driver, path, level) not in QUICK
+    if driver[1] != "anywhere" and (*driver, path, level) not in QUICK_CASES
 ]
 
 
@@ -51,19 +56,19 @@ def small_requests(monkeypatch):
 def targets(server, member):
     with FakeSql(users={"ann": "secret"}) as fake:
         yield {
-            "server": Servers(server),
-            "older": OlderServer(fake),
-            "embedded": Embedded(member),
+            "server": ClusterTarget(server),
+            "older": OlderServerTarget(fake),
+            "embedded": EmbeddedTarget(member),
         }
 
 
 @pytest.mark.parametrize(
     ("target", "kind", "path", "level"),
-    [*QUICK, *(pytest.param(*case, marks=pytest.mark.long) for case in EVERY)],
+    [*QUICK_CASES, *(pytest.param(*case, marks=pytest.mark.long) for case in LONG_CASES)],
 )
 def test_an_interruption_at_each_wait_of_a_path_is_harmless(targets, target, kind, path, level):
-    with closing(Checker(targets[target], kind)) as checker:
-        checker.run_every_point(steps.through([path], seed=1), level, seed=1)
+    with closing(InterruptionChecker(targets[target], kind)) as checker:
+        checker.run_every_point(steps.program_for_paths([path], seed=1), level, seed=1)
 
 
 @pytest.mark.long
@@ -71,21 +76,25 @@ def test_an_interruption_at_each_wait_of_a_path_is_harmless(targets, target, kin
 def test_interruptions_are_harmless_on_released_servers(commit):
     paths = ("large value", "executemany", "script", "stream", "rollback")
     with Cluster(released_server(commit), 1) as cluster:
-        target = Servers(cluster.start())
+        target = ClusterTarget(cluster.start())
         for kind, level, path in product(KINDS[:2], LEVELS, paths):
-            with closing(Checker(target, kind)) as checker:
-                checker.run_some_points(steps.through([path], seed=1), level, seed=1, runs=15)
+            with closing(InterruptionChecker(target, kind)) as checker:
+                checker.run_some_points(
+                    steps.program_for_paths([path], seed=1), level, seed=1, runs=15
+                )
 
 
 def check_seed(target, kind, seed, *, runs, general):
     """Interrupt a random sequence of paths, or a program of the general generator."""
     random = Random(seed)
     level = random.choice(LEVELS)
-    with closing(Checker(target, kind)) as checker:
+    with closing(InterruptionChecker(target, kind)) as checker:
         if general:
-            checker.run_some_points(steps.general(seed, 60, level), level, seed, runs, setup="")
+            checker.run_some_points(
+                steps.general_program(seed, 60, level), level, seed, runs, setup=""
+            )
         else:
-            program = steps.through(random.sample(steps.PATHS, 4), seed)
+            program = steps.program_for_paths(random.sample(steps.PATHS, 4), seed)
             checker.run_some_points(program, level, seed, runs)
 
 
@@ -104,7 +113,7 @@ def test_an_interruption_among_schema_changes_is_harmless(targets, kind):
 def test_interruptions_of_many_random_programs_are_harmless_while_leaders_change(targets):
     end_s = time.monotonic() + 60 * float(os.environ.get("CANCELLATION_MINUTES", "5"))
     with Cluster(Dqlite(), 3) as cluster:
-        everywhere = {**targets, "cluster": Servers(cluster.start())}
+        everywhere = {**targets, "cluster": ClusterTarget(cluster.start())}
         drivers = [*DRIVERS, *product(["cluster"] * 3, KINDS)]
         for seed in count(int(os.environ.get("CANCELLATION_SEED", "100"))):
             random = Random(f"driver {seed}")

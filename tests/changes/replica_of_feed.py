@@ -9,7 +9,7 @@ from typing import Any
 from dqlite_py.sqltext import quote_identifier
 
 
-def apply(copy: sqlite3.Connection, changes: Iterable[dict[str, Any]]) -> None:
+def apply_changes(copy: sqlite3.Connection, changes: Iterable[dict[str, Any]]) -> None:
     """Apply the changes of a transaction, in order."""
     for change in changes:
         if change["op"] == "schema":

@@ -26,7 +26,7 @@ async def _without_authentication(
     return await work(None)
 
 
-class SimStream:
+class SimChangesStream:
     """One Changes call. It breaks when its member crashes."""
 
     def __init__(self, member: SimReplica, request: pb.ChangesRequest) -> None:
@@ -61,19 +61,19 @@ class SimStream:
         self._handler.cancel()
 
 
-class SimWire:
+class SimFeedTransport:
     """The part of the driver's transport that a change feed uses."""
 
     def __init__(self, member: SimReplica) -> None:
         self._member = member
-        self._streams: list[SimStream] = []
+        self._streams: list[SimChangesStream] = []
 
     async def open_server_stream(
         self, _method: object, request: Any, _metadata: object
-    ) -> SimStream:
+    ) -> SimChangesStream:
         if not self._member.up:
             raise CallFailed("UNAVAILABLE", "failed to connect")
-        self._streams.append(SimStream(self._member, request))
+        self._streams.append(SimChangesStream(self._member, request))
         return self._streams[-1]
 
     async def sleep(self, seconds: float) -> None:
@@ -92,6 +92,6 @@ async def open_feed(
     settings = Settings(addresses=tuple(by_name), database=NAME)
 
     def dial(name: str) -> Any:
-        return SimWire(by_name[name])
+        return SimFeedTransport(by_name[name])
 
     return await AsyncFeed(FailoverClient(settings, dial), settings, tables, since).open()

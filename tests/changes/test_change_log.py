@@ -21,10 +21,10 @@ from dqlite_py.sqlite.user.change_log import (
 )
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
-from tests.changes.replica_of_feed import apply
+from tests.changes.replica_of_feed import apply_changes
 
 
-class Writer:
+class LoggingWriter:
     """Runs statements as the leader does, as single requests or in an interactive transaction."""
 
     def __init__(self, kept_bytes: int = change_log.DEFAULT_RETENTION_BYTES) -> None:
@@ -95,12 +95,12 @@ class Writer:
 
 
 @pytest.fixture
-def writer() -> Iterator[Writer]:
-    with closing(Writer()) as made:
+def writer() -> Iterator[LoggingWriter]:
+    with closing(LoggingWriter()) as made:
         yield made
 
 
-def test_old_and_new_rows_are_recorded(writer: Writer) -> None:
+def test_old_and_new_rows_are_recorded(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE t(id INTEGER PRIMARY KEY, a TEXT, r REAL)")
     assert writer.changes() == [
         {
@@ -122,12 +122,12 @@ def test_old_and_new_rows_are_recorded(writer: Writer) -> None:
     ]
 
 
-def test_a_table_without_a_key_is_recorded_with_its_rowid(writer: Writer) -> None:
+def test_a_table_without_a_key_is_recorded_with_its_rowid(writer: LoggingWriter) -> None:
     writer.request('CREATE TABLE t("rowid" TEXT, b)', "INSERT INTO t VALUES ('x', 1)")
     assert writer.changes()[1]["new"] == {"_rowid_": 1, "rowid": "x", "b": 1}
 
 
-def test_only_user_tables_are_recorded(writer: Writer) -> None:
+def test_only_user_tables_are_recorded(writer: LoggingWriter) -> None:
     writer.request("CREATE VIRTUAL TABLE f USING fts5(x)", "INSERT INTO f VALUES ('hello')")
     assert [change["op"] for change in writer.changes()] == ["schema"]
     writer.request("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)", "ANALYZE")
@@ -136,14 +136,14 @@ def test_only_user_tables_are_recorded(writer: Writer) -> None:
     assert writer.changes() == [{"op": "insert", "table": "t", "new": {"id": 1}}]
 
 
-def test_create_table_as_select_is_recorded_with_its_rows(writer: Writer) -> None:
+def test_create_table_as_select_is_recorded_with_its_rows(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE t AS SELECT 1 AS a UNION ALL SELECT 2")
     schema, *rows = writer.changes()
     assert schema["sql"] == "CREATE TABLE t(a)"
     assert [row["new"] for row in rows] == [{"rowid": 1, "a": 1}, {"rowid": 2, "a": 2}]
 
 
-def test_with_virtual_columns_only_the_key_of_an_old_row_is_recorded(writer: Writer) -> None:
+def test_with_virtual_columns_only_the_key_of_an_old_row_is_recorded(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE v(a, k INTEGER PRIMARY KEY, b AS (a + 1), c UNIQUE)")
     writer.request("INSERT INTO v(a, k, c) VALUES (1, 1, 1), (2, 2, 2)")
     assert [one.get("new") for one in list(writer.transactions())[1]] == [
@@ -160,14 +160,14 @@ def test_with_virtual_columns_only_the_key_of_an_old_row_is_recorded(writer: Wri
     assert [one["op"] for one in writer.changes()] == ["delete", "delete", "schema"]
 
 
-def test_rows_that_cannot_be_recorded_produce_a_reread(writer: Writer) -> None:
+def test_rows_that_cannot_be_recorded_produce_a_reread(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE v(a TEXT PRIMARY KEY, b AS (a + 1))", "CREATE TABLE t(a TEXT)")
     assert len(writer.changes()) == 2
     writer.request("INSERT INTO v VALUES (1), (2)", "INSERT INTO t VALUES (CAST(x'ff' AS TEXT))")
     assert writer.changes() == [{"op": "reread", "table": "v"}, {"op": "reread", "table": "t"}]
 
 
-def test_invalid_utf8_does_not_prevent_writes(writer: Writer) -> None:
+def test_invalid_utf8_does_not_prevent_writes(writer: LoggingWriter) -> None:
     bad = "CAST(x'ff' AS TEXT)"
     writer.request("CREATE TABLE v(a INTEGER PRIMARY KEY, b, c AS (a + 1))", "CREATE TABLE t(a, b)")
     writer.changes()
@@ -181,7 +181,7 @@ def test_invalid_utf8_does_not_prevent_writes(writer: Writer) -> None:
 
 
 def test_an_earlier_reread_survives_exceeding_the_size_limit() -> None:
-    with closing(Writer(MIN_RETENTION_BYTES)) as writer:
+    with closing(LoggingWriter(MIN_RETENTION_BYTES)) as writer:
         writer.request(
             "CREATE TABLE odd(a TEXT)",
             "CREATE TABLE large(a)",
@@ -194,7 +194,7 @@ def test_an_earlier_reread_survives_exceeding_the_size_limit() -> None:
 
 
 def test_a_statement_that_changes_too_much_names_its_tables() -> None:
-    with closing(Writer(MIN_RETENTION_BYTES)) as writer:
+    with closing(LoggingWriter(MIN_RETENTION_BYTES)) as writer:
         writer.request("CREATE TABLE t(a)", "CREATE TABLE small(a)", "INSERT INTO small VALUES (1)")
         assert len(writer.changes()) == 3
         five = "(VALUES (1), (2), (3), (4), (5))"
@@ -206,7 +206,7 @@ def test_a_statement_that_changes_too_much_names_its_tables() -> None:
 
 
 def test_retention_is_limited_and_positions_keep_increasing() -> None:
-    with closing(Writer(MIN_RETENTION_BYTES)) as writer:
+    with closing(LoggingWriter(MIN_RETENTION_BYTES)) as writer:
         writer.request("CREATE TABLE t(a)")
         for _ in range(30):
             writer.request("INSERT INTO t VALUES (zeroblob(100000))")
@@ -223,7 +223,7 @@ def test_retention_is_limited_and_positions_keep_increasing() -> None:
         assert again[0] == again[1] > last + 1
 
 
-def test_the_log_is_reset_after_a_leader_that_recorded_no_changes(writer: Writer) -> None:
+def test_the_log_is_reset_after_a_leader_that_recorded_no_changes(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE t(a)")
     before = change_log.position_range(writer.connection)
     machine = SqlMachine(0)
@@ -236,7 +236,9 @@ def test_the_log_is_reset_after_a_leader_that_recorded_no_changes(writer: Writer
         assert (after[0] - 1 > before[1]) is begins_anew
 
 
-def test_a_statement_compiled_before_the_log_was_enabled_records_its_rows(writer: Writer) -> None:
+def test_a_statement_compiled_before_the_log_was_enabled_records_its_rows(
+    writer: LoggingWriter,
+) -> None:
     """Without a preupdate hook, SQLite empties a whole table without visiting its rows."""
     set_retention(writer.connection, 0, newest=8)
     writer.request("CREATE TABLE t(a)")
@@ -250,7 +252,7 @@ def test_a_statement_compiled_before_the_log_was_enabled_records_its_rows(writer
     assert [len(changes) for changes in writer.transactions()] == [2, 2]
 
 
-def test_rolled_back_changes_are_not_recorded(writer: Writer) -> None:
+def test_rolled_back_changes_are_not_recorded(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE t(a INTEGER PRIMARY KEY, b UNIQUE)")
     writer.changes()
     writer.begin()
@@ -270,7 +272,7 @@ def test_rolled_back_changes_are_not_recorded(writer: Writer) -> None:
     assert told_rows == [(1, 1), (2, 2), (5, 5), (6, 6), (10, 10)]
 
 
-def test_a_rolled_back_schema_change_is_not_recorded(writer: Writer) -> None:
+def test_a_rolled_back_schema_change_is_not_recorded(writer: LoggingWriter) -> None:
     writer.begin()
     for text in ("SAVEPOINT one", "CREATE TABLE t(a)", "ROLLBACK TO one", "CREATE TABLE u(a)"):
         writer.step(text)
@@ -278,7 +280,7 @@ def test_a_rolled_back_schema_change_is_not_recorded(writer: Writer) -> None:
     assert [one["sql"] for one in writer.changes()] == ["CREATE TABLE u(a)"]
 
 
-def test_the_log_is_invisible_to_user_functions_and_schema_queries(writer: Writer) -> None:
+def test_the_log_is_invisible_to_user_functions_and_schema_queries(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE t(a INTEGER PRIMARY KEY)")
     writer.begin()
     writer.step("INSERT INTO t VALUES (70), (71)")
@@ -288,7 +290,7 @@ def test_the_log_is_invisible_to_user_functions_and_schema_queries(writer: Write
     writer.commit()
 
 
-def test_an_incremental_blob_write_is_recorded_with_its_row(writer: Writer) -> None:
+def test_an_incremental_blob_write_is_recorded_with_its_row(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE t(a, b)", "INSERT INTO t VALUES (1, zeroblob(4))")
     writer.changes()
     writer.begin()
@@ -372,7 +374,7 @@ def _any_statement(random_: random.Random) -> str:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_copy_built_from_the_feed_equals_the_tables(writer: Writer, seed: int) -> None:
+def test_a_copy_built_from_the_feed_equals_the_tables(writer: LoggingWriter, seed: int) -> None:
     random_ = random.Random(seed)
     for text in SCHEMA.replace("END;", "END;;").split(";\n"):
         writer.request(text.strip().removesuffix(";"))
@@ -394,7 +396,7 @@ def test_a_copy_built_from_the_feed_equals_the_tables(writer: Writer, seed: int)
                 with suppress(StatementError):
                     writer.request(*texts)
             for changes in writer.transactions():
-                apply(copy, changes)
+                apply_changes(copy, changes)
             for table in ("owner", "thing", "plain", "doc"):
                 asked = f"SELECT * FROM {table} ORDER BY 1, 2"
                 found = writer.connection.execute(asked).fetchall()

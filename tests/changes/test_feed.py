@@ -14,7 +14,7 @@ from dqlite_py.errors import OutcomeUnknown, ServerStopped
 from dqlite_py.sql import feed
 from dqlite_py.sql.feed import FeedReader
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play
+from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, run_scenario
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute
 
 
@@ -27,10 +27,10 @@ def play_feed(folder: Path, scene: Callable[[SimCluster], Awaitable[None]]) -> N
         await execute(leader, "CREATE TABLE t(a INTEGER PRIMARY KEY)")
         await scene(cluster)
 
-    play(folder, with_log, kind=SqlCluster)
+    run_scenario(folder, with_log, kind=SqlCluster)
 
 
-async def following(member: SimReplica, since: str = "") -> FeedReader:
+async def open_reader(member: SimReplica, since: str = "") -> FeedReader:
     """Return a feed reader that has already received its start position."""
     assert isinstance(member, SqlReplica)
     follower = member.sql.feeds.open_reader(NAME, (), since)
@@ -40,7 +40,7 @@ async def following(member: SimReplica, since: str = "") -> FeedReader:
     return follower
 
 
-async def told(follower: FeedReader) -> list[Any]:
+async def next_rows(follower: FeedReader) -> list[Any]:
     """Wait for the next inserted rows, and return their values."""
     while not (events := await follower.read(None)):
         await follower.wait_for_change(60.0)
@@ -50,10 +50,10 @@ async def told(follower: FeedReader) -> list[Any]:
 def test_writes_of_an_isolated_leader_are_never_delivered(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
-        readers = [await following(member) for member in (old, others_than(cluster, old)[0])]
+        readers = [await open_reader(member) for member in (old, others_than(cluster, old)[0])]
         since = readers[0].heartbeat().position
         isolate(cluster, old)
-        reading = asyncio.ensure_future(told(readers[0]))
+        reading = asyncio.ensure_future(next_rows(readers[0]))
         assert isinstance(
             await outcome_of(execute(old, "INSERT INTO t VALUES (1)")), OutcomeUnknown
         )
@@ -61,11 +61,11 @@ def test_writes_of_an_isolated_leader_are_never_delivered(tmp_path: Path) -> Non
             lambda: cluster.leader if cluster.leader is not old else None, "another leader"
         )
         await execute(new, "INSERT INTO t VALUES (2)")
-        assert await told(readers[1]) == [2]
+        assert await next_rows(readers[1]) == [2]
         assert not reading.done()
         cluster.network.heal()
         assert await reading == [2]
-        assert await told(await following(old, since)) == [2]
+        assert await next_rows(await open_reader(old, since)) == [2]
 
     play_feed(tmp_path, scene)
 
@@ -77,7 +77,7 @@ def test_nothing_is_lost_when_permissions_change_during_a_read(
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        follower = await following(leader)
+        follower = await open_reader(leader)
         await execute(leader, "INSERT INTO t VALUES (1)")
         judge, judged = feed.require_read_permission, 0
 
@@ -91,7 +91,7 @@ def test_nothing_is_lost_when_permissions_change_during_a_read(
         monkeypatch.setattr(feed, "require_read_permission", changed)
         with pytest.raises(AuthOldRevision):
             await follower.read(None)
-        assert await told(follower) == [1]
+        assert await next_rows(follower) == [1]
 
     play_feed(tmp_path, scene)
 
@@ -100,7 +100,7 @@ def test_a_member_that_stops_ends_its_feeds(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = leader_of(cluster)
         assert isinstance(member, SqlReplica)
-        waiting = asyncio.ensure_future(told(await following(member)))
+        waiting = asyncio.ensure_future(next_rows(await open_reader(member)))
         await asyncio.sleep(1)
         member.sql.feeds.stop()
         with pytest.raises(ServerStopped):

@@ -10,7 +10,7 @@ import pytest
 import dqlite_py
 from tests.kit.processes import Cluster
 from tests.kit.products import Options
-from tests.kit.released import TODAYS, exchange, released_server
+from tests.kit.released import CURRENT_SERVER, released_server, restart_as
 from tests.kit.scraping import scrape
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -19,11 +19,11 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 def start_and_upgrade(cluster: Cluster) -> None:
     """Start on the release and upgrade, because a new cluster logs deltas that it cannot read."""
     for member in cluster.start().members:
-        exchange(cluster, member, TODAYS)
+        restart_as(cluster, member, CURRENT_SERVER)
 
 
 @contextmanager
-def followed(cluster: Cluster) -> Iterator[dqlite_py.Connection]:
+def logged_database(cluster: Cluster) -> Iterator[dqlite_py.Connection]:
     """Connect to a new database that has a change log and one table."""
     url = f"dqlite://{','.join(cluster.endpoints)}/app?create=true"
     with closing(dqlite_py.connect(url, autocommit=True, timeout=60)) as connection:
@@ -37,19 +37,19 @@ def test_writes_of_an_older_leader_are_not_silently_skipped() -> None:
     with Cluster(released, 3) as cluster:
         start_and_upgrade(cluster)
         new, old, _ = cluster.members
-        with followed(cluster) as connection:
+        with logged_database(cluster) as connection:
             with connection.changes() as feed:
                 since = feed.position
-            exchange(cluster, old, released)
-            cluster.let_lead(new)
+            restart_as(cluster, old, released)
+            cluster.move_leader_to(new)
             with pytest.raises(dqlite_py.OperationalError, match="older"):
                 connection.execute("PRAGMA change_log=ON")
             connection.execute("INSERT INTO t VALUES (1)")
             with connection.changes(since=since) as feed:
                 assert next(feed).changes[0]["new"]["a"] == 1
-            cluster.let_lead(old)
+            cluster.move_leader_to(old)
             connection.execute("INSERT INTO t VALUES (2)")
-            cluster.let_lead(new)
+            cluster.move_leader_to(new)
             connection.execute("INSERT INTO t VALUES (3)")
             with pytest.raises(dqlite_py.OperationalError, match="tables"):
                 connection.changes(since=since)
@@ -60,28 +60,28 @@ def test_writes_of_an_older_leader_are_not_skipped_after_restarts() -> None:
     with Cluster(released, 3, options=Options(extra=("--snapshot-count=50",))) as cluster:
         start_and_upgrade(cluster)
         new, old, other = cluster.members
-        with followed(cluster) as connection:
+        with logged_database(cluster) as connection:
             with connection.changes() as feed:
                 since = feed.position
-            exchange(cluster, old, released)
-            cluster.let_lead(old)
+            restart_as(cluster, old, released)
+            cluster.move_leader_to(old)
             connection.execute("INSERT INTO t VALUES (2)")
             for number in range(300):  # until that write is compacted out of the Raft log
                 old.client.put(b"key", b"%d" % number)
-            cluster.wait_level()
+            cluster.wait_same_revision()
             for member in (new, other):
-                exchange(cluster, member, TODAYS)
-            cluster.let_lead(new)
+                restart_as(cluster, member, CURRENT_SERVER)
+            cluster.move_leader_to(new)
             connection.execute("INSERT INTO t VALUES (3)")
             with pytest.raises(dqlite_py.OperationalError, match="tables"):
                 connection.changes(since=since)
 
 
 def test_feeds_resume_after_snapshots_restarts_and_log_compaction() -> None:
-    with Cluster(TODAYS, 3, options=Options(extra=("--snapshot-count=50",))) as cluster:
+    with Cluster(CURRENT_SERVER, 3, options=Options(extra=("--snapshot-count=50",))) as cluster:
         cluster.start()
         late, *others = cluster.members
-        with followed(cluster) as connection:
+        with logged_database(cluster) as connection:
             assert late.terminate() == 0
             connection.execute("INSERT INTO t VALUES (0)")
             with connection.changes() as feed:
@@ -89,10 +89,10 @@ def test_feeds_resume_after_snapshots_restarts_and_log_compaction() -> None:
             for number in range(300):
                 others[0].client.put(b"key", b"%d" % number)
             late.start()
-            cluster.wait_level()
+            cluster.wait_same_revision()
             assert scrape(late).of("etcd_network_snapshot_receive_success") > 0
             for number, member in enumerate((late, *others), 1):
-                cluster.let_lead(member)
+                cluster.move_leader_to(member)
                 connection.execute("INSERT INTO t VALUES (?)", (number,))
                 with connection.changes(since=since) as feed:
                     found = next(feed)
@@ -100,6 +100,6 @@ def test_feeds_resume_after_snapshots_restarts_and_log_compaction() -> None:
                 since = found.position
                 for value in range(300):
                     member.client.put(b"key", b"%d" % value)
-                cluster.wait_level()
+                cluster.wait_same_revision()
                 for one in cluster.members:
-                    exchange(cluster, one, TODAYS)
+                    restart_as(cluster, one, CURRENT_SERVER)

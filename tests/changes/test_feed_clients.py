@@ -25,8 +25,8 @@ from jepsen.nodes import released
 from tests.changes.test_feed_on_servers import lines
 from tests.kit.processes import Cluster, eventually
 from tests.kit.products import Dqlite, Options
-from tests.kit.released import TODAYS, exchange, released_server
-from tests.kit.users import UserClient, found
+from tests.kit.released import CURRENT_SERVER, released_server, restart_as
+from tests.kit.users import UserClient, enable_auth_with_users
 
 pytestmark = pytest.mark.process
 
@@ -140,7 +140,7 @@ def test_an_interrupt_at_any_line_neither_skips_nor_repeats(
 @pytest.mark.long
 def test_a_feed_leaves_a_server_that_hangs(cluster: Cluster) -> None:
     hung = cluster.members[0]
-    cluster.let_lead(cluster.members[1])
+    cluster.move_leader_to(cluster.members[1])
     with new_database(*cluster.endpoints[1:]) as (name, writer):
         url = f"dqlite://{','.join(cluster.endpoints)}/{name}"
         with closing(dqlite_py.connect(url)) as reader, reader.changes() as feed:
@@ -185,7 +185,7 @@ def test_positions_and_drivers_of_the_second_release_resume_a_transaction() -> N
             for _ in ("before the upgrade", "after it"):
                 with connection.changes(since=since) as feed:
                     assert ids(islice(feed, 2)) == [([], False), ([2], False)]
-                exchange(old, old.members[0], TODAYS)
+                restart_as(old, old.members[0], CURRENT_SERVER)
         command = [sys.executable, "-c", program, f"dqlite://{endpoint}/{name}", since]
         folder = released.source(released.SECOND)
         assert subprocess.check_output(command, cwd=folder, text=True, timeout=60) == "[] 1\n"
@@ -209,7 +209,7 @@ def test_http_clients_of_an_isolated_member_must_retry_until_it_has_caught_up(
         with new_database(at_leader) as (name, connection), connection.changes() as feed:
             query = f"database={name}&since={feed.position}"
         with UserClient(at_leader) as users:
-            found(users)
+            enable_auth_with_users(users)
         assert json.loads(next(open_feed))["retryable"] is True
         with pytest.raises(HTTPError, match="503") as refused:
             next(lines(at_lagging, query, **login))

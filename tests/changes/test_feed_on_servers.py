@@ -19,11 +19,11 @@ import pytest
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
-from tests.changes.replica_of_feed import apply
+from tests.changes.replica_of_feed import apply_changes
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite, Options
 from tests.kit.sql_client import SqlClient
-from tests.kit.users import UserClient, found, grant
+from tests.kit.users import UserClient, enable_auth_with_users, grant
 
 pytestmark = pytest.mark.process
 
@@ -91,7 +91,7 @@ def test_each_transaction_arrives_once_while_leaders_are_killed(
         positions = [feed.position]
         while len(told) < WRITERS * WRITES:
             transaction = next(feed)
-            apply(copy, transaction.changes)
+            apply_changes(copy, transaction.changes)
             told += [
                 tuple(change["new"].values())
                 for change in transaction.changes
@@ -238,7 +238,7 @@ def test_following_a_database_requires_read_permission(cluster: Cluster, url: st
     """The last test of this module, because it enables authentication."""
     endpoint, name = cluster.endpoints[0], url.rpartition("/")[2]
     with UserClient(endpoint) as users:
-        users.call(grant("as", f"dqlite/sql/{name}".encode()), found(users))
+        users.call(grant("as", f"dqlite/sql/{name}".encode()), enable_auth_with_users(users))
         token = users.call(rpc.AuthenticateRequest(name="alice", password="wonder")).token
         alice = url.replace("//", "//alice:wonder@")
         with closing(dqlite_py.connect(alice, autocommit=True)) as connection:

@@ -8,8 +8,8 @@ import pytest
 
 from dqlite_py.sql import machine
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import leader_of, play
-from tests.kit.sql_cluster import NAME, SqlCluster, Talk, execute, query
+from tests.kit.sim_scenes import leader_of, run_scenario
+from tests.kit.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query
 
 QUOTA_BYTES = 1 << 20
 ALLOWANCE_BYTES = 1 << 20
@@ -22,7 +22,7 @@ async def error_of(member: SimReplica, sql: str, *, interactive: bool) -> str:
     """Run one statement as a transaction, and return its error message, if any."""
     if not interactive:
         return str((await execute(member, sql)).error.message)
-    talk = Talk(member)
+    talk = SimTransaction(member)
     await talk.begin()
     assert not (await talk.execute(sql)).HasField("error")
     return str((await talk.commit()).error.message)
@@ -58,4 +58,4 @@ def test_a_large_feed_stops_updates_but_not_deletions(
         for _ in range(15):
             assert await error_of(leader, UPDATE, interactive=interactive) == ""
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)

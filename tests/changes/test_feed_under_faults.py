@@ -16,15 +16,15 @@ from dqlite_py.client.feed import AsyncFeed
 from dqlite_py.client.transport import CallFailed
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
-from tests.changes.sim_wire import SimStream, open_feed
+from tests.changes.sim_wire import SimChangesStream, open_feed
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import (
-    deafen,
+    block_inbound,
     isolate,
     leader_of,
     others_than,
     outcome_of,
-    play,
+    run_scenario,
     slow_down,
 )
 from tests.kit.sql_cluster import NAME, SqlCluster, execute
@@ -65,7 +65,7 @@ async def majority_leader(cluster: SimCluster, minority: SimReplica) -> SimRepli
     return leader
 
 
-@pytest.mark.parametrize("fault", [isolate, deafen, mute])
+@pytest.mark.parametrize("fault", [isolate, block_inbound, mute])
 @pytest.mark.parametrize("role", ["follower", "leader", "leader with an uncommitted write"])
 def test_a_member_without_a_quorum_ends_its_feeds_and_sends_no_heartbeat(
     tmp_path: Path, fault: Fault, role: str
@@ -74,7 +74,7 @@ def test_a_member_without_a_quorum_ends_its_feeds_and_sends_no_heartbeat(
         await create(cluster)
         leader = leader_of(cluster)
         member = others_than(cluster, leader)[0] if role == "follower" else leader
-        stream = SimStream(member, pb.ChangesRequest(database=NAME))
+        stream = SimChangesStream(member, pb.ChangesRequest(database=NAME))
         await stream.receive()
         fault(cluster, member)
         if "write" in role:
@@ -85,14 +85,14 @@ def test_a_member_without_a_quorum_ends_its_feeds_and_sends_no_heartbeat(
                     pass  # the others may commit entries that the leader could still send
                 await stream.receive()
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
 def test_a_member_whose_reads_hang_ends_its_feeds(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         await create(cluster)
         member = others_than(cluster, leader_of(cluster))[0]
-        stream = SimStream(member, pb.ChangesRequest(database=NAME))
+        stream = SimChangesStream(member, pb.ChangesRequest(database=NAME))
         await stream.receive()
         undo = slow_down(member, "read", 2 * MAX_SILENCE_S)
         async with asyncio.timeout(MAX_SILENCE_S):
@@ -100,14 +100,14 @@ def test_a_member_whose_reads_hang_ends_its_feeds(tmp_path: Path) -> None:
                 await stream.receive()
         undo()
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
 def test_an_idle_feed_sends_heartbeats_and_outlasts_a_failover(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         await create(cluster)
         leader = leader_of(cluster)
-        stream = SimStream(others_than(cluster, leader)[0], pb.ChangesRequest(database=NAME))
+        stream = SimChangesStream(others_than(cluster, leader)[0], pb.ChangesRequest(database=NAME))
         first = await stream.receive()
         await leader.crash()
         for _ in range(3):
@@ -115,10 +115,10 @@ def test_an_idle_feed_sends_heartbeats_and_outlasts_a_failover(tmp_path: Path) -
                 assert await stream.receive() == first
         stream.cancel()
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
-@pytest.mark.parametrize("fault", [isolate, deafen, mute])
+@pytest.mark.parametrize("fault", [isolate, block_inbound, mute])
 def test_a_caller_that_polls_leaves_a_member_without_a_quorum(tmp_path: Path, fault: Fault) -> None:
     async def scene(cluster: SimCluster) -> None:
         await create(cluster)
@@ -136,7 +136,7 @@ def test_a_caller_that_polls_leaves_a_member_without_a_quorum(tmp_path: Path, fa
                             transaction = await anext(feed)
             assert transaction.changes[0]["new"]["id"] == 1
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
 @pytest.mark.parametrize("missed", ["the database", "the pragma", "a new database of the name"])
@@ -159,14 +159,14 @@ def test_a_lagging_member_catches_up_before_it_validates_a_position(
             await create(cluster)
         request = pb.ChangesRequest(database=NAME, since=await newest_position(leader))
         with pytest.raises(CallFailed, match="UNAVAILABLE"):
-            await SimStream(lagging, request).receive()
-        stream = SimStream(lagging, request)
+            await SimChangesStream(lagging, request).receive()
+        stream = SimChangesStream(lagging, request)
         await asyncio.sleep(0.1)
         cluster.network.heal()
         assert (await stream.receive()).position == request.since
         stream.cancel()
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
 def test_closing_a_feed_ends_the_wait_of_another_task(tmp_path: Path) -> None:
@@ -179,7 +179,7 @@ def test_closing_a_feed_ends_the_wait_of_another_task(tmp_path: Path) -> None:
         with pytest.raises(OperationalError, match="closed"):
             await waiting
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
 # --- against a model ----------------------------------------------------------------------------
@@ -266,7 +266,7 @@ async def inject_faults(cluster: SimCluster, random: Random, done: asyncio.Futur
         if random.random() < 0.25:
             await member.crash(killed=random.random() < 0.5)
         else:
-            random.choice([isolate, deafen, mute])(cluster, member)
+            random.choice([isolate, block_inbound, mute])(cluster, member)
         await asyncio.sleep(random.uniform(1, 15))
 
 
@@ -324,4 +324,4 @@ def test_consumers_receive_exactly_the_committed_transactions(tmp_path: Path, se
                     with pytest.raises(OperationalError, match="not kept"):
                         await open_feed([random.choice(cluster.members)], position)
 
-    play(tmp_path, scene, seed=seed, kind=SqlCluster)
+    run_scenario(tmp_path, scene, seed=seed, kind=SqlCluster)

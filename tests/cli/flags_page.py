@@ -35,7 +35,7 @@ OTHER_DEFAULTS = {
     "log-format": "etcd's is json",
 }
 
-HEAD = """# Flags, variables and the settings file
+PAGE_HEADER = """# Flags, variables and the settings file
 
 [settings.md](settings.md) explains by topic the flags that are worth a thought, with a sample file.
 This is the whole list, written by `python -m tests.cli.flags_page`.
@@ -92,14 +92,14 @@ dqlite-py: --config-file: etcd.yml, line 3: there is no setting 'data-dri'; did 
   to what is not there is refused, since a disk may be missing.
 """
 
-HONOURED = """
+SUPPORTED_SECTION = """
 ## Honoured
 
 | flag | default | what it does |
 |---|---|---|
 """
 
-UNHONOURED = """
+UNSUPPORTED_SECTION = """
 ## Without effect, or refused
 
 With etcd's own default these are accepted in silence, because they ask for nothing. With another
@@ -109,7 +109,7 @@ value one line says why they have no effect; those marked *refused* end the star
 |---|---|---|
 """
 
-FEET = """
+PAGE_FOOTER = """
 ## Feature gates
 
 `--feature-gates` knows {gates}.
@@ -131,18 +131,18 @@ With another value than etcd's default, those without effect are warned of:
 """
 
 
-def page() -> str:
+def render_page() -> str:
     """Return the whole page."""
     served = {setting.name for setting in SETTINGS}
     *first, last = (f"`{name}`" for name in SECTIONS)
     sections = f"{', '.join(first)} and {last}"
-    lines = [HEAD.format(sections=sections), HONOURED]
+    lines = [PAGE_HEADER.format(sections=sections), SUPPORTED_SECTION]
     lines += [_honoured(one) for one in sorted(SETTINGS, key=lambda one: one.name)]
-    lines.append(UNHONOURED)
+    lines.append(UNSUPPORTED_SECTION)
     others = [one for one in UNSUPPORTED_FLAGS if one.name not in served]
     lines += [_unhonoured(one) for one in sorted(others, key=lambda one: one.name)]
     lines.append(
-        FEET.format(
+        PAGE_FOOTER.format(
             gates=", ".join(f"`{name}`" for name in sorted(KNOWN_GATES)),
             ineffective="\n".join(
                 f"- `{name}`: {reason}" for name, (_, reason) in sorted(IGNORED_GATES.items())
@@ -182,8 +182,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--check", action="store_true")
     if parser.parse_args().check:
-        return 0 if PAGE.read_text() == page() else 1
-    PAGE.write_text(page())
+        return 0 if PAGE.read_text() == render_page() else 1
+    PAGE.write_text(render_page())
     return 0
 
 

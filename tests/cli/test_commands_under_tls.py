@@ -15,7 +15,7 @@ import pytest
 from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, parse_endpoints
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2
-from tests.kit.pki import Authority, Pair
+from tests.kit.pki import Authority, KeyPair
 
 METHOD = "Status"
 
@@ -26,7 +26,7 @@ def ca(tmp_path: Path) -> Authority:
 
 
 @pytest.fixture
-def client(ca: Authority) -> Pair:
+def client(ca: Authority) -> KeyPair:
     return ca.issue("client")
 
 
@@ -60,13 +60,13 @@ def status(capsys: Any, *flags: str) -> tuple[int, list[dict[str, Any]], str]:
     return code, json.loads(printed.out or "[]"), printed.err
 
 
-def shown(pair: Pair) -> list[str]:
+def shown(pair: KeyPair) -> list[str]:
     return [f"--cert={pair.certificate}", f"--key={pair.key}"]
 
 
 @pytest.mark.parametrize("scheme", ["https://", ""])
 def test_a_command_presents_its_certificate_and_verifies_the_server(
-    ca: Authority, client: Pair, endpoint: str, scheme: str, capsys
+    ca: Authority, client: KeyPair, endpoint: str, scheme: str, capsys
 ) -> None:
     flags = [f"--endpoints={scheme}{endpoint}", f"--cacert={ca.path}", *shown(client)]
     code, rows, error = status(capsys, *flags)
@@ -76,7 +76,7 @@ def test_a_command_presents_its_certificate_and_verifies_the_server(
 
 
 def test_pem_files_from_any_editor_are_accepted(
-    ca: Authority, client: Pair, endpoint: str, capsys
+    ca: Authority, client: KeyPair, endpoint: str, capsys
 ) -> None:
     text = ca.path.read_text()
     ca.path.write_bytes("\ufeffSubject: O = Müller\r\n".encode() + text.encode())
@@ -87,7 +87,7 @@ def test_pem_files_from_any_editor_are_accepted(
 
 
 def test_tls_options_can_come_from_variables(
-    ca: Authority, client: Pair, endpoint: str, capsys, monkeypatch
+    ca: Authority, client: KeyPair, endpoint: str, capsys, monkeypatch
 ) -> None:
     monkeypatch.setenv("DQLITE_PY_ENDPOINTS", f"https://{endpoint}")
     monkeypatch.setenv("DQLITE_PY_CACERT", str(ca.path))
@@ -97,7 +97,7 @@ def test_tls_options_can_come_from_variables(
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
-def test_verification_can_be_skipped(client: Pair, endpoint: str, host: str, capsys) -> None:
+def test_verification_can_be_skipped(client: KeyPair, endpoint: str, host: str, capsys) -> None:
     address = endpoint.replace("localhost", host)
     flags = [f"--endpoints=https://{address}", "--insecure-skip-tls-verify", *shown(client)]
     code, rows, error = status(capsys, *flags)
@@ -106,7 +106,7 @@ def test_verification_can_be_skipped(client: Pair, endpoint: str, host: str, cap
 
 
 def test_a_certificate_of_another_ca_or_host_is_rejected(
-    ca: Authority, client: Pair, endpoint: str, tmp_path: Path, capsys
+    ca: Authority, client: KeyPair, endpoint: str, tmp_path: Path, capsys
 ) -> None:
     stranger = Authority(tmp_path / "other", "other")
     address = endpoint.replace("localhost", "127.0.0.1")

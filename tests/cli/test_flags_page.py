@@ -21,7 +21,7 @@ from dqlite_py.config import (
 from dqlite_py.config.etcd_flags import FORMERLY_EXPERIMENTAL_FLAGS
 from dqlite_py.config.settings_file import SECTIONS, read_config_file
 from dqlite_py.errors import InvalidSetting
-from tests.cli.flags_page import OTHER_DEFAULTS, OWN, PAGE, page
+from tests.cli.flags_page import OTHER_DEFAULTS, OWN, PAGE, render_page
 from tests.kit.processes import run
 from tests.kit.products import etcd_binary
 from tests.kit.requirements import ETCD
@@ -63,7 +63,7 @@ def notices(config: ServerConfig) -> dict[str, str]:
 
 
 def test_the_page_is_current() -> None:
-    assert PAGE.read_text() == page(), "write it again: python -m tests.cli.flags_page"
+    assert PAGE.read_text() == render_page(), "write it again: python -m tests.cli.flags_page"
 
 
 def test_every_flag_has_one_row() -> None:

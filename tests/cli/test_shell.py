@@ -57,19 +57,19 @@ def arguments_for(service: FakeSql, *arguments: str) -> list[str]:
     return ["sql", f"--endpoints={service.address}", *arguments]
 
 
-class Printed(NamedTuple):
+class ShellResult(NamedTuple):
     returncode: int
     stdout: str
     stderr: str
 
 
-def sql(service: FakeSql, *arguments: str, typed: str = "") -> Printed:
+def sql(service: FakeSql, *arguments: str, typed: str = "") -> ShellResult:
     """Run the command within this process, as in a pipe."""
     output, errors = StringIO(), StringIO()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(output), redirect_stderr(errors):
         patch.setattr(sys, "stdin", StringIO(typed))
         code = main(arguments_for(service, *arguments))
-    return Printed(code, output.getvalue(), errors.getvalue())
+    return ShellResult(code, output.getvalue(), errors.getvalue())
 
 
 def test_results_go_to_stdout_and_errors_to_stderr(service: FakeSql, database: str) -> None:
@@ -401,8 +401,8 @@ def test_csv_is_imported_into_a_table(service: FakeSql, database: str, tmp_path:
     assert "0 lines were imported" in failed.stderr
 
 
-LIKE_A_FORMULA = ["=1+1", "'=1+1", "@SUM(A1)", "-cmd|' /C calc'!A0", "\t=2"]
-NOT_ONE = ["-5", "+49 (170) 12", "@ann", "a=1", "'tis", ""]
+FORMULA_CELLS = ["=1+1", "'=1+1", "@SUM(A1)", "-cmd|' /C calc'!A0", "\t=2"]
+PLAIN_CELLS = ["-5", "+49 (170) 12", "@ann", "a=1", "'tis", ""]
 
 
 @pytest.mark.parametrize(
@@ -590,12 +590,12 @@ def test_a_heading_with_a_duplicate_name_creates_no_table(
 def test_text_like_a_formula_survives_export_and_import(
     service: FakeSql, database: str, tmp_path: Path
 ) -> None:
-    texts = [*LIKE_A_FORMULA, *NOT_ONE]
+    texts = [*FORMULA_CELLS, *PLAIN_CELLS]
     values = ", ".join("('{}', 1)".format(text.replace("'", "''")) for text in texts)
     made = f"CREATE TABLE cell (a, one); INSERT INTO cell VALUES {values}"
     written = sql(service, database, "-m", "csv", "-c", f"{made}; SELECT * FROM cell").stdout
     cells = [line[0] for line in csv.reader(StringIO(written))][1:]
-    assert cells == [f"'{text}" for text in LIKE_A_FORMULA] + NOT_ONE
+    assert cells == [f"'{text}" for text in FORMULA_CELLS] + PLAIN_CELLS
     path = tmp_path / "cells.csv"
     path.write_text(written)
     query = "SELECT count(*) AS n FROM back JOIN cell USING (a)"

@@ -18,7 +18,7 @@ from dqlite_py.cli.rpc import find_member
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from tests.kit.pki import Authority
 from tests.kit.ports import free_ports
-from tests.kit.posing_servers import Pose, member, posing
+from tests.kit.posing_servers import FakeStatus, fake_status_servers, member
 
 DAY_S = 86_400
 
@@ -37,23 +37,25 @@ def status(capsys: Any, endpoints: str, *flags: str) -> tuple[int, str, list[str
 
 
 def test_a_healthy_cluster_has_no_findings(capsys) -> None:
-    with posing(Pose(1, "n1"), Pose(2, "n2"), Pose(3, "n3")) as endpoints:
+    with fake_status_servers(
+        FakeStatus(1, "n1"), FakeStatus(2, "n2"), FakeStatus(3, "n3")
+    ) as endpoints:
         code, table, lines = status(capsys, endpoints)
     assert (code, lines) == (0, [])
     assert [line.split()[0] for line in table.splitlines()] == ["name", "n1", "n2", "n3"]
 
 
 def test_servers_of_an_earlier_version_are_shown_without_one(capsys) -> None:
-    with posing(Pose(1, "n1", version=None)) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1", version=None)) as endpoints:
         code, table, lines = status(capsys, endpoints)
     assert (code, lines) == (0, [])
     assert "3.6.14" in table
 
 
 def test_one_cluster_id_with_two_histories(capsys) -> None:
-    alone, first = member(1, "n1", 4), Pose(1, "n1", leader_id=1, term=2)
+    alone, first = member(1, "n1", 4), FakeStatus(1, "n1", leader_id=1, term=2)
     first.members = [alone]
-    with posing(first, Pose(2, "n2", leader_id=2, term=5)) as endpoints:
+    with fake_status_servers(first, FakeStatus(2, "n2", leader_id=2, term=5)) as endpoints:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "histories" in line
@@ -62,7 +64,9 @@ def test_one_cluster_id_with_two_histories(capsys) -> None:
 
 
 def test_a_leader_that_has_not_heard_of_the_next_one(capsys) -> None:
-    with posing(Pose(1, "n1", leader_id=1, term=2), Pose(2, "n2", leader_id=2, term=3)) as all_:
+    with fake_status_servers(
+        FakeStatus(1, "n1", leader_id=1, term=2), FakeStatus(2, "n2", leader_id=2, term=3)
+    ) as all_:
         code, _, [line] = status(capsys, all_)
     assert code == 1
     assert "two leaders: n1 at " in line
@@ -71,16 +75,18 @@ def test_a_leader_that_has_not_heard_of_the_next_one(capsys) -> None:
 
 
 def test_followers_of_different_leaders_of_one_term_are_of_two_histories(capsys) -> None:
-    with posing(Pose(1, "n1", leader_id=8), Pose(2, "n2", leader_id=9)) as endpoints:
+    with fake_status_servers(
+        FakeStatus(1, "n1", leader_id=8), FakeStatus(2, "n2", leader_id=9)
+    ) as endpoints:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "histories" in line
 
 
 def test_a_lagging_member_is_reported_with_an_estimate_if_possible(capsys) -> None:
-    slow = Pose(2, "n2", committed=100, applied=range(10, 60))
-    stuck = Pose(3, "n3", applied=[40])
-    with posing(Pose(1, "n1"), slow, stuck) as endpoints:
+    slow = FakeStatus(2, "n2", committed=100, applied=range(10, 60))
+    stuck = FakeStatus(3, "n3", applied=[40])
+    with fake_status_servers(FakeStatus(1, "n1"), slow, stuck) as endpoints:
         code, _, lines = status(capsys, endpoints)
     assert code == 1
     assert "n3" in lines[1]
@@ -89,7 +95,9 @@ def test_a_lagging_member_is_reported_with_an_estimate_if_possible(capsys) -> No
 
 
 def test_a_member_that_catches_up_a_moment_later_is_healthy(capsys) -> None:
-    with posing(Pose(1, "n1"), Pose(2, "n2", applied=[90, 95, 100])) as endpoints:
+    with fake_status_servers(
+        FakeStatus(1, "n1"), FakeStatus(2, "n2", applied=[90, 95, 100])
+    ) as endpoints:
         assert status(capsys, endpoints)[::2] == (0, [])
 
 
@@ -97,7 +105,7 @@ def test_a_member_with_an_unreachable_client_url_is_not_reported_as_lost(capsys)
     listed = [member(1, "n1", 4), member(2, "n2", next(free_ports()))]
     for connected, remedy in ((True, "--advertise-client-urls"), (False, "start it;")):
         seen = admin_pb2.SeenMember(id=2, connected=connected)
-        with posing(Pose(1, "n1", members=listed, others=[seen])) as endpoints:
+        with fake_status_servers(FakeStatus(1, "n1", members=listed, others=[seen])) as endpoints:
             code, _, [line, _] = status(capsys, endpoints)
         assert code == 1
         assert "n2 (127.0.0.1:" in line
@@ -109,7 +117,7 @@ def test_a_hanging_member_is_not_mistaken_for_a_wrong_port(capsys, monkeypatch) 
         monkeypatch.setattr(f"dqlite_py.cli.{module}.PROBE_TIMEOUT_S", 0.2)
     with closing(socket.create_server(("127.0.0.1", 0))) as hanging:
         listed = [member(1, "n1", 4), member(2, "n2", hanging.getsockname()[1])]
-        with posing(Pose(1, "n1", members=listed)) as endpoints:
+        with fake_status_servers(FakeStatus(1, "n1", members=listed)) as endpoints:
             code, _, [line, _] = status(capsys, endpoints)
     assert code == 1
     assert "log" in line
@@ -118,7 +126,7 @@ def test_a_hanging_member_is_not_mistaken_for_a_wrong_port(capsys, monkeypatch) 
 
 def test_a_member_that_has_just_died_gets_no_advice_about_its_address(capsys) -> None:
     listed = [member(1, "n1", 4), member(2, "n2", next(free_ports())), member(3, "n3", 5)]
-    first = Pose(1, "n1", members=listed, others=[admin_pb2.SeenMember(id=2, connected=True)])
+    first = FakeStatus(1, "n1", members=listed, others=[admin_pb2.SeenMember(id=2, connected=True)])
     described = first.described
 
     def noticing(request: Any, context: Any) -> admin_pb2.DescribeResponse:
@@ -127,14 +135,18 @@ def test_a_member_that_has_just_died_gets_no_advice_about_its_address(capsys) ->
         return answer
 
     first.described = noticing  # type: ignore[method-assign]
-    with posing(first, Pose(3, "n3", members=listed)) as endpoints:  # a quorum is up
+    with fake_status_servers(
+        first, FakeStatus(3, "n3", members=listed)
+    ) as endpoints:  # a quorum is up
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "dqlite-py member remove 2" in line
 
 
 def test_a_learner_that_has_caught_up_and_does_not_vote(capsys) -> None:
-    with posing(Pose(1, "n1"), Pose(0xAB, "n2", is_learner=True)) as endpoints:
+    with fake_status_servers(
+        FakeStatus(1, "n1"), FakeStatus(0xAB, "n2", is_learner=True)
+    ) as endpoints:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "n2" in line
@@ -143,21 +155,21 @@ def test_a_learner_that_has_caught_up_and_does_not_vote(capsys) -> None:
 
 
 def test_a_permanent_learner_is_healthy(capsys) -> None:
-    first = Pose(1, "n1", standing_learners=[0xAB])
-    with posing(first, Pose(0xAB, "n2", is_learner=True)) as endpoints:
+    first = FakeStatus(1, "n1", standing_learners=[0xAB])
+    with fake_status_servers(first, FakeStatus(0xAB, "n2", is_learner=True)) as endpoints:
         assert status(capsys, endpoints)[::2] == (0, [])
 
 
 @pytest.mark.parametrize(
     "second",
     [
-        Pose(2, "n2", leader_id=2, term=3),
-        Pose(2, "n2", applied=[40]),
-        Pose(2, "n2", errors=["memberID:2 alarm:NOSPACE "]),
+        FakeStatus(2, "n2", leader_id=2, term=3),
+        FakeStatus(2, "n2", applied=[40]),
+        FakeStatus(2, "n2", errors=["memberID:2 alarm:NOSPACE "]),
     ],
 )
-def test_problems_of_the_queried_servers_count_without_the_cluster_flag(second: Pose) -> None:
-    with posing(Pose(1, "n1"), second) as endpoints:
+def test_problems_of_the_queried_servers_count_without_the_cluster_flag(second: FakeStatus) -> None:
+    with fake_status_servers(FakeStatus(1, "n1"), second) as endpoints:
         assert main(["status", "--endpoints", endpoints]) == 1
 
 
@@ -170,8 +182,8 @@ def test_problems_of_the_queried_servers_count_without_the_cluster_flag(second: 
 )
 def test_an_alarm_is_reported_once_with_its_remedy(alarm: str, remedies: list[str], capsys) -> None:
     errors = [f"memberID:2 alarm:{alarm} "]
-    poses = [Pose(number, f"n{number}", errors=errors) for number in (1, 2)]
-    with posing(*poses) as endpoints:
+    poses = [FakeStatus(number, f"n{number}", errors=errors) for number in (1, 2)]
+    with fake_status_servers(*poses) as endpoints:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert f"alarm {alarm} of n2" in line
@@ -179,8 +191,12 @@ def test_an_alarm_is_reported_once_with_its_remedy(alarm: str, remedies: list[st
 
 
 def test_members_of_different_versions(capsys) -> None:
-    poses = [Pose(1, "n1"), Pose(2, "n2", version="1.1.0"), Pose(3, "n3", version=None)]
-    with posing(*poses) as endpoints:
+    poses = [
+        FakeStatus(1, "n1"),
+        FakeStatus(2, "n2", version="1.1.0"),
+        FakeStatus(3, "n3", version=None),
+    ]
+    with fake_status_servers(*poses) as endpoints:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "1.0.0 on n1" in line
@@ -197,7 +213,7 @@ def test_a_certificate_that_expires_within_30_days(
 ) -> None:
     ca = Authority(tmp_path)
     pair = ca.issue("n1", days=days)
-    with posing(Pose(1, "n1", certificate=pair)) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1", certificate=pair)) as endpoints:
         found, _, lines = status(capsys, endpoints, f"--cacert={ca.path}")
     assert found == code
     assert all(word in "\n".join(lines) for word in words)
@@ -221,7 +237,7 @@ def test_findings_about_the_certificates_that_a_server_reports(
     now_s = int(time.time())
     begins_s, ends_s = now_s + begins_days * DAY_S, now_s + ends_days * DAY_S
     file = admin_pb2.DatedFile(port=port, kind=kind, name="n1", begins_s=begins_s, ends_s=ends_s)
-    with posing(Pose(1, "n1", files=[file])) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1", files=[file])) as endpoints:
         code, _, lines = status(capsys, endpoints)
     assert (code, len(lines)) == (bool(told), bool(told))
     assert told in "".join(lines)
@@ -229,7 +245,7 @@ def test_findings_about_the_certificates_that_a_server_reports(
 
 def test_an_expired_certificate_is_the_reason_given(tmp_path: Path, capsys) -> None:
     ca = Authority(tmp_path)
-    with posing(Pose(1, "n1", certificate=ca.issue("n1", days=-1))) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1", certificate=ca.issue("n1", days=-1))) as endpoints:
         code, _, [line] = status(capsys, endpoints, f"--cacert={ca.path}")
     assert code == 1
     assert "expired" in line
@@ -241,10 +257,10 @@ def test_a_column_that_is_too_wide_moves_below_its_row(capsys, monkeypatch) -> N
     far = rpc_pb2.Member(
         ID=2, name="n2", clientURLs=[f"http://{address}:2379"], peerURLs=[peers, "http://a:1"]
     )
-    pose = Pose(2**64 - 1, "a-name-as-k3s-makes-them-8a4f2c11", leader_id=2)
+    pose = FakeStatus(2**64 - 1, "a-name-as-k3s-makes-them-8a4f2c11", leader_id=2)
     pose.members = [member(pose.member_id, pose.name, 9), far]
     monkeypatch.setenv("COLUMNS", "80")
-    with posing(pose) as endpoints:
+    with fake_status_servers(pose) as endpoints:
         _, table, _ = status(capsys, endpoints)
         assert main(["member", "list", "--endpoints", endpoints]) == 0
         listed = capsys.readouterr().out
@@ -259,7 +275,7 @@ def test_a_column_that_is_too_wide_moves_below_its_row(capsys, monkeypatch) -> N
 
 def test_control_characters_in_names_are_escaped(capsys) -> None:
     name = "[red]n1[/red]\x1b[2J\n\u202e"
-    with posing(Pose(1, name)) as endpoints:
+    with fake_status_servers(FakeStatus(1, name)) as endpoints:
         _, table, _ = status(capsys, endpoints)
         assert "[red]n1[/red]\\x1b[2J\\n\\u202e" in table
         assert "\x1b" not in table
@@ -269,20 +285,20 @@ def test_control_characters_in_names_are_escaped(capsys) -> None:
 
 @pytest.mark.parametrize("text", ["ab", "AB", "0xab", "00000000000000ab", "n2"])
 def test_a_member_is_found_by_its_id_however_that_is_written(text: str) -> None:
-    with posing(Pose(1, "n1"), Pose(0xAB, "n2")) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1"), FakeStatus(0xAB, "n2")) as endpoints:
         assert find_member(parse_endpoints(endpoints), text)[1].ID == 0xAB
 
 
 def test_removing_a_member_is_not_advised_without_a_quorum(capsys) -> None:
     members = [member(number, f"n{number}", port) for number, port in ((1, 1), (2, 4), (3, 5))]
-    with posing(Pose(1, "n1", leader_id=0, members=members)) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1", leader_id=0, members=members)) as endpoints:
         code, _, lines = status(capsys, endpoints)
     assert code == 1
     assert any("--cluster-reset" in line for line in lines)
     assert not any("member remove" in line for line in lines)
 
 
-class Joined(Pose):
+class JustJoinedServer(FakeStatus):
     """A fake server whose first response lists its newest member as not started."""
 
     def listed(self, _request: Any, _context: Any) -> rpc_pb2.MemberListResponse:
@@ -292,7 +308,9 @@ class Joined(Pose):
 
 
 def test_a_member_that_starts_meanwhile_is_queried_too(capsys) -> None:
-    with posing(Joined(1, "n1"), Pose(2, "n2"), Pose(3, "n3")) as endpoints:
+    with fake_status_servers(
+        JustJoinedServer(1, "n1"), FakeStatus(2, "n2"), FakeStatus(3, "n3")
+    ) as endpoints:
         code, table, lines = status(capsys, endpoints.partition(",")[0])
     assert (code, lines) == (0, [])
     assert [line.split()[0] for line in table.splitlines()] == ["name", "n1", "n2", "n3"]
@@ -300,7 +318,9 @@ def test_a_member_that_starts_meanwhile_is_queried_too(capsys) -> None:
 
 
 def test_different_sqlite_versions_are_shown_but_are_no_problem(capsys) -> None:
-    with posing(Pose(1, "n1"), Pose(2, "n2", sqlite="3.51.0"), Pose(3, "n3")) as endpoints:
+    with fake_status_servers(
+        FakeStatus(1, "n1"), FakeStatus(2, "n2", sqlite="3.51.0"), FakeStatus(3, "n3")
+    ) as endpoints:
         code, table, lines = status(capsys, endpoints)
     assert (code, lines) == (0, [])
     assert table.splitlines()[-1] == "SQLite differs: 3.50.0 on n1, n3; 3.51.0 on n2."

@@ -18,14 +18,14 @@ from dqlite_py.errors import InvalidSetting
 ETCD = "ETCD_"
 
 
-def given(flags: str) -> dict[str, str]:
+def parse_flags(flags: str) -> dict[str, str]:
     """Parse command-line flags that are written one per line."""
     pairs = (line.strip().removeprefix("--").partition("=") for line in flags.strip().splitlines())
     return {name: value if equals else "true" for name, equals, value in pairs}
 
 
 def as_variables(flags: str) -> dict[str, str]:
-    return {env_variable_name(name, ETCD): value for name, value in given(flags).items()}
+    return {env_variable_name(name, ETCD): value for name, value in parse_flags(flags).items()}
 
 
 def warned(config: ServerConfig) -> set[str]:
@@ -121,7 +121,7 @@ EVERYWHERE = {"--advertise-client-urls", "--initial-advertise-peer-urls"}
     ids=["kubeadm", "kubeadm of 3.6", "docker"],
 )
 def test_a_command_line_for_etcd_is_accepted(flags: str, notes: set[str]) -> None:
-    config = load(given(flags), {}, {})
+    config = load(parse_flags(flags), {}, {})
     assert warned(config) == notes
     assert config.member.name in {"node", "s1"}
     assert config.maintenance.initial_corrupt_check is (config.member.name == "node")

@@ -26,7 +26,7 @@ from tests.kit.ports import free_ports
 SQL = ["sql", "app", "-c", "SELECT 1"]
 
 
-class Metrics(BaseHTTPRequestHandler):
+class FakeMetricsHandler(BaseHTTPRequestHandler):
     """A fake metrics port, which also serves /version."""
 
     def do_GET(self) -> None:
@@ -69,7 +69,7 @@ def full() -> Iterator[str]:
         yield f"127.0.0.1:{address[1]}"
 
 
-def complaints(capsys: pytest.CaptureFixture[str]) -> list[str]:
+def error_lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
     printed = capsys.readouterr()
     assert printed.out == ""
     return printed.err.splitlines()
@@ -80,7 +80,7 @@ def test_a_closed_port_is_diagnosed(saved: str, capsys: pytest.CaptureFixture[st
     restore = ["snapshot", "restore", saved, "--database=app"]
     for command in (SQL, ["sql", "-c", ".databases"], restore):
         assert main([*command, "--endpoints", wrong]) == 1
-        tried, reason = complaints(capsys)
+        tried, reason = error_lines(capsys)
         assert wrong in tried
         assert wrong in reason
         assert "--endpoints" in reason
@@ -92,13 +92,13 @@ def test_a_command_without_the_endpoints_flag_does_not_advise_it(
     wrong = f"http://127.0.0.1:{next(free_ports())}"
     for source, code in (wrong, 1), (f"{wrong},{wrong}", 1), (f"{wrong}x", 2):
         assert main(["import", "etcd", source, str(tmp_path / "out.zip")]) == code
-        assert "--endpoints" not in "".join(complaints(capsys))
+        assert "--endpoints" not in "".join(error_lines(capsys))
 
 
 def test_each_of_several_endpoints_is_named(full: str, capsys: pytest.CaptureFixture[str]) -> None:
     wrong = f"127.0.0.1:{next(free_ports())}"
     assert main([*SQL, "--endpoints", f"{wrong},{full}"]) == 1
-    _, reason = complaints(capsys)
+    _, reason = error_lines(capsys)
     assert wrong in reason
     assert full in reason
 
@@ -108,11 +108,11 @@ def test_a_port_of_another_service_fails_without_waiting(
 ) -> None:
     monkeypatch.setattr("dqlite_py.cli.connection_monitor.GIVE_UP_AFTER_S", math.inf)
     monkeypatch.setattr("dqlite_py.cli.shell.command.CONNECT_TIMEOUT_S", 600.0)
-    with ThreadingHTTPServer(("127.0.0.1", 0), Metrics) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), FakeMetricsHandler) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         assert main([*SQL, "--endpoints", f"127.0.0.1:{server.server_port}"]) == 1
         server.shutdown()
-    _, reason = complaints(capsys)
+    _, reason = error_lines(capsys)
     assert "metrics" in reason
     assert "client port" in reason
 
@@ -121,7 +121,7 @@ def test_a_port_that_never_responds_is_diagnosed(
     silent: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main([*SQL, "--endpoints", silent]) == 1
-    _, reason = complaints(capsys)
+    _, reason = error_lines(capsys)
     assert silent in reason
 
 

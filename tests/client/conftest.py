@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.fake_sql import FakeSql
-from tests.kit.sql_drivers import Driver, of_file
+from tests.kit.sql_drivers import Driver, sqlite3_driver
 
 
 @pytest.fixture(scope="session")
@@ -21,7 +21,7 @@ def service() -> Iterator[FakeSql]:
 def driver(request: pytest.FixtureRequest, tmp_path: Path, service: FakeSql) -> Iterator[Driver]:
     """A driver (sqlite3, blocking or asyncio) with a database that only this test uses."""
     if request.param == "sqlite3":
-        opened = of_file(tmp_path)
+        opened = sqlite3_driver(tmp_path)
     else:
         opened = Driver(request.param, service.url(f"test{len(service.calls)}"))
     yield opened

@@ -37,7 +37,7 @@ def connection(driver: Driver) -> Any:
     return opened
 
 
-def one(connection: Any, sql: str) -> Any:
+def first_row(connection: Any, sql: str) -> Any:
     return connection.execute(sql).fetchone()
 
 
@@ -46,17 +46,17 @@ def test_foreign_keys_are_off_until_a_connection_enables_them(
     driver: Driver, connection: Any
 ) -> None:
     orphan = "INSERT INTO child VALUES(9)"
-    assert one(connection, "PRAGMA foreign_keys") == (0,)
+    assert first_row(connection, "PRAGMA foreign_keys") == (0,)
     connection.execute(orphan)
     connection.commit()
     connection.execute("PRAGMA foreign_keys = ON")
-    assert one(connection, "PRAGMA foreign_keys") == (1,)
+    assert first_row(connection, "PRAGMA foreign_keys") == (1,)
     for _ in range(2):  # in the next transaction too
         with pytest.raises(driver.module.IntegrityError):
             connection.execute(orphan)
         connection.rollback()
     other = driver.connect()
-    assert one(other, "PRAGMA foreign_keys") == (0,)
+    assert first_row(other, "PRAGMA foreign_keys") == (0,)
     other.execute(orphan)
     other.rollback()
 
@@ -64,11 +64,11 @@ def test_foreign_keys_are_off_until_a_connection_enables_them(
 def test_foreign_keys_cannot_be_switched_within_a_transaction(connection: Any) -> None:
     connection.execute("INSERT INTO parent VALUES(2, 'bob')")
     connection.execute("PRAGMA foreign_keys = ON")
-    assert one(connection, "PRAGMA foreign_keys") == (0,)
+    assert first_row(connection, "PRAGMA foreign_keys") == (0,)
     connection.execute("INSERT INTO child VALUES(9)")
     connection.commit()
     connection.execute("PRAGMA foreign_keys(1)")
-    assert one(connection, "PRAGMA foreign_keys") == (1,)
+    assert first_row(connection, "PRAGMA foreign_keys") == (1,)
 
 
 def test_sqlites_recommended_table_rebuild_works(connection: Any) -> None:
@@ -84,16 +84,16 @@ def test_sqlites_recommended_table_rebuild_works(connection: Any) -> None:
         COMMIT;"""
     )
     connection.execute("PRAGMA foreign_keys = ON")
-    assert one(connection, "SELECT count(*) FROM child") == (1,)
+    assert first_row(connection, "SELECT count(*) FROM child") == (1,)
     connection.execute("DELETE FROM parent")
     connection.commit()
-    assert one(connection, "SELECT count(*) FROM child") == (0,)
+    assert first_row(connection, "SELECT count(*) FROM child") == (0,)
 
 
 def test_a_dump_is_loaded_whatever_the_order_of_its_tables(driver: Driver) -> None:
     connection = driver.connect()
     connection.executescript(DUMP)
-    assert one(connection, "SELECT * FROM child JOIN parent ON of = id") == (1, 1)
+    assert first_row(connection, "SELECT * FROM child JOIN parent ON of = id") == (1, 1)
 
 
 def test_the_foreign_keys_argument_enables_foreign_keys(driver: Driver) -> None:
@@ -101,7 +101,7 @@ def test_the_foreign_keys_argument_enables_foreign_keys(driver: Driver) -> None:
         not_applicable("sqlite3 has no such argument")
     connection = driver.connect(foreign_keys=True)
     connection.executescript(FAMILY)
-    assert one(connection, "PRAGMA foreign_keys") == (1,)
+    assert first_row(connection, "PRAGMA foreign_keys") == (1,)
     with pytest.raises(driver.module.IntegrityError):
         connection.execute("INSERT INTO child VALUES(9)")
 
@@ -113,17 +113,17 @@ def test_change_counters_reflect_only_the_connections_own_statements(
 ) -> None:
     connection.execute("CREATE VIEW told AS SELECT last_insert_rowid(), changes()")
     connection.execute("INSERT INTO parent(name) VALUES('bob'), ('eve')")
-    assert one(connection, told) == (3, 2)
+    assert first_row(connection, told) == (3, 2)
     connection.commit()
     other = driver.connect()
-    assert one(other, told) == (0, 0)
+    assert first_row(other, told) == (0, 0)
     other.execute("INSERT INTO parent VALUES(20, 'tom')")
     other.commit()
-    assert one(connection, told) == (3, 2)
+    assert first_row(connection, told) == (3, 2)
     connection.execute("INSERT INTO child VALUES(last_insert_rowid())")
-    assert one(connection, "SELECT max(of) FROM child") == (3,)
+    assert first_row(connection, "SELECT max(of) FROM child") == (3,)
     connection.execute("UPDATE parent SET name = 'x' WHERE id = 99")
-    assert one(connection, "SELECT changes()") == (0,)
+    assert first_row(connection, "SELECT changes()") == (0,)
     connection.commit()
 
 
@@ -136,8 +136,8 @@ def test_a_constraint_violation_changes_no_rows(
     connection.execute("INSERT INTO small VALUES(1), (2)")
     with pytest.raises(driver.module.IntegrityError):
         connection.execute("INSERT INTO small VALUES(3), (2)")
-    assert one(connection, "SELECT last_insert_rowid(), changes()")[1] == 0
-    assert one(connection, "SELECT count(*) FROM small") == (2,)
+    assert first_row(connection, "SELECT last_insert_rowid(), changes()")[1] == 0
+    assert first_row(connection, "SELECT count(*) FROM small") == (2,)
     connection.commit()
 
 
@@ -146,17 +146,17 @@ def test_changes_after_executemany_counts_only_the_last_execution(driver: Driver
     connection.execute("CREATE TABLE small(n)")
     assert connection.executemany("INSERT INTO small VALUES(?)", [(1,), (2,), (2,)]).rowcount == 3
     connection.commit()
-    assert one(connection, "SELECT changes()") == (1,)
+    assert first_row(connection, "SELECT changes()") == (1,)
     with pytest.raises(driver.module.OperationalError, match="no such savepoint: none"):
         connection.execute("ROLLBACK TO none")
 
 
 def test_total_changes_includes_cascaded_deletes(connection: Any) -> None:
-    before = one(connection, "SELECT total_changes()")[0]
+    before = first_row(connection, "SELECT total_changes()")[0]
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("DELETE FROM parent")  # cascades to one child
     connection.commit()
-    assert one(connection, "SELECT total_changes()") == (before + 2,)
+    assert first_row(connection, "SELECT total_changes()") == (before + 2,)
 
 
 @pytest.mark.parametrize("isolation_level", ["DEFERRED", None])
@@ -168,8 +168,8 @@ def test_shadow_table_rows_count_only_in_total_changes(
     assert connection.total_changes > 0
     connection.execute("INSERT INTO note VALUES('one')")
     assert connection.execute("INSERT INTO note VALUES('two'), ('three')").rowcount == 2
-    assert one(connection, "SELECT changes(), last_insert_rowid()") == (2, 3)
-    assert one(connection, "SELECT total_changes()")[0] == connection.total_changes > 6
+    assert first_row(connection, "SELECT changes(), last_insert_rowid()") == (2, 3)
+    assert first_row(connection, "SELECT total_changes()")[0] == connection.total_changes > 6
     connection.commit()
 
 
@@ -188,7 +188,7 @@ def test_changes_in_a_trigger_counts_the_triggers_own_statements(
     )
     for name, count in ("lamp", 1), ("lamp", 2), ("desk", 5), ("lamp", 3):
         connection.execute("INSERT INTO bought VALUES(?, ?)", (name, count))
-        assert one(connection, "SELECT changes()") == (1,)
+        assert first_row(connection, "SELECT changes()") == (1,)
     assert connection.execute("SELECT * FROM stock").fetchall() == [("lamp", 6), ("desk", 5)]
     connection.commit()
 
@@ -212,7 +212,7 @@ def test_a_query_only_connection_refuses_writes(driver: Driver, connection: Any)
     with pytest.raises(driver.module.OperationalError, match="readonly"):
         connection.execute("INSERT INTO parent(name) VALUES('bob')")
     connection.rollback()
-    assert one(connection, "SELECT count(*) FROM parent") == (1,)
+    assert first_row(connection, "SELECT count(*) FROM parent") == (1,)
     connection.execute("PRAGMA query_only = OFF")
     connection.execute("INSERT INTO parent(name) VALUES('bob')")
     connection.commit()
@@ -227,18 +227,18 @@ def test_recursive_triggers_is_a_per_connection_setting(connection: Any) -> None
     )
     connection.execute("INSERT INTO n VALUES(1)")
     connection.commit()
-    assert one(connection, "SELECT count(*) FROM n") == (2,)
+    assert first_row(connection, "SELECT count(*) FROM n") == (2,)
     connection.execute("PRAGMA recursive_triggers = ON")
     connection.execute("INSERT INTO n VALUES(1)")
     connection.commit()
-    assert one(connection, "SELECT count(*) FROM n") == (7,)
+    assert first_row(connection, "SELECT count(*) FROM n") == (7,)
     connection.execute("INSERT INTO n VALUES(5)")
     connection.execute("PRAGMA recursive_triggers = OFF")  # takes effect immediately
     connection.execute("INSERT INTO n VALUES(1)")
-    assert one(connection, "SELECT count(*) FROM n") == (10,)
+    assert first_row(connection, "SELECT count(*) FROM n") == (10,)
     connection.execute("PRAGMA recursive_triggers = ON")
     connection.execute("INSERT INTO n VALUES(1)")
-    assert one(connection, "SELECT count(*) FROM n") == (15,)
+    assert first_row(connection, "SELECT count(*) FROM n") == (15,)
     connection.commit()
 
 
@@ -251,7 +251,7 @@ def test_a_table_is_rebuilt_within_a_transaction(connection: Any) -> None:
     connection.execute("ALTER TABLE other RENAME TO t")
     connection.execute("PRAGMA legacy_alter_table = OFF")
     connection.commit()
-    assert one(connection, "SELECT * FROM v") == (1,)
+    assert first_row(connection, "SELECT * FROM v") == (1,)
 
 
 # --- transactions -----------------------------------------------------------------------------
@@ -261,7 +261,7 @@ def test_ddl_persists_without_a_commit(driver: Driver, connection: Any) -> None:
     connection.execute("INSERT INTO more VALUES(1)")
     assert connection.in_transaction
     connection.rollback()
-    assert one(driver.connect(), "SELECT count(*) FROM more") == (0,)
+    assert first_row(driver.connect(), "SELECT count(*) FROM more") == (0,)
 
 
 def test_a_savepoint_outside_a_transaction_begins_one(driver: Driver, connection: Any) -> None:
@@ -274,7 +274,7 @@ def test_a_savepoint_outside_a_transaction_begins_one(driver: Driver, connection
     assert connection.in_transaction
     connection.execute('RELEASE SAVEPOINT "Outer"')
     assert not connection.in_transaction
-    assert one(driver.connect(), "SELECT count(*) FROM parent") == (2,)
+    assert first_row(driver.connect(), "SELECT count(*) FROM parent") == (2,)
 
 
 def test_isolation_level_none_commits_each_statement(driver: Driver) -> None:
@@ -286,7 +286,7 @@ def test_isolation_level_none_commits_each_statement(driver: Driver) -> None:
     connection.execute("INSERT INTO parent(name) VALUES('eve')")
     assert connection.in_transaction
     connection.execute("ROLLBACK")
-    assert one(driver.connect(), "SELECT count(*) FROM parent") == (2,)
+    assert first_row(driver.connect(), "SELECT count(*) FROM parent") == (2,)
 
 
 def test_the_isolation_level_can_be_changed(driver: Driver, connection: Any) -> None:
@@ -299,7 +299,7 @@ def test_the_isolation_level_can_be_changed(driver: Driver, connection: Any) -> 
         connection.commit()
     connection.execute("INSERT INTO parent(name) VALUES('eve')")
     connection.isolation_level = None  # this commits
-    assert one(driver.connect(), "SELECT count(*) FROM parent") == (7,)
+    assert first_row(driver.connect(), "SELECT count(*) FROM parent") == (7,)
 
 
 def test_autocommit_reports_legacy_transaction_control(driver: Driver) -> None:
@@ -356,7 +356,7 @@ def test_text_factory_converts_text_values(connection: Any, factory: Any) -> Non
     rows = connection.execute("SELECT name, id, x'00' FROM parent").fetchall()
     assert rows == [(factory(b"ann"), 1, b"\0")]
     connection.text_factory = str
-    assert one(connection, "SELECT name FROM parent") == ("ann",)
+    assert first_row(connection, "SELECT name FROM parent") == ("ann",)
 
 
 def test_a_closed_cursor_keeps_its_rowcount(connection: Any) -> None:
@@ -377,7 +377,7 @@ ARGUMENTS = (
 def test_keyword_arguments_of_sqlite3_are_accepted(
     driver: Driver, arguments: dict[str, Any]
 ) -> None:
-    assert one(driver.connect(**arguments), "SELECT 1") == (1,)
+    assert first_row(driver.connect(**arguments), "SELECT 1") == (1,)
 
 
 def test_errors_are_those_of_sqlite3(connection: Any) -> None:
@@ -396,7 +396,7 @@ def test_a_database_is_dumped_and_copied(driver: Driver, connection: Any) -> Non
     copy = sqlite3.connect(":memory:")
     connection.backup(copy)
     for other in (again, copy):
-        assert one(other, "SELECT * FROM parent JOIN child ON of = id") == (1, "ann", 1)
+        assert first_row(other, "SELECT * FROM parent JOIN child ON of = id") == (1, "ann", 1)
         other.close()
 
 
@@ -414,7 +414,7 @@ def test_factory_creates_a_connection_subclass(driver: Driver) -> None:
         not_applicable("aconnect() makes its own")
     connection = driver.connect(factory=type("Mine", (driver.module.Connection,), {"mine": True}))
     assert connection.mine
-    assert one(connection, "SELECT 1") == (1,)
+    assert first_row(connection, "SELECT 1") == (1,)
 
 
 def test_an_oversized_value_raises_data_error_and_not_a_retryable_error(driver: Driver) -> None:
@@ -433,7 +433,7 @@ def test_an_oversized_value_raises_data_error_and_not_a_retryable_error(driver: 
 def test_sqlite3_row_works_as_row_factory(connection: Any) -> None:
     connection.row_factory = sqlite3.Row
     query = "SELECT * FROM parent"
-    for row in (one(connection, query), *connection.execute(query).fetchall()):
+    for row in (first_row(connection, query), *connection.execute(query).fetchall()):
         assert (row["ID"], row["name"], row[1], row.keys()) == (1, "ann", "ann", ["id", "name"])
         assert dict(row) == {"id": 1, "name": "ann"}
 
@@ -463,7 +463,7 @@ def test_savepoints_may_share_a_name(driver: Driver, connection: Any) -> None:
     connection.execute("ROLLBACK TO a")
     connection.execute("RELEASE a")
     assert not connection.in_transaction
-    assert one(driver.connect(), "SELECT count(*) FROM parent") == (1,)
+    assert first_row(driver.connect(), "SELECT count(*) FROM parent") == (1,)
 
 
 def test_a_commit_that_violates_a_foreign_key_can_be_repaired_and_retried(connection: Any) -> None:
@@ -487,7 +487,7 @@ def test_a_script_may_have_savepoints(connection: Any) -> None:
         ROLLBACK TO b; RELEASE a"""
     )
     assert not connection.in_transaction
-    assert one(connection, "SELECT name FROM parent WHERE id = 5") == ("eve",)
+    assert first_row(connection, "SELECT name FROM parent WHERE id = 5") == ("eve",)
 
 
 def test_a_release_that_violates_a_foreign_key_can_be_repaired_and_retried(
@@ -503,7 +503,7 @@ def test_a_release_that_violates_a_foreign_key_can_be_repaired_and_retried(
     connection.execute("INSERT INTO parent VALUES(5, 'eve')")
     connection.execute("RELEASE a")
     assert not connection.in_transaction
-    assert one(driver.connect(), "SELECT count(*) FROM late") == (1,)
+    assert first_row(driver.connect(), "SELECT count(*) FROM late") == (1,)
     with pytest.raises(sqlite3.OperationalError):
         connection.execute("RELEASE a")
 
@@ -524,7 +524,7 @@ def test_threads_can_share_a_connection(driver: Driver) -> None:
 
     with ThreadPoolExecutor(8) as threads:
         assert list(threads.map(work, range(8))) == list(range(8))
-    assert one(connection, "SELECT count(*) FROM t") == (80,)
+    assert first_row(connection, "SELECT count(*) FROM t") == (80,)
 
 
 def test_factory_creates_a_cursor_subclass(driver: Driver, connection: Any) -> None:

@@ -27,27 +27,27 @@ from dqlite_py.http.h2 import frames
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.pb import sql_pb2
 from dqlite_py.peers.frames import encode_frame
-from tests.client.test_outcomes import Own, count, table
+from tests.client.test_outcomes import DriverAndFake, connect_with_table, count
 from tests.kit.fake_sql import FakeSql
 
-AGES_S = 600.0
+VERY_LONG_TIMEOUT_S = 600.0
 
 
-class ScriptedLine:
+class ScriptedSocket:
     """A socket that returns the given chunks and then times out.
 
     It fails after ``writes`` writes.
     """
 
-    def __init__(self, *said: bytes, writes: int = 99) -> None:
-        self._said = list(said)
+    def __init__(self, *chunks: bytes, writes: int = 99) -> None:
+        self._chunks = list(chunks)
         self._writes = writes
 
     async def read(self, timeout_s: float) -> bytes:
-        if not self._said:
+        if not self._chunks:
             time.sleep(min(timeout_s, 0.1))  # noqa: ASYNC251 - there is no event loop
             raise TimeoutError
-        return self._said.pop(0)
+        return self._chunks.pop(0)
 
     def write(self, data: bytes) -> None:
         del data
@@ -65,25 +65,25 @@ class ScriptedLine:
         pass
 
 
-def ask(line: ScriptedLine, request: sql_pb2.ExecuteRequest, timeout_s: float) -> object:
+def call_execute(sock: ScriptedSocket, request: sql_pb2.ExecuteRequest, timeout_s: float) -> object:
     async def dial(_address: str, _timeout_s: float, *, plain: bool = False) -> ClientSocket:
         del plain
-        return line
+        return sock
 
-    wire = GrpcTransport("server", dial, secure=False)
-    return run_blocking(wire.call_unary(EXECUTE_RPC, request, (), timeout_s))
+    transport = GrpcTransport("server", dial, secure=False)
+    return run_blocking(transport.call_unary(EXECUTE_RPC, request, (), timeout_s))
 
 
 def test_a_request_blocked_by_flow_control_times_out() -> None:
     request = sql_pb2.ExecuteRequest(database="x" * 2 * frames.DEFAULT_WINDOW_BYTES)
     with pytest.raises(CallFailed) as caught:
-        ask(ScriptedLine(frames.encode_settings([])), request, 0.05)
+        call_execute(ScriptedSocket(frames.encode_settings([])), request, 0.05)
     assert caught.value.code == "DEADLINE_EXCEEDED"
 
 
 def test_a_response_is_used_although_the_connection_breaks_after_it() -> None:
     encoder = HeaderEncoder()
-    answer = sql_pb2.ExecuteResponse(version=7)
+    response = sql_pb2.ExecuteResponse(version=7)
     heads, trailers = (
         frames.encode_frame(
             frames.HEADERS, flags | frames.END_HEADERS, 1, encoder.encode([(name, value)])
@@ -94,22 +94,22 @@ def test_a_response_is_used_although_the_connection_breaks_after_it() -> None:
         )
     )
     body = frames.encode_frame(
-        frames.DATA, 0, 1, frame_message(answer.SerializeToString(), gzip=False)
+        frames.DATA, 0, 1, frame_message(response.SerializeToString(), gzip=False)
     )
     asked = frames.encode_ping(b"12345678", acknowledges=False)
-    line = ScriptedLine(
+    sock = ScriptedSocket(
         frames.encode_settings([]), heads + body + asked, asked + trailers, writes=3
     )
-    assert ask(line, sql_pb2.ExecuteRequest(), 5.0) == answer
+    assert call_execute(sock, sql_pb2.ExecuteRequest(), 5.0) == response
 
 
 @pytest.mark.parametrize("timeout_s", [1e6, 1e12, math.inf])
-def test_a_very_long_timeout_is_accepted(own: Own, timeout_s: float) -> None:
-    assert count(table(own, autocommit=True, timeout_s=timeout_s)) == 0
+def test_a_very_long_timeout_is_accepted(own: DriverAndFake, timeout_s: float) -> None:
+    assert count(connect_with_table(own, autocommit=True, timeout_s=timeout_s)) == 0
 
 
 @pytest.mark.parametrize("address", ["a..b:2379", "127.0.0.1:65537"])
-def test_an_invalid_address_is_skipped(own: Own, address: str) -> None:
+def test_an_invalid_address_is_skipped(own: DriverAndFake, address: str) -> None:
     driver, fake = own
     both = driver.connect(addresses=(address, fake.address))
     assert both.execute("SELECT 1").fetchone() == (1,)
@@ -118,22 +118,22 @@ def test_an_invalid_address_is_skipped(own: Own, address: str) -> None:
 
 
 # --- wrong settings fail immediately, without retries until the timeout ---------------------------
-def test_tls_to_a_plaintext_server_fails_immediately(own: Own) -> None:
+def test_tls_to_a_plaintext_server_fails_immediately(own: DriverAndFake) -> None:
     driver, fake = own
     with pytest.raises(client.OperationalError, match="connect without tls=true"):
-        driver.connect(addresses=(fake.address,), tls=True, timeout_s=AGES_S)
+        driver.connect(addresses=(fake.address,), tls=True, timeout_s=VERY_LONG_TIMEOUT_S)
 
 
 @contextmanager
-def answering(*answers: bytes, then: str = "") -> Iterator[str]:
+def scripted_server(*responses: bytes, then: str = "") -> Iterator[str]:
     """Reply to successive connections with these bytes and close each; then relay to ``then``."""
 
     def serve() -> None:
-        for answer in answers:
+        for response in responses:
             connection, _ = listener.accept()
             with connection:
                 connection.recv(1 << 16)
-                connection.sendall(answer)
+                connection.sendall(response)
         if then:
             relay(listener, then)
 
@@ -160,33 +160,35 @@ def relay(listener: socket.socket, address: str) -> None:
 @pytest.mark.parametrize(
     "answer", [b"SSH-2.0-OpenSSH_9.2\r\n", b"HTTP/1.1 400 Bad Request\r\n\r\n"]
 )
-def test_a_port_with_another_protocol_fails_immediately(own: Own, answer: bytes) -> None:
+def test_a_port_with_another_protocol_fails_immediately(
+    own: DriverAndFake, response: bytes
+) -> None:
     driver, _ = own
     said = pytest.raises(client.OperationalError, match=r"does not speak gRPC.*port for clients")
-    with answering(answer) as address, said:
-        driver.connect(addresses=(address,), timeout_s=AGES_S)
+    with scripted_server(response) as address, said:
+        driver.connect(addresses=(address,), timeout_s=VERY_LONG_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("tls", [False, True])
-def test_the_peer_port_is_recognized_immediately(own: Own, tls: bool) -> None:
+def test_the_peer_port_is_recognized_immediately(own: DriverAndFake, tls: bool) -> None:
     driver, _ = own
     refusal = encode_frame(["rejected", to_wire(ClusterIdMismatch())])
     said = pytest.raises(client.OperationalError, match="port for members: name the one for cli")
-    with answering(b"", b"", refusal) as address, said:
-        driver.connect(addresses=(address,), tls=tls, timeout_s=AGES_S)
+    with scripted_server(b"", b"", refusal) as address, said:
+        driver.connect(addresses=(address,), tls=tls, timeout_s=VERY_LONG_TIMEOUT_S)
 
 
-def test_a_starting_server_behind_a_proxy_that_disconnects_is_retried(own: Own) -> None:
+def test_a_starting_server_behind_a_proxy_that_disconnects_is_retried(own: DriverAndFake) -> None:
     driver, fake = own
     silent = [b""] * 6  # each attempt also probes with TLS and with a peer handshake
-    with answering(*silent, then=fake.address) as address:
-        connection = driver.connect(addresses=(address,), timeout_s=AGES_S)
+    with scripted_server(*silent, then=fake.address) as address:
+        connection = driver.connect(addresses=(address,), timeout_s=VERY_LONG_TIMEOUT_S)
         assert connection.execute("SELECT 1").fetchone() == (1,)
         connection.close()
 
 
 def test_the_next_address_of_a_host_is_tried_if_the_first_is_silent(
-    own: Own, monkeypatch: pytest.MonkeyPatch
+    own: DriverAndFake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     driver, fake = own
     port = int(fake.address.rpartition(":")[2])
@@ -209,7 +211,7 @@ def test_the_next_address_of_a_host_is_tried_if_the_first_is_silent(
         assert connection.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_a_frozen_server_is_skipped_quickly(own: Own) -> None:
+def test_a_frozen_server_is_skipped_quickly(own: DriverAndFake) -> None:
     driver, fake = own
     with socket.create_server(("127.0.0.1", 0)) as hanging:  # the kernel still accepts
         address = "{}:{}".format(*hanging.getsockname())
@@ -231,7 +233,7 @@ def test_an_unreferenced_connection_is_freed_without_the_garbage_collector(
         gc.enable()
 
 
-def answered(stream_id: int, message: bytes, *, status: bytes = b"0") -> bytes:
+def response_frames(stream_id: int, message: bytes, *, status: bytes = b"0") -> bytes:
     """Return the frames of a complete response, as a server sends them."""
     encoder = HeaderEncoder()
     heads, trailers = (
@@ -247,33 +249,33 @@ def answered(stream_id: int, message: bytes, *, status: bytes = b"0") -> bytes:
 
 
 def test_responses_in_one_read_and_in_several_are_decoded_alike() -> None:
-    answer = sql_pb2.ExecuteResponse(version=7)
-    body = frame_message(answer.SerializeToString(), gzip=False)
+    response = sql_pb2.ExecuteResponse(version=7)
+    body = frame_message(response.SerializeToString(), gzip=False)
     exchange = GrpcClientConnection("server", secure=False)
     exchange.feed(frames.encode_settings([]))
     for number, cut in enumerate((0, 0, 20, 0, 9, 0)):
         exchange.start_call("/a", ())
         exchange.send(b"", last=True)
-        data = answered(2 * number + 1, body)
-        for piece in filter(None, (data[:cut], data[cut:])):
-            exchange.feed(piece)
+        data = response_frames(2 * number + 1, body)
+        for chunk in filter(None, (data[:cut], data[cut:])):
+            exchange.feed(chunk)
         exchange.raise_for_status()
         assert (exchange.call_ended, exchange.is_reusable) == (True, True)
-        assert [*exchange.messages] == [answer.SerializeToString()]
+        assert [*exchange.messages] == [response.SerializeToString()]
     exchange.start_call("/a", ())
-    exchange.feed(answered(13, b"", status=b"5"))
+    exchange.feed(response_frames(13, b"", status=b"5"))
     with pytest.raises(GrpcError) as caught:
         exchange.raise_for_status()
     assert caught.value.code.name == "NOT_FOUND"
     exchange.start_call("/a", ())
-    exchange.feed(answered(13, body))  # a late response to the previous call is ignored
+    exchange.feed(response_frames(13, body))  # a late response to the previous call is ignored
     assert not (exchange.call_ended or exchange.messages)
-    exchange.feed(answered(15, body + body))
-    assert [*exchange.messages] == [answer.SerializeToString()] * 2
+    exchange.feed(response_frames(15, body + body))
+    assert [*exchange.messages] == [response.SerializeToString()] * 2
 
 
 def test_the_fast_path_sends_the_same_bytes_as_the_general_path() -> None:
-    answer = sql_pb2.QueryResponse(version=7).SerializeToString()
+    response = sql_pb2.QueryResponse(version=7).SerializeToString()
     exchange, served = (
         GrpcClientConnection("server", secure=False),
         GrpcClientConnection("server", secure=False),
@@ -282,14 +284,15 @@ def test_the_fast_path_sends_the_same_bytes_as_the_general_path() -> None:
         one.feed(frames.encode_settings([]))
         one.start_call("/a", ())
         one.send(b"first", last=True)
-        one.feed(answered(1, frame_message(answer, gzip=False)))
+        one.feed(response_frames(1, frame_message(response, gzip=False)))
         one.raise_for_status()
         one.data_to_send()
     served.start_call("/a", ())
     served.send(b"second", last=True)
     assert exchange.encode_repeated_call("/a", (), b"second") == served.data_to_send()
     assert (
-        exchange.decode_repeated_response(answered(3, frame_message(answer, gzip=False))) == answer
+        exchange.decode_repeated_response(response_frames(3, frame_message(response, gzip=False)))
+        == response
     )
     assert not exchange.encode_repeated_call("/b", (), b"")
     assert not exchange.encode_repeated_call("/a", (("token", "t"),), b"")
@@ -297,16 +300,16 @@ def test_the_fast_path_sends_the_same_bytes_as_the_general_path() -> None:
         "it needs two frames"
     )
     assert exchange.encode_repeated_call("/a", (), b"third")
-    whole = answered(5, frame_message(answer, gzip=False))
+    whole = response_frames(5, frame_message(response, gzip=False))
     assert exchange.decode_repeated_response(whole[:20]) is None
-    for piece in (whole[:20], whole[20:]):
-        exchange.feed(piece)
+    for chunk in (whole[:20], whole[20:]):
+        exchange.feed(chunk)
     exchange.raise_for_status()
-    assert [*exchange.messages] == [answer]
+    assert [*exchange.messages] == [response]
 
 
-def test_a_cached_query_returns_all_rows_when_its_result_grows(own: Own) -> None:
-    connection = table(own, autocommit=True)
+def test_a_cached_query_returns_all_rows_when_its_result_grows(own: DriverAndFake) -> None:
+    connection = connect_with_table(own, autocommit=True)
     ask = "SELECT a FROM t WHERE a > ?"
     for rows in (0, 1, 3_000):
         before = connection.execute("SELECT max(a) FROM t").fetchone()[0] or 0
@@ -317,7 +320,7 @@ def test_a_cached_query_returns_all_rows_when_its_result_grows(own: Own) -> None
     assert connection.execute("SELECT a AS b FROM t WHERE a > ?", (2_999,)).fetchall() == [(3_000,)]
 
 
-def test_a_cached_query_fails_over_when_its_server_is_gone(own: Own) -> None:
+def test_a_cached_query_fails_over_when_its_server_is_gone(own: DriverAndFake) -> None:
     driver, fake = own
     driver.connect(create=True).close()
     with FakeSql() as other:
@@ -329,46 +332,46 @@ def test_a_cached_query_fails_over_when_its_server_is_gone(own: Own) -> None:
 
 
 def test_a_fast_path_call_fails_if_the_server_ignores_pings() -> None:
-    answer = answered(
+    response = response_frames(
         1, frame_message(sql_pb2.QueryResponse(version=7).SerializeToString(), gzip=False)
     )
-    line = ScriptedLine(frames.encode_settings([]), answer)
+    sock = ScriptedSocket(frames.encode_settings([]), response)
 
     async def dial(_address: str, _timeout_s: float, *, plain: bool = False) -> ClientSocket:
         del plain
-        return line
+        return sock
 
-    wire, request = GrpcTransport("server", dial, secure=False), sql_pb2.QueryRequest()
-    assert run_blocking(wire.call_unary(READ_RPC, request, (), 5.0)).version == 7
+    transport, request = GrpcTransport("server", dial, secure=False), sql_pb2.QueryRequest()
+    assert run_blocking(transport.call_unary(READ_RPC, request, (), 5.0)).version == 7
     with pytest.raises(CallFailed, match="no sign of life") as caught:
-        run_blocking(wire.repeat_unary(READ_RPC, request.SerializeToString(), ()))
+        run_blocking(transport.repeat_unary(READ_RPC, request.SerializeToString(), ()))
     assert caught.value.code == "UNAVAILABLE"
-    assert run_blocking(wire.repeat_unary(READ_RPC, request.SerializeToString(), ())) is None, (
-        "it has no connection"
-    )
+    assert (
+        run_blocking(transport.repeat_unary(READ_RPC, request.SerializeToString(), ())) is None
+    ), "it has no connection"
 
 
-class GreenSocket(socket.socket):
+class GeventLikeSocket(socket.socket):
     """A socket like gevent's: non-blocking in the kernel, with the timeout kept in Python."""
 
-    patience_s: float | None = None
+    timeout_s: float | None = None
 
     def settimeout(self, value: float | None) -> None:
         super().settimeout(0)
-        self.patience_s = value
+        self.timeout_s = value
 
     def setblocking(self, flag: bool) -> None:
         self.settimeout(None if flag else 0)
 
     def recv(self, bufsize: int, flags: int = 0) -> bytes:
-        assert self.patience_s is not None, "it would wait for ever"
+        assert self.timeout_s is not None, "it would wait for ever"
         raise TimeoutError
 
 
 def test_a_gevent_socket_gets_its_timeout_through_settimeout() -> None:
     ours, theirs = socket.socketpair()
     with theirs:
-        line = BlockingSocket(GreenSocket(fileno=ours.detach()))
+        sock = BlockingSocket(GeventLikeSocket(fileno=ours.detach()))
         with pytest.raises(TimeoutError):
-            run_blocking(line.read(7))
-        line.close()
+            run_blocking(sock.read(7))
+        sock.close()

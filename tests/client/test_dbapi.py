@@ -14,7 +14,7 @@ from dqlite_py import client
 from tests.kit.requirements import not_applicable
 from tests.kit.sql_drivers import Driver
 
-TREE = {
+EXCEPTION_BASES = {
     "Warning": None,
     "Error": None,
     "InterfaceError": client.Error,
@@ -36,7 +36,7 @@ def connection(driver: Driver) -> Any:
     return opened
 
 
-def pour(connection: Any, *names: str) -> None:
+def insert_drinks(connection: Any, *names: str) -> None:
     connection.executemany("INSERT INTO drink (name) VALUES (?)", [(name,) for name in names])
     connection.commit()
 
@@ -47,10 +47,10 @@ def test_the_module_has_the_globals_of_pep_249() -> None:
     assert dqlite_py.paramstyle == "qmark"
 
 
-@pytest.mark.parametrize("name", TREE)
+@pytest.mark.parametrize("name", EXCEPTION_BASES)
 def test_exceptions_follow_pep_249_and_are_attributes_of_connection(name: str) -> None:
     kind = getattr(dqlite_py, name)
-    own = () if TREE[name] is None else (TREE[name],)
+    own = () if EXCEPTION_BASES[name] is None else (EXCEPTION_BASES[name],)
     assert kind.__bases__ == (*own, getattr(sqlite3, name))
     assert getattr(client.Connection, name) is kind
 
@@ -108,7 +108,7 @@ def test_lastrowid_is_that_of_the_last_insert(connection: Any) -> None:
 
 
 def test_fetchone_fetchmany_and_fetchall_share_a_position(connection: Any) -> None:
-    pour(connection, *"abcdefg")
+    insert_drinks(connection, *"abcdefg")
     cursor = connection.execute("SELECT name FROM drink ORDER BY name")
     assert cursor.fetchone() == ("a",)
     assert cursor.fetchmany() == [("b",)]
@@ -121,13 +121,13 @@ def test_fetchone_fetchmany_and_fetchall_share_a_position(connection: Any) -> No
 
 
 def test_a_cursor_iterates_over_several_chunks_of_rows(connection: Any) -> None:
-    pour(connection, *map(str, range(1234)))
+    insert_drinks(connection, *map(str, range(1234)))
     rows = connection.execute("SELECT id FROM drink ORDER BY id")
     assert [row[0] for row in rows] == list(range(1, 1235))
 
 
 def test_two_cursors_read_independently(connection: Any) -> None:
-    pour(connection, *map(str, range(300)))
+    insert_drinks(connection, *map(str, range(300)))
     first, second = (connection.execute("SELECT id FROM drink ORDER BY id") for _ in range(2))
     assert first.fetchone() == second.fetchone() == (1,)
     assert len(first.fetchall()) == 299
@@ -250,7 +250,7 @@ def test_savepoints_undo_a_part(connection: Any) -> None:
     assert connection.execute("SELECT name FROM drink").fetchall() == [("tea",)]
 
 
-MISTAKES: list[tuple[str, str, str | None]] = [
+FAILING_STATEMENTS: list[tuple[str, str, str | None]] = [
     ("SELECT * FROM nowhere", "OperationalError", "SQLITE_ERROR"),
     ("SELEC 1", "OperationalError", "SQLITE_ERROR"),
     ("INSERT INTO nowhere VALUES (1)", "OperationalError", "SQLITE_ERROR"),
@@ -260,11 +260,11 @@ MISTAKES: list[tuple[str, str, str | None]] = [
 ]
 
 
-@pytest.mark.parametrize(("sql", "kind", "name"), MISTAKES)
+@pytest.mark.parametrize(("sql", "kind", "name"), FAILING_STATEMENTS)
 def test_errors_have_their_kind_and_code(
     driver: Driver, connection: Any, sql: str, kind: str, name: str
 ) -> None:
-    pour(connection, "tea")
+    insert_drinks(connection, "tea")
     with pytest.raises(getattr(driver.module, kind)) as caught:
         connection.execute(sql)
     assert caught.value.sqlite_errorname == name
@@ -282,7 +282,7 @@ def test_a_refused_statement_leaves_the_transaction_open(driver: Driver, connect
 
 
 def test_or_rollback_ends_the_transaction(driver: Driver, connection: Any) -> None:
-    pour(connection, "tea")
+    insert_drinks(connection, "tea")
     connection.execute("INSERT INTO drink (name) VALUES ('ale')")
     with pytest.raises(driver.module.IntegrityError):
         connection.execute("INSERT OR ROLLBACK INTO drink (name) VALUES ('tea')")

@@ -120,9 +120,9 @@ def test_concurrent_clerks_neither_lose_nor_duplicate_orders_while_leaders_are_k
             return allowed
 
         with leaders_killed(cluster) as killed, ThreadPoolExecutor(CLERKS) as pool:
-            told = set().union(*pool.map(serve, range(CLERKS)))
+            reported = set().union(*pool.map(serve, range(CLERKS)))
         orders = {name for (name,) in first.execute('SELECT reference FROM "order"')}
-        assert orders == told
+        assert orders == reported
         assert killed
         (left,) = first.execute("SELECT sum(stock) FROM product").fetchone()
         assert len(orders) + left == PRODUCTS * STOCK
@@ -158,10 +158,10 @@ def test_single_writes_happen_once_while_leaders_are_killed() -> None:
             return written, lost
 
         with leaders_killed(cluster) as killed, ThreadPoolExecutor(CLERKS) as pool:
-            told = list(pool.map(write, range(CLERKS)))
+            reported = list(pool.map(write, range(CLERKS)))
         notes = [text for (text,) in first.execute("SELECT text FROM note")]
         assert len(notes) == len(set(notes))
-        for written, lost in told:
+        for written, lost in reported:
             assert written <= set(notes)
             assert not lost & set(notes)
         assert killed

@@ -17,13 +17,13 @@ from tests.kit.fake_sql import FakeSql
 from tests.kit.ports import free_ports
 from tests.kit.sql_drivers import Driver
 
-Own = tuple[Driver, FakeSql]
+DriverAndFake = tuple[Driver, FakeSql]
 MANY_ROWS = (
     "WITH RECURSIVE r AS (SELECT 1 AS a UNION ALL SELECT a + 1 FROM r LIMIT 500) SELECT * FROM r"
 )
 
 
-def table(own: Own, **settings: Any) -> Any:
+def connect_with_table(own: DriverAndFake, **settings: Any) -> Any:
     connection = own[0].connect(**settings)
     connection.executescript("CREATE TABLE t (a INTEGER PRIMARY KEY)")
     return connection
@@ -33,22 +33,22 @@ def count(connection: Any) -> int:
     return connection.execute("SELECT count(*) FROM t").fetchone()[0]  # type: ignore[no-any-return]
 
 
-def test_a_read_is_retried(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_read_is_retried(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     fake.fail_next("Read")
     fake.fail_next("Read", detail="etcdserver: request timed out")
     assert count(connection) == 0
 
 
-def test_a_server_without_the_read_call_gets_a_streaming_query(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_server_without_the_read_call_gets_a_streaming_query(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     fake.fail_next("Read", code=grpc.StatusCode.UNIMPLEMENTED, detail="unknown method Read")
     assert [count(connection), count(connection)] == [0, 0]
     assert fake.calls[-3:] == ["Read", "Query", "Query"]
 
 
-def test_a_broken_result_stream_is_an_error(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_broken_result_stream_is_an_error(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     connection.executemany("INSERT INTO t VALUES (?)", [(number,) for number in range(200)])
     connection.commit()
     fake.fail_next("Query", done=True)
@@ -57,16 +57,16 @@ def test_a_broken_result_stream_is_an_error(own: Own) -> None:
 
 
 @pytest.mark.parametrize("done", [True, False])
-def test_a_write_is_retried_under_its_key_and_happens_once(own: Own, done: bool) -> None:
-    connection, fake = table(own, autocommit=True), own[1]
+def test_a_write_is_retried_under_its_key_and_happens_once(own: DriverAndFake, done: bool) -> None:
+    connection, fake = connect_with_table(own, autocommit=True), own[1]
     fake.fail_next("Execute", done=done)
     cursor = connection.execute("INSERT INTO t DEFAULT VALUES")
     assert (cursor.rowcount, cursor.lastrowid) == (1, 1)
     assert count(connection) == 1
 
 
-def test_an_error_after_a_lost_attempt_has_an_unknown_outcome(own: Own) -> None:
-    connection, fake = table(own, autocommit=True), own[1]
+def test_an_error_after_a_lost_attempt_has_an_unknown_outcome(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, autocommit=True), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     with pytest.raises(client.IntegrityError):
         connection.execute("INSERT INTO t VALUES (1)")
@@ -75,16 +75,16 @@ def test_an_error_after_a_lost_attempt_has_an_unknown_outcome(own: Own) -> None:
         connection.execute("INSERT INTO t VALUES (1)")
 
 
-def test_a_write_without_a_response_has_an_unknown_outcome(own: Own) -> None:
-    connection, fake = table(own, autocommit=True, timeout_s=0.1), own[1]
+def test_a_write_without_a_response_has_an_unknown_outcome(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, autocommit=True, timeout_s=0.1), own[1]
     for _ in range(20):
         fake.fail_next("Execute", done=True)
     with pytest.raises(client.OutcomeUnknown, match="not known"):
         connection.execute("INSERT INTO t DEFAULT VALUES")
 
 
-def test_a_write_on_which_the_server_fails_has_an_unknown_outcome(own: Own) -> None:
-    connection, fake = table(own, autocommit=True), own[1]
+def test_a_write_on_which_the_server_fails_has_an_unknown_outcome(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, autocommit=True), own[1]
     fake.fail_next("Execute", done=True, code=grpc.StatusCode.INTERNAL, detail="internal error")
     with pytest.raises(client.OutcomeUnknown):
         connection.execute("INSERT INTO t VALUES (1)")
@@ -94,8 +94,8 @@ def test_a_write_on_which_the_server_fails_has_an_unknown_outcome(own: Own) -> N
         count(connection)
 
 
-def test_a_refused_write_has_a_known_outcome(own: Own) -> None:
-    connection, fake = table(own, autocommit=True, timeout_s=1.0), own[1]
+def test_a_refused_write_has_a_known_outcome(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, autocommit=True, timeout_s=1.0), own[1]
     for _ in range(20):
         fake.fail_next("Execute", detail="etcdserver: no leader")
     with pytest.raises(client.OperationalError, match="dqlite-py status") as caught:
@@ -103,7 +103,7 @@ def test_a_refused_write_has_a_known_outcome(own: Own) -> None:
     assert type(caught.value) is client.OperationalError
 
 
-def test_servers_that_are_down_are_skipped(own: Own) -> None:
+def test_servers_that_are_down_are_skipped(own: DriverAndFake) -> None:
     _, fake = own
     down = f"127.0.0.1:{next(free_ports())}"
     url = f"dqlite://{down},{fake.address}/app"
@@ -117,21 +117,21 @@ def test_connecting_fails_in_time_if_no_server_is_up() -> None:
         client.connect(f"dqlite://127.0.0.1:{next(free_ports())}/app", timeout_s=0.2)
 
 
-def test_connecting_to_a_missing_database_fails(own: Own) -> None:
+def test_connecting_to_a_missing_database_fails(own: DriverAndFake) -> None:
     with pytest.raises(client.OperationalError, match=r"'nowhere'.*create=true"):
         own[0].connect(database="nowhere", create=False)
 
 
-def lose(fake: FakeSql, method: str) -> None:
+def fail_repeatedly(fake: FakeSql, method: str) -> None:
     """Make ``method`` fail more often than the driver replays a transaction."""
     for _ in range(30):
         fake.fail_next(method)
 
 
-def test_a_lost_transaction_must_be_rolled_back_before_anything_else(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_lost_transaction_must_be_rolled_back_before_anything_else(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
-    lose(fake, "Transact.execute")
+    fail_repeatedly(fake, "Transact.execute")
     with pytest.raises(client.TransactionLost, match="run it again"):
         connection.execute("INSERT INTO t VALUES (2)")
     fake.faults.clear()
@@ -142,10 +142,10 @@ def test_a_lost_transaction_must_be_rolled_back_before_anything_else(own: Own) -
     assert count(connection) == 0
 
 
-def test_a_lost_transaction_cannot_be_committed(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_lost_transaction_cannot_be_committed(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (0)")
-    lose(fake, "Transact.execute")
+    fail_repeatedly(fake, "Transact.execute")
     with pytest.raises(client.TransactionLost):
         connection.execute("INSERT INTO t VALUES (1)")
     fake.faults.clear()
@@ -154,16 +154,16 @@ def test_a_lost_transaction_cannot_be_committed(own: Own) -> None:
     assert count(connection) == 0
 
 
-def test_a_commit_whose_response_is_lost_is_looked_up(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_commit_whose_response_is_lost_is_looked_up(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     fake.fail_next("Transact.commit", done=True)
     connection.commit()
     assert count(connection) == 1
 
 
-def test_a_transaction_of_one_write_is_replayed(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_transaction_of_one_write_is_replayed(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (7)")
     connection.commit()
     for method in ("Transact.execute", "Transact.commit"):
@@ -175,8 +175,8 @@ def test_a_transaction_of_one_write_is_replayed(own: Own) -> None:
     assert connection.total_changes == 3
 
 
-def test_a_replay_fails_if_a_write_has_a_different_result(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_replay_fails_if_a_write_has_a_different_result(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     connection.commit()
     fake.transaction_max_s = 0.05
@@ -187,8 +187,8 @@ def test_a_replay_fails_if_a_write_has_a_different_result(own: Own) -> None:
     assert connection.execute("SELECT a FROM t").fetchall() == [(9,)]
 
 
-def test_a_serializable_write_is_replayed_only_without_other_writes(own: Own) -> None:
-    connection, fake = table(own, isolation_level="SERIALIZABLE"), own[1]
+def test_a_serializable_write_is_replayed_only_without_other_writes(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, isolation_level="SERIALIZABLE"), own[1]
     assert count(connection) == 0
     connection.execute("INSERT INTO t VALUES (1)")
     fake.fail_next("Transact.commit")
@@ -202,18 +202,18 @@ def test_a_serializable_write_is_replayed_only_without_other_writes(own: Own) ->
     assert count(connection) == 2
 
 
-def test_a_commit_that_did_not_happen_raises_transaction_lost(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_commit_that_did_not_happen_raises_transaction_lost(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (0)")
-    lose(fake, "Transact.commit")
+    fail_repeatedly(fake, "Transact.commit")
     with pytest.raises(client.TransactionLost):
         connection.commit()
     fake.faults.clear()
     assert count(connection) == 0
 
 
-def test_a_transaction_continues_when_its_leader_is_lost(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_a_transaction_continues_when_its_leader_is_lost(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     assert connection.execute("INSERT INTO t(a) SELECT 2 RETURNING a").fetchall() == [(2,)]
     with pytest.raises(client.IntegrityError):
@@ -230,9 +230,9 @@ def test_a_transaction_continues_when_its_leader_is_lost(own: Own) -> None:
 
 
 def test_a_transaction_continues_under_a_leader_of_another_version(
-    own: Own, monkeypatch: pytest.MonkeyPatch
+    own: DriverAndFake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    connection, fake = table(own), own[1]
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     assert count(connection) == 1
     monkeypatch.setattr(values, "encode_result", partial(values.encode_result, packs_rows=True))
@@ -243,8 +243,8 @@ def test_a_transaction_continues_under_a_leader_of_another_version(
 
 
 @pytest.mark.parametrize("seen", ["SELECT max(a) FROM t", "INSERT INTO t VALUES (5)"])
-def test_a_replay_fails_if_a_statement_sees_different_data(own: Own, seen: str) -> None:
-    connection, fake = table(own), own[1]
+def test_a_replay_fails_if_a_statement_sees_different_data(own: DriverAndFake, seen: str) -> None:
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     connection.execute(seen)
     fake.transaction_max_s = 0.05
@@ -257,10 +257,10 @@ def test_a_replay_fails_if_a_statement_sees_different_data(own: Own, seen: str) 
 
 
 def test_a_transaction_too_large_to_replay_is_lost(
-    own: Own, monkeypatch: pytest.MonkeyPatch
+    own: DriverAndFake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transaction, "MAX_REPLAY_BYTES", 300)
-    connection, fake = table(own), own[1]
+    connection, fake = connect_with_table(own), own[1]
     connection.execute("CREATE TABLE text (a)")
     for size, kept in ((10, True), (400, False)):
         connection.execute("INSERT INTO text VALUES (?)", ("x" * size,))
@@ -273,8 +273,8 @@ def test_a_transaction_too_large_to_replay_is_lost(
     assert connection.execute("SELECT count(*) FROM text").fetchone() == (1,)
 
 
-def test_a_commit_that_cannot_be_looked_up_has_an_unknown_outcome(own: Own) -> None:
-    connection, fake = table(own, timeout_s=0.1), own[1]
+def test_a_commit_that_cannot_be_looked_up_has_an_unknown_outcome(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, timeout_s=0.1), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     fake.fail_next("Transact.commit", done=True)
     for _ in range(20):
@@ -283,8 +283,10 @@ def test_a_commit_that_cannot_be_looked_up_has_an_unknown_outcome(own: Own) -> N
         connection.commit()
 
 
-def test_an_idle_transaction_that_timed_out_is_replayed_after_the_waiting_writer(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_an_idle_transaction_that_timed_out_is_replayed_after_the_waiting_writer(
+    own: DriverAndFake,
+) -> None:
+    connection, fake = connect_with_table(own), own[1]
     fake.transaction_max_s = 0.05
     connection.execute("INSERT INTO t VALUES (0)")
     connection.execute("INSERT INTO t VALUES (1)")
@@ -294,8 +296,8 @@ def test_an_idle_transaction_that_timed_out_is_replayed_after_the_waiting_writer
     assert connection.execute("SELECT a FROM t").fetchall() == [(0,), (1,), (2,)]
 
 
-def test_reads_before_a_deferred_write_cause_no_conflict(own: Own) -> None:
-    connection = table(own)
+def test_reads_before_a_deferred_write_cause_no_conflict(own: DriverAndFake) -> None:
+    connection = connect_with_table(own)
     assert count(connection) == 0
     own[0].connect(autocommit=True).execute("INSERT INTO t VALUES (1)")
     connection.execute("INSERT INTO t VALUES (2)")
@@ -303,8 +305,8 @@ def test_reads_before_a_deferred_write_cause_no_conflict(own: Own) -> None:
     assert count(connection) == 2
 
 
-def test_a_serializable_write_fails_if_its_reads_are_stale(own: Own) -> None:
-    connection = table(own, isolation_level="SERIALIZABLE")
+def test_a_serializable_write_fails_if_its_reads_are_stale(own: DriverAndFake) -> None:
+    connection = connect_with_table(own, isolation_level="SERIALIZABLE")
     other = own[0].connect(autocommit=True)
     found = count(connection)
     other.execute("INSERT INTO t VALUES (1)")
@@ -317,8 +319,8 @@ def test_a_serializable_write_fails_if_its_reads_are_stale(own: Own) -> None:
     assert count(connection) == 2
 
 
-def test_a_local_read_causes_no_conflict(own: Own) -> None:
-    connection = table(own, isolation_level="SERIALIZABLE")
+def test_a_local_read_causes_no_conflict(own: DriverAndFake) -> None:
+    connection = connect_with_table(own, isolation_level="SERIALIZABLE")
     connection.execute("SELECT * FROM t", consistency="local").fetchall()
     own[0].connect(autocommit=True).execute("INSERT INTO t VALUES (1)")
     connection.execute("INSERT INTO t VALUES (2)")
@@ -326,8 +328,8 @@ def test_a_local_read_causes_no_conflict(own: Own) -> None:
     assert count(connection) == 2
 
 
-def test_immediate_transactions_hold_the_database_from_their_first_read(own: Own) -> None:
-    connection = table(own, isolation_level="IMMEDIATE")
+def test_immediate_transactions_hold_the_database_from_their_first_read(own: DriverAndFake) -> None:
+    connection = connect_with_table(own, isolation_level="IMMEDIATE")
     assert count(connection) == 0
     assert connection.in_transaction
     connection.execute("INSERT INTO t VALUES (1)")
@@ -336,8 +338,8 @@ def test_immediate_transactions_hold_the_database_from_their_first_read(own: Own
     connection.rollback()
 
 
-def test_a_read_has_the_requested_consistency(own: Own) -> None:
-    connection, fake = table(own, consistency="bounded(1.5)"), own[1]
+def test_a_read_has_the_requested_consistency(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, consistency="bounded(1.5)"), own[1]
     for wanted in (None, "linearizable", "local"):
         connection.execute("SELECT 1", consistency=wanted)
     seen = [(query.consistency, query.max_staleness_ms) for query in fake.queries[-3:]]
@@ -346,8 +348,8 @@ def test_a_read_has_the_requested_consistency(own: Own) -> None:
         connection.execute("SELECT 1", consistency="eventual")
 
 
-def test_executemany_is_one_request_unless_it_is_large(own: Own) -> None:
-    connection, fake = table(own, autocommit=True), own[1]
+def test_executemany_is_one_request_unless_it_is_large(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, autocommit=True), own[1]
     before = len(fake.calls)
     connection.executemany("INSERT INTO t VALUES (?)", [(number,) for number in range(5000)])
     assert fake.calls[before:] == ["Execute"]
@@ -370,8 +372,8 @@ def test_many_small_parameter_sets_respect_the_request_limit(
     assert max(piece.ByteSize() for piece in pieces) < 10_100
 
 
-def test_a_large_script_is_one_transaction_too(own: Own) -> None:
-    connection = table(own)
+def test_a_large_script_is_one_transaction_too(own: DriverAndFake) -> None:
+    connection = connect_with_table(own)
     large = f"INSERT INTO t VALUES (1); -- {'x' * 300_000}\n"
     with pytest.raises(client.IntegrityError):
         connection.executescript(large * 2)
@@ -396,8 +398,8 @@ def test_users_log_in_and_again_when_their_token_has_expired() -> None:
             client.connect(fake.url())
 
 
-def test_a_timeout_waiting_for_the_write_lock_is_database_is_locked(own: Own) -> None:
-    connection, fake = table(own, timeout_s=0.1), own[1]
+def test_a_timeout_waiting_for_the_write_lock_is_database_is_locked(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, timeout_s=0.1), own[1]
     for _ in range(20):
         fake.fail_next("Transact", detail="etcdserver: request timed out")
     with pytest.raises(client.OperationalError, match="database is locked") as caught:
@@ -407,13 +409,13 @@ def test_a_timeout_waiting_for_the_write_lock_is_database_is_locked(own: Own) ->
     assert count(connection) == 0
 
 
-def test_a_login_is_not_needed_where_there_are_no_users(own: Own) -> None:
+def test_a_login_is_not_needed_where_there_are_no_users(own: DriverAndFake) -> None:
     connection = own[0].connect(user="ann", password="any")
     assert connection.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_permission_denied_is_not_retried(own: Own) -> None:
-    connection, fake = table(own), own[1]
+def test_permission_denied_is_not_retried(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own), own[1]
     fake.fail_next("Read", code=grpc.StatusCode.PERMISSION_DENIED, detail="permission denied")
     before = len(fake.calls)
     with pytest.raises(client.OperationalError, match="permission denied"):
@@ -502,8 +504,8 @@ def test_a_blob_shares_its_connection_with_other_tasks(service: FakeSql) -> None
     asyncio.run(scene())
 
 
-def test_a_large_blob_write_is_one_transaction(own: Own) -> None:
-    connection, fake = table(own, autocommit=True), own[1]
+def test_a_large_blob_write_is_one_transaction(own: DriverAndFake) -> None:
+    connection, fake = connect_with_table(own, autocommit=True), own[1]
     connection.execute("CREATE TABLE b (a)")
     connection.execute("INSERT INTO b VALUES (zeroblob(3000000))")
     blob = connection.blobopen("b", "a", 1)
@@ -525,10 +527,10 @@ def test_a_callback_cannot_reenter_its_connection(service: FakeSql) -> None:
 
 
 def test_a_failed_commit_that_cannot_be_replayed_requires_a_rollback(
-    own: Own, monkeypatch: pytest.MonkeyPatch
+    own: DriverAndFake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transaction, "MAX_REPLAY_REQUESTS", 0)
-    connection = table(own, foreign_keys=True)
+    connection = connect_with_table(own, foreign_keys=True)
     connection.execute("CREATE TABLE late (a REFERENCES t DEFERRABLE INITIALLY DEFERRED)")
     connection.execute("INSERT INTO late VALUES (5)")
     with pytest.raises(client.IntegrityError):
@@ -539,8 +541,8 @@ def test_a_failed_commit_that_cannot_be_replayed_requires_a_rollback(
     assert count(connection) == 0
 
 
-def test_a_query_on_a_missing_table_counts_as_a_read(own: Own) -> None:
-    connection = table(own, isolation_level="SERIALIZABLE")
+def test_a_query_on_a_missing_table_counts_as_a_read(own: DriverAndFake) -> None:
+    connection = connect_with_table(own, isolation_level="SERIALIZABLE")
     with pytest.raises(client.OperationalError, match="no such table"):
         connection.execute("SELECT * FROM absent")
     own[0].connect(autocommit=True).execute("CREATE TABLE absent (a)")

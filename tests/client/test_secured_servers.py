@@ -12,7 +12,7 @@ from dqlite_py import client
 from dqlite_py.cli.main import main
 from tests.kit.pki import Authority
 from tests.kit.tls_servers import credentials, secure_cluster
-from tests.kit.users import UserClient, found, grant
+from tests.kit.users import UserClient, enable_auth_with_users, grant
 
 pytestmark = pytest.mark.process
 
@@ -50,7 +50,7 @@ def test_certificates_and_passwords_are_presented_and_permissions_apply(
                 asyncio.run(connected(place, timeout_s=patience_s, **given))
 
         with UserClient(endpoint, credentials(ca, pair)) as users:
-            token = found(users)
+            token = enable_auth_with_users(users)
             users.call(grant("as", b"dqlite/sql/app", kind=0), token)  # alice may read
         alice = client.connect(url, create=True, user="alice", password="wonder", **settings)
         assert alice.execute("SELECT a FROM t").fetchall() == [(1,)]

@@ -14,10 +14,10 @@ from tests.kit.requirements import NETWORK_NAMESPACES, TUN_DEVICE, requires
 from tests.kit.slow_links import SlowLinks
 
 ONE_WAY_MS, LOSS_PERCENT = 100, 5
-LEVEL_S = 600.0
+CATCH_UP_TIMEOUT_S = 600.0
 KEYS, VALUE_BYTES = 6000, 1500
 
-WRITE = """
+WRITE_SCRIPT = """
 import base64, json, os, sys, urllib.request
 count, size, at_once = map(int, sys.argv[1:])
 for start in range(0, count, at_once):
@@ -29,7 +29,7 @@ for start in range(0, count, at_once):
     body = json.dumps({"success": puts}).encode()
     urllib.request.urlopen("http://127.0.0.1:2379/v3/kv/txn", body, 60).read()
 """
-ASK = """
+FETCH_SCRIPT = """
 import sys, urllib.request
 print(urllib.request.urlopen(sys.argv[1], sys.argv[2].encode() or None, 60).read().decode())
 """
@@ -37,7 +37,7 @@ print(urllib.request.urlopen(sys.argv[1], sys.argv[2].encode() or None, 60).read
 
 def _python(machine: Machine, program: str, *words: object) -> str:
     typed = " ".join(["python", "-c", *(shlex.quote(str(word)) for word in (program, *words))])
-    done = machine.run(typed, LEVEL_S)
+    done = machine.run(typed, CATCH_UP_TIMEOUT_S)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -45,13 +45,13 @@ def _python(machine: Machine, program: str, *words: object) -> str:
 def _hash(machine: Machine) -> tuple[str, str]:
     """Return a member's own revision, and the hash of all keys up to there."""
     url = "http://127.0.0.1:2379/v3/maintenance/hashkv"
-    told = json.loads(_python(machine, ASK, url, "{}"))
+    told = json.loads(_python(machine, FETCH_SCRIPT, url, "{}"))
     return told["header"]["revision"], str(told["hash"])
 
 
 def _sent_bytes(machine: Machine) -> int:
     """Return the number of bytes that a server has sent to its peers."""
-    text = _python(machine, ASK, "http://127.0.0.1:2381/metrics", "")
+    text = _python(machine, FETCH_SCRIPT, "http://127.0.0.1:2381/metrics", "")
     sent = [line for line in text.splitlines() if line.startswith("etcd_network_peer_sent_bytes")]
     return sum(int(float(line.split()[-1])) for line in sent)
 
@@ -64,7 +64,9 @@ def _catches_up(machines: Machines, links: SlowLinks, what: str) -> int:
     links.be(ONE_WAY_MS, LOSS_PERCENT)
     wanted = _hash(near[0])
     while _hash(far) != wanted:
-        assert time.monotonic() < began_s + LEVEL_S, f"{what}: {_hash(far)} is not {wanted}"
+        assert time.monotonic() < began_s + CATCH_UP_TIMEOUT_S, (
+            f"{what}: {_hash(far)} is not {wanted}"
+        )
         time.sleep(0.5)
     took_s = time.monotonic() - began_s
     sent_bytes = sum(map(_sent_bytes, near)) - before_bytes
@@ -94,12 +96,12 @@ def test_a_member_at_200_ms_and_5_percent_loss_catches_up(tmp_path: Path) -> Non
         far = machines.ends[2].address
         with SlowLinks(machines.ends) as links:
             links.be(0)
-            _python(machines.all[0], WRITE, KEYS, VALUE_BYTES, 100)
+            _python(machines.all[0], WRITE_SCRIPT, KEYS, VALUE_BYTES, 100)
             links.be(0, cut=[far])
-            _python(machines.all[0], WRITE, 1000, VALUE_BYTES, 100)
+            _python(machines.all[0], WRITE_SCRIPT, 1000, VALUE_BYTES, 100)
             lacked = _catches_up(machines, links, "10 entries, from the log")
             links.be(0, cut=[far])
-            _python(machines.all[0], WRITE, 500, 100, 1)
+            _python(machines.all[0], WRITE_SCRIPT, 500, 100, 1)
             changed = _catches_up(machines, links, "500 entries, more than the log has")
         assert 1000 * VALUE_BYTES < lacked < 3 * 1000 * VALUE_BYTES
         assert changed < KEYS * VALUE_BYTES / 2

@@ -26,8 +26,8 @@ MEMBERS = (
     Member(6, "n1", ("http://a:2380",), ("http://a:2379",), False),
     Member(7, "n2", ("http://b:2380",), (), True),
 )
-FOUNDS = load({"data-dir": "place/data"}, {}, {})
-JOINS = load(
+FOUNDER_CONFIG = load({"data-dir": "place/data"}, {}, {})
+JOINER_CONFIG = load(
     {
         "name": "n2",
         "data-dir": "place/data",
@@ -37,7 +37,7 @@ JOINS = load(
     {},
     {},
 )
-MOST_CHANGES = 60  # more disk operations than a first start makes
+MAX_DISK_OPERATIONS = 60  # more disk operations than a first start makes
 
 
 class SmallStorage:
@@ -70,11 +70,11 @@ def start(disk: SimulatedDisk, config: ServerConfig) -> StartMode:
     return found.start_mode
 
 
-@pytest.mark.parametrize("config", [FOUNDS, JOINS], ids=["founds", "joins"])
+@pytest.mark.parametrize("config", [FOUNDER_CONFIG, JOINER_CONFIG], ids=["founds", "joins"])
 def test_a_first_start_can_be_repeated_after_a_power_cut_at_any_moment(
     config: ServerConfig,
 ) -> None:
-    for cut in range(MOST_CHANGES):
+    for cut in range(MAX_DISK_OPERATIONS):
         disk = SimulatedDisk(Random(cut))
         disk.cut_power_at = cut
         try:
@@ -89,9 +89,9 @@ def test_a_first_start_can_be_repeated_after_a_power_cut_at_any_moment(
         assert start(disk, config) is StartMode.RESUME
 
 
-@pytest.mark.parametrize("config", [FOUNDS, JOINS], ids=["founds", "joins"])
+@pytest.mark.parametrize("config", [FOUNDER_CONFIG, JOINER_CONFIG], ids=["founds", "joins"])
 def test_a_full_disk_during_a_first_start_raises_disk_failed(config: ServerConfig) -> None:
-    for failing in range(MOST_CHANGES):
+    for failing in range(MAX_DISK_OPERATIONS):
         disk = SimulatedDisk(Random(failing))
         left = iter(range(failing))
 
@@ -115,7 +115,7 @@ def test_a_failed_start_keeps_a_cluster_that_another_process_created_meanwhile(
 
     async def slowly(config: ServerConfig) -> None:
         monkeypatch.setattr(startup, "require_free_ports", free)
-        (await open_or_join_cluster(FOUNDS, disk)).datadir.close()
+        (await open_or_join_cluster(FOUNDER_CONFIG, disk)).datadir.close()
 
     def refuse(*_: Any) -> None:
         raise StartRefused(reason="a certificate is not there")
@@ -126,16 +126,16 @@ def test_a_failed_start_keeps_a_cluster_that_another_process_created_meanwhile(
         startup,
         "load_server_tls",
         lambda *given: (
-            refuse() if disk.exists(f"{FOUNDS.member.data_dir}/token") else secure(*given)
+            refuse() if disk.exists(f"{FOUNDER_CONFIG.member.data_dir}/token") else secure(*given)
         ),
     )
     with pytest.raises(StartRefused):
-        start(disk, FOUNDS)
+        start(disk, FOUNDER_CONFIG)
     monkeypatch.setattr(startup, "load_server_tls", secure)
-    assert start(disk, FOUNDS) is StartMode.RESUME
+    assert start(disk, FOUNDER_CONFIG) is StartMode.RESUME
 
 
-GATHERS = load(
+BOOTSTRAP_CONFIG = load(
     {
         "name": "n1",
         "data-dir": "place/data",
@@ -149,7 +149,7 @@ GATHERS = load(
 )
 
 
-@pytest.mark.parametrize("config", [GATHERS, JOINS], ids=["gathers", "joins"])
+@pytest.mark.parametrize("config", [BOOTSTRAP_CONFIG, JOINER_CONFIG], ids=["gathers", "joins"])
 def test_a_start_that_waits_for_other_servers_can_be_stopped(
     monkeypatch: pytest.MonkeyPatch, config: ServerConfig
 ) -> None:
@@ -184,12 +184,12 @@ def test_a_server_that_a_cluster_has_dialled_never_creates_a_cluster(
     disk = SimulatedDisk(Random(1))
     monkeypatch.setattr(first_start, "detect_existing_cluster", seen)
     with pytest.raises(StartRefused, match=r"member remove d`.*--server"):
-        start(disk, FOUNDS)
+        start(disk, FOUNDER_CONFIG)
     monkeypatch.setattr(
         first_start, "detect_existing_cluster", nobody
     )  # the member has been removed
     disk.crash()
     with pytest.raises(StartRefused, match=r"missed\.json"):
-        start(disk, FOUNDS)
-    assert start(disk, JOINS) is StartMode.JOIN
-    assert not disk.exists(f"{JOINS.member.data_dir}/missed.json")
+        start(disk, FOUNDER_CONFIG)
+    assert start(disk, JOINER_CONFIG) is StartMode.JOIN
+    assert not disk.exists(f"{JOINER_CONFIG.member.data_dir}/missed.json")

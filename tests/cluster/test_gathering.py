@@ -41,10 +41,12 @@ ROSTER = BootstrapRoster(LISTED, "test")
 FOUNDER, *OTHERS = sorted(ROSTER.member_ids, key=ROSTER.member_ids.__getitem__)
 
 
-def newcomer(name: str, mark: str = "", roster: BootstrapRoster = ROSTER) -> BootstrapCandidate:
+def candidate(name: str, disk_id: str = "", roster: BootstrapRoster = ROSTER) -> BootstrapCandidate:
     urls = dict(roster.servers)[name]
     clients = (f"http://{name}:2379",)
-    return BootstrapCandidate(name, urls, clients, (mark or name).encode().ljust(16), roster.digest)
+    return BootstrapCandidate(
+        name, urls, clients, (disk_id or name).encode().ljust(16), roster.digest
+    )
 
 
 def origin(cluster_id: int, *marked: BootstrapCandidate) -> ClusterOrigin:
@@ -56,19 +58,21 @@ def origin(cluster_id: int, *marked: BootstrapCandidate) -> ClusterOrigin:
     return ClusterOrigin(cluster_id, members, marks)
 
 
-def settled(found: ClusterOrigin) -> list[Any]:
+def member_reply(found: ClusterOrigin) -> list[Any]:
     ids = [one.id for one in found.members]
     return ["settled", found.cluster_id, ids[0], 5, ids, found.to_list(), ""]
 
 
-class Site:
+class ScriptedNetwork:
     """A simulated network on which the test scripts some of the servers."""
 
     def __init__(self) -> None:
         self.network = SimNetwork(asyncio.get_running_loop(), 1)
         self.random = random.Random(1)
 
-    async def play(self, name: str, answer: Callable[[str], Coroutine[Any, Any, Any]]) -> None:
+    async def script_server(
+        self, name: str, answer: Callable[[str], Coroutine[Any, Any, Any]]
+    ) -> None:
         """Run a scripted server ``name``, which gets each probe's reply from a callback."""
 
         async def answered(_key: Any, request: list[Any]) -> list[Any]:
@@ -88,37 +92,37 @@ class Site:
 
         await self.network.node(name).listen([f"{name}:2380"], accept)
 
-    def gathering(
-        self, name: str, roster: BootstrapRoster = ROSTER, mark: str = ""
+    def bootstrap(
+        self, name: str, roster: BootstrapRoster = ROSTER, disk_id: str = ""
     ) -> ClusterBootstrap:
-        own = newcomer(name, mark, roster)
+        own = candidate(name, disk_id, roster)
         node = self.network.node(name)
         return ClusterBootstrap(
             own, roster, BootstrapCredential(TOKEN), node, own.peer_urls, self.random.randbytes
         )
 
-    async def ask(self, asker: str, name: str) -> list[Any]:
-        request = [DESCRIBE_REQUEST, newcomer(asker).to_list()]
-        node = self.network.node(asker)
+    async def probe(self, prober: str, name: str) -> list[Any]:
+        request = [DESCRIBE_REQUEST, candidate(prober).to_list()]
+        node = self.network.node(prober)
         return await send_probe(
             node, f"http://{name}:2380", probe_key_of(TOKEN), request, random.randbytes
         )
 
 
-async def says(answer: Any) -> Any:
+async def reply_with(answer: Any) -> Any:
     return answer
 
 
 def test_three_servers_start_with_the_same_state() -> None:
     async def main() -> None:
-        site = Site()
-        runs = {name: asyncio.create_task(site.gathering(name).run()) for name in ROSTER.member_ids}
+        site = ScriptedNetwork()
+        runs = {name: asyncio.create_task(site.bootstrap(name).run()) for name in ROSTER.member_ids}
         founding = await runs[FOUNDER]
         assert founding.origin is not None
         assert len(founding.manifest.conf_state.voters) == 3
         # The founder has not stored its state yet.
         assert not any(runs[name].done() for name in OTHERS)
-        await site.play(FOUNDER, lambda _wish: says(settled(founding.origin)))
+        await site.script_server(FOUNDER, lambda _wish: reply_with(member_reply(founding.origin)))
         for name in OTHERS:
             begun = await runs[name]
             assert begun.manifest == founding.manifest
@@ -131,21 +135,21 @@ def test_a_reply_from_before_the_founder_lost_its_disk_is_discarded() -> None:
     """The reply is in flight when the founder returns with a new disk."""
 
     async def main() -> None:
-        site, late = Site(), asyncio.Event()
-        own, third = newcomer(OTHERS[0]), newcomer(OTHERS[1])
+        site, late = ScriptedNetwork(), asyncio.Event()
+        own, third = candidate(OTHERS[0]), candidate(OTHERS[1])
         answers = iter((1, 2))
 
         async def founder(_wish: str) -> Any:
             cluster_id = next(answers, 2)
             if cluster_id == 1:
                 await late.wait()
-            return settled(origin(cluster_id, own, third))
+            return member_reply(origin(cluster_id, own, third))
 
-        await site.play(FOUNDER, founder)
-        await site.play(OTHERS[1], lambda _wish: says(["newcomer", third.to_list()]))
-        run = asyncio.create_task(site.gathering(OTHERS[0]).run())
+        await site.script_server(FOUNDER, founder)
+        await site.script_server(OTHERS[1], lambda _wish: reply_with(["newcomer", third.to_list()]))
+        run = asyncio.create_task(site.bootstrap(OTHERS[0]).run())
         await asyncio.sleep(1.0)
-        assert (await site.ask(FOUNDER, OTHERS[0]))[0] == "newcomer"
+        assert (await site.probe(FOUNDER, OTHERS[0]))[0] == "newcomer"
         late.set()
         assert (await run).identity.cluster_id == 2
 
@@ -154,15 +158,17 @@ def test_a_reply_from_before_the_founder_lost_its_disk_is_discarded() -> None:
 
 def test_a_cluster_is_created_only_after_two_rounds_with_the_same_disk_ids() -> None:
     async def main() -> None:
-        site = Site()
+        site = ScriptedNetwork()
         marks = iter("abcd")  # a new disk id in each of the first four replies
 
         async def restless(_wish: str) -> Any:
-            return ["newcomer", newcomer(OTHERS[0], next(marks, "e")).to_list()]
+            return ["newcomer", candidate(OTHERS[0], next(marks, "e")).to_list()]
 
-        await site.play(OTHERS[0], restless)
-        await site.play(OTHERS[1], lambda _: says(["newcomer", newcomer(OTHERS[1]).to_list()]))
-        founding = await site.gathering(FOUNDER).run()
+        await site.script_server(OTHERS[0], restless)
+        await site.script_server(
+            OTHERS[1], lambda _: reply_with(["newcomer", candidate(OTHERS[1]).to_list()])
+        )
+        founding = await site.bootstrap(FOUNDER).run()
         assert founding.origin is not None
         assert founding.origin.disk_ids[ROSTER.member_ids[OTHERS[0]]] == b"e".ljust(16)
 
@@ -171,41 +177,45 @@ def test_a_cluster_is_created_only_after_two_rounds_with_the_same_disk_ids() -> 
 
 def test_a_founding_member_that_lost_its_disk_must_request_admission() -> None:
     async def main() -> None:
-        site, wishes = Site(), []
-        known = origin(7, *(newcomer(name) for name in ROSTER.member_ids))
+        site, kinds = ScriptedNetwork(), []
+        known = origin(7, *(candidate(name) for name in ROSTER.member_ids))
 
-        async def member(wish: str) -> Any:
-            wishes.append(wish)
-            if wish == ADMISSION_REQUEST:
+        async def member(kind: str) -> Any:
+            kinds.append(kind)
+            if kind == ADMISSION_REQUEST:
                 return ["refused", "its data is not here", False]
-            return [*settled(known)[:5], None, ""]
+            return [*member_reply(known)[:5], None, ""]
 
         for name in OTHERS:
-            await site.play(name, member)
+            await site.script_server(name, member)
         with pytest.raises(StartRefused, match="n1"):
-            await site.gathering(FOUNDER, mark="another disk").run()
-        assert ADMISSION_REQUEST in wishes
+            await site.bootstrap(FOUNDER, disk_id="another disk").run()
+        assert ADMISSION_REQUEST in kinds
 
     run_virtual(main)
 
 
 def test_a_removed_founding_member_joins_as_a_new_member() -> None:
     async def main() -> None:
-        site, own = Site(), newcomer(OTHERS[0])
+        site, own = ScriptedNetwork(), candidate(OTHERS[0])
         known = origin(7, own)
 
-        async def stale(wish: str) -> Any:
-            return settled(known) if wish == DESCRIBE_REQUEST else ["refused", "ask another", True]
+        async def stale(kind: str) -> Any:
+            return (
+                member_reply(known)
+                if kind == DESCRIBE_REQUEST
+                else ["refused", "ask another", True]
+            )
 
-        async def newest(wish: str) -> Any:
-            if wish == ADMISSION_REQUEST:
+        async def newest(kind: str) -> Any:
+            if kind == ADMISSION_REQUEST:
                 return ["entered", 7, 99, [], None, ""]
             ids = [ROSTER.member_ids[FOUNDER], ROSTER.member_ids[OTHERS[1]]]
             return ["settled", 7, ids[1], 50, ids, None, ""]
 
-        await site.play(FOUNDER, stale)
-        await site.play(OTHERS[1], newest)
-        begun = await site.gathering(OTHERS[0]).run()
+        await site.script_server(FOUNDER, stale)
+        await site.script_server(OTHERS[1], newest)
+        begun = await site.bootstrap(OTHERS[0]).run()
         assert begun.identity.member_id == 99
         assert not begun.manifest.conf_state.voters
 
@@ -218,12 +228,12 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
         (
             [
                 "newcomer",
-                newcomer(OTHERS[0], roster=replace(ROSTER, may_create_cluster=False)).to_list(),
+                candidate(OTHERS[0], roster=replace(ROSTER, may_create_cluster=False)).to_list(),
             ],
             "another --initial-cluster",
         ),
-        (["newcomer", newcomer(OTHERS[1]).to_list()], "leads to"),
-        (["newcomer", newcomer(OTHERS[0], FOUNDER).to_list()], "copy of one data directory"),
+        (["newcomer", candidate(OTHERS[1]).to_list()], "leads to"),
+        (["newcomer", candidate(OTHERS[0], FOUNDER).to_list()], "copy of one data directory"),
         (["newcomer", ["nonsense"]], "not known here"),
         (["later", 1], "not known here"),
         (None, "Connection refused|refused the connection"),
@@ -231,21 +241,23 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
     ids=["another list", "another server", "one disk twice", "nonsense", "unknown", "nobody"],
 )
 def test_the_reason_for_waiting_is_logged_once(
-    caplog: pytest.LogCaptureFixture, answer: Any, told: str
+    caplog: pytest.LogCaptureFixture, answer: Any, expected: str
 ) -> None:
     async def main() -> None:
-        site = Site()
+        site = ScriptedNetwork()
         if answer is not None:
-            await site.play(OTHERS[0], lambda _: says(answer))
-        await site.play(OTHERS[1], lambda _: says(["newcomer", newcomer(OTHERS[1]).to_list()]))
+            await site.script_server(OTHERS[0], lambda _: reply_with(answer))
+        await site.script_server(
+            OTHERS[1], lambda _: reply_with(["newcomer", candidate(OTHERS[1]).to_list()])
+        )
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(60):
-                await site.gathering(FOUNDER, mark=FOUNDER).run()
+                await site.bootstrap(FOUNDER, disk_id=FOUNDER).run()
 
     with caplog.at_level(logging.WARNING):
         run_virtual(main)
     (record,) = [one for one in caplog.records if one.levelno == logging.WARNING]
-    assert re.search(told, record.reason)  # type: ignore[attr-defined]
+    assert re.search(expected, record.reason)  # type: ignore[attr-defined]
     assert "\n" not in record.reason  # type: ignore[attr-defined]
 
 
@@ -257,12 +269,12 @@ def test_members_of_an_older_version_are_not_mistaken_for_servers_without_data(
         stream.close()
 
     async def main() -> None:
-        site = Site()
+        site = ScriptedNetwork()
         for name in OTHERS:
             await site.network.node(name).listen([f"{name}:2380"], hang_up)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(60):
-                await site.gathering(FOUNDER).run()
+                await site.bootstrap(FOUNDER).run()
 
     with caplog.at_level(logging.WARNING):
         run_virtual(main)
@@ -273,9 +285,9 @@ def test_initial_cluster_state_existing_never_creates_a_cluster(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def main() -> None:
-        site, roster = Site(), replace(ROSTER, may_create_cluster=False)
+        site, roster = ScriptedNetwork(), replace(ROSTER, may_create_cluster=False)
         runs = [
-            asyncio.create_task(site.gathering(name, roster).run()) for name in ROSTER.member_ids
+            asyncio.create_task(site.bootstrap(name, roster).run()) for name in ROSTER.member_ids
         ]
         await asyncio.sleep(60)
         assert not any(run.done() for run in runs)
@@ -290,15 +302,15 @@ def test_initial_cluster_state_existing_never_creates_a_cluster(
 
 def test_probes_without_the_token_are_rejected() -> None:
     async def main() -> None:
-        site, asked = Site(), []
-        await site.play("n1", lambda wish: says(asked.append(wish)))
+        site, asked = ScriptedNetwork(), []
+        await site.script_server("n1", lambda kind: reply_with(asked.append(kind)))
         node, url = site.network.node("n2"), "http://n1:2380"
-        request = [DESCRIBE_REQUEST, newcomer("n2").to_list()]
-        for key, told in (
+        request = [DESCRIBE_REQUEST, candidate("n2").to_list()]
+        for key, expected in (
             (probe_key_of(ClusterToken.parse("another")), "--token"),
             (CERTIFICATE_PROBE_KEY, "--token"),
         ):
-            with pytest.raises(ProbeRejected, match=told):
+            with pytest.raises(ProbeRejected, match=expected):
                 await send_probe(node, url, key, request, random.randbytes)
         pretended = replace(probe_key_of(ClusterToken.parse("another")), token_id=TOKEN.id)
         with pytest.raises(ProbeRejected, match="token"):

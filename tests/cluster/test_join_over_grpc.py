@@ -40,14 +40,14 @@ async def served(challenge: Any, redeem: Any) -> AsyncIterator[str]:
     """Serve the Challenge and Redeem handlers on a free loopback port, and yield the URL."""
 
     def method(handler: Any, request_type: Any) -> grpc.RpcMethodHandler:
-        async def answer(request: Any, context: Any) -> Any:
+        async def result(request: Any, context: Any) -> Any:
             try:
                 return await handler(request)
             except AuthenticationFailed:
                 await context.abort(grpc.StatusCode.UNAUTHENTICATED, "no")
 
         return grpc.unary_unary_rpc_method_handler(
-            answer,
+            result,
             request_deserializer=request_type.FromString,
             response_serializer=lambda message: message.SerializeToString(),
         )
@@ -78,10 +78,10 @@ async def join_through(
 
 def test_a_joiner_becomes_a_learner_and_learns_the_members() -> None:
     leader = MemberListReplica()
-    answer = asyncio.run(join_through(leader))
-    assert (answer.cluster_id, answer.member_id) == (99, 2)
-    assert [one.name for one in answer.members] == ["n1", "n2"]
-    assert answer.members[1].is_learner
+    result = asyncio.run(join_through(leader))
+    assert (result.cluster_id, result.member_id) == (99, 2)
+    assert [one.name for one in result.members] == ["n1", "n2"]
+    assert result.members[1].is_learner
     assert leader.token_ids == [TOKEN.id]
     assert leader.barriers == 1
 
@@ -90,8 +90,8 @@ def test_a_follower_forwards_admission_to_the_leader() -> None:
     leader = MemberListReplica()
     follower = MemberListReplica(member_id=3, leader=leader)
     service(leader)
-    answer = asyncio.run(join_through(follower))
-    assert answer.member_id == 2
+    result = asyncio.run(join_through(follower))
+    assert result.member_id == 2
     assert len(leader.records) == 2
     assert len(follower.records) == 1
 
@@ -176,8 +176,8 @@ def test_a_witness_is_admitted_only_once_all_members_support_witnesses() -> None
     with pytest.raises(StartRefused, match="upgrade old first"):
         asyncio.run(join_through(replica, witness))
     replica.older = []
-    answer = asyncio.run(join_through(replica, witness))
-    assert next(one for one in replica.records if one.id == answer.member_id).is_witness
+    result = asyncio.run(join_through(replica, witness))
+    assert next(one for one in replica.records if one.id == result.member_id).is_witness
 
 
 def test_a_server_of_an_older_version_refuses_a_witness(monkeypatch: pytest.MonkeyPatch) -> None:

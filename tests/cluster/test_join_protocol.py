@@ -21,7 +21,7 @@ from dqlite_py.replica.contract import Member
 NONCES = JoinNonces(b"c" * 32, b"s" * 32)
 REQUEST = JoinRequest("n2", ("http://127.0.0.1:2",), ("http://127.0.0.1:3",))
 MEMBER = Member(7, "n1", ("http://127.0.0.1:1",), ("http://127.0.0.1:4",), False)
-ANSWER = JoinResponse(99, 8, (MEMBER,))
+RESPONSE = JoinResponse(99, 8, (MEMBER,))
 TOKEN = ClusterToken.parse("open-sesame")
 PROOFS = make_prover(TOKEN, 99, 7)
 
@@ -29,7 +29,9 @@ PROOFS = make_prover(TOKEN, 99, 7)
 def test_the_three_proofs_are_accepted_by_the_other_side() -> None:
     PROOFS.check_challenge(NONCES, PROOFS.challenge_proof(NONCES))
     PROOFS.check_redeem(NONCES, REQUEST, PROOFS.redeem_proof(NONCES, REQUEST))
-    PROOFS.check_response(NONCES, REQUEST, ANSWER, PROOFS.response_proof(NONCES, REQUEST, ANSWER))
+    PROOFS.check_response(
+        NONCES, REQUEST, RESPONSE, PROOFS.response_proof(NONCES, REQUEST, RESPONSE)
+    )
 
 
 @pytest.mark.parametrize(
@@ -48,7 +50,7 @@ def test_proofs_of_another_token_cluster_or_member_are_refused(other: JoinProver
         PROOFS.check_redeem(NONCES, REQUEST, other.redeem_proof(NONCES, REQUEST))
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_response(
-            NONCES, REQUEST, ANSWER, other.response_proof(NONCES, REQUEST, ANSWER)
+            NONCES, REQUEST, RESPONSE, other.response_proof(NONCES, REQUEST, RESPONSE)
         )
 
 
@@ -79,19 +81,19 @@ def test_no_field_of_the_request_can_be_modified_in_transit(changed: JoinRequest
 @pytest.mark.parametrize(
     "changed",
     [
-        replace(ANSWER, member_id=9),
-        replace(ANSWER, members=()),
-        replace(ANSWER, members=(replace(MEMBER, peer_urls=("http://evil:1",)),)),
-        replace(ANSWER, members=(replace(MEMBER, is_learner=True),)),
-        replace(ANSWER, refusal="no"),
-        replace(ANSWER, retry=True),
-        replace(ANSWER, cluster_id=98),
+        replace(RESPONSE, member_id=9),
+        replace(RESPONSE, members=()),
+        replace(RESPONSE, members=(replace(MEMBER, peer_urls=("http://evil:1",)),)),
+        replace(RESPONSE, members=(replace(MEMBER, is_learner=True),)),
+        replace(RESPONSE, refusal="no"),
+        replace(RESPONSE, retry=True),
+        replace(RESPONSE, cluster_id=98),
     ],
 )
 def test_no_field_of_the_response_can_be_modified_in_transit(changed: JoinResponse) -> None:
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_response(
-            NONCES, REQUEST, changed, PROOFS.response_proof(NONCES, REQUEST, ANSWER)
+            NONCES, REQUEST, changed, PROOFS.response_proof(NONCES, REQUEST, RESPONSE)
         )
 
 

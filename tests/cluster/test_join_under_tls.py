@@ -31,7 +31,7 @@ from dqlite_py.system.tls.authority import find_ca_bundle
 from dqlite_py.system.tls.contexts import TlsFiles, server_context
 from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
 from tests.kit.member_list_replica import MemberListReplica
-from tests.kit.pki import Authority, Pair
+from tests.kit.pki import Authority, KeyPair
 
 SHORT = ClusterToken.parse("open-sesame")
 REQUEST = JoinRequest("n2", ("https://127.0.0.1:11",), ("https://127.0.0.1:12",))
@@ -39,9 +39,9 @@ NOTHING = TlsFiles()
 
 
 @dataclass
-class World:
+class TlsFixture:
     ca: Authority
-    server: Pair
+    server: KeyPair
     other: Authority
 
     def files(self, **given: Any) -> TlsFiles:
@@ -49,13 +49,13 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> World:
+def world(tmp_path: Path) -> TlsFixture:
     ca = Authority(tmp_path / "pki")
-    return World(ca, ca.issue("server"), Authority(tmp_path / "other", "other"))
+    return TlsFixture(ca, ca.issue("server"), Authority(tmp_path / "other", "other"))
 
 
 @asynccontextmanager
-async def telling(
+async def serve_cacerts(
     files: TlsFiles, authority: bytes, *, verify_clients: bool = False
 ) -> AsyncIterator[Endpoint]:
     """Run a TLS server that serves only /cacerts."""
@@ -84,13 +84,13 @@ def trusted(
     files: TlsFiles, told: bytes, token: ClusterToken, own: TlsFiles = NOTHING
 ) -> ServerTrust:
     async def main() -> ServerTrust:
-        async with telling(files, told) as endpoint:
+        async with serve_cacerts(files, told) as endpoint:
             return await establish_trust(endpoint, token, own)
 
     return asyncio.run(main())
 
 
-def test_the_pinned_ca_is_fetched_and_trusted(world: World) -> None:
+def test_the_pinned_ca_is_fetched_and_trusted(world: TlsFixture) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     bundle = world.ca.path.read_bytes()
     token = ClusterToken.parse(SHORT.with_ca_pin(bundle))
@@ -100,7 +100,7 @@ def test_the_pinned_ca_is_fetched_and_trusted(world: World) -> None:
     assert trusted(files, bundle, token, own) == ServerTrust(bundle)
 
 
-def test_a_ca_that_does_not_match_the_pin_is_refused(world: World) -> None:
+def test_a_ca_that_does_not_match_the_pin_is_refused(world: TlsFixture) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     token = ClusterToken.parse(SHORT.with_ca_pin(world.other.path.read_bytes()))
     with pytest.raises(StartRefused, match="CA hash"):
@@ -109,7 +109,7 @@ def test_a_ca_that_does_not_match_the_pin_is_refused(world: World) -> None:
         trusted(files, b"", token)
 
 
-def test_serving_the_pinned_bundle_without_its_certificate_is_refused(world: World) -> None:
+def test_serving_the_pinned_bundle_without_its_certificate_is_refused(world: TlsFixture) -> None:
     stranger = world.other.issue("server")
     files = world.files(certificate=stranger.certificate, key=stranger.key)
     bundle = world.ca.path.read_bytes()
@@ -118,7 +118,7 @@ def test_serving_the_pinned_bundle_without_its_certificate_is_refused(world: Wor
     assert "\n" not in refused.value.reason
 
 
-def test_without_a_pin_the_configured_or_system_cas_are_used(world: World) -> None:
+def test_without_a_pin_the_configured_or_system_cas_are_used(world: TlsFixture) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     own = world.files(ca_bundle=world.ca.path)
     assert trusted(files, b"", SHORT, own).ca_bundle == world.ca.path.read_bytes()
@@ -137,7 +137,7 @@ def test_without_a_pin_the_configured_or_system_cas_are_used(world: World) -> No
     ],
 )
 def test_a_rejected_client_certificate_is_explained_in_one_line(
-    world: World, shown: Callable[[World], Pair] | None, line: str
+    world: TlsFixture, shown: Callable[[TlsFixture], KeyPair] | None, line: str
 ) -> None:
     files = world.files(
         certificate=world.server.certificate, key=world.server.key, ca_bundle=world.ca.path
@@ -148,7 +148,7 @@ def test_a_rejected_client_certificate_is_explained_in_one_line(
         given |= {"certificate": pair.certificate, "key": pair.key}
 
     async def main() -> None:
-        async with telling(files, b"", verify_clients=True) as endpoint:
+        async with serve_cacerts(files, b"", verify_clients=True) as endpoint:
             await establish_trust(endpoint, SHORT, world.files(**given))
 
     with pytest.raises(StartRefused, match=line) as refused:
@@ -157,7 +157,7 @@ def test_a_rejected_client_certificate_is_explained_in_one_line(
     assert "\n" not in refused.value.reason
 
 
-def test_the_ca_file_may_have_a_bom_and_leading_text(world: World) -> None:
+def test_the_ca_file_may_have_a_bom_and_leading_text(world: TlsFixture) -> None:
     files = world.files(certificate=world.server.certificate, key=world.server.key)
     own = world.files(ca_bundle=world.ca.path)
     bundle = world.ca.path.read_bytes()
@@ -165,7 +165,7 @@ def test_the_ca_file_may_have_a_bom_and_leading_text(world: World) -> None:
     assert trusted(files, b"", SHORT, own).ca_bundle == bundle
 
 
-def test_a_joiner_with_a_revoked_certificate_fails_immediately(world: World) -> None:
+def test_a_joiner_with_a_revoked_certificate_fails_immediately(world: TlsFixture) -> None:
     pair = world.ca.issue("n2")
     server = world.files(
         certificate=world.server.certificate,
@@ -176,21 +176,21 @@ def test_a_joiner_with_a_revoked_certificate_fails_immediately(world: World) -> 
     own = world.files(certificate=pair.certificate, key=pair.key, ca_bundle=world.ca.path)
 
     async def main() -> None:
-        async with telling(server, b"", verify_clients=True) as endpoint:
+        async with serve_cacerts(server, b"", verify_clients=True) as endpoint:
             await establish_trust(endpoint, SHORT, own)
 
     with pytest.raises(StartRefused, match=r"n2\.crt.*revoked"):
         asyncio.run(main())
 
 
-def test_a_server_certificate_without_alternative_names_is_refused(world: World) -> None:
+def test_a_server_certificate_without_alternative_names_is_refused(world: TlsFixture) -> None:
     named = world.ca.issue("127.0.0.1", [])
     server = world.files(certificate=named.certificate, key=named.key)
     with pytest.raises(StartRefused, match="subjectAltName"):
         trusted(server, b"", SHORT, world.files(ca_bundle=world.ca.path))
 
 
-def test_a_server_without_tls_is_refused_with_a_hint(world: World) -> None:
+def test_a_server_without_tls_is_refused_with_a_hint(world: TlsFixture) -> None:
     async def main() -> None:
         async def serve(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -213,7 +213,7 @@ def test_a_token_with_a_pin_is_not_used_without_tls() -> None:
 
 
 def test_find_authority_returns_the_ca_that_verifies_the_certificate(
-    world: World, tmp_path: Path
+    world: TlsFixture, tmp_path: Path
 ) -> None:
     pair = {"certificate": world.server.certificate, "key": world.server.key}
     assert find_ca_bundle(world.files(**pair, ca_bundle=world.ca.path)) == (
@@ -280,7 +280,7 @@ def joined(
     return asyncio.run(main())
 
 
-def test_joining_works_under_mutual_tls(world: World) -> None:
+def test_joining_works_under_mutual_tls(world: TlsFixture) -> None:
     server = world.files(certificate=world.server.certificate, key=world.server.key)
     client = world.ca.issue("n2")
     own = world.files(certificate=client.certificate, key=client.key, ca_bundle=world.ca.path)

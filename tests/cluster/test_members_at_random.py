@@ -21,19 +21,19 @@ from dqlite_py.errors import DqliteError, ServerStopped
 from dqlite_py.replica.contract import Member
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import JoiningReplica, peer_url
-from tests.kit.sim_scenes import isolate, play, put
+from tests.kit.sim_scenes import isolate, put, run_scenario
 
-GIVEN_UP_AFTER_S = 20.0
+ABANDONED_AFTER_S = 20.0
 RECOVERY_S = 30.0  # enough for several elections and a snapshot transfer
 CHANGE_S = 20.0
-MOST_MEMBERS = 7
+MAX_MEMBERS = 7
 
 
-class Served(SimReplica):
+class PublishingReplica(SimReplica):
     """A simulated member that, like a server, publishes its URLs and promotes learners."""
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
-        promoter = LearnerPromoter(self.replica, abandoned_after_s=GIVEN_UP_AFTER_S)
+        promoter = LearnerPromoter(self.replica, abandoned_after_s=ABANDONED_AFTER_S)
         return [*super().services(), promoter.run(), self._publish()]
 
     async def _live(self, work: Awaitable[None]) -> None:
@@ -57,7 +57,7 @@ class Served(SimReplica):
                 await asyncio.sleep(0.2)
 
 
-class Joiner(Served, JoiningReplica):
+class Joiner(PublishingReplica, JoiningReplica):
     """A simulated member that joins an existing cluster."""
 
 
@@ -65,45 +65,45 @@ class Cluster(SimCluster):
     """A simulated cluster that keeps removed members in ``members``, so names stay unique."""
 
     def make_member(self, number: int) -> SimReplica:
-        return Served(self, number)
+        return PublishingReplica(self, number)
 
 
-class Course:
+class MembershipScenario:
     """One random sequence of membership changes and faults on a cluster."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
         self._cluster = cluster
         self._rng = random.Random(f"{seed}/course")
         self._cut_off: SimReplica | None = None
-        self.did: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()
 
     async def run(self, steps: int) -> None:
         for _ in range(steps):
             await self._step()
         self._heal()
         await self._start_those_that_are_down()
-        await self._writes_go_on("at the end")
+        await self._assert_writes_succeed("at the end")
 
     async def _step(self) -> None:
         """Make one membership change, half the time during a fault, and check writes."""
         rng = self._rng
-        kind, change = self._draw()
+        kind, change = self._random_change()
         self._cluster.trace(f"course: {kind}")
         changing = asyncio.create_task(self._tried(kind, change))
         disturbed = rng.random() < 0.5
         if disturbed:
             await asyncio.sleep(rng.choice((0.0, 0.01, 0.05, 0.3, 1.5)))
-            await self._disturb()
+            await self._inject_fault()
         await changing
         await asyncio.sleep(rng.choice((0.0, 0.5, 3.0, 8.0)))
         await self._stop_those_that_were_removed()
         if disturbed and not self._has_majority():
             # The fault hit a member that the change had meanwhile made necessary for the quorum.
-            self.did["majority lost to a fault"] += 1
+            self.counts["majority lost to a fault"] += 1
             self._heal()
             await self._start_those_that_are_down()
         assert self._has_majority(), f"{kind} took the majority away"
-        await self._writes_go_on(kind)
+        await self._assert_writes_succeed(kind)
         if rng.random() < 0.4:
             self._heal()
             await self._start_those_that_are_down()
@@ -123,7 +123,7 @@ class Course:
         there = {m.number for m in self._connected() if m is not without}
         return len(voters & there) > len(voters) // 2
 
-    async def _writes_go_on(self, after: str) -> None:
+    async def _assert_writes_succeed(self, after: str) -> None:
         try:
             async with asyncio.timeout(RECOVERY_S):
                 while True:
@@ -137,12 +137,12 @@ class Course:
             raise AssertionError(f"a healthy majority does not go on after: {after}") from None
 
     # --- changes ---------------------------------------------------------------------------------
-    def _draw(self) -> tuple[str, Coroutine[Any, Any, None]]:
+    def _random_change(self) -> tuple[str, Coroutine[Any, Any, None]]:
         rng, view = self._rng, self._view()
         through = rng.choice(self._connected()).replica
         learners = [m.id for m in view if m.is_learner]
         choices = ["remove"] * (len(view) > 1) + ["promote"] * bool(learners)
-        if len(view) < MOST_MEMBERS:
+        if len(view) < MAX_MEMBERS:
             choices += ["join", "join", "join half-way", "add a voter", "add a learner"]
         kind = rng.choice(choices)
         if kind == "remove":
@@ -170,23 +170,23 @@ class Course:
             # The member that got the request may have crashed.
             async with asyncio.timeout(CHANGE_S):
                 await change
-            self.did[kind] += 1
+            self.counts[kind] += 1
         except (DqliteError, TimeoutError) as error:
-            self.did[f"{kind}: {type(error).__name__}"] += 1
+            self.counts[f"{kind}: {type(error).__name__}"] += 1
             self._cluster.trace(f"course: {kind} failed: {error!r}")
 
     # --- faults ----------------------------------------------------------------------------------
-    async def _disturb(self) -> None:
+    async def _inject_fault(self) -> None:
         """Crash or isolate one member, unless that would destroy the majority of voters."""
         victim = self._rng.choice(self._connected())
         if len(self._connected()) == 1 or not self._has_majority(without=victim):
             return
         if self._cut_off is None and self._rng.random() < 0.4:
-            self.did["cut off"] += 1
+            self.counts["cut off"] += 1
             self._cut_off = victim
             isolate(self._cluster, victim)
             return
-        self.did["crash"] += 1
+        self.counts["crash"] += 1
         await victim.crash()
 
     def _heal(self) -> None:
@@ -212,11 +212,11 @@ def run(seed: int, folder: Path, steps: int) -> Counter[str]:
     did: list[Counter[str]] = []
 
     async def scene(cluster: SimCluster) -> None:
-        course = Course(cluster, seed)
-        did.append(course.did)
+        course = MembershipScenario(cluster, seed)
+        did.append(course.counts)
         await course.run(steps)
 
-    play(folder, scene, seed=seed, size=1 + seed % 3, kind=Cluster)
+    run_scenario(folder, scene, seed=seed, size=1 + seed % 3, kind=Cluster)
     return did[0]
 
 

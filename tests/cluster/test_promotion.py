@@ -15,7 +15,7 @@ from dqlite_py.replica.contract import Member
 from tests.kit.loop import run_virtual
 from tests.kit.member_list_replica import MemberListReplica
 
-GIVEN_UP_S = 60.0
+ABANDONED_AFTER_S = 60.0
 
 
 def learner(
@@ -31,13 +31,13 @@ def learner(
     )
 
 
-def look_after(
+def run_promoter(
     replica: MemberListReplica, scene: Callable[[LearnerPromoter], Awaitable[None]]
 ) -> MemberListReplica:
     """Run a leader's promoter on virtual time until the scenario has finished."""
 
     async def main() -> None:
-        promoter = LearnerPromoter(cast(Any, replica), abandoned_after_s=GIVEN_UP_S)
+        promoter = LearnerPromoter(cast(Any, replica), abandoned_after_s=ABANDONED_AFTER_S)
         promoter.leadership_started(3)
         task = asyncio.ensure_future(promoter.run())
         await scene(promoter)
@@ -60,7 +60,7 @@ def test_learners_are_promoted_once_caught_up_and_only_while_leading() -> None:
         replica.records.append(learner(3))
         await asyncio.sleep(10.0)
 
-    assert look_after(replica, scene).promoted == [2]
+    assert run_promoter(replica, scene).promoted == [2]
 
 
 def test_a_learner_that_never_served_is_not_promoted() -> None:
@@ -99,7 +99,7 @@ def test_a_flapping_learner_is_not_promoted_until_it_is_stable() -> None:
         await asyncio.sleep(MIN_STABLE_S)
         assert replica.promoted == [2]
 
-    look_after(replica, scene)
+    run_promoter(replica, scene)
 
 
 def test_an_older_member_without_the_ping_call_counts_as_alive() -> None:
@@ -129,14 +129,14 @@ def test_an_abandoned_join_is_removed_but_a_member_added_by_an_operator_is_not(
     replica.raised = [NotLeader()]
 
     async def scene(_: LearnerPromoter) -> None:
-        await asyncio.sleep(GIVEN_UP_S - 1.0)
+        await asyncio.sleep(ABANDONED_AFTER_S - 1.0)
         assert replica.removed == []
         await asyncio.sleep(2.0)
         assert replica.removed == [2]
-        await asyncio.sleep(10 * GIVEN_UP_S)
+        await asyncio.sleep(10 * ABANDONED_AFTER_S)
 
     with caplog.at_level("INFO"):
-        assert look_after(replica, scene).removed == [2]
+        assert run_promoter(replica, scene).removed == [2]
     (told,) = (one for one in caplog.records if one.msg == "learner removed")
     assert vars(told)["learner_name"] == "n2"
 
@@ -152,4 +152,4 @@ def test_a_responding_witness_is_promoted_without_client_urls() -> None:
         replica.away.clear()
         await replica.promotion.wait()
 
-    assert look_after(replica, scene).promoted == [2]
+    assert run_promoter(replica, scene).promoted == [2]

@@ -35,7 +35,7 @@ MEMBERS = tuple(
     for number in (1, 2, 3)
 )
 LATER = Member(4, "n4", ("http://n4:2380",), (), True)
-MOST_CHANGES = 200  # more disk operations than a reset makes
+MAX_DISK_OPERATIONS = 200  # more disk operations than a reset makes
 COMMITTED, LAST = 4, 7
 
 
@@ -88,7 +88,7 @@ def survivor(
     return "data"
 
 
-def judge(disk: SimulatedDisk) -> bool:
+def check_and_is_reset(disk: SimulatedDisk) -> bool:
     """Check that the directory is consistent, and return whether it has been reset."""
     datadir = DataDir.open(disk, "data")
     reset.finish_interrupted_reset(datadir, disk)
@@ -120,7 +120,7 @@ def judge(disk: SimulatedDisk) -> bool:
 
 def test_power_cuts_at_any_moment_leave_the_old_cluster_or_the_new_one() -> None:
     outcomes = []
-    for cut in range(MOST_CHANGES):
+    for cut in range(MAX_DISK_OPERATIONS):
         disk = SimulatedDisk(Random(cut))
         datadir = DataDir.open(disk, survivor(disk))
         disk.cut_power_at = disk.changes + cut
@@ -131,9 +131,9 @@ def test_power_cuts_at_any_moment_leave_the_old_cluster_or_the_new_one() -> None
         else:
             disk.cut_power_at = None
             datadir.close()
-            assert judge(disk)
+            assert check_and_is_reset(disk)
             break
-        outcomes.append(judge(disk))
+        outcomes.append(check_and_is_reset(disk))
     else:
         pytest.fail("the reset never ended")
     assert set(outcomes) == {False, True}

@@ -29,14 +29,14 @@ from tests.kit.member_list_replica import MemberListReplica
 from tests.kit.network import SimNetwork, SimStream
 
 TOKEN = ClusterToken.parse("open-sesame")
-MARK = b"m" * 16
+DISK_ID = b"m" * 16
 FIRST = Member(1, "n1", ("http://127.0.0.1:1",), ("http://127.0.0.1:2",), False)
 LATE = Member(2, "n2", ("http://n2:2380",), ("http://n2:2379",), False)
-VISITOR = BootstrapCandidate("n2", LATE.peer_urls, LATE.client_urls, MARK, b"list")
-STRANGER = BootstrapCandidate("n3", ("http://n3:2380",), ("http://n3:2379",), b"x" * 16, b"list")
+LATE_FOUNDER = BootstrapCandidate("n2", LATE.peer_urls, LATE.client_urls, DISK_ID, b"list")
+NEW_SERVER = BootstrapCandidate("n3", ("http://n3:2380",), ("http://n3:2379",), b"x" * 16, b"list")
 
 
-class VisitedReplica(MemberListReplica):
+class ProbedReplica(MemberListReplica):
     applied_index = 5
     failed: BaseException | None = None
 
@@ -55,41 +55,41 @@ class VisitedReplica(MemberListReplica):
             stream.close()
 
 
-async def site(*, by_certificate: bool = True) -> tuple[VisitedReplica, SimNetwork]:
+async def start_member(*, by_certificate: bool = True) -> tuple[ProbedReplica, SimNetwork]:
     loop = asyncio.get_running_loop()
-    replica, dice = VisitedReplica(), random.Random(1)
-    joins = JoinService(cast(Replica, replica), TOKEN, SimClock(loop), dice.randbytes)
+    replica, rng = ProbedReplica(), random.Random(1)
+    joins = JoinService(cast(Replica, replica), TOKEN, SimClock(loop), rng.randbytes)
     PeerProbeService(
         cast(Replica, replica),
         joins,
         TOKEN,
-        ClusterOrigin(99, (FIRST, LATE), {2: MARK}, admits_by_certificate=True),
+        ClusterOrigin(99, (FIRST, LATE), {2: DISK_ID}, admits_by_certificate=True),
         by_certificate=by_certificate,
-        random_bytes=dice.randbytes,
+        random_bytes=rng.randbytes,
     )
     network = SimNetwork(loop, 1)
     await network.node("n1").listen(["n1:2380"], replica.accept)
     return replica, network
 
 
-async def ask(
-    network: SimNetwork, key: ProbeKey, wish: str, visitor: BootstrapCandidate
+async def probe(
+    network: SimNetwork, key: ProbeKey, kind: str, candidate: BootstrapCandidate
 ) -> list[Any]:
-    node, dice = network.node("v"), random.Random(2)
-    request = [wish, visitor.to_list()]
-    return await send_probe(node, "http://n1:2380", key, request, dice.randbytes)
+    node, rng = network.node("v"), random.Random(2)
+    request = [kind, candidate.to_list()]
+    return await send_probe(node, "http://n1:2380", key, request, rng.randbytes)
 
 
 def test_the_token_is_sent_only_to_a_founding_member_with_a_certificate() -> None:
     async def main() -> None:
-        replica, network = await site()
+        replica, network = await start_member()
         replica.records.append(LATE)
-        by_token = await ask(network, probe_key_of(TOKEN), DESCRIBE_REQUEST, VISITOR)
-        by_certificate = await ask(network, CERTIFICATE_PROBE_KEY, DESCRIBE_REQUEST, VISITOR)
+        by_token = await probe(network, probe_key_of(TOKEN), DESCRIBE_REQUEST, LATE_FOUNDER)
+        by_certificate = await probe(network, CERTIFICATE_PROBE_KEY, DESCRIBE_REQUEST, LATE_FOUNDER)
         assert by_token[:-1] == by_certificate[:-1]
         assert (by_token[-1], by_certificate[-1]) == ("", TOKEN.text)
         assert by_token[5] is not None  # the cluster origin
-        assert (await ask(network, CERTIFICATE_PROBE_KEY, DESCRIBE_REQUEST, STRANGER))[5:] == [
+        assert (await probe(network, CERTIFICATE_PROBE_KEY, DESCRIBE_REQUEST, NEW_SERVER))[5:] == [
             None,
             "",
         ]
@@ -99,12 +99,14 @@ def test_the_token_is_sent_only_to_a_founding_member_with_a_certificate() -> Non
 
 def test_a_new_server_is_admitted_through_a_peer_probe() -> None:
     async def main() -> None:
-        replica, network = await site()
-        entered = await ask(network, probe_key_of(TOKEN), ADMISSION_REQUEST, STRANGER)
+        replica, network = await start_member()
+        entered = await probe(network, probe_key_of(TOKEN), ADMISSION_REQUEST, NEW_SERVER)
         assert entered[:3] == ["entered", 99, 2]
         assert replica.records[-1].name == "n3"
-        namesake = BootstrapCandidate("n1", STRANGER.peer_urls, STRANGER.client_urls, MARK, b"list")
-        assert (await ask(network, probe_key_of(TOKEN), ADMISSION_REQUEST, namesake))[
+        namesake = BootstrapCandidate(
+            "n1", NEW_SERVER.peer_urls, NEW_SERVER.client_urls, DISK_ID, b"list"
+        )
+        assert (await probe(network, probe_key_of(TOKEN), ADMISSION_REQUEST, namesake))[
             0
         ] == "refused"
 
@@ -113,14 +115,14 @@ def test_a_new_server_is_admitted_through_a_peer_probe() -> None:
 
 def test_certificate_probes_are_rejected_without_mutual_tls() -> None:
     async def main() -> None:
-        _, network = await site(by_certificate=False)
+        _, network = await start_member(by_certificate=False)
         with pytest.raises(ProbeRejected, match="--token"):
-            await ask(network, CERTIFICATE_PROBE_KEY, DESCRIBE_REQUEST, VISITOR)
+            await probe(network, CERTIFICATE_PROBE_KEY, DESCRIBE_REQUEST, LATE_FOUNDER)
 
     run_virtual(main)
 
 
-def odd(dice: random.Random, depth: int = 3) -> Any:
+def random_value(rng: random.Random, depth: int = 3) -> Any:
     kinds = [
         0,
         -1,
@@ -135,31 +137,31 @@ def odd(dice: random.Random, depth: int = 3) -> Any:
         b"x" * 32,
         PEER_PROBE_MAGIC,
     ]
-    if depth and dice.random() < 0.5:
-        return [odd(dice, depth - 1) for _ in range(dice.randrange(6))]
-    return dice.choice(kinds)
+    if depth and rng.random() < 0.5:
+        return [random_value(rng, depth - 1) for _ in range(rng.randrange(6))]
+    return rng.choice(kinds)
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_random_probes_never_stop_the_replica(seed: int) -> None:
     async def main() -> None:
-        replica, network = await site()
-        dice, node = random.Random(seed), network.node("v")
+        replica, network = await start_member()
+        rng, node = random.Random(seed), network.node("v")
         for _ in range(150):
-            own = VISITOR.to_list()
-            own[dice.randrange(len(own))] = odd(dice)
-            request = dice.choice(
-                [odd(dice), [dice.choice([DESCRIBE_REQUEST, ADMISSION_REQUEST]), own]]
+            own = LATE_FOUNDER.to_list()
+            own[rng.randrange(len(own))] = random_value(rng)
+            request = rng.choice(
+                [random_value(rng), [rng.choice([DESCRIBE_REQUEST, ADMISSION_REQUEST]), own]]
             )
             content = request if isinstance(request, list) and request else [request]
             try:
-                key = dice.choice([CERTIFICATE_PROBE_KEY, probe_key_of(TOKEN)])
-                await send_probe(node, "http://n1:2380", key, content, dice.randbytes)
+                key = rng.choice([CERTIFICATE_PROBE_KEY, probe_key_of(TOKEN)])
+                await send_probe(node, "http://n1:2380", key, content, rng.randbytes)
             except OSError:
                 pass
             stream = await node.connect("n1:2380")
-            stream.write(encode_frame([PEER_PROBE_MAGIC, *(odd(dice) for _ in range(4))]))
-            stream.write(msgpack.packb(odd(dice)))
+            stream.write(encode_frame([PEER_PROBE_MAGIC, *(random_value(rng) for _ in range(4))]))
+            stream.write(msgpack.packb(random_value(rng)))
             stream.close()
             assert replica.failed is None, (seed, content, replica.failed)
         await asyncio.sleep(30)

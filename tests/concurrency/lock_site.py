@@ -26,11 +26,11 @@ from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.single_replica import SingleReplica
 
 ELECTION_TIMEOUT_S = 1.0
-QUIET_S = 1.0  # virtual time; long enough for anything but an election or an expiry
-GONE_S = 20.0  # virtual time; long enough for an election and for short leases to expire
+SETTLE_S = 1.0  # virtual time; long enough for anything but an election or an expiry
+EXPIRY_WAIT_S = 20.0  # virtual time; long enough for an election and for short leases to expire
 
 
-class Calls:
+class LockTestClient:
     """A client of one member, with a short method for each call."""
 
     def __init__(self, routes: dict[str, Route]) -> None:
@@ -103,7 +103,7 @@ class Calls:
         return [one.key for one in found.kvs]
 
 
-class Stack:
+class LockServices:
     """The KV, lease, watch and lock services of one replica."""
 
     def __init__(
@@ -128,20 +128,20 @@ class Stack:
                 *watch.routes(self.hub),
             ]
         )
-        self.calls = Calls(served | routes_by_path(concurrency.routes(served)))
+        self.calls = LockTestClient(served | routes_by_path(concurrency.routes(served)))
 
     def running(self) -> list[Coroutine[Any, Any, None]]:
         return [self.leases.run(), self.hub.run()]
 
 
-class Site:
+class SingleMemberLocks:
     """A single member with its client and the background calls of a test."""
 
     def __init__(self, group: asyncio.TaskGroup) -> None:
         self.group = group
         self.machine = EtcdStateMachine()
         self.replica = SingleReplica(self.machine)
-        self.stack = Stack(self.replica, self.machine)
+        self.stack = LockServices(self.replica, self.machine)
         self.calls = self.stack.calls
         self.tasks = [group.create_task(work) for work in self.stack.running()]
 
@@ -152,13 +152,13 @@ class Site:
         return task
 
 
-def on_one_member(scene: Callable[[Site], Awaitable[None]]) -> None:
+def on_one_member(scene: Callable[[SingleMemberLocks], Awaitable[None]]) -> None:
     """Run a test scenario on a single member, on virtual time."""
 
     async def main() -> None:
         async with asyncio.TaskGroup() as group:
-            site = Site(group)
-            await asyncio.sleep(QUIET_S)
+            site = SingleMemberLocks(group)
+            await asyncio.sleep(SETTLE_S)
             await scene(site)
             for task in site.tasks:
                 task.cancel()
@@ -169,11 +169,11 @@ def on_one_member(scene: Callable[[Site], Awaitable[None]]) -> None:
 class LockMember(SimReplica):
     """A member of a simulated cluster that serves locks."""
 
-    calls: Calls
+    calls: LockTestClient
     hub: WatchHub
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
-        stack = Stack(self.replica, self.machine, self.kv)
+        stack = LockServices(self.replica, self.machine, self.kv)
         self.calls, self.hub = stack.calls, stack.hub
         return [*super().services(), *stack.running()]
 

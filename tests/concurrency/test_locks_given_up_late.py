@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from tests.concurrency.lock_site import (
-    QUIET_S,
+    SETTLE_S,
     LockCluster,
-    Site,
+    SingleMemberLocks,
     on_one_member,
     on_three_members,
 )
@@ -20,21 +20,21 @@ from tests.kit.sim_scenes import isolate
 
 @pytest.mark.parametrize("turns", range(6))
 def test_a_retried_call_gets_the_lock_and_keeps_it(turns: int) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: SingleMemberLocks) -> None:
         calls = site.calls
         for lease in (1, 2, 3):
             await calls.grant(lease)
         await calls.lock(b"l", 1)
         first = site.start(calls.lock(b"l", 2))
-        await asyncio.sleep(QUIET_S)
+        await asyncio.sleep(SETTLE_S)
         third = site.start(calls.lock(b"l", 3))
-        await asyncio.sleep(QUIET_S)
+        await asyncio.sleep(SETTLE_S)
         await calls.unlock(b"l/1")
         again = site.start(calls.lock(b"l", 2))
         for _ in range(turns):
             await asyncio.sleep(0)
         first.cancel()  # its deadline has passed, and the client has retried
-        await asyncio.sleep(QUIET_S)
+        await asyncio.sleep(SETTLE_S)
         if again.done() and again.exception() is None:
             assert again.result().key == b"l/2"
             assert await calls.keys(b"l/") == [b"l/2", b"l/3"]

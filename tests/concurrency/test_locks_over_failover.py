@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from tests.concurrency.lock_site import GONE_S, LockCluster, on_three_members
+from tests.concurrency.lock_site import EXPIRY_WAIT_S, LockCluster, on_three_members
 
 
 async def soon(work: Awaitable[Any]) -> Any:
-    async with asyncio.timeout(GONE_S):
+    async with asyncio.timeout(EXPIRY_WAIT_S):
         return await work
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.kit.processes import Cluster
-from tests.kit.products import OLDER, Etcd, EtcdVersion, Options, under_test
+from tests.kit.products import OLDER_ETCD, Etcd, EtcdVersion, Options, under_test
 from tests.kit.requirements import ETCD, requires
 
 
@@ -19,7 +19,7 @@ def _needs_etcd() -> None:
 @pytest.fixture
 def etcd_version() -> EtcdVersion:
     """The etcd version to compare with. A test module may override this fixture."""
-    return OLDER
+    return OLDER_ETCD
 
 
 @pytest.fixture

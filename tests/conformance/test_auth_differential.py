@@ -42,7 +42,7 @@ PASSWORDS = ("", "x", "secret")
 pytestmark = pytest.mark.process
 
 
-class Requests:
+class AuthRequestGenerator:
     """Generates random requests on only a few users, roles and keys, so that they interact."""
 
     def __init__(self, random: Random) -> None:
@@ -150,7 +150,7 @@ class Requests:
         )
 
 
-class Tokens:
+class TokenPairs:
     """Each user's token on both servers. A login must succeed on both or on neither."""
 
     def __init__(self) -> None:
@@ -166,10 +166,10 @@ class Tokens:
                 theirs.log_in(request.name, request.password),
             )
 
-    def of(self, user: str) -> tuple[str | None, str | None]:
+    def for_user(self, user: str) -> tuple[str | None, str | None]:
         return self.known.get(user, (None, None)) if self.needed else (None, None)
 
-    def heed(self, request: Any, answer: Any) -> None:
+    def track_auth_state(self, request: Any, answer: Any) -> None:
         """Track whether authentication is enabled, so that tokens are needed."""
         if answer[0] in ("AuthEnableResponse", "AuthDisableResponse"):
             self.needed = isinstance(request, rpc.AuthEnableRequest)
@@ -186,7 +186,7 @@ FIRST = (
 )
 
 
-def asked_of(request: Any, user: str) -> bool:
+def is_comparable(request: Any, user: str) -> bool:
     """Return whether 3.5.1 and this server treat the request alike; see the module docstring."""
     leases = (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)
     return bool(user) or not isinstance(request, leases)
@@ -198,7 +198,7 @@ def test_users_get_the_same_responses_from_both_servers(
 ) -> None:
     random = Random(seed)
     cluster, oracle = pair
-    requests, tokens = Requests(random), Tokens()
+    requests, tokens = AuthRequestGenerator(random), TokenPairs()
     members = [UserClient(member.address.client) for member in cluster.members]
     with UserClient(oracle.members[0].address.client) as theirs:
         for request in FIRST:
@@ -211,9 +211,9 @@ def test_users_get_the_same_responses_from_both_servers(
                 tokens.log_in(ours, theirs, login)
                 continue
             request, user = requests.next(), random.choice([*tokens.known, *tokens.known, ""])
-            if not asked_of(request, user):
+            if not is_comparable(request, user):
                 continue
-            mine, etcds = tokens.of(user)
+            mine, etcds = tokens.for_user(user)
             if tokens.needed and random.random() < 0.03:
                 mine = etcds = "nonsense"
             answer = ours.outcome(request, mine)
@@ -222,6 +222,6 @@ def test_users_get_the_same_responses_from_both_servers(
                 answer = ours.outcome(request, mine)
             expected = theirs.outcome(request, etcds)
             assert answer == expected, f"request {number} of {user!r}: {request}"
-            tokens.heed(request, answer)
+            tokens.track_auth_state(request, answer)
     for member in members:
         member.__exit__()

@@ -22,7 +22,7 @@ import pytest
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_client import EtcdClient
 from tests.kit.processes import Cluster
-from tests.kit.requests import RequestSource, ask, comparable, is_local
+from tests.kit.requests import RequestSource, comparable, is_local, send_request
 
 SEEDS = [int(seed) for seed in os.environ.get("DIFFERENTIAL_SEEDS", "1,2").split(",")]
 REQUESTS = int(os.environ.get("DIFFERENTIAL_REQUESTS", "400"))
@@ -83,8 +83,8 @@ def test_every_response_matches_etcd(pair: tuple[Cluster, Cluster], seed: int) -
         member = spread.choice(ours.members)
         if is_local(request):
             member.client.revision(timeout_s=10.0)  # a linearizable read makes the member catch up
-        expected = ask(oracle, request)
-        answer = ask(member.client, request)
+        expected = send_request(oracle, request)
+        answer = send_request(member.client, request)
         assert comparable(request, answer) == comparable(request, expected), (
             f"seed {seed}, request {number} on {member.name}: {request}"
         )

@@ -9,9 +9,9 @@ import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.version import SERVER_VERSION
-from tests.kit.etcd_client import EtcdClient, Refused
-from tests.kit.processes import REPOSITORY, Cluster, NeverHappened
-from tests.kit.products import NEWER, Dqlite, Etcd, Options, Product
+from tests.kit.etcd_client import EtcdClient, RpcFailed
+from tests.kit.processes import REPOSITORY, Cluster, WaitTimeout
+from tests.kit.products import NEWER_ETCD, Dqlite, Etcd, Options, Product
 from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
@@ -19,15 +19,15 @@ pytestmark = pytest.mark.process
 PAGE = (REPOSITORY / "docs" / "etcd.md").read_text()
 QUOTA_BYTES = 1_000_000
 VALUE_BYTES = 100_000
-MOST_PUTS = 2000  # etcd updates its size only every 100 ms, so it can overshoot the quota
+MAX_PUTS = 2000  # etcd updates its size only every 100 ms, so it can overshoot the quota
 
 
 @pytest.fixture(params=["here", "etcd"])
 def product(request: pytest.FixtureRequest) -> Product:
     if request.param == "here":
         return Dqlite()
-    requires(real_etcd(NEWER))
-    return Etcd(NEWER)
+    requires(real_etcd(NEWER_ETCD))
+    return Etcd(NEWER_ETCD)
 
 
 def alarms(client: EtcdClient) -> list[rpc.AlarmMember]:
@@ -46,13 +46,13 @@ def test_a_full_store_recovers_as_the_etcd_manual_describes(
         assert f"{empty} " in PAGE
         assert status.dbSizeQuota == QUOTA_BYTES
 
-        with pytest.raises(Refused, match="database space exceeded"):
-            for _ in range(MOST_PUTS):
+        with pytest.raises(RpcFailed, match="database space exceeded"):
+            for _ in range(MAX_PUTS):
                 client.put(b"k", os.urandom(VALUE_BYTES))
         [alarm] = alarms(client)
         client.compact(client.revision())
         client.call(rpc.DefragmentRequest())
-        with pytest.raises(Refused, match="database space exceeded"):
+        with pytest.raises(RpcFailed, match="database space exceeded"):
             client.put(b"k", b"")
         disarm = rpc.AlarmRequest.DEACTIVATE
         client.call(rpc.AlarmRequest(action=disarm, memberID=alarm.memberID, alarm=alarm.alarm))
@@ -65,6 +65,6 @@ def test_the_version_and_the_minimum_request_limit_match_the_page(tmp_path: Path
     options = Options(extra=("--max-request-bytes=1023",))
     with (
         Cluster(Dqlite(), 1, options=options, directory=tmp_path) as cluster,
-        pytest.raises(NeverHappened, match="--max-request-bytes: 1023 must be at least 1024"),
+        pytest.raises(WaitTimeout, match="--max-request-bytes: 1023 must be at least 1024"),
     ):
         cluster.start()

@@ -18,12 +18,12 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.conformance.etcdctl_commands import FORMS, NOT_COMPARED, TOPICS, Line
+from tests.conformance.etcdctl_commands import FORMS, NOT_COMPARED, TOPICS, EtcdctlCommand
 from tests.kit.etcdctl import FollowedCommand, comparable, etcdctl, etcdctl_ok
-from tests.kit.processes import Cluster, NeverHappened, eventually
+from tests.kit.processes import Cluster, WaitTimeout, eventually
 from tests.kit.products import (
-    NEWER,
-    OLDER,
+    NEWER_ETCD,
+    OLDER_ETCD,
     VERSIONS,
     Etcd,
     EtcdVersion,
@@ -51,76 +51,76 @@ MASKS = [
 ]
 
 
-class Side:
+class EtcdctlTarget:
     """Three members of one product, and the values of the commands' variables there."""
 
     def __init__(self, cluster: Cluster, file: Path, version: EtcdVersion) -> None:
         self.cluster = cluster
         self._client = cluster.members[0].client
-        self._turns = cycle(cluster.endpoints)
-        self._names = {"FILE": str(file)}
+        self._endpoints = cycle(cluster.endpoints)
+        self._variables = {"FILE": str(file)}
         self._version = version
 
     def begin(self, form: str) -> None:
         """Record the output format and the first revision of a topic."""
-        self._names |= {"FORM": form, "START": str(self._client.revision() + 1)}
+        self._variables |= {"FORM": form, "START": str(self._client.revision() + 1)}
 
     def end(self) -> None:
         """Revoke the leases that stopped commands left behind."""
         for lease in self._client.leases():
             self._client.revoke(lease)
 
-    def run(self, line: Line, form: str) -> Output:
+    def run(self, line: EtcdctlCommand, form: str) -> Output:
         """Run a command, and return its exit code and output with server-specific values masked."""
         if line.alarm:
             raised = rpc.AlarmRequest.ACTIVATE
             member = self._client.status().header.member_id
             request = rpc.AlarmRequest(action=raised, memberID=member, alarm=rpc.NOSPACE)
             self._client.call(request)
-        self._look(line)
-        endpoint, arguments = self._endpoint(line), self._words(line, form)
+        self._update_variables(line)
+        endpoint, arguments = self._endpoint(line), self._arguments(line, form)
         if line.until:
             with FollowedCommand(endpoint, *arguments, version=self._version) as command:
                 ends = line.until, b64encode(line.until.encode()).decode()
                 done = 0, command.up_to(*ends), ""
         else:
             done = etcdctl(endpoint, *arguments, stdin=line.stdin, version=self._version)
-        file = self._names["FILE"]
-        out, err = (_shown(text.replace(file, "FILE"), line) for text in done[1:])
+        file = self._variables["FILE"]
+        out, err = (_masked(text.replace(file, "FILE"), line) for text in done[1:])
         return done[0], out, err
 
-    def _look(self, line: Line) -> None:
+    def _update_variables(self, line: EtcdctlCommand) -> None:
         """Update the variables that the command uses. A removed object keeps its last value."""
         if "$REV" in line.arguments:
-            self._names["REV"] = str(self._client.revision())
+            self._variables["REV"] = str(self._client.revision())
         if "$LEASE" in line.arguments:
             for lease in self._client.leases():
-                self._names["LEASE"] = f"{lease:x}"
+                self._variables["LEASE"] = f"{lease:x}"
         if "$LEARNER" in line.arguments:
             for member in self._client.members().members:
                 if not member.name:
-                    self._names["LEARNER"] = f"{member.ID:x}"
+                    self._variables["LEARNER"] = f"{member.ID:x}"
         if "$FOLLOWER" in line.arguments:
             leader = self.cluster.wait_leader()
             other = next(one for one in self.cluster.members if one is not leader)
-            self._names["FOLLOWER"] = f"{other.client.status().header.member_id:x}"
-            self._names["PEER"] = f"http://127.0.0.1:{other.address.peer_port}"
+            self._variables["FOLLOWER"] = f"{other.client.status().header.member_id:x}"
+            self._variables["PEER"] = f"http://127.0.0.1:{other.address.peer_port}"
 
-    def _endpoint(self, line: Line) -> str:
+    def _endpoint(self, line: EtcdctlCommand) -> str:
         if line.at == "all":
             return ",".join(self.cluster.endpoints)
         # Followers of etcd 3.5.1 skip the ranges of a transaction whose later part fails.
-        has_that = self.cluster.product.name == "etcd" and self._version == OLDER
+        has_that = self.cluster.product.name == "etcd" and self._version == OLDER_ETCD
         if line.at == "leader" or has_that:
             return self.cluster.wait_leader().address.client
-        return next(self._turns)
+        return next(self._endpoints)
 
-    def _words(self, line: Line, form: str) -> list[str]:
-        text = re.sub(r"\$([A-Z]+)", lambda name: self._names[name[1]], line.arguments)
+    def _arguments(self, line: EtcdctlCommand, form: str) -> list[str]:
+        text = re.sub(r"\$([A-Z]+)", lambda name: self._variables[name[1]], line.arguments)
         return [f"--write-out={form}", *shlex.split(text)]
 
 
-def _shown(text: str, line: Line) -> str:
+def _masked(text: str, line: EtcdctlCommand) -> str:
     text = comparable(text)
     for pattern, replacement in MASKS:
         text = pattern.sub(replacement, text)
@@ -138,7 +138,7 @@ def version(request: pytest.FixtureRequest) -> EtcdVersion:
 @pytest.fixture(scope="module")
 def sides(
     tmp_path_factory: pytest.TempPathFactory, version: EtcdVersion
-) -> Iterator[tuple[Side, Side]]:
+) -> Iterator[tuple[EtcdctlTarget, EtcdctlTarget]]:
     folder = tmp_path_factory.mktemp("snapshots")
     options = Options(extra=("--bcrypt-cost=4",))
     with (
@@ -146,42 +146,42 @@ def sides(
         Cluster(Etcd(version), options=options) as theirs,
     ):
         yield (
-            Side(ours.start(), folder / "ours", version),
-            Side(theirs.start(), folder / "theirs", version),
+            EtcdctlTarget(ours.start(), folder / "ours", version),
+            EtcdctlTarget(theirs.start(), folder / "theirs", version),
         )
 
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("topic", TOPICS)
 def test_a_command_prints_the_same_as_against_etcd(
-    sides: tuple[Side, Side],
+    sides: tuple[EtcdctlTarget, EtcdctlTarget],
     version: EtcdVersion,
     topic: str,
     form: str,
     request: pytest.FixtureRequest,
 ) -> None:
     # The other formats show the same data as JSON.
-    if version == OLDER and form != "json" and not request.config.getoption("--long"):
+    if version == OLDER_ETCD and form != "json" and not request.config.getoption("--long"):
         not_applicable("only --long compares this output format of the older etcdctl")
     for side in sides:
         side.begin(form)
     with ThreadPoolExecutor(len(sides)) as pool:
 
-        def both(line: Line) -> list[Output]:
+        def both(line: EtcdctlCommand) -> list[Output]:
             return list(pool.map(lambda side: side.run(line, form), sides))
 
-        def alike(line: Line) -> bool:
+        def alike(line: EtcdctlCommand) -> bool:
             found, expected = both(line)
             return found == expected
 
         for line in TOPICS[topic]:
-            if version not in line.of:
+            if version not in line.versions:
                 continue
             found, expected = both(line)
             if found != expected and LOCAL.search(line.arguments):
                 try:
                     eventually(lambda line=line: alike(line), line.arguments, 2.0)
-                except NeverHappened:
+                except WaitTimeout:
                     found, expected = both(line)
                 else:
                     continue
@@ -203,7 +203,7 @@ def _commands_of_3_5() -> set[str]:
 
 def _commands_since_3_6(*above: str) -> set[str]:
     """Return the commands and options of a later etcdctl, whose help lists subcommands by level."""
-    _, about, _ = etcdctl("", *above, "--help", version=NEWER)
+    _, about, _ = etcdctl("", *above, "--help", version=NEWER_ETCD)
     sections = re.split(r"^(?=\w)", about, flags=re.MULTILINE)
     listed = "".join(one for one in sections if re.match(r"[\w -]+ommands:?\n", one))
     below = re.findall(r"^  (\w[\w-]*) +\w", listed, re.MULTILINE)
@@ -216,7 +216,9 @@ def _commands_since_3_6(*above: str) -> set[str]:
 
 
 def test_no_command_and_no_option_is_left_out(version: EtcdVersion) -> None:
-    lines = [line.arguments for topic in TOPICS.values() for line in topic if version in line.of]
+    lines = [
+        line.arguments for topic in TOPICS.values() for line in topic if version in line.versions
+    ]
     asked = set()
     for line in lines:
         words = line.split()
@@ -224,7 +226,7 @@ def test_no_command_and_no_option_is_left_out(version: EtcdVersion) -> None:
         for size in (1, 2):
             name = " ".join(words[:size])
             asked |= {name, *(f"{name} {option}" for option in options)}
-    commands = _commands_of_3_5() if version == OLDER else _commands_since_3_6()
+    commands = _commands_of_3_5() if version == OLDER_ETCD else _commands_since_3_6()
     assert len(commands) > 40
     wanted = {
         one

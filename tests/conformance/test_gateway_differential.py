@@ -36,7 +36,7 @@ from typing import Any
 import pytest
 
 from tests.kit.processes import Cluster
-from tests.kit.products import OLDER, VERSIONS, Etcd, EtcdVersion, under_test
+from tests.kit.products import OLDER_ETCD, VERSIONS, Etcd, EtcdVersion, under_test
 from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
@@ -46,14 +46,14 @@ IDENTITY = re.compile(r'"(cluster_id|member_id|raft_term)":"\d+",? *')
 LAST_COMMA = re.compile(r", *}")
 ALARM = re.compile(r'{"memberID":"\d+", ?"alarm":"\w+"}')
 
-Answer = tuple[int, str, Any]  # status, content type, body
+HttpResult = tuple[int, str, Any]  # status, content type, body
 
 
 def without_identity(text: str) -> str:
     return LAST_COMMA.sub("}", IDENTITY.sub("", text))
 
 
-def in_order(answer: Answer) -> Answer:
+def in_order(answer: HttpResult) -> HttpResult:
     """Return the response with its alarms sorted, because etcd lists them in map order."""
     status, content_type, text = answer
     alarms = iter(sorted(ALARM.findall(text)))
@@ -72,7 +72,9 @@ class HttpClient:
         self._connection.request(method, path, body.encode() if body else None, headers or {})
         return self._connection.getresponse()
 
-    def ask(self, path: str, body: str = "", method: str = "POST", **headers: str) -> Answer:
+    def request(
+        self, path: str, body: str = "", method: str = "POST", **headers: str
+    ) -> HttpResult:
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         response = self.send(path, body, method, named)
         text = without_identity(response.read().decode())
@@ -83,7 +85,7 @@ class HttpClient:
 
 
 @dataclass(frozen=True)
-class Clients:
+class ClientPair:
     """Connections to this server and to an etcd of some version."""
 
     ours: HttpClient
@@ -94,10 +96,12 @@ class Clients:
         yield self.ours
         yield self.theirs
 
-    def both(self, path: str, body: str = "", method: str = "POST", **headers: str) -> list[Answer]:
+    def both(
+        self, path: str, body: str = "", method: str = "POST", **headers: str
+    ) -> list[HttpResult]:
         """Send a request to both servers, and return the responses in a comparable form."""
-        answers = [in_order(client.ask(path, body, method, **headers)) for client in self]
-        if self.version == OLDER:
+        answers = [in_order(client.request(path, body, method, **headers)) for client in self]
+        if self.version == OLDER_ETCD:
             return answers
         # 3.7 sends no content type for a response without a body.
         return [(status, kind * bool(text), fields_of(text)) for status, kind, text in answers]
@@ -121,12 +125,12 @@ def fields_of(text: str) -> list[Any]:
 
 
 @pytest.fixture(scope="module", params=VERSIONS)
-def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
+def clients(request: pytest.FixtureRequest) -> Iterator[ClientPair]:
     """Both stores see the same requests through the whole module, so they stay equal."""
     requires(real_etcd(request.param))
     with Cluster(under_test(), 1) as ours, Cluster(Etcd(request.param), 1) as theirs:
         pair = [HttpClient(cluster.start().members[0].address.client) for cluster in (ours, theirs)]
-        yield Clients(pair[0], pair[1], request.param)
+        yield ClientPair(pair[0], pair[1], request.param)
         for client in pair:
             client.close()
 
@@ -227,9 +231,9 @@ REQUESTS = [
 ]
 
 
-def test_every_gateway_response_matches_etcd(clients: Clients) -> None:
+def test_every_gateway_response_matches_etcd(clients: ClientPair) -> None:
     for number, (path, body) in enumerate(REQUESTS):
-        if clients.version != OLDER and "null" in body:
+        if clients.version != OLDER_ETCD and "null" in body:
             continue
         found, expected = clients.both(f"/v3/{path}", body)
         assert found == expected, (number, path, body)
@@ -255,14 +259,14 @@ MALFORMED = [
 
 
 def test_requests_that_etcd_rejects_as_malformed_are_rejected(
-    clients: Clients,
+    clients: ClientPair,
 ) -> None:
     for body in MALFORMED:
-        if clients.version != OLDER and "sort_order" in body:
+        if clients.version != OLDER_ETCD and "sort_order" in body:
             continue
         found = []
         for client in clients:
-            status, kind, text = client.ask("/v3/kv/range", body)
+            status, kind, text = client.request("/v3/kv/range", body)
             fields = json.loads(text)
             assert fields.get("error", fields["message"]) == fields["message"]
             found.append((status, kind, fields["code"]))
@@ -270,7 +274,7 @@ def test_requests_that_etcd_rejects_as_malformed_are_rejected(
 
 
 # The statuses of this server, 3.5.1 and 3.7.3.
-READ_IN_TWO_WAYS = [
+VERSION_DEPENDENT_REQUESTS = [
     ("kv/range", '{"key":"Zm9v","sort_order":"UPWARD"}', 400, 400, 200),
     ("kv/range", '{"key":"Zm9v","sort_order":"1"}', 400, 400, 200),
     ("lease/leases", "null", 200, 200, 400),
@@ -279,13 +283,15 @@ READ_IN_TWO_WAYS = [
 ]
 
 
-def test_requests_on_which_the_etcd_versions_disagree_keep_their_meaning(clients: Clients) -> None:
-    for path, body, here, older, newer in READ_IN_TWO_WAYS:
-        found = [client.ask(f"/v3/{path}", body)[0] for client in clients]
-        assert found == [here, older if clients.version == OLDER else newer], body
+def test_requests_on_which_the_etcd_versions_disagree_keep_their_meaning(
+    clients: ClientPair,
+) -> None:
+    for path, body, here, older, newer in VERSION_DEPENDENT_REQUESTS:
+        found = [client.request(f"/v3/{path}", body)[0] for client in clients]
+        assert found == [here, older if clients.version == OLDER_ETCD else newer], body
 
 
-def test_methods_prefixes_and_timeouts_match_etcd(clients: Clients) -> None:
+def test_methods_prefixes_and_timeouts_match_etcd(clients: ClientPair) -> None:
     asked: list[tuple[str, str, str, dict[str, str]]] = [
         ("OPTIONS", "/v3/kv/range", "", {}),
         ("POST", "/v3beta/kv/range", '{"key":"YQ=="}', {}),
@@ -311,13 +317,13 @@ def test_methods_prefixes_and_timeouts_match_etcd(clients: Clients) -> None:
         ("GET", "/readyz/nothing", "", {}),
         ("POST", "/readyz", "", {}),
     ]
-    for method, path, body, headers in asked + since_3_6 * (clients.version != OLDER):
+    for method, path, body, headers in asked + since_3_6 * (clients.version != OLDER_ETCD):
         found, expected = clients.both(path, body, method, **headers)
         assert found == expected, (method, path, headers)
 
 
 def test_the_headers_that_browsers_and_scripts_read_match_etcd(
-    clients: Clients,
+    clients: ClientPair,
 ) -> None:
     names = [
         "access-control-allow-headers",
@@ -327,7 +333,7 @@ def test_the_headers_that_browsers_and_scripts_read_match_etcd(
         "x-content-type-options",
     ]
     # 3.5.1 responds in plain text for unknown paths below /v3/.
-    for path in ("/v3/kv/range", "/health", *["/v3/nothing"] * (clients.version != OLDER)):
+    for path in ("/v3/kv/range", "/health", *["/v3/nothing"] * (clients.version != OLDER_ETCD)):
         found = []
         for client in clients:
             response = client.send(path, '{"key":"YQ=="}', headers={"origin": "http://a"})
@@ -354,14 +360,14 @@ def lines_of(response: http.client.HTTPResponse, count: int) -> list[Any]:
         ('{"create_request":{"key":"YQ=="}}{"progress_request":{}}', 2),
     ],
 )
-def test_watch_responses_match_etcd(clients: Clients, requests: str, count: int) -> None:
+def test_watch_responses_match_etcd(clients: ClientPair, requests: str, count: int) -> None:
     answers = []
     for client in clients:
         for value in ("eA==", "eQ==", "eg=="):
-            client.ask("/v3/kv/put", f'{{"key":"YQ==","value":"{value}"}}')
-        _, _, text = client.ask("/v3/kv/deleterange", '{"key":"YQ=="}')
+            client.request("/v3/kv/put", f'{{"key":"YQ==","value":"{value}"}}')
+        _, _, text = client.request("/v3/kv/deleterange", '{"key":"YQ=="}')
         newest = int(json.loads(text)["header"]["revision"])
-        client.ask("/v3/kv/compaction", f'{{"revision":"{newest - 3}"}}')
+        client.request("/v3/kv/compaction", f'{{"revision":"{newest - 3}"}}')
         response = client.send("/v3/watch", requests.replace("SECOND", str(newest - 2)))
         assert (response.status, response.getheader("transfer-encoding")) == (200, "chunked")
         answers.append(lines_of(response, count))
@@ -371,7 +377,7 @@ def test_watch_responses_match_etcd(clients: Clients, requests: str, count: int)
     assert answers[0] == answers[1]
 
 
-def test_a_watch_with_a_deadline_ends_as_in_etcd(clients: Clients) -> None:
+def test_a_watch_with_a_deadline_ends_as_in_etcd(clients: ClientPair) -> None:
     ends = []
     for client in clients:
         response = client.send(
@@ -389,7 +395,7 @@ def test_a_watch_with_a_deadline_ends_as_in_etcd(clients: Clients) -> None:
 
 
 def test_a_snapshot_streams_in_lines_with_its_digest_last(
-    clients: Clients,
+    clients: ClientPair,
 ) -> None:
     for client in clients:
         lines = client.send("/v3/maintenance/snapshot", "{}").read().splitlines()
@@ -404,11 +410,11 @@ def test_a_snapshot_streams_in_lines_with_its_digest_last(
         assert left[-1] == 0
 
 
-def test_hashes_have_the_paths_of_3_6(clients: Clients) -> None:
+def test_hashes_have_the_paths_of_3_6(clients: ClientPair) -> None:
     ours, _theirs = clients  # 3.5.1 serves HashKV at the path of Hash
     if under_test().name != "etcd":
-        of_keys = json.loads(ours.ask("/v3/maintenance/hashkv", '{"revision":"0"}')[2])
-        of_everything = json.loads(ours.ask("/v3/maintenance/hash", "{}")[2])
+        of_keys = json.loads(ours.request("/v3/maintenance/hashkv", '{"revision":"0"}')[2])
+        of_everything = json.loads(ours.request("/v3/maintenance/hash", "{}")[2])
         assert isinstance(of_keys["hash"], int)
         assert of_keys["hash_revision"] == of_keys["header"]["revision"]
         assert set(of_everything) == {"header", "hash"}
@@ -416,14 +422,14 @@ def test_hashes_have_the_paths_of_3_6(clients: Clients) -> None:
 
 
 def test_status_and_members_have_etcds_fields_and_types(
-    clients: Clients,
+    clients: ClientPair,
 ) -> None:
     for path in ("maintenance/status", "cluster/member/list"):
-        ours, theirs = (json.loads(client.ask(f"/v3/{path}", "{}")[2]) for client in clients)
+        ours, theirs = (json.loads(client.request(f"/v3/{path}", "{}")[2]) for client in clients)
         for name, value in theirs.items():
             assert type(ours[name]) is type(value), name
     [ours, theirs] = [
-        json.loads(client.ask("/v3/cluster/member/list", "{}")[2])["members"][0]
+        json.loads(client.request("/v3/cluster/member/list", "{}")[2])["members"][0]
         for client in clients
     ]
     assert set(ours) == set(theirs)

@@ -15,7 +15,7 @@ import pytest
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.lock_client import LockClient
 from tests.kit.processes import Cluster, eventually
 from tests.kit.products import Etcd, Options, under_test
@@ -79,7 +79,7 @@ def sides() -> Iterator[tuple[Side, Side]]:
 def outcome(call: Callable[[], Any]) -> str:
     try:
         found = call()
-    except Refused as refused:
+    except RpcFailed as refused:
         return f"{refused.code}: {refused.text}"
     for field in ("cluster_id", "member_id", "raft_term"):
         if "header" in found.DESCRIPTOR.fields_by_name:
@@ -130,7 +130,7 @@ def test_an_observer_without_read_permission_gets_an_error(
         with LockClient(address, tokens["worker"]) as worker:
             observed = worker.observe(name)
             if name == b"other":
-                with pytest.raises(Refused, match="permission denied"):
+                with pytest.raises(RpcFailed, match="permission denied"):
                     next(observed)
             else:
                 assert next(observed).value == b"value"
@@ -144,7 +144,7 @@ def test_a_timed_out_waiter_deletes_its_key_with_its_own_permissions(
     (address, tokens), _ = sides
     with LockClient(address, tokens["worker"]) as worker:
         key = worker.lock(b"mine", LEASES["worker"]).key
-        with pytest.raises(Refused, match="DEADLINE_EXCEEDED"):
+        with pytest.raises(RpcFailed, match="DEADLINE_EXCEEDED"):
             worker.lock(b"mine", WAITER, timeout_s=0.5)
 
         def line() -> list[bytes]:

@@ -18,8 +18,8 @@ from google.protobuf.message import Message
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import health_pb2 as health
 from dqlite_py.pb import lock_pb2 as lock
-from tests.conformance.test_gateway_differential import Clients, HttpClient, lines_of
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.conformance.test_gateway_differential import ClientPair, HttpClient, lines_of
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.lock_client import ELECTION, LOCK
 from tests.kit.processes import Cluster
 from tests.kit.products import VERSIONS, Etcd, under_test
@@ -46,11 +46,11 @@ def leader_key(name: bytes, revision: int, lease: int = LEASE) -> election.Leade
     return election.LeaderKey(name=name, key=name + b"/%x" % lease, rev=revision, lease=lease)
 
 
-def answer(client: EtcdClient, path: str, request: Message, response: Any) -> str:
+def call_result(client: EtcdClient, path: str, request: Message, response: Any) -> str:
     """Return the member's response without its IDs and term, or its error."""
     try:
         found = response.FromString(client.raw(path, request.SerializeToString()))
-    except Refused as refused:
+    except RpcFailed as refused:
         return f"{refused.code}: {refused.text}"
     if isinstance(found, health.HealthCheckResponse):
         return str(found)
@@ -60,42 +60,42 @@ def answer(client: EtcdClient, path: str, request: Message, response: Any) -> st
     return str(found)
 
 
-Asked = tuple[str, Message, Any]
+RpcCall = tuple[str, Message, Any]
 
 
-def locking(name: bytes, lease: int) -> Asked:
+def locking(name: bytes, lease: int) -> RpcCall:
     return LOCK + "Lock", lock.LockRequest(name=name, lease=lease), lock.LockResponse
 
 
-def unlocking(key: bytes) -> Asked:
+def unlocking(key: bytes) -> RpcCall:
     return LOCK + "Unlock", lock.UnlockRequest(key=key), lock.UnlockResponse
 
 
-def campaign(name: bytes, value: bytes, lease: int = LEASE) -> Asked:
+def campaign(name: bytes, value: bytes, lease: int = LEASE) -> RpcCall:
     request = election.CampaignRequest(name=name, lease=lease, value=value)
     return ELECTION + "Campaign", request, election.CampaignResponse
 
 
-def leader(name: bytes) -> Asked:
+def leader(name: bytes) -> RpcCall:
     return ELECTION + "Leader", election.LeaderRequest(name=name), election.LeaderResponse
 
 
-def proclaim(as_leader: election.LeaderKey | None, value: bytes) -> Asked:
+def proclaim(as_leader: election.LeaderKey | None, value: bytes) -> RpcCall:
     request = election.ProclaimRequest(leader=as_leader, value=value)
     return ELECTION + "Proclaim", request, election.ProclaimResponse
 
 
-def resign(as_leader: election.LeaderKey | None) -> Asked:
+def resign(as_leader: election.LeaderKey | None) -> RpcCall:
     request = election.ResignRequest(leader=as_leader)
     return ELECTION + "Resign", request, election.ResignResponse
 
 
-def check(service: str) -> Asked:
+def check(service: str) -> RpcCall:
     request = health.HealthCheckRequest(service=service)
     return HEALTH + "Check", request, health.HealthCheckResponse
 
 
-def calls_of(name: bytes, first: int) -> list[Asked]:
+def calls_of(name: bytes, first: int) -> list[RpcCall]:
     """Return calls on fresh names; the first write will have the revision ``first``."""
     rank = first + 4  # of the campaign, after three locks and the one unlock that deletes
     return [
@@ -139,8 +139,11 @@ def test_every_grpc_response_matches_etcd(clusters: tuple[Cluster, Cluster], num
     first = oracle.revision() + 1
     seen = []
     for path, request, response in calls_of(b"m%d" % number, first):
-        expected = answer(oracle, path, request, response)
-        assert answer(ours[number].client, path, request, response) == expected, (path, request)
+        expected = call_result(oracle, path, request, response)
+        assert call_result(ours[number].client, path, request, response) == expected, (
+            path,
+            request,
+        )
         seen.append(expected)
     assert any(f"rev: {first + 4}" in text for text in seen), "the ranks above are guessed wrongly"
 
@@ -178,7 +181,7 @@ def test_every_json_response_matches_etcd(clusters: tuple[Cluster, Cluster]) -> 
     ours, theirs = (HttpClient(cluster.members[-1].address.client) for cluster in clusters)
     product = clusters[1].product
     assert isinstance(product, Etcd)
-    clients = Clients(ours, theirs, product.version)
+    clients = ClientPair(ours, theirs, product.version)
     first = clusters[1].members[0].client.revision() + 1
     malformed = 400
     for path, body in json_calls(first):
@@ -239,7 +242,7 @@ def test_a_wait_that_passes_its_deadline_leaves_no_key(clusters: tuple[Cluster, 
             try:
                 client.raw(LOCK + "Lock", request.SerializeToString(), timeout_s=1.0)
                 found = "OK"
-            except Refused as refused:
+            except RpcFailed as refused:
                 found = refused.code
             assert found == code
         deadline = time.monotonic() + 5.0

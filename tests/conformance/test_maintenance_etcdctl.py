@@ -36,14 +36,14 @@ def masked(done: tuple[int, str, str]) -> tuple[int, str, str]:
     return code, MEMBER_ID.sub("ID", comparable(out)), MEMBER_ID.sub("ID", comparable(err))
 
 
-class Two:
+class EndpointPair:
     """Runs the same commands against one member of this server and against the real etcd."""
 
     def __init__(self, ours: Cluster, theirs: Cluster, member: str) -> None:
         self.ours = ours[member].address.client
         self.theirs = theirs.members[0].address.client
 
-    def same(self, *arguments: str, stdin: str = "") -> int:
+    def assert_same(self, *arguments: str, stdin: str = "") -> int:
         """Assert that both servers give the same result, and return the exit code."""
         found, expected = (
             masked(etcdctl(endpoint, *arguments, stdin=stdin))
@@ -76,16 +76,16 @@ def test_a_full_database_raises_an_alarm_and_recovers_after_cleanup(
     clusters: tuple[Cluster, Cluster],
 ) -> None:
     ours, theirs = clusters
-    full, other = Two(ours, theirs, "n2"), Two(ours, theirs, "n3")
+    full, other = EndpointPair(ours, theirs, "n2"), EndpointPair(ours, theirs, "n3")
     assert fill(full.theirs) > 10
     assert fill(full.ours) > 10
     for two in (full, other):  # the alarm of one member refuses growth on all
-        assert two.same("put", "small", "v") == 1
-        assert two.same("txn", stdin='mod("x") = "0"\n\nput x 1\n\n\n') == 1
-        assert two.same("lease", "grant", "60") == 1
-        assert two.same("alarm", "list") == 0
-        assert two.same("get", "k000", "--keys-only") == 0
-        assert two.same("endpoint", "health") == 1
+        assert two.assert_same("put", "small", "v") == 1
+        assert two.assert_same("txn", stdin='mod("x") = "0"\n\nput x 1\n\n\n') == 1
+        assert two.assert_same("lease", "grant", "60") == 1
+        assert two.assert_same("alarm", "list") == 0
+        assert two.assert_same("get", "k000", "--keys-only") == 0
+        assert two.assert_same("endpoint", "health") == 1
     shown = [etcdctl_json(two, "endpoint", "status") for two in (full.ours, full.theirs)]
     errors = [MEMBER_ID.sub("ID", str(status[0]["Status"]["errors"])) for status in shown]
     assert errors[0] == errors[1] == "['ID alarm:NOSPACE ']"
@@ -96,12 +96,12 @@ def test_a_full_database_raises_an_alarm_and_recovers_after_cleanup(
     etcdctl_ok(full.theirs, "del", "k", "--prefix")
     for endpoint in (full.ours, full.theirs):
         compact_and_defragment(endpoint)
-    assert full.same("put", "small", "v") == 1  # until the alarm is disarmed
-    assert other.same("alarm", "disarm") == 0
-    assert other.same("alarm", "disarm") == 0
-    assert full.same("alarm", "list") == 0
-    assert full.same("put", "small", "v") == 0
-    assert full.same("lease", "revoke", "123") == 1
+    assert full.assert_same("put", "small", "v") == 1  # until the alarm is disarmed
+    assert other.assert_same("alarm", "disarm") == 0
+    assert other.assert_same("alarm", "disarm") == 0
+    assert full.assert_same("alarm", "list") == 0
+    assert full.assert_same("put", "small", "v") == 0
+    assert full.assert_same("lease", "revoke", "123") == 1
     for member in ours.members:
         size = etcdctl_json(member.address.client, "endpoint", "status")[0]["Status"]["dbSize"]
         assert size < QUOTA_BYTES // 4, member.name
@@ -130,8 +130,8 @@ def test_leadership_is_moved(clusters: tuple[Cluster, Cluster]) -> None:
     leader = ours.wait_leader()
     followers = [member for member in ours.members if member is not leader]
     target = followers[0].client.status().header.member_id
-    two = Two(ours, theirs, leader.name)
-    assert two.same("move-leader", "1234") == 1  # a member that does not exist
+    two = EndpointPair(ours, theirs, leader.name)
+    assert two.assert_same("move-leader", "1234") == 1  # a member that does not exist
     everyone = ",".join(ours.endpoints)
     code, _, err = etcdctl(followers[1].address.client, "move-leader", f"{target:x}")
     assert (code, "no leader endpoint given" in err) == (128, True), err
@@ -146,7 +146,7 @@ def test_a_saved_snapshot_is_complete(clusters: tuple[Cluster, Cluster], tmp_pat
         etcdctl_ok(ours["n1"].address.client, "put", f"k{number}", "v" * 3000)
     kept = revision(ours["n1"].address.client)
     for member in ours.members:
-        ours.wait_level()
+        ours.wait_same_revision()
         path = tmp_path / member.name
         done = etcdctl(member.address.client, "snapshot", "save", str(path))
         assert done[0] == 0, done
@@ -168,6 +168,6 @@ def test_a_saved_snapshot_is_complete(clusters: tuple[Cluster, Cluster], tmp_pat
 def test_defragmenting_a_cluster_prints_the_same_as_etcd(clusters: tuple[Cluster, Cluster]) -> None:
     ours, theirs = clusters
     for member in ours.members:
-        assert Two(ours, theirs, member.name).same("defrag") == 0
+        assert EndpointPair(ours, theirs, member.name).assert_same("defrag") == 0
     out = etcdctl_ok(ours["n1"].address.client, "defrag", "--cluster")
     assert out.count("Finished defragmenting etcd member") == 3

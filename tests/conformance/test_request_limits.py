@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.processes import Cluster
 from tests.kit.products import VERSIONS, Etcd, Options, under_test
 from tests.kit.requirements import real_etcd, requires
@@ -47,7 +47,7 @@ def delete(size: int) -> object:
 def outcome(client: EtcdClient, request: object) -> str:
     try:
         client.call(request)
-    except Refused as refusal:
+    except RpcFailed as refusal:
         return f"{refusal.code} {refusal.text}"
     return "done"
 

@@ -30,14 +30,14 @@ def etcd_version(request: pytest.FixtureRequest) -> EtcdVersion:
     return found
 
 
-class Conversation:
+class WatchScenario:
     """One watch stream. ``expect`` reads responses into ``responses``, by watch ID."""
 
     def __init__(self, client: EtcdClient, stream: Stream, prefix: bytes) -> None:
         self.client = client
         self.prefix = prefix
         self.first_revision = client.revision() + 1
-        self.told: dict[int, list[Any]] = {}
+        self.responses: dict[int, list[Any]] = {}
         self._stream = stream
 
     def create(self, key: bytes, range_end: bytes = b"", *, start: int = 0, **fields: Any) -> None:
@@ -54,7 +54,7 @@ class Conversation:
         request = rpc.WatchCancelRequest(watch_id=watch_id)
         self._stream.send(rpc.WatchRequest(cancel_request=request))
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         self._stream.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()))
 
     def put(self, key: bytes, value: bytes) -> None:
@@ -66,7 +66,7 @@ class Conversation:
     def expect(self, count: int) -> None:
         for _ in range(count):
             response = next(self._stream)
-            self.told.setdefault(response.watch_id, []).append(self._comparable(response))
+            self.responses.setdefault(response.watch_id, []).append(self._comparable(response))
 
     def _comparable(self, response: Any) -> Any:
         """Return the response with revisions relative to the scenario's first revision."""
@@ -86,93 +86,93 @@ class Conversation:
         return str(response)
 
 
-def live(talk: Conversation) -> None:
-    talk.create(b"a", b"c", prev_kv=True)
-    talk.expect(1)
-    talk.put(b"a", b"1")
-    talk.put(b"b", b"2")
-    talk.put(b"c", b"outside")
-    talk.put(b"a", b"3")
-    talk.delete(b"a", b"c")
-    talk.expect(4)
+def live(watch: WatchScenario) -> None:
+    watch.create(b"a", b"c", prev_kv=True)
+    watch.expect(1)
+    watch.put(b"a", b"1")
+    watch.put(b"b", b"2")
+    watch.put(b"c", b"outside")
+    watch.put(b"a", b"3")
+    watch.delete(b"a", b"c")
+    watch.expect(4)
 
 
-def history_and_ids(talk: Conversation) -> None:
+def history_and_ids(watch: WatchScenario) -> None:
     for value in (b"1", b"2", b"3"):
-        talk.put(b"k", value)
-    talk.delete(b"k")
-    talk.create(b"k", start=2, watch_id=5)
-    talk.expect(2)
-    talk.create(b"k", start=1, prev_kv=True)
-    talk.expect(2)
-    talk.create(b"k", watch_id=5)
-    talk.create(b"k", b"a")
-    talk.expect(2)
-    talk.cancel(5)
-    talk.expect(1)
-    talk.cancel(77)
-    talk.create(b"k", watch_id=5)
-    talk.expect(1)
-    talk.put(b"k", b"5")
-    talk.expect(2)
+        watch.put(b"k", value)
+    watch.delete(b"k")
+    watch.create(b"k", start=2, watch_id=5)
+    watch.expect(2)
+    watch.create(b"k", start=1, prev_kv=True)
+    watch.expect(2)
+    watch.create(b"k", watch_id=5)
+    watch.create(b"k", b"a")
+    watch.expect(2)
+    watch.cancel(5)
+    watch.expect(1)
+    watch.cancel(77)
+    watch.create(b"k", watch_id=5)
+    watch.expect(1)
+    watch.put(b"k", b"5")
+    watch.expect(2)
 
 
-def filters(talk: Conversation) -> None:
+def filters(watch: WatchScenario) -> None:
     no_put, no_delete = rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE
-    talk.create(b"k", filters=[no_put], prev_kv=True)
-    talk.create(b"k", filters=[no_delete])
-    talk.create(b"k", filters=[no_put, no_delete])
-    talk.expect(3)
-    talk.put(b"k", b"1")
-    talk.delete(b"k")
-    talk.expect(2)
+    watch.create(b"k", filters=[no_put], prev_kv=True)
+    watch.create(b"k", filters=[no_delete])
+    watch.create(b"k", filters=[no_put, no_delete])
+    watch.expect(3)
+    watch.put(b"k", b"1")
+    watch.delete(b"k")
+    watch.expect(2)
 
 
-def the_future(talk: Conversation) -> None:
-    talk.create(b"k", start=3)
-    talk.expect(1)
+def future_revision(watch: WatchScenario) -> None:
+    watch.create(b"k", start=3)
+    watch.expect(1)
     for value in (b"1", b"2", b"3", b"4"):
-        talk.put(b"k", value)
-    talk.expect(2)
+        watch.put(b"k", value)
+    watch.expect(2)
 
 
-def compaction(talk: Conversation) -> None:
+def compaction(watch: WatchScenario) -> None:
     for value in (b"1", b"2", b"3", b"4"):
-        talk.put(b"k", value)
-    talk.client.compact(talk.first_revision + 2)
-    talk.create(b"k", start=2)
-    talk.expect(2)
-    talk.create(b"k", start=3)
-    talk.expect(2)
+        watch.put(b"k", value)
+    watch.client.compact(watch.first_revision + 2)
+    watch.create(b"k", start=2)
+    watch.expect(2)
+    watch.create(b"k", start=3)
+    watch.expect(2)
 
 
-def progress(talk: Conversation) -> None:
-    talk.create(b"k")
-    talk.expect(1)
-    talk.put(b"k", b"1")
-    talk.expect(1)
-    talk.put(b"other", b"1")
-    talk.ask_progress()
-    talk.expect(1)
+def progress(watch: WatchScenario) -> None:
+    watch.create(b"k")
+    watch.expect(1)
+    watch.put(b"k", b"1")
+    watch.expect(1)
+    watch.put(b"other", b"1")
+    watch.request_progress()
+    watch.expect(1)
 
 
-def transactions(talk: Conversation) -> None:
-    talk.create(b"a", b"z")
-    talk.expect(1)
+def transactions(watch: WatchScenario) -> None:
+    watch.create(b"a", b"z")
+    watch.expect(1)
     operations = [
-        rpc.RequestOp(request_put=rpc.PutRequest(key=talk.prefix + key, value=b"v"))
+        rpc.RequestOp(request_put=rpc.PutRequest(key=watch.prefix + key, value=b"v"))
         for key in (b"c", b"a", b"b")
     ]
-    talk.client.txn(rpc.TxnRequest(success=operations))
-    talk.delete(b"a", b"z")
-    talk.expect(2)
+    watch.client.txn(rpc.TxnRequest(success=operations))
+    watch.delete(b"a", b"z")
+    watch.expect(2)
 
 
-CONVERSATIONS: list[Callable[[Conversation], None]] = [
+SCENARIOS: list[Callable[[WatchScenario], None]] = [
     live,
     history_and_ids,
     filters,
-    the_future,
+    future_revision,
     compaction,
     progress,
     transactions,
@@ -181,18 +181,18 @@ CONVERSATIONS: list[Callable[[Conversation], None]] = [
 
 def test_watch_scenarios_match_etcd(pair: tuple[Cluster, Cluster]) -> None:
     ours, theirs = pair
-    for number, conversation in enumerate(CONVERSATIONS):
-        told = []
+    for number, conversation in enumerate(SCENARIOS):
+        responses = []
         for cluster in (theirs, ours):
             member = cluster.members[number % len(cluster.members)]
             client = member.client
             prefix = b"%d/" % number
             with client.watch(timeout_s=TIMEOUT_S) as stream:
-                talk = Conversation(client, stream, prefix)
-                conversation(talk)
-                talk.create(END)
-                talk.expect(1)
-                talk.put(END, b"")
-                talk.expect(1)
-                told.append(talk.told)
-        assert told[1] == told[0], conversation.__name__
+                watch = WatchScenario(client, stream, prefix)
+                conversation(watch)
+                watch.create(END)
+                watch.expect(1)
+                watch.put(END, b"")
+                watch.expect(1)
+                responses.append(watch.responses)
+        assert responses[1] == responses[0], conversation.__name__

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.differential.accepted_users import ACCEPTED_OF_USERS
-from tests.differential.answers import NOBODYS
-from tests.differential.meant import Accepted, Found
+from tests.differential.accepted_users import ACCEPTED_AUTH
+from tests.differential.answers import UNKNOWN_LEASE
+from tests.differential.meant import AcceptedDifference, Mismatch
 from tests.differential.methods import METHODS
 from tests.differential.watches import UNWATCHED
-from tests.kit.products import NEWER, OLDER
+from tests.kit.products import NEWER_ETCD, OLDER_ETCD
 
 # The error prefixes for an unparsable message, in unary calls and in streams.
 MALFORMED = (
@@ -18,27 +18,27 @@ MALFORMED = (
 )
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
-MISTAKES = (  # errors that prevent a transaction from running
+TXN_ERRORS = (  # errors that prevent a transaction from running
     *("etcdserver: key not found", "etcdserver: requested lease not found", COMPACTED),
     "etcdserver: mvcc: required revision is a future revision",
 )
 
 
-def _refused_in_other_words(found: Found) -> bool:
-    if found.step.do == "Watch":
-        return _ended_in_other_words(found)
+def _differs_in_parser_message(mismatch: Mismatch) -> bool:
+    if mismatch.step.do == "Watch":
+        return _ended_with_other_parser_message(mismatch)
     return any(
-        found.refused(found.ours, "INTERNAL", words)
-        and found.refused(found.theirs, "INTERNAL", words)
+        mismatch.is_error(mismatch.ours, "INTERNAL", words)
+        and mismatch.is_error(mismatch.theirs, "INTERNAL", words)
         for words in MALFORMED
     )
 
 
-def _refused_by_etcds_parser(found: Found) -> bool:
-    if found.step.do == "Watch":
-        return _ended_by_a_wire_type(found.theirs) and not _ended_by_a_wire_type(found.ours)
-    malformed = any(found.refused(found.theirs, "INTERNAL", words) for words in MALFORMED)
-    return malformed and not found.refused(found.ours, "INTERNAL")
+def _refused_by_etcds_parser(mismatch: Mismatch) -> bool:
+    if mismatch.step.do == "Watch":
+        return _ended_by_a_wire_type(mismatch.theirs) and not _ended_by_a_wire_type(mismatch.ours)
+    malformed = any(mismatch.is_error(mismatch.theirs, "INTERNAL", words) for words in MALFORMED)
+    return malformed and not mismatch.is_error(mismatch.ours, "INTERNAL")
 
 
 def _ended_by_a_wire_type(views: dict[int, dict[str, Any]]) -> bool:
@@ -46,11 +46,11 @@ def _ended_by_a_wire_type(views: dict[int, dict[str, Any]]) -> bool:
     return any("wrong wireType" in end.get("text", "") for end in ends)
 
 
-def _ended_in_other_words(found: Found) -> bool:
+def _ended_with_other_parser_message(mismatch: Mismatch) -> bool:
     """Return whether the streams differ only in the text of a parse error."""
     views = [
         {number: _without_words(view) for number, view in side.items()}
-        for side in (found.ours, found.theirs)
+        for side in (mismatch.ours, mismatch.theirs)
     ]
     return bool(views[0] == views[1])
 
@@ -62,35 +62,37 @@ def _without_words(view: dict[str, Any]) -> dict[str, Any]:
     return {**view, "watch -2": [{**end, "text": ""} for end in ends]}
 
 
-def _begins_before_all_revisions(found: Found) -> bool:
-    start = found.step.message.get("create_request", {}).get("start_revision", 0)
+def _begins_before_all_revisions(mismatch: Mismatch) -> bool:
+    start = mismatch.step.message.get("create_request", {}).get("start_revision", 0)
     return isinstance(start, int) and start < 0
 
 
-def _sort_option_unknown(found: Found) -> bool:
-    return found.refused(found.ours, "INVALID_ARGUMENT", "etcdserver: invalid sort option")
+def _sort_option_unknown(mismatch: Mismatch) -> bool:
+    return mismatch.is_error(mismatch.ours, "INVALID_ARGUMENT", "etcdserver: invalid sort option")
 
 
-def _hash_at_compaction(found: Found) -> bool:
-    ours = found.ours
+def _hash_at_compaction(mismatch: Mismatch) -> bool:
+    ours = mismatch.ours
     return (
-        found.refused(found.theirs, "OUT_OF_RANGE", COMPACTED)
-        and not found.refused(ours)
+        mismatch.is_error(mismatch.theirs, "OUT_OF_RANGE", COMPACTED)
+        and not mismatch.is_error(ours)
         and ours["header"]["revision"] >= ours["compact_revision"]
     )
 
 
-def _progress_before_the_future(found: Found) -> bool:
-    return found.waits and _without(-1, found.ours) == _without(-1, found.theirs)
+def _progress_before_the_future(mismatch: Mismatch) -> bool:
+    return mismatch.has_future_watcher and _without(-1, mismatch.ours) == _without(
+        -1, mismatch.theirs
+    )
 
 
-def _progress_without_watchers(found: Found) -> bool:
-    return bool(_without(UNWATCHED, found.ours) == _without(UNWATCHED, found.theirs))
+def _progress_without_watchers(mismatch: Mismatch) -> bool:
+    return bool(_without(UNWATCHED, mismatch.ours) == _without(UNWATCHED, mismatch.theirs))
 
 
-def _progress_beside_a_compacted_watcher(found: Found) -> bool:
-    was_compacted = any("compact_revision" in str(view) for view in found.theirs.values())
-    return was_compacted and _without(-1, found.ours) == _without(-1, found.theirs)
+def _progress_beside_a_compacted_watcher(mismatch: Mismatch) -> bool:
+    was_compacted = any("compact_revision" in str(view) for view in mismatch.theirs.values())
+    return was_compacted and _without(-1, mismatch.ours) == _without(-1, mismatch.theirs)
 
 
 def _without(watch_id: int, views: dict[int, dict[str, Any]]) -> Any:
@@ -100,17 +102,17 @@ def _without(watch_id: int, views: dict[int, dict[str, Any]]) -> Any:
     }
 
 
-def _range_not_streamed(found: Found) -> bool:
-    return found.refused(found.ours, "UNIMPLEMENTED", "RangeStream does not support ")
+def _range_not_streamed(mismatch: Mismatch) -> bool:
+    return mismatch.is_error(mismatch.ours, "UNIMPLEMENTED", "RangeStream does not support ")
 
 
-def _streamed_by_another_target(found: Found) -> bool:
-    return bool(found.step.message.get("sort_target")) and not found.refused(found.theirs)
+def _streamed_by_another_target(mismatch: Mismatch) -> bool:
+    return bool(mismatch.step.message.get("sort_target")) and not mismatch.is_error(mismatch.theirs)
 
 
-def _keys_without_leases(found: Found) -> bool:
-    asked_for_keys = "'keys_only': True" in str(found.step.message)
-    return asked_for_keys and _without_leases(found.ours) == _without_leases(found.theirs)
+def _keys_without_leases(mismatch: Mismatch) -> bool:
+    asked_for_keys = "'keys_only': True" in str(mismatch.step.message)
+    return asked_for_keys and _without_leases(mismatch.ours) == _without_leases(mismatch.theirs)
 
 
 def _without_leases(value: Any) -> Any:
@@ -119,48 +121,50 @@ def _without_leases(value: Any) -> Any:
     return [_without_leases(one) for one in value] if isinstance(value, list) else value
 
 
-def _downgrade_not_there(found: Found) -> bool:
-    return found.step.message.get("action") == 2 and found.refused(
-        found.theirs, "FAILED_PRECONDITION", "etcdserver: no inflight downgrade job"
+def _downgrade_not_there(mismatch: Mismatch) -> bool:
+    return mismatch.step.message.get("action") == 2 and mismatch.is_error(
+        mismatch.theirs, "FAILED_PRECONDITION", "etcdserver: no inflight downgrade job"
     )
 
 
-def _downgrade_of_one_version(found: Found) -> bool:
+def _downgrade_of_one_version(mismatch: Mismatch) -> bool:
     reason = "etcdserver: invalid downgrade target version"
-    asked = found.step.message.get("version")
-    return (asked == "3.4.0" and found.refused(found.ours, "INVALID_ARGUMENT", reason)) or (
-        asked == "3.5.0" and found.refused(found.theirs, "INVALID_ARGUMENT", reason)
+    asked = mismatch.step.message.get("version")
+    return (asked == "3.4.0" and mismatch.is_error(mismatch.ours, "INVALID_ARGUMENT", reason)) or (
+        asked == "3.5.0" and mismatch.is_error(mismatch.theirs, "INVALID_ARGUMENT", reason)
     )
 
 
-def _wrong_and_corrupt(found: Found) -> bool:
+def _wrong_and_corrupt(mismatch: Mismatch) -> bool:
     wrong = ("etcdserver: key is not provided", "etcdserver: too large lease TTL")
-    return found.refused(found.theirs, text="etcdserver: corrupt cluster") and any(
-        found.refused(found.ours, text=text) for text in wrong
+    return mismatch.is_error(mismatch.theirs, text="etcdserver: corrupt cluster") and any(
+        mismatch.is_error(mismatch.ours, text=text) for text in wrong
     )
 
 
-def _first_mistake(found: Found) -> bool:
+def _reports_other_txn_error(mismatch: Mismatch) -> bool:
     return all(
-        any(found.refused(side, text=text) for text in MISTAKES)
-        for side in (found.ours, found.theirs)
+        any(mismatch.is_error(side, text=text) for text in TXN_ERRORS)
+        for side in (mismatch.ours, mismatch.theirs)
     )
 
 
-def _leases_of_nobody(found: Found) -> bool:
-    if found.step.do != "LeaseLeases":
-        return found.refused(found.theirs, text=NO_SPACE) and found.refused(found.ours)
-    if found.refused(found.ours) or found.refused(found.theirs):
+def _differs_in_implicit_leases(mismatch: Mismatch) -> bool:
+    if mismatch.step.do != "LeaseLeases":
+        return mismatch.is_error(mismatch.theirs, text=NO_SPACE) and mismatch.is_error(
+            mismatch.ours
+        )
+    if mismatch.is_error(mismatch.ours) or mismatch.is_error(mismatch.theirs):
         return False
     named = [
-        [lease for lease in side["leases"] if lease["ID"] != NOBODYS]
-        for side in (found.ours, found.theirs)
+        [lease for lease in side["leases"] if lease["ID"] != UNKNOWN_LEASE]
+        for side in (mismatch.ours, mismatch.theirs)
     ]
     return bool(named[0] == named[1])
 
 
-ACCEPTED: tuple[Accepted, ...] = (
-    Accepted(
+ACCEPTED: tuple[AcceptedDifference, ...] = (
+    AcceptedDifference(
         name="parser error messages",
         calls=tuple(METHODS),
         etcd="Returns the message of Go's parser for an unparsable request.",
@@ -168,9 +172,9 @@ ACCEPTED: tuple[Accepted, ...] = (
         reason=(
             "The rest of the text comes from the library, and also differs between etcd versions."
         ),
-        covers=_refused_in_other_words,
+        covers=_differs_in_parser_message,
     ),
-    Accepted(
+    AcceptedDifference(
         name="known field of another wire type",
         calls=tuple(METHODS),
         etcd="Rejects the message: INTERNAL, wrong wireType.",
@@ -180,20 +184,20 @@ ACCEPTED: tuple[Accepted, ...] = (
             "does the same."
         ),
         covers=_refused_by_etcds_parser,
-        apart=True,
-        versions=(OLDER,),
+        diverges=True,
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="unknown sort order or target",
         calls=("Range", "RangeStream", "Txn"),
         etcd="Accepts any number as an order, and may crash on an unknown target.",
         ours="INVALID_ARGUMENT, etcdserver: invalid sort option.",
         reason="So does etcd from 3.5.2 on.",
         covers=_sort_option_unknown,
-        apart=True,
-        versions=(OLDER,),
+        diverges=True,
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="an invalid request during a CORRUPT alarm",
         calls=("Proclaim", "Resign", "LeaseGrant"),
         etcd="Reports that the cluster is corrupt.",
@@ -201,16 +205,16 @@ ACCEPTED: tuple[Accepted, ...] = (
         reason="Both reject the request, and both errors are true.",
         covers=_wrong_and_corrupt,
     ),
-    Accepted(
+    AcceptedDifference(
         name="HashKV at the compact revision",
         calls=("HashKV",),
         etcd="Rejects the compact revision itself as compacted.",
         ours="Returns the hash.",
         reason="So does etcd from 3.6 on, and all other calls can read that revision.",
         covers=_hash_at_compaction,
-        versions=(OLDER,),
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="progress while a watcher waits for a future revision",
         calls=("Watch",),
         etcd="Responds to a progress request immediately, regardless of the watchers' state.",
@@ -223,48 +227,48 @@ ACCEPTED: tuple[Accepted, ...] = (
             "revision."
         ),
         covers=_progress_before_the_future,
-        apart=True,
-        versions=(OLDER,),
+        diverges=True,
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="progress on a stream without watchers",
         calls=("Watch",),
         etcd="Responds.",
         ours="Does not respond.",
         reason="So does etcd from 3.5.8 on: there is no watcher whose progress it could report.",
         covers=_progress_without_watchers,
-        apart=True,
-        versions=(OLDER,),
+        diverges=True,
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="progress on a stream with a compacted watcher",
         calls=("Watch",),
         etcd="Stops responding to progress requests on that stream.",
         ours="Responds for the remaining watchers.",
         reason="The compacted watcher was cancelled, and the others are waiting for the response.",
         covers=_progress_beside_a_compacted_watcher,
-        versions=(NEWER,),
+        versions=(NEWER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="watch that starts at a negative revision",
         calls=("Watch",),
         etcd="Creates the watcher, and then cancels it as compacted.",
         ours="Sends one response that is both created and cancelled, with ID -1 and the reason.",
         reason="So does etcd from 3.6 on.",
         covers=_begins_before_all_revisions,
-        apart=True,
-        versions=(OLDER,),
+        diverges=True,
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="ranges that are not streamed",
         calls=("RangeStream",),
         etcd="Has no RangeStream, so the comparison uses Range, which has no such restrictions.",
         ours="UNIMPLEMENTED for any order other than by key, and with filters.",
         reason="So does etcd 3.7, whose clients then fall back to Range.",
         covers=_range_not_streamed,
-        versions=(OLDER,),
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="streamed ranges with a sort target other than the key and no order",
         calls=("RangeStream",),
         etcd=(
@@ -274,37 +278,37 @@ ACCEPTED: tuple[Accepted, ...] = (
         ours="Responds as to the same Range.",
         reason="etcd's result is not useful to any client.",
         covers=_streamed_by_another_target,
-        versions=(NEWER,),
+        versions=(NEWER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="leases in keys-only ranges",
         calls=("Range", "RangeStream", "Txn"),
         etcd="Omits the leases with keys_only, unless the keys are sorted by value.",
         ours="Returns them.",
         reason="So does etcd up to 3.6.",
         covers=_keys_without_leases,
-        versions=(NEWER,),
+        versions=(NEWER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="version to downgrade to",
         calls=("Downgrade",),
         etcd="Can be downgraded only to 3.4.",
         ours="Can be downgraded only to 3.5.",
         reason="The target is the version before the one that a server reports.",
         covers=_downgrade_of_one_version,
-        apart=True,
-        versions=(OLDER,),
+        diverges=True,
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="cancelling a downgrade that is not in progress",
         calls=("Downgrade",),
         etcd="Returns FAILED_PRECONDITION, no inflight downgrade job.",
         ours="Returns OK, because no downgrade is in progress afterwards.",
         reason="So does etcd from 3.6 on.",
         covers=_downgrade_not_there,
-        versions=(OLDER,),
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="which of a transaction's errors is reported",
         calls=("Txn",),
         etcd="Checks all puts before any range, and a put's key before its lease.",
@@ -313,10 +317,10 @@ ACCEPTED: tuple[Accepted, ...] = (
             "the key."
         ),
         reason="So does etcd 3.7.",
-        covers=_first_mistake,
-        versions=(OLDER,),
+        covers=_reports_other_txn_error,
+        versions=(OLDER_ETCD,),
     ),
-    Accepted(
+    AcceptedDifference(
         name="implicit leases whose ID is never returned",
         calls=("LeaseLeases", "Proclaim", "Resign", "Lock", "Campaign"),
         etcd=(
@@ -326,15 +330,19 @@ ACCEPTED: tuple[Accepted, ...] = (
         ),
         ours="Grants a lease only when a Lock or Campaign needs it for its key.",
         reason="Such a lease expires by itself and has no keys.",
-        covers=_leases_of_nobody,
+        covers=_differs_in_implicit_leases,
     ),
-    *ACCEPTED_OF_USERS,
+    *ACCEPTED_AUTH,
 )
 
 
-def explanation(found: Found) -> Accepted | None:
+def find_accepted(mismatch: Mismatch) -> AcceptedDifference | None:
     """Return the first accepted difference that explains a mismatch, or None."""
     for one in ACCEPTED:
-        if found.version in one.versions and found.step.do in one.calls and one.covers(found):
+        if (
+            mismatch.version in one.versions
+            and mismatch.step.do in one.calls
+            and one.covers(mismatch)
+        ):
             return one
     return None

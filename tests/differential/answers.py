@@ -9,15 +9,15 @@ from typing import Any
 from google.protobuf.message import Message
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.differential.side import Answer, Known
+from tests.differential.side import CallResult, ObservedState
 from tests.differential.steps import Step
-from tests.kit.etcd_client import Refused
-from tests.kit.products import OLDER, EtcdVersion
+from tests.kit.etcd_client import RpcFailed
+from tests.kit.products import OLDER_ETCD, EtcdVersion
 from tests.kit.requests import Request, comparable
 
-OF_ONE_SERVER = ("cluster_id", "member_id", "raft_term")
+SERVER_SPECIFIC_FIELDS = ("cluster_id", "member_id", "raft_term")
 # Server-specific fields, of which only the type is compared.
-SHOWN_ONLY = {
+TYPE_ONLY_FIELDS = {
     "Status": {"dbSize", "dbSizeInUse", "leader", "raftIndex", "raftTerm", "raftAppliedIndex"},
     "Hash": {"hash"},
 }
@@ -29,97 +29,99 @@ SINCE_3_6 = {
 # Lists that etcd returns in map order.
 IN_ANY_ORDER = {"LeaseLeases": "leases", "Alarm": "alarms", "Status": "errors"}
 # Lease IDs that a server chooses are large. One that no response has returned gets a placeholder.
-CHOSEN = 2**48
-NOBODYS = "lease of nobody"
-GIVEN = 2**63 - 1
+MIN_CHOSEN_LEASE_ID = 2**48
+UNKNOWN_LEASE = "lease of nobody"
+MAX_LEASE_ID = 2**63 - 1
 CHOSEN_KEY = re.compile(rb"/[0-9a-f]{13,16}$")
 VERSIONS = {"Status", "Downgrade"}
 
 
-def plain(message: Message) -> dict[str, Any]:
+def to_plain(message: Message) -> dict[str, Any]:
     """Return the set fields of a message as printable values, without the header's IDs."""
-    found: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for about, value in message.ListFields():
-        if about.name in OF_ONE_SERVER:
+        if about.name in SERVER_SPECIFIC_FIELDS:
             continue
         if about.message_type is not None:
-            found[about.name] = (
-                [plain(one) for one in value] if isinstance(value, _repeated()) else plain(value)
+            fields[about.name] = (
+                [to_plain(one) for one in value]
+                if isinstance(value, _repeated())
+                else to_plain(value)
             )
         elif isinstance(value, _repeated()):
-            found[about.name] = list(value)
+            fields[about.name] = list(value)
         else:
-            found[about.name] = value
-    return found
+            fields[about.name] = value
+    return fields
 
 
 def _repeated() -> tuple[type, ...]:
     return (type(rpc.RangeResponse().kvs), type(rpc.AuthUserListResponse().users))
 
 
-def compared(
-    step: Step, request: Any, answer: Answer, known: Known, version: EtcdVersion
+def normalize_response(
+    step: Step, request: Any, response: CallResult, observed: ObservedState, version: EtcdVersion
 ) -> dict[str, Any]:
     """Normalize a response for comparison: symbolic IDs, and a canonical order for lists."""
-    if isinstance(answer, Refused):
-        return _refusal(answer)
+    if isinstance(response, RpcFailed):
+        return _refusal(response)
     if step.do in ("Range", "Txn", "LeaseTimeToLive", "LeaseLeases"):
-        settled = comparable(Request(step.do, request), answer)
+        settled = comparable(Request(step.do, request), response)
         if isinstance(settled, tuple):
-            order, answer = settled
-            return {**_named(plain(answer), known), "sorted by": order}
-        answer = settled
-    found = _named(plain(answer), known)
+            order, response = settled
+            return {**_with_symbolic_ids(to_plain(response), observed), "sorted by": order}
+        response = settled
+    fields = _with_symbolic_ids(to_plain(response), observed)
     listed = IN_ANY_ORDER.get(step.do)
     if listed is not None:
-        found[listed] = sorted(found.get(listed, []), key=str)
-    if step.do == "HashKV" and known.chose:
+        fields[listed] = sorted(fields.get(listed, []), key=str)
+    if step.do == "HashKV" and observed.has_chosen_lease:
         # The hash includes server-chosen lease IDs.
-        found["hash"] = type(found.get("hash")).__name__
-    for name in SHOWN_ONLY.get(step.do, ()):
-        if name in found:
-            found[name] = type(found[name]).__name__
-    if version == OLDER:
+        fields["hash"] = type(fields.get("hash")).__name__
+    for name in TYPE_ONLY_FIELDS.get(step.do, ()):
+        if name in fields:
+            fields[name] = type(fields[name]).__name__
+    if version == OLDER_ETCD:
         for name in SINCE_3_6.get(step.do, ()):
-            found.pop(name, None)
+            fields.pop(name, None)
     if step.do in VERSIONS:
         for name in ("version", "storageVersion"):
-            found[name] = found.get(name, "").count(".")
-    if "errors" in found:  # in 3.7, the number of spaces between words varies by build
-        found["errors"] = [" ".join(error.split()) for error in found["errors"]]
-    if "members" in found:
-        found["members"] = bool(found["members"])
+            fields[name] = fields.get(name, "").count(".")
+    if "errors" in fields:  # in 3.7, the number of spaces between words varies by build
+        fields["errors"] = [" ".join(error.split()) for error in fields["errors"]]
+    if "members" in fields:
+        fields["members"] = bool(fields["members"])
     if step.do == "Authenticate":
-        found["token"] = bool(found.get("token"))
-    if "authRevision" in found:
-        found["authRevision"] -= known.auth_revision
-    return found
+        fields["token"] = bool(fields.get("token"))
+    if "authRevision" in fields:
+        fields["authRevision"] -= observed.auth_revision
+    return fields
 
 
-def _refusal(answer: Refused) -> dict[str, Any]:
+def _refusal(response: RpcFailed) -> dict[str, Any]:
     # These have the client's text.
-    ours_to_say = answer.code not in ("DEADLINE_EXCEEDED", "CANCELLED")
-    return {"code": answer.code, "text": answer.text if ours_to_say else ""}
+    ours_to_say = response.code not in ("DEADLINE_EXCEEDED", "CANCELLED")
+    return {"code": response.code, "text": response.text if ours_to_say else ""}
 
 
-def _named(value: Any, known: Known, name: str = "") -> Any:
+def _with_symbolic_ids(value: Any, observed: ObservedState, name: str = "") -> Any:
     if isinstance(value, dict):
-        return {key: _named(one, known, key) for key, one in value.items()}
+        return {key: _with_symbolic_ids(one, observed, key) for key, one in value.items()}
     if isinstance(value, list):
-        return [_named(one, known, name) for one in value]
+        return [_with_symbolic_ids(one, observed, name) for one in value]
     if isinstance(value, bytes):
-        for number, lease in enumerate(known.leases):
+        for number, lease in enumerate(observed.leases):
             ending = b"/%x" % lease
             if value.endswith(ending):
                 return value[: -len(ending)] + b"/lease%d" % number
         return CHOSEN_KEY.sub(b"/lease of nobody", value)
-    if isinstance(value, str) and known.member_id:
-        return value.replace(str(known.member_id), "member")
-    if name in ("ID", "lease") and value in known.leases:
-        return f"lease{known.leases.index(value)}"
-    if name in ("ID", "lease") and CHOSEN <= value < GIVEN:
-        return NOBODYS
-    if name == "memberID" and value == known.member_id:
+    if isinstance(value, str) and observed.member_id:
+        return value.replace(str(observed.member_id), "member")
+    if name in ("ID", "lease") and value in observed.leases:
+        return f"lease{observed.leases.index(value)}"
+    if name in ("ID", "lease") and MIN_CHOSEN_LEASE_ID <= value < MAX_LEASE_ID:
+        return UNKNOWN_LEASE
+    if name == "memberID" and value == observed.member_id:
         return "member"
     return value
 

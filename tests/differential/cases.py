@@ -6,25 +6,25 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.differential.drawing import SETTING
+from tests.differential.drawing import AUTH_SETUP
 from tests.differential.steps import Step, read_steps
 
-FOLDER = Path(__file__).parent / "cases"
+CASES_DIRECTORY = Path(__file__).parent / "cases"
 
 
-def found() -> list[tuple[str, list[Step]]]:
+def load_findings() -> list[tuple[str, list[Step]]]:
     """Return the description and the steps of each saved finding."""
-    cases = json.loads((FOLDER / "found.json").read_text())
+    cases = json.loads((CASES_DIRECTORY / "found.json").read_text())
     return [(case["shows"], read_steps(case["steps"])) for case in cases]
 
 
-def accepted() -> dict[str, list[Step]]:
+def load_accepted() -> dict[str, list[Step]]:
     """Return the steps that reproduce each accepted difference, by its name."""
-    cases = json.loads((FOLDER / "accepted.json").read_text())
+    cases = json.loads((CASES_DIRECTORY / "accepted.json").read_text())
     return {name: _expanded(steps) for name, steps in cases.items()}
 
 
 def _expanded(lines: list[Any]) -> list[Step]:
     if lines[0] == "setting":
-        return [*SETTING, *read_steps(lines[1:])]
+        return [*AUTH_SETUP, *read_steps(lines[1:])]
     return read_steps(lines)

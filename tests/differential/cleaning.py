@@ -8,25 +8,25 @@ from contextlib import suppress
 from typing import TypeVar
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.differential.methods import METHODS, METHODS_OF
-from tests.differential.side import Known, Side
+from tests.differential.methods import METHODS, METHODS_BY_SERVICE
+from tests.differential.side import ObservedState, Side
 from tests.differential.watches import FENCE
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 
 T = TypeVar("T")
 
 NOT_ENABLED = "etcdserver: authentication is not enabled"
 PASSWORDS = ("one", "two", "")
-MOST_FILLING = 2_000
-FILLING = b"~filling"
-LEASED = frozenset({"LeaseGrant", "Lock", "Campaign", "Proclaim", "Resign"})
+MAX_FILL_REVISIONS = 2_000
+FILL_KEY = b"~filling"
+LEASE_CREATING_CALLS = frozenset({"LeaseGrant", "Lock", "Campaign", "Proclaim", "Resign"})
 
 
-class CouldNotClean(Exception):
+class ResetFailed(Exception):
     """A server cannot be reset, so it must be replaced."""
 
 
-def clean(sides: Sequence[Side], touched: frozenset[str] = frozenset(METHODS)) -> None:
+def reset_servers(sides: Sequence[Side], touched: frozenset[str] = frozenset(METHODS)) -> None:
     """Empty both servers and reset their observed state. Raises ``ResetFailed``.
 
     ``touched`` has the calls that were made since the last reset.
@@ -42,22 +42,22 @@ def _each(sides: Sequence[Side], act: Callable[[Side], T]) -> list[T]:
     def one(side: Side) -> T:
         try:
             return act(side)
-        except Refused as refused:
-            raise CouldNotClean(f"{side.name}: {refused}") from refused
+        except RpcFailed as refused:
+            raise ResetFailed(f"{side.name}: {refused}") from refused
 
     with ThreadPoolExecutor(len(sides)) as pool:
         return list(pool.map(one, sides))
 
 
 def _empty(side: Side, touched: frozenset[str]) -> None:
-    if touched & METHODS_OF["Auth"]:
+    if touched & METHODS_BY_SERVICE["Auth"]:
         _clear_users(side)
     if "Alarm" in touched:
         _clear_alarms(side)
-    if touched & LEASED:
+    if touched & LEASE_CREATING_CALLS:
         _clear_leases(side)
     if "Downgrade" in touched:
-        with suppress(Refused):  # 3.5.1 rejects it if no downgrade is in progress
+        with suppress(RpcFailed):  # 3.5.1 rejects it if no downgrade is in progress
             side.call("Downgrade", rpc.DowngradeRequest(action=rpc.DowngradeRequest.CANCEL))
 
 
@@ -69,21 +69,21 @@ def _emptied(side: Side) -> int:
 def _begin(side: Side, touched: frozenset[str]) -> None:
     base = side.call("Put", rpc.PutRequest(key=FENCE)).header.revision
     side.call("Compact", rpc.CompactionRequest(revision=base, physical=True))
-    side.known = Known(base=base, now=base, member_id=side.known.member_id)
-    if not side.known.member_id:
-        side.look()
-    with suppress(Refused):
+    side.observed = ObservedState(base=base, now=base, member_id=side.observed.member_id)
+    if not side.observed.member_id:
+        side.refresh_leader()
+    with suppress(RpcFailed):
         answer = side.call("AuthStatus", rpc.AuthStatusRequest())
-        side.known.auth_revision = answer.authRevision
+        side.observed.auth_revision = answer.authRevision
 
 
 def _fill(side: Side, newest: int) -> None:
     """Advance the store to revision ``newest + 2``, and leave it empty."""
     missing = newest - side.revision()
-    if missing > MOST_FILLING:
-        raise CouldNotClean(f"{side.name} is {missing} revisions behind")
+    if missing > MAX_FILL_REVISIONS:
+        raise ResetFailed(f"{side.name} is {missing} revisions behind")
     for _ in range(missing + 1):
-        side.call("Put", rpc.PutRequest(key=FILLING))
+        side.call("Put", rpc.PutRequest(key=FILL_KEY))
     _emptied(side)
 
 
@@ -99,7 +99,7 @@ def _clear_alarms(side: Side) -> None:
 def _clear_leases(side: Side) -> None:
     side.revision(0)  # the list is served from local state
     for lease in side.call("LeaseLeases", rpc.LeaseLeasesRequest()).leases:
-        with suppress(Refused):  # it may have expired
+        with suppress(RpcFailed):  # it may have expired
             side.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease.ID))
 
 
@@ -112,10 +112,10 @@ def root_token(side: Side) -> str:
         request = rpc.AuthenticateRequest(name="root", password=password)
         try:
             return str(side.call("Authenticate", request).token)
-        except Refused as refused:
+        except RpcFailed as refused:
             if refused.text == NOT_ENABLED:
                 return ""
-    raise CouldNotClean(f"{side.name}: root's password is not known")
+    raise ResetFailed(f"{side.name}: root's password is not known")
 
 
 def _clear_users(side: Side) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tests.conformance.etcdctl_commands import NOT_COMPARED as NOT_COMPARED_COMMANDS
 from tests.differential.accepted import ACCEPTED
-from tests.differential.answers import SHOWN_ONLY, SINCE_3_6
-from tests.differential.meant import Accepted
+from tests.differential.answers import SINCE_3_6, TYPE_ONLY_FIELDS
+from tests.differential.meant import AcceptedDifference
 from tests.differential.methods import METHODS, NOT_COMPARED
 
 HEAD = """# Where this server differs from etcd
@@ -98,7 +98,7 @@ def page() -> str:
     for one in ACCEPTED:
         lines += _entry(one)
     lines.append(NOT_EQUAL.rstrip())
-    for call, fields in sorted(SHOWN_ONLY.items()):
+    for call, fields in sorted(TYPE_ONLY_FIELDS.items()):
         lines.append(f"- {call}: {_listed(fields)} are server-specific; only the type is compared.")
     for call, fields in sorted(SINCE_3_6.items()):
         lines.append(f"- {call}: {_listed(fields)} came with 3.6: compared with 3.7.3 only.")
@@ -109,7 +109,7 @@ def page() -> str:
     return "\n".join(lines) + "\n"
 
 
-def _entry(one: Accepted) -> list[str]:
+def _entry(one: AcceptedDifference) -> list[str]:
     everywhere = len(one.calls) == len(METHODS)
     calls = "all calls" if everywhere else ", ".join(one.calls)
     return [

@@ -11,7 +11,7 @@ from typing import Any
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from hypothesis import strategies as st
 
-from tests.differential.methods import METHODS, METHODS_OF
+from tests.differential.methods import METHODS, METHODS_BY_SERVICE
 from tests.differential.steps import INTEGERS, Step
 
 Strategy = st.SearchStrategy[Any]
@@ -69,7 +69,7 @@ BY_NAME: dict[str, Strategy] = {
 }
 REVISION_FIELDS = {"revision", "start_revision"}
 # A request is meaningless without these fields. Other fields are usually omitted.
-NEEDED: dict[str, tuple[str, ...]] = {
+REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {
     "etcdserverpb.RangeRequest": ("key",),
     "etcdserverpb.PutRequest": ("key", "value"),
     "etcdserverpb.DeleteRangeRequest": ("key",),
@@ -99,59 +99,61 @@ NEEDED: dict[str, tuple[str, ...]] = {
     "v3electionpb.ProclaimRequest": ("leader", "value"),
     "v3electionpb.ResignRequest": ("leader",),
 }
-MOST_OPERATIONS = 4
-MOST_OTHER_FIELDS = 3
+MAX_OPERATIONS = 4
+MAX_OPTIONAL_FIELDS = 3
 DEPTH = 2  # of nested transactions
 
 
-def value_of(about: FieldDescriptor, depth: int) -> Strategy:
+def value_of(descriptor: FieldDescriptor, depth: int) -> Strategy:
     """Return the strategy for one value of a field."""
-    known = BY_FIELD.get(f"{about.containing_type.full_name}.{about.name}")
+    known = BY_FIELD.get(f"{descriptor.containing_type.full_name}.{descriptor.name}")
     if known is None:
-        known = BY_NAME.get(about.name)
+        known = BY_NAME.get(descriptor.name)
     if known is not None:
         return known
-    if about.name.endswith("_revision") or about.name in REVISION_FIELDS:
+    if descriptor.name.endswith("_revision") or descriptor.name in REVISION_FIELDS:
         return REVISIONS
-    if about.message_type is not None:
-        if about.message_type.name == "LeaderKey":
-            return st.sampled_from(["won0", "won0", "won1"]) | message(about.message_type, depth)
-        return message(about.message_type, depth)
-    if about.enum_type is not None:
-        numbers = [value.number for value in about.enum_type.values]
+    if descriptor.message_type is not None:
+        if descriptor.message_type.name == "LeaderKey":
+            return st.sampled_from(["won0", "won0", "won1"]) | message(
+                descriptor.message_type, depth
+            )
+        return message(descriptor.message_type, depth)
+    if descriptor.enum_type is not None:
+        numbers = [value.number for value in descriptor.enum_type.values]
         return st.sampled_from([*numbers * 8, 17, -1])
-    if about.type == FieldDescriptor.TYPE_BOOL:
+    if descriptor.type == FieldDescriptor.TYPE_BOOL:
         return st.just(True) | st.booleans()
-    if about.type == FieldDescriptor.TYPE_STRING:
+    if descriptor.type == FieldDescriptor.TYPE_STRING:
         return USERS
-    if about.type == FieldDescriptor.TYPE_BYTES:
+    if descriptor.type == FieldDescriptor.TYPE_BYTES:
         return NAMES
-    assert about.cpp_type in INTEGERS, about.full_name
+    assert descriptor.cpp_type in INTEGERS, descriptor.full_name
     return SMALL
 
 
 @st.composite
-def message(draw: st.DrawFn, about: Descriptor, depth: int = DEPTH) -> dict[str, Any]:
+def message(draw: st.DrawFn, descriptor: Descriptor, depth: int = DEPTH) -> dict[str, Any]:
     """Draw a message with its required fields, a few optional ones, and one field per oneof."""
-    needed = NEEDED.get(about.full_name, ())
+    needed = REQUIRED_FIELDS.get(descriptor.full_name, ())
     spec: dict[str, Any] = {}
-    chosen = [about.fields_by_name[name] for name in needed]
-    chosen += [_one_of(draw, oneof, depth) for oneof in about.oneofs_by_name.values()]
+    chosen = [descriptor.fields_by_name[name] for name in needed]
+    chosen += [_one_of(draw, oneof, depth) for oneof in descriptor.oneofs_by_name.values()]
     others = [
         field.name
-        for field in about.fields
+        for field in descriptor.fields
         if field.name not in needed and field.containing_oneof is None
     ]
     if others:
-        names = draw(st.lists(st.sampled_from(others), max_size=MOST_OTHER_FIELDS, unique=True))
-        chosen += [about.fields_by_name[name] for name in sorted(names)]
+        names = draw(st.lists(st.sampled_from(others), max_size=MAX_OPTIONAL_FIELDS, unique=True))
+        chosen += [descriptor.fields_by_name[name] for name in sorted(names)]
     for field in chosen:
         if field is None:
             continue
-        deeper = depth - (about.name == "RequestOp")
+        deeper = depth - (descriptor.name == "RequestOp")
         one = value_of(field, deeper)
         if field.is_repeated:
-            most = MOST_OPERATIONS if field.message_type is not None else 2
+            most = MAX_OPERATIONS if field.message_type is not None else 2
             spec[field.name] = draw(st.lists(one, max_size=most))
         else:
             spec[field.name] = draw(one)
@@ -164,7 +166,7 @@ def _one_of(draw: st.DrawFn, oneof: Any, depth: int) -> FieldDescriptor | None:
     return fields[(number - 1) % len(fields)] if number else None
 
 
-OFTEN = {
+CALL_WEIGHTS = {
     "Put": 12,
     "Range": 10,
     "Txn": 12,
@@ -202,7 +204,7 @@ def step(draw: st.DrawFn, calls: list[str], members: int, *, users: bool = False
 
 
 # Two users with passwords, root and alice. alice's role has few permissions.
-SETTING = (
+AUTH_SETUP = (
     Step("UserAdd", {"name": "root", "password": "one"}),
     Step("UserGrantRole", {"user": "root", "role": "root"}),
     Step("UserAdd", {"name": "alice", "password": "one"}),
@@ -216,10 +218,10 @@ SETTING = (
     Step("Authenticate", {"name": "root", "password": "one"}),
     Step("Authenticate", {"name": "alice", "password": "one"}),
 )
-OF_USERS = METHODS_OF["Auth"]
+AUTH_CALLS = METHODS_BY_SERVICE["Auth"]
 
 
-def _paragraphs(one: Strategy) -> Strategy:
+def _grouped(one: Strategy) -> Strategy:
     """Return a strategy that draws steps in groups, so that shrinking can drop many at once."""
     return st.lists(st.lists(one, min_size=1, max_size=12), min_size=1, max_size=8).map(
         lambda found: [one for several in found for one in several]
@@ -227,15 +229,15 @@ def _paragraphs(one: Strategy) -> Strategy:
 
 
 def _weighted(calls: list[str]) -> list[str]:
-    return [name for name in calls for _ in range(OFTEN.get(name, 1))]
+    return [name for name in calls for _ in range(CALL_WEIGHTS.get(name, 1))]
 
 
 def sequences(calls: list[str], members: int) -> st.SearchStrategy[list[Step]]:
     """Return a strategy for sequences of steps. Some first create users and then run as them."""
-    anybody = _paragraphs(step(_weighted(calls), members))
+    anybody = _grouped(step(_weighted(calls), members))
     if "Authenticate" not in calls:
         return anybody
-    of_users = [name for name in calls if name in OF_USERS]
+    of_users = [name for name in calls if name in AUTH_CALLS]
     somebody = step(_weighted(calls) + of_users, members, users=True)
-    by_users = _paragraphs(somebody).map(lambda found: [*SETTING, *found])
+    by_users = _grouped(somebody).map(lambda found: [*AUTH_SETUP, *found])
     return anybody | by_users

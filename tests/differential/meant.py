@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from tests.differential.steps import Step
-from tests.kit.products import OLDER, VERSIONS, EtcdVersion
+from tests.kit.products import OLDER_ETCD, VERSIONS, EtcdVersion
 
 
 @dataclass(frozen=True)
-class Found:
+class Mismatch:
     """One step to which the two servers responded differently, with both responses as plain values.
 
     ``has_future_watcher`` means that a watcher waits for a future revision. ``version`` is that of
@@ -21,12 +21,12 @@ class Found:
     step: Step
     ours: Any
     theirs: Any
-    waits: bool = False
-    alarm: bool = False
-    users: bool = False
-    version: EtcdVersion = OLDER
+    has_future_watcher: bool = False
+    has_alarm: bool = False
+    is_auth_enabled: bool = False
+    version: EtcdVersion = OLDER_ETCD
 
-    def refused(self, side: Any, code: str = "", text: str = "") -> bool:
+    def is_error(self, side: Any, code: str = "", text: str = "") -> bool:
         """Return whether a response is an error with this code whose message contains ``text``."""
         return (
             isinstance(side, dict)
@@ -37,7 +37,7 @@ class Found:
 
 
 @dataclass(frozen=True)
-class Accepted:
+class AcceptedDifference:
     """One intentional difference from the etcd ``versions``.
 
     ``covers`` returns whether it explains a mismatch. With ``diverges``, the two stores differ
@@ -49,6 +49,6 @@ class Accepted:
     etcd: str
     ours: str
     reason: str
-    covers: Callable[[Found], bool]
-    apart: bool = False
+    covers: Callable[[Mismatch], bool]
+    diverges: bool = False
     versions: tuple[EtcdVersion, ...] = VERSIONS

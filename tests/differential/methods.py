@@ -20,7 +20,7 @@ NOT_COMPARED = {
 
 
 @dataclass(frozen=True)
-class Method:
+class RpcMethod:
     """One RPC method with its service, path and message types."""
 
     name: str
@@ -34,13 +34,13 @@ class Method:
         return self.name in STREAMS
 
 
-def _all() -> dict[str, Method]:
-    found: dict[str, Method] = {}
+def _all() -> dict[str, RpcMethod]:
+    found: dict[str, RpcMethod] = {}
     for file in FILES:
         services: dict[str, Any] = file.DESCRIPTOR.services_by_name
         for service in services.values():
             for one in service.methods:
-                found[one.name] = Method(
+                found[one.name] = RpcMethod(
                     one.name,
                     service.name,
                     f"/{service.full_name}/{one.name}",
@@ -51,7 +51,7 @@ def _all() -> dict[str, Method]:
 
 
 METHODS = _all()
-ASKED = sorted(set(METHODS) - set(NOT_COMPARED))
+COMPARED_METHODS = sorted(set(METHODS) - set(NOT_COMPARED))
 
 
 def _by_service() -> dict[str, frozenset[str]]:
@@ -62,4 +62,4 @@ def _by_service() -> dict[str, frozenset[str]]:
     }
 
 
-METHODS_OF = _by_service()
+METHODS_BY_SERVICE = _by_service()

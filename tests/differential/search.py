@@ -11,13 +11,13 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from hypothesis.errors import FlakyFailure
 
-from tests.differential.cleaning import CouldNotClean
-from tests.differential.pair import Difference, Pair
-from tests.differential.shrinking import smallest
+from tests.differential.cleaning import ResetFailed
+from tests.differential.pair import Difference, ServerPair
+from tests.differential.shrinking import shrink_steps
 from tests.differential.steps import Step
 
-EXAMPLES_A_ROUND = 100
-MOST_FOUND = 20
+EXAMPLES_PER_ROUND = 100
+MAX_FINDINGS = 20
 
 
 @dataclass(frozen=True)
@@ -43,13 +43,13 @@ class _Differs(Exception):
 
 
 @dataclass
-class Search:
+class DifferenceSearch:
     """Runs rounds of ``examples`` sequences. ``new_pair`` replaces servers that cannot be reset."""
 
-    pair: Pair
+    pair: ServerPair
     sequences: st.SearchStrategy[list[Step]]
-    renewed: Callable[[], Pair]
-    examples: int = EXAMPLES_A_ROUND
+    new_pair: Callable[[], ServerPair]
+    examples: int = EXAMPLES_PER_ROUND
     deadline: float = float("inf")  # monotonic
     shrink: bool = True
 
@@ -75,12 +75,14 @@ class Search:
         if self._first is None:
             return None
         steps, difference = self._first
-        if difference.may_be_haste and not self._shows(steps, difference):
-            self.pair.tally.late.append(difference.kind)  # a single timeout is not a difference
+        if difference.may_be_spurious_timeout and not self._shows(steps, difference):
+            self.pair.stats.timed_out.append(
+                difference.kind
+            )  # a single timeout is not a difference
             return None
         self.known.add(difference.kind)
         if self.shrink:
-            steps = smallest(steps, lambda fewer: self._shows(fewer, difference))
+            steps = shrink_steps(steps, lambda fewer: self._shows(fewer, difference))
         again = self.run(steps)
         repeats = again is not None and again.kind == difference.kind
         return Finding(number, tuple(steps), again if again and repeats else difference, repeats)
@@ -90,11 +92,11 @@ class Search:
         for _ in range(2):
             try:
                 return self.pair.run(steps)
-            except CouldNotClean as reason:
-                tally = self.pair.tally
-                tally.renewed.append(str(reason))
-                self.pair = self.renewed()
-                self.pair.tally = tally
+            except ResetFailed as reason:
+                tally = self.pair.stats
+                tally.replacement_reasons.append(str(reason))
+                self.pair = self.new_pair()
+                self.pair.stats = tally
         raise AssertionError("a new pair could not be cleaned")
 
     def _shows(self, steps: list[Step], difference: Difference) -> bool:

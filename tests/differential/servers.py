@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from types import TracebackType
 
-from tests.differential.pair import Pair
+from tests.differential.pair import ServerPair
 from tests.differential.side import Side
 from tests.kit.processes import Cluster
-from tests.kit.products import OLDER, Etcd, EtcdVersion, Options, under_test
+from tests.kit.products import OLDER_ETCD, Etcd, EtcdVersion, Options, under_test
 
 
 class Servers:
     """A context manager for both clusters. Each call of ``pair`` starts new servers."""
 
-    def __init__(self, version: EtcdVersion = OLDER, size: int = 3) -> None:
+    def __init__(self, version: EtcdVersion = OLDER_ETCD, size: int = 3) -> None:
         self.version = version
         # When 3.5.1 is itself under test, it has one member. Its other members skip the ranges of a
         # transaction, so they diverge if a range fails after a put.
@@ -32,7 +32,7 @@ class Servers:
     ) -> None:
         self.close()
 
-    def pair(self) -> Pair:
+    def pair(self) -> ServerPair:
         """Stop any running servers, and return a pair of new, empty ones."""
         self.close()
         options = Options(extra=("--bcrypt-cost=4",))  # keep password hashing fast
@@ -46,9 +46,9 @@ class Servers:
         later = under_test().name != "etcd"
         self._sides = [
             Side("ours", ours.endpoints, streams_ranges=later),
-            Side("etcd", theirs.endpoints, streams_ranges=self.version != OLDER),
+            Side("etcd", theirs.endpoints, streams_ranges=self.version != OLDER_ETCD),
         ]
-        return Pair(*self._sides, self.version)
+        return ServerPair(*self._sides, self.version)
 
     def close(self) -> None:
         """Stop the servers."""

@@ -10,10 +10,10 @@ from dataclasses import replace
 
 from tests.differential.steps import Step
 
-MOST_RUNS = 150
+MAX_RUNS = 150
 
 
-def smallest(steps: Sequence[Step], shows: Callable[[list[Step]], bool]) -> list[Step]:
+def shrink_steps(steps: Sequence[Step], shows: Callable[[list[Step]], bool]) -> list[Step]:
     """Remove steps, and then parts of steps, as long as ``shows`` still returns True.
 
     ``shows`` is called at most ``MAX_RUNS`` times.
@@ -24,20 +24,20 @@ def smallest(steps: Sequence[Step], shows: Callable[[list[Step]], bool]) -> list
     while size:
         for start in range(len(kept) - size, -size, -size):
             fewer = kept[: max(start, 0)] + kept[start + size :]
-            if fewer and runs < MOST_RUNS:
+            if fewer and runs < MAX_RUNS:
                 runs += 1
                 kept = fewer if shows(fewer) else kept
         size //= 2
     for number in reversed(range(len(kept))):
-        for plainer in _plainer(kept[number]):
-            if runs < MOST_RUNS:
+        for plainer in _simplifications(kept[number]):
+            if runs < MAX_RUNS:
                 runs += 1
                 changed = [*kept[:number], plainer(kept[number]), *kept[number + 1 :]]
                 kept = changed if shows(changed) else kept
     return kept
 
 
-def _plainer(step: Step) -> Iterator[Callable[[Step], Step]]:
+def _simplifications(step: Step) -> Iterator[Callable[[Step], Step]]:
     """Yield functions that each simplify a step: drop a field or the metadata, or use member 0."""
     for name in step.message:
         yield lambda one, name=name: replace(

@@ -12,23 +12,23 @@ from google.protobuf.message import Message
 from dqlite_py.pb import election_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.differential.methods import METHODS
-from tests.differential.steps import Step, build
-from tests.kit.etcd_client import CHANNEL_OPTIONS, Refused, translated
+from tests.differential.steps import Step, build_message
+from tests.kit.etcd_client import CHANNEL_OPTIONS, RpcFailed, to_rpc_failed
 
 TIMEOUT_S = 15.0
-WAITING_TIMEOUT_S = 0.4  # for calls that may block on another client
+BLOCKING_TIMEOUT_S = 0.4  # for calls that may block on another client
 # These calls choose a lease ID if it is given as 0.
-CHOOSING = frozenset({"LeaseGrant", "Lock", "Campaign", "Proclaim"})
-WAITING = frozenset({"Lock", "Campaign"})
+LEASE_CHOOSING_CALLS = frozenset({"LeaseGrant", "Lock", "Campaign", "Proclaim"})
+BLOCKING_CALLS = frozenset({"Lock", "Campaign"})
 NO_LEASE = 4_242_424_242  # stands for a lease that was not granted
 NO_TOKEN = "none.0"
-GO_TOO_LATE = ("UNKNOWN", "context deadline exceeded")
+GO_DEADLINE_ERROR = ("UNKNOWN", "context deadline exceeded")
 
-Answer = Message | Refused
+CallResult = Message | RpcFailed
 
 
 @dataclass
-class Known:
+class ObservedState:
     """The state that one server's responses have revealed during the current sequence."""
 
     base: int = 0
@@ -38,7 +38,7 @@ class Known:
     won: list[Message] = field(default_factory=list)
     member_id: int = 0
     auth_revision: int = 0
-    chose: bool = False  # a lease may have an id that the server chose
+    has_chosen_lease: bool = False  # a lease may have an id that the server chose
 
     def resolve(self, text: str) -> Any:
         """Return the concrete value of a symbolic value on this server."""
@@ -55,28 +55,28 @@ class Known:
             return self.member_id
         raise ValueError(text)
 
-    def learn(self, step: Step, request: Any, answer: Answer) -> None:
+    def record(self, step: Step, request: Any, response: CallResult) -> None:
         """Update the observed state from a response."""
-        if step.do in CHOOSING:
-            self.chose = self.chose or 0 in (
+        if step.do in LEASE_CHOOSING_CALLS:
+            self.has_chosen_lease = self.has_chosen_lease or 0 in (
                 getattr(request, "ID", 1),
                 getattr(getattr(request, "leader", request), "lease", 1),
             )
-        if isinstance(answer, Refused):
+        if isinstance(response, RpcFailed):
             return
-        header = getattr(answer, "header", None)
+        header = getattr(response, "header", None)
         if header is not None:
             self.now = max(self.now, header.revision)
         if step.do == "LeaseGrant" and request.ID == 0:
-            self.leases.append(answer.ID)
+            self.leases.append(response.ID)
         elif step.do == "Lock" and request.lease == 0:
-            self.leases.append(int(answer.key.rpartition(b"/")[2], 16))
+            self.leases.append(int(response.key.rpartition(b"/")[2], 16))
         elif step.do == "Authenticate":
-            self.tokens[request.name] = answer.token
+            self.tokens[request.name] = response.token
         elif step.do == "Campaign":
-            self.won.append(answer.leader)
+            self.won.append(response.leader)
             if request.lease == 0:
-                self.leases.append(answer.leader.lease)
+                self.leases.append(response.leader.lease)
 
 
 class Side:
@@ -89,7 +89,7 @@ class Side:
     def __init__(self, name: str, addresses: list[str], *, streams_ranges: bool) -> None:
         self.name = name
         self.streams_ranges = streams_ranges
-        self.known = Known()
+        self.observed = ObservedState()
         self.leader = 0
         self._channels = [
             grpc.insecure_channel(address, options=CHANNEL_OPTIONS) for address in addresses
@@ -102,20 +102,20 @@ class Side:
         for channel in self._channels:
             channel.close()
 
-    def begin(self, step: Step) -> Callable[[], Answer]:
+    def begin(self, step: Step) -> Callable[[], CallResult]:
         """Send a step's request, and return a one-shot function that waits for the response."""
         method = step.method
-        request = build(method.request, step.message, self.known.resolve)
-        data = step.request(self.known.resolve)
+        request = build_message(method.request, step.message, self.observed.resolve)
+        data = step.request(self.observed.resolve)
         collect = self._send(step, data)
 
-        def finish() -> Answer:
+        def finish() -> CallResult:
             try:
-                answer: Answer = method.response.FromString(collect())
+                response: CallResult = method.response.FromString(collect())
             except grpc.RpcError as error:
-                answer = _refusal(error)
-            self.known.learn(step, request, answer)
-            return answer
+                response = _refusal(error)
+            self.observed.record(step, request, response)
+            return response
 
         return finish
 
@@ -128,7 +128,7 @@ class Side:
             return lambda: _only(list(call))
         if step.do == "RangeStream":
             return self._send_range(channel, data, metadata)
-        timeout_s = WAITING_TIMEOUT_S if step.do in WAITING else TIMEOUT_S
+        timeout_s = BLOCKING_TIMEOUT_S if step.do in BLOCKING_CALLS else TIMEOUT_S
         path = step.method.path
         future = channel.unary_unary(path).future(data, timeout=timeout_s, metadata=metadata)
         return lambda: bytes(future.result())
@@ -142,8 +142,8 @@ class Side:
             future = channel.unary_unary(path).future(data, timeout=TIMEOUT_S, metadata=metadata)
 
             def whole() -> bytes:
-                answer = rpc.RangeResponse.FromString(future.result())
-                return rpc.RangeStreamResponse(range_response=answer).SerializeToString()
+                response = rpc.RangeResponse.FromString(future.result())
+                return rpc.RangeStreamResponse(range_response=response).SerializeToString()
 
             return whole
         stream = channel.unary_stream(METHODS["RangeStream"].path)
@@ -157,7 +157,7 @@ class Side:
         """Return the metadata of a step's call."""
         found = list(step.metadata.items())
         if step.user:
-            found.append(("token", self.known.tokens.get(step.user, NO_TOKEN)))
+            found.append(("token", self.observed.tokens.get(step.user, NO_TOKEN)))
         return found
 
     def call(self, method: str, request: Message, at: int = 0, token: str = "") -> Any:
@@ -169,14 +169,14 @@ class Side:
                 request.SerializeToString(), timeout=TIMEOUT_S, metadata=metadata
             )
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
         return about.response.FromString(data)
 
-    def look(self, token: str = "") -> None:
+    def refresh_leader(self, token: str = "") -> None:
         """Update the member ID and the index of the leader from Status calls."""
         told = [self.call("Status", rpc.StatusRequest(), at, token) for at in range(len(self))]
         ids = [status.header.member_id for status in told]
-        self.known.member_id = ids[0]
+        self.observed.member_id = ids[0]
         if told[0].leader in ids:
             self.leader = ids.index(told[0].leader)
 
@@ -186,15 +186,15 @@ class Side:
         return int(self.call("Range", request, at, token).header.revision)
 
 
-def _refusal(error: grpc.RpcError) -> Refused:
+def _refusal(error: grpc.RpcError) -> RpcFailed:
     """Translate a gRPC error, mapping all forms of a timeout to DEADLINE_EXCEEDED.
 
     A Go server may report the deadline before the client does. It may also report a cancellation,
     although no client cancels before its deadline.
     """
-    found = translated(error)
-    is_late = (found.code, found.text) == GO_TOO_LATE or found.code == "CANCELLED"
-    return Refused("DEADLINE_EXCEEDED", "") if is_late else found
+    found = to_rpc_failed(error)
+    is_late = (found.code, found.text) == GO_DEADLINE_ERROR or found.code == "CANCELLED"
+    return RpcFailed("DEADLINE_EXCEEDED", "") if is_late else found
 
 
 def _only(answers: list[bytes]) -> bytes:

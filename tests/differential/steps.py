@@ -17,7 +17,7 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from tests.differential.methods import METHODS, Method
+from tests.differential.methods import METHODS, RpcMethod
 
 Resolve = Callable[[str], Any]
 
@@ -44,10 +44,10 @@ class Step:
     stream: int = 0  # the watch stream to use
 
     @property
-    def method(self) -> Method:
+    def method(self) -> RpcMethod:
         return METHODS[self.do]
 
-    def plain(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the step as a JSON object, without fields that have their default."""
         empty = Step(self.do)
         names = ("message", "at", "user", "suffix", "metadata", "stream")
@@ -57,11 +57,11 @@ class Step:
 
     def request(self, resolve: Resolve) -> bytes:
         """Return the request's bytes for one server."""
-        message = build(self.method.request, self.message, resolve)
+        message = build_message(self.method.request, self.message, resolve)
         return message.SerializeToString() + bytes.fromhex(self.suffix)
 
     def __str__(self) -> str:
-        return json.dumps(self.plain(), ensure_ascii=True)
+        return json.dumps(self.to_json(), ensure_ascii=True)
 
 
 def read_steps(lines: Iterable[Mapping[str, Any]]) -> list[Step]:
@@ -69,7 +69,7 @@ def read_steps(lines: Iterable[Mapping[str, Any]]) -> list[Step]:
     return [Step(**line) for line in lines]
 
 
-def build(kind: type[Message], spec: Mapping[str, Any], resolve: Resolve) -> Any:
+def build_message(kind: type[Message], spec: Mapping[str, Any], resolve: Resolve) -> Any:
     """Return the message that ``spec`` describes."""
     message = kind()
     for name, value in spec.items():
@@ -77,35 +77,35 @@ def build(kind: type[Message], spec: Mapping[str, Any], resolve: Resolve) -> Any
     return message
 
 
-def _set(message: Message, about: FieldDescriptor, value: Any, resolve: Resolve) -> None:
+def _set(message: Message, descriptor: FieldDescriptor, value: Any, resolve: Resolve) -> None:
     repeated = isinstance(value, list)
-    if about.message_type is None:
-        found = [_scalar(about, one, resolve) for one in (value if repeated else [value])]
+    if descriptor.message_type is None:
+        found = [_scalar(descriptor, one, resolve) for one in (value if repeated else [value])]
         if repeated:
-            getattr(message, about.name).extend(found)
+            getattr(message, descriptor.name).extend(found)
         else:
-            setattr(message, about.name, found[0])
+            setattr(message, descriptor.name, found[0])
         return
-    kind = message_factory.GetMessageClass(about.message_type)
+    kind = message_factory.GetMessageClass(descriptor.message_type)
     for one in value if repeated else [value]:
-        built = resolve(one) if isinstance(one, str) else build(kind, one, resolve)
+        built = resolve(one) if isinstance(one, str) else build_message(kind, one, resolve)
         if repeated:
-            getattr(message, about.name).append(built)
+            getattr(message, descriptor.name).append(built)
         else:
-            part = getattr(message, about.name)
+            part = getattr(message, descriptor.name)
             part.SetInParent()
             part.CopyFrom(built)
 
 
-def _scalar(about: FieldDescriptor, value: Any, resolve: Resolve) -> Any:
+def _scalar(descriptor: FieldDescriptor, value: Any, resolve: Resolve) -> Any:
     if isinstance(value, dict):
         value = value["of"] * value["times"]
-    if about.type == FieldDescriptor.TYPE_BYTES:
+    if descriptor.type == FieldDescriptor.TYPE_BYTES:
         return value.encode("latin-1")
-    if about.cpp_type in INTEGERS and isinstance(value, str):
+    if descriptor.cpp_type in INTEGERS and isinstance(value, str):
         value = resolve(value)
-    if about.cpp_type == FieldDescriptor.CPPTYPE_UINT64:
+    if descriptor.cpp_type == FieldDescriptor.CPPTYPE_UINT64:
         return value % 2**64
-    if about.type == FieldDescriptor.TYPE_STRING and value.startswith("@"):
+    if descriptor.type == FieldDescriptor.TYPE_STRING and value.startswith("@"):
         return resolve(value)
     return value

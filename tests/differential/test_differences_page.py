@@ -12,11 +12,11 @@ def test_the_page_has_every_accepted_difference() -> None:
 
 
 def test_every_accepted_difference_has_a_sequence() -> None:
-    assert sorted(cases.accepted()) == sorted(one.name for one in ACCEPTED)
+    assert sorted(cases.load_accepted()) == sorted(one.name for one in ACCEPTED)
 
 
 def test_every_saved_step_round_trips() -> None:
-    kept = [steps for _, steps in cases.found()] + list(cases.accepted().values())
+    kept = [steps for _, steps in cases.load_findings()] + list(cases.load_accepted().values())
     for steps in kept:
         for step in steps:
-            assert type(step)(**step.plain()) == step
+            assert type(step)(**step.to_json()) == step

@@ -7,19 +7,19 @@ from typing import Any
 import pytest
 from hypothesis import strategies as st
 
-from tests.differential.pair import PASSED, Difference, Pair, Tally
-from tests.differential.search import Search
+from tests.differential.pair import TIMED_OUT_REVISIONS, ComparisonStats, Difference, ServerPair
+from tests.differential.search import DifferenceSearch
 from tests.differential.steps import Step
 
 PROMOTE = Step("MemberPromote")
 CAMPAIGN = Step("Campaign", {"name": "a"})
 
 
-class _Scripted(Pair):
+class _Scripted(ServerPair):
     """A fake pair that reports a difference ``times`` times, and none afterwards."""
 
     def __init__(self, theirs: str, times: int, places: Any = ()) -> None:
-        self.tally = Tally()
+        self.stats = ComparisonStats()
         self._places = places or (("code", "NOT_FOUND", theirs), ("text", "member not found", ""))
         self._times = times
 
@@ -28,14 +28,14 @@ class _Scripted(Pair):
         return Difference(0, steps[0], self._places, 1) if self._times >= 0 else None
 
 
-def _search(pair: Pair, step: Step = PROMOTE) -> Search:
-    return Search(pair, st.just([step]), lambda: pair, examples=1)
+def _search(pair: ServerPair, step: Step = PROMOTE) -> DifferenceSearch:
+    return DifferenceSearch(pair, st.just([step]), lambda: pair, examples=1)
 
 
 def test_a_single_etcd_timeout_is_counted_but_is_not_a_finding() -> None:
     pair = _Scripted("DEADLINE_EXCEEDED", times=1)
     assert _search(pair).round(1) is None
-    assert pair.tally.late == ["MemberPromote: code"]
+    assert pair.stats.timed_out == ["MemberPromote: code"]
 
 
 def test_a_repeated_etcd_timeout_is_a_finding() -> None:
@@ -50,11 +50,13 @@ def test_a_different_response_is_a_finding_even_if_it_does_not_recur() -> None:
     assert not found.repeats
 
 
-@pytest.mark.parametrize("place", [("code", "DEADLINE_EXCEEDED", None), (PASSED, 0, 2)])
+@pytest.mark.parametrize(
+    "place", [("code", "DEADLINE_EXCEEDED", None), (TIMED_OUT_REVISIONS, 0, 2)]
+)
 def test_a_single_campaign_timeout_is_not_a_finding(place: Any) -> None:
     pair = _Scripted("", times=1, places=(place,))
     assert _search(pair, CAMPAIGN).round(1) is None
-    assert pair.tally.late == [f"Campaign: {place[0]}"]
+    assert pair.stats.timed_out == [f"Campaign: {place[0]}"]
     assert _search(_Scripted("", times=10**6, places=(place,)), CAMPAIGN).round(1) is not None
 
 

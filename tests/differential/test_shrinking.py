@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from tests.differential.shrinking import MOST_RUNS, smallest
+from tests.differential.shrinking import MAX_RUNS, shrink_steps
 from tests.differential.steps import Step
 
 
@@ -27,9 +27,9 @@ def test_only_the_steps_that_matter_are_left(seed: int) -> None:
         asked = [number for number, step in enumerate(tried) if step.do == "Status"]
         return bool(raised and asked) and raised[0] < asked[-1]
 
-    assert smallest(steps, shows) == [Step("Alarm", {"alarm": 1}), Step("Status")]
-    assert runs <= MOST_RUNS
+    assert shrink_steps(steps, shows) == [Step("Alarm", {"alarm": 1}), Step("Status")]
+    assert runs <= MAX_RUNS
 
 
 def test_a_single_step_is_not_lost() -> None:
-    assert smallest([Step("Status")], lambda steps: bool(steps)) == [Step("Status")]
+    assert shrink_steps([Step("Status")], lambda steps: bool(steps)) == [Step("Status")]

@@ -16,15 +16,15 @@ from typing import Any
 import grpc
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.differential.answers import plain
+from tests.differential.answers import to_plain
 from tests.differential.side import Side
 from tests.differential.steps import Step
-from tests.kit.etcd_client import Refused, translated
+from tests.kit.etcd_client import RpcFailed, to_rpc_failed
 
 FENCE = b"~fence"
 FENCE_ID = 900_000  # watches the fence key from the start of the stream
 PROBE_ID = 900_001  # shows that watchers with a past start revision have caught up
-NOTHING_MORE_S = 5.0
+SETTLE_TIMEOUT_S = 5.0
 PROGRESS_ATTEMPTS = 20
 UNWATCHED = -3  # the ID for progress on a stream whose user may not even watch the fence
 PROGRESS_WAIT_S = 0.05
@@ -35,14 +35,14 @@ class WatchStreams:
 
     def __init__(self, side: Side) -> None:
         self._side = side
-        self._streams: dict[int, OneStream] = {}
+        self._streams: dict[int, RecordedWatchStream] = {}
 
-    def of(self, step: Step, token: str) -> OneStream:
+    def stream_for(self, step: Step, token: str) -> RecordedWatchStream:
         """Return a step's stream, opened on the step's member if it is new."""
         found = self._streams.get(step.stream)
         if found is None:
             metadata = self._side.metadata(step) or ([("token", token)] if token else [])
-            found = OneStream(self._side.channel(step.at), metadata)
+            found = RecordedWatchStream(self._side.channel(step.at), metadata)
             self._streams[step.stream] = found
             found.create(FENCE, FENCE_ID, 0)
             found.wait_open()
@@ -51,17 +51,17 @@ class WatchStreams:
     def __len__(self) -> int:
         return len(self._streams)
 
-    def ask_progress(self, step: Step, token: str) -> None:
+    def request_progress(self, step: Step, token: str) -> None:
         """Request progress until a response arrives.
 
         A server ignores the request while it is behind.
         """
-        stream = self.of(step, token)
-        request = step.request(self._side.known.resolve)
+        stream = self.stream_for(step, token)
+        request = step.request(self._side.observed.resolve)
         before = stream.progressed
         for _ in range(PROGRESS_ATTEMPTS):
             stream.send(request)
-            if waited(lambda: stream.progressed > before, PROGRESS_WAIT_S):
+            if wait_until(lambda: stream.progressed > before, PROGRESS_WAIT_S):
                 return
 
     def views(self) -> dict[int, Any]:
@@ -79,7 +79,7 @@ class WatchStreams:
         self._streams.clear()
 
 
-def waited(condition: Callable[[], bool], timeout_s: float = NOTHING_MORE_S) -> bool:
+def wait_until(condition: Callable[[], bool], timeout_s: float = SETTLE_TIMEOUT_S) -> bool:
     """Return whether ``condition`` became true within ``timeout_s``."""
     deadline = time.monotonic() + timeout_s
     while not condition():
@@ -89,19 +89,19 @@ def waited(condition: Callable[[], bool], timeout_s: float = NOTHING_MORE_S) -> 
     return True
 
 
-class OneStream:
+class RecordedWatchStream:
     """One watch stream, which its own thread reads until it is closed."""
 
     def __init__(self, channel: grpc.Channel, metadata: list[tuple[str, str]]) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
-        self._told: dict[int, list[Any]] = {}
+        self._responses: dict[int, list[Any]] = {}
         self._events: dict[int, list[Any]] = {}
         self._faults: list[str] = []
         self._last: dict[int, tuple[int, bool]] = {}
-        self._shown = 0
+        self._fence_revision = 0
         self._open = False  # the fence watcher has been created or denied
-        self._unseen = False  # the user may not watch the fence
+        self._is_fence_denied = False  # the user may not watch the fence
         self._probes = 0
         self.progressed = 0
         call = channel.stream_stream("/etcdserverpb.Watch/Watch")
@@ -123,19 +123,21 @@ class OneStream:
 
     def wait_open(self) -> bool:
         """Wait until the fence watcher has a response or the stream ends; False on timeout."""
-        return waited(lambda: self._open or -2 in self._told)
+        return wait_until(lambda: self._open or -2 in self._responses)
 
     def wait_for(self, revision: int) -> bool:
         """Wait until the fence at ``revision`` arrives or the stream ends; False on timeout."""
-        return self._unseen or waited(lambda: self._shown >= revision or -2 in self._told)
+        return self._is_fence_denied or wait_until(
+            lambda: self._fence_revision >= revision or -2 in self._responses
+        )
 
     def probe(self, start: int) -> bool:
         """Wait until watchers with a past start revision have caught up, or the stream ends."""
-        if self._unseen:
+        if self._is_fence_denied:
             return False
         before = self._probes
         self.create(FENCE, PROBE_ID, start)
-        served = waited(lambda: self._probes > before or -2 in self._told)
+        served = wait_until(lambda: self._probes > before or -2 in self._responses)
         cancel = rpc.WatchCancelRequest(watch_id=PROBE_ID)
         self.send(rpc.WatchRequest(cancel_request=cancel).SerializeToString())
         return served
@@ -143,48 +145,48 @@ class OneStream:
     def view(self) -> dict[str, Any]:
         """Return the responses and events by watch ID, and any protocol violations."""
         with self._lock:
-            told = {f"watch {number}": list(found) for number, found in self._told.items()}
+            told = {f"watch {number}": list(found) for number, found in self._responses.items()}
             events = {f"events {number}": list(found) for number, found in self._events.items()}
             return {**told, **events, "faults": list(self._faults)}
 
     def _read(self) -> None:
         try:
             for data in self._call:
-                self._take(rpc.WatchResponse.FromString(data))
+                self._record(rpc.WatchResponse.FromString(data))
         except grpc.RpcError as error:
-            ended = translated(error)
+            ended = to_rpc_failed(error)
             if ended.code != "CANCELLED":
                 self._end(ended)
 
-    def _end(self, ended: Refused) -> None:
+    def _end(self, ended: RpcFailed) -> None:
         with self._lock:
-            self._told[-2] = [{"ended": ended.code, "text": ended.text}]
+            self._responses[-2] = [{"ended": ended.code, "text": ended.text}]
 
-    def _take(self, response: rpc.WatchResponse) -> None:
+    def _record(self, response: rpc.WatchResponse) -> None:
         number = response.watch_id
         with self._lock:
             if not self._open and response.canceled:
-                self._open = self._unseen = True
+                self._open = self._is_fence_denied = True
                 return
             if number == FENCE_ID:
                 for event in response.events:
-                    self._shown = max(self._shown, event.kv.mod_revision)
+                    self._fence_revision = max(self._fence_revision, event.kv.mod_revision)
                 self._open = True
             elif number == PROBE_ID:
                 self._probes += bool(response.events or response.compact_revision)
             elif response.created or response.canceled:
-                self._told.setdefault(number, []).append(plain(response))
+                self._responses.setdefault(number, []).append(to_plain(response))
             elif number == -1:
                 self.progressed += 1
                 # Progress may have been requested several times, so keep only the last response.
-                self._told[UNWATCHED if self._unseen else -1] = [plain(response)]
+                self._responses[UNWATCHED if self._is_fence_denied else -1] = [to_plain(response)]
             if number not in (FENCE_ID, PROBE_ID):
-                self._take_events(number, response)
+                self._record_events(number, response)
 
-    def _take_events(self, number: int, response: rpc.WatchResponse) -> None:
+    def _record_events(self, number: int, response: rpc.WatchResponse) -> None:
         if not response.events:
             return
-        self._events.setdefault(number, []).extend(plain(event) for event in response.events)
+        self._events.setdefault(number, []).extend(to_plain(event) for event in response.events)
         first, last = response.events[0].kv.mod_revision, response.events[-1].kv.mod_revision
         before, fragment = self._last.get(number, (0, False))
         if first <= before and not (fragment and first == before):

@@ -58,28 +58,28 @@ USE_TZ = False
 """
 
 
-def fetched() -> Path:
+def django_tests_directory() -> Path:
     """Return the directory with the tests of the installed Django, and download it if needed."""
     version = django.get_version()
-    folder = cache() / f"django-{version}"
-    if not folder.exists():
+    directory = cache() / f"django-{version}"
+    if not directory.exists():
         with TemporaryDirectory() as place:
             command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps"]
             command += ["--no-binary=:all:", f"--dest={place}", f"django=={version}"]
             subprocess.run(command, check=True)
             (packed,) = Path(place).glob("*.tar.gz")
             with tarfile.open(packed) as archive:
-                archive.extractall(folder.parent, filter="data")
-    return folder / "tests"
+                archive.extractall(directory.parent, filter="data")
+    return directory / "tests"
 
 
 def main(arguments: list[str]) -> int:
     """Run the command line; return the exit code of Django's runner."""
     parser = argparse.ArgumentParser(prog="python -m tests.django", description=__doc__)
     parser.add_argument("--members", type=int, default=3)
-    told, rest = parser.parse_known_args(arguments)
-    tests = fetched()
-    with Cluster(size=told.members) as cluster, TemporaryDirectory() as place:
+    options, rest = parser.parse_known_args(arguments)
+    tests = django_tests_directory()
+    with Cluster(size=options.members) as cluster, TemporaryDirectory() as place:
         hosts = ",".join(cluster.start().endpoints)
         Path(place, "on_dqlite.py").write_text(SETTINGS.format(hosts=hosts))
         paths = os.pathsep.join([place, str(Path(__file__).resolve().parents[2]), *sys.path])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, Typist
+from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, PageRunner
 from tests.kit.machines import Machine, Machines
 from tests.kit.processes import eventually
 from tests.kit.requirements import require_module, requires
@@ -53,9 +53,9 @@ def test_a_site_keeps_working_when_the_leader_is_killed(tmp_path: Path) -> None:
     require_module("django")
     requires(*PAGE_REQUIREMENTS)
     with Machines(3, tmp_path) as machines, ThreadPoolExecutor(1) as thread:
-        typist = Typist(machines)
-        typist.found()
-        typist.follow(DOCS / "django.md")
+        typist = PageRunner(machines)
+        typist.start_cluster()
+        typist.run_page(DOCS / "django.md")
         first = machines.all[0]
         (first.folder / "visitor.py").write_text(VISITOR)
         visiting = thread.submit(first.run, "python visitor.py", 120.0)

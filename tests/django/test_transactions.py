@@ -146,7 +146,7 @@ def test_foreign_keys_cannot_be_switched_off_within_a_block(shop: Any) -> None:
 
 
 def test_test_databases_are_created_cloned_and_dropped(shop: Any) -> None:
-    creation, given = shop.creation, dict(shop.settings_dict)
+    creation, original = shop.creation, dict(shop.settings_dict)
     name = creation._create_test_db(verbosity=0, autoclobber=True)
     assert name == "test_shop"
     assert creation._create_test_db(verbosity=0, autoclobber=True) == name  # recreates it
@@ -166,7 +166,7 @@ def test_test_databases_are_created_cloned_and_dropped(shop: Any) -> None:
             creation._destroy_test_db(made, verbosity=0)
             assert not creation._exists(made)
     finally:
-        shop.settings_dict.update(given)
+        shop.settings_dict.update(original)
 
 
 def test_a_closed_connection_is_not_usable(shop: Any) -> None:
@@ -176,9 +176,9 @@ def test_a_closed_connection_is_not_usable(shop: Any) -> None:
 
 
 def test_the_query_log_shows_where_a_block_begins(shop: Any) -> None:
-    with CaptureQueriesContext(shop) as told, transaction.atomic():
+    with CaptureQueriesContext(shop) as logged, transaction.atomic():
         put(shop, "lamp")
-    assert [one["sql"] for one in told] == [
+    assert [one["sql"] for one in logged] == [
         "BEGIN",
         "INSERT INTO item VALUES ('lamp', 1)",
         "COMMIT",
@@ -187,8 +187,8 @@ def test_the_query_log_shows_where_a_block_begins(shop: Any) -> None:
 
 def test_the_query_log_formats_values_without_a_server(shop: Any) -> None:
     values = (None, 1, True, 2.5, "it's", b"\x01")
-    told = shop.ops.last_executed_query(None, "VALUES (%s, %s, %s, %s, %s, %s)", values)
-    assert told == "VALUES (NULL, 1, 1, 2.5, 'it''s', X'01')"
+    logged = shop.ops.last_executed_query(None, "VALUES (%s, %s, %s, %s, %s, %s)", values)
+    assert logged == "VALUES (NULL, 1, 1, 2.5, 'it''s', X'01')"
 
 
 def test_batches_fit_into_a_request(shop: Any) -> None:
@@ -206,12 +206,15 @@ def test_batches_fit_into_a_request(shop: Any) -> None:
 
 
 def test_an_unknown_transaction_mode_is_refused(shop: Any) -> None:
-    given, shop.settings_dict["OPTIONS"] = shop.settings_dict["OPTIONS"], {"transaction_mode": "x"}
+    original, shop.settings_dict["OPTIONS"] = (
+        shop.settings_dict["OPTIONS"],
+        {"transaction_mode": "x"},
+    )
     try:
         with pytest.raises(ImproperlyConfigured, match="one of DEFERRED, EXCLUSIVE, IMMEDIATE"):
             shop.get_connection_params()
     finally:
-        shop.settings_dict["OPTIONS"] = given
+        shop.settings_dict["OPTIONS"] = original
 
 
 @pytest.mark.parametrize(
@@ -229,9 +232,9 @@ def test_hosts_with_and_without_ports(host: str, port: Any, expected: str) -> No
 
 def test_dbshell_passes_all_settings_and_keeps_the_password_off_the_command_line() -> None:
     options = {"cafile": "ca.pem"}
-    given = {"HOST": "a,b", "PORT": "", "NAME": "shop", "USER": "ann", "PASSWORD": "secret"}
+    original = {"HOST": "a,b", "PORT": "", "NAME": "shop", "USER": "ann", "PASSWORD": "secret"}
     command, environment = DatabaseClient.settings_to_cmd_args_env(
-        given | {"OPTIONS": options}, ["-c", "SELECT 1"]
+        original | {"OPTIONS": options}, ["-c", "SELECT 1"]
     )
     servers = ["--endpoints", "https://a:2379,https://b:2379", "--cacert", "ca.pem"]
     assert command == ["dqlite-py", "sql", *servers, "shop", "-c", "SELECT 1"]

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.docs.pages import Typist, member_command
+from tests.docs.pages import PageRunner, member_command
 from tests.kit.machines import Machine, Machines
 from tests.kit.processes import eventually
 from tests.kit.toolchains import conda_programs
@@ -82,9 +82,9 @@ class ControlPlane:
         self._machine.serve(SCRIPT.format(programs=self._folder, apiserver=apiserver.strip()))
         self._machine.wait_for(READY, 120.0)
         account = "/api/v1/namespaces/default/serviceaccounts/default"
-        eventually(lambda: '"uid"' in self.ask(account), "the default service account", 60.0)
+        eventually(lambda: '"uid"' in self.request(account), "the default service account", 60.0)
 
-    def ask(self, path: str, body: Any = None) -> str:
+    def request(self, path: str, body: Any = None) -> str:
         """Send a request to the API server, with ``body`` if given, and return the response."""
         options = "-H 'Authorization: Bearer secret' -H 'Content-Type: application/json'"
         if body is not None:
@@ -98,13 +98,13 @@ class ControlPlane:
         status = {"capacity": room, "allocatable": room}
         for number in range(nodes):
             node = {"metadata": {"name": f"node{number}"}, "status": status}
-            assert '"uid"' in self.ask("/api/v1/nodes", node)
+            assert '"uid"' in self.request("/api/v1/nodes", node)
         labels = {"app": "web"}
         containers = [{"name": "web", "image": "web"}]
         template = {"metadata": {"labels": labels}, "spec": {"containers": containers}}
         spec = {"replicas": pods, "selector": {"matchLabels": labels}, "template": template}
         web = {"metadata": {"name": "web"}, "spec": spec}
-        assert '"uid"' in self.ask("/apis/apps/v1/namespaces/default/deployments", web)
+        assert '"uid"' in self.request("/apis/apps/v1/namespaces/default/deployments", web)
 
     def scale(self, pods: int) -> None:
         """Scale the Deployment, retrying until the API server accepts the change."""
@@ -117,12 +117,12 @@ class ControlPlane:
             lambda: f'"replicas": {pods}' in self._machine.run(command).stdout, "another size", 60.0
         )
 
-    def running(self) -> int:
+    def scheduled_pod_count(self) -> int:
         """Return how many pods of the Deployment are scheduled and not terminating.
 
         Terminating pods never disappear, because their nodes have no kubelet.
         """
-        pods = json.loads(self.ask("/api/v1/namespaces/default/pods")).get("items", ())
+        pods = json.loads(self.request("/api/v1/namespaces/default/pods")).get("items", ())
         return sum(
             "nodeName" in pod["spec"] and "deletionTimestamp" not in pod["metadata"] for pod in pods
         )
@@ -137,30 +137,30 @@ def main() -> None:
     given = parser.parse_args()
     folder = programs(build=True)
     with tempfile.TemporaryDirectory() as scratch, Machines(4, Path(scratch)) as machines:
-        Typist(machines).found()
+        PageRunner(machines).start_cluster()
         plane = ControlPlane(machines.all[3], folder)
         # With this variable, the API server exits if a cache differs from the store.
         plane.start(f"env KUBE_WATCHCACHE_CONSISTENCY_CHECKER=true kube-apiserver {STORE}")
         began_s = time.monotonic()
         plane.deploy(given.pods, given.nodes)
-        eventually(lambda: plane.running() == given.pods, "pods on nodes", TIMEOUT_S)
+        eventually(lambda: plane.scheduled_pod_count() == given.pods, "pods on nodes", TIMEOUT_S)
         print(f"{given.pods} pods on {given.nodes} nodes in {time.monotonic() - began_s:.0f} s")
         print(machines.all[0].run("dqlite-py status --cluster").stdout)
         print("memory in kB, processor time, program")
-        for process in plane_and_members(scratch):
+        for process in describe_processes(scratch):
             print(process)
         for number in range(given.kills):
-            print(change_while_one_is_down(plane, machines, number))
+            print(scale_with_one_member_down(plane, machines, number))
 
 
-def change_while_one_is_down(plane: ControlPlane, machines: Machines, number: int) -> str:
+def scale_with_one_member_down(plane: ControlPlane, machines: Machines, number: int) -> str:
     """Kill a member, scale the Deployment and restart the member. Return a line of timings."""
     victim, pods = number % 3, 50 + number * 37 % 100
     machines.all[victim].die()
     began_s = time.monotonic()
     plane.scale(pods)
     taken_s = time.monotonic()
-    eventually(lambda: plane.running() == pods, f"{pods} pods", TIMEOUT_S)
+    eventually(lambda: plane.scheduled_pod_count() == pods, f"{pods} pods", TIMEOUT_S)
     done_s = time.monotonic()
     machines.all[victim].serve(member_command(victim + 1))
     machines.all[victim].wait_for()
@@ -170,7 +170,7 @@ def change_while_one_is_down(plane: ControlPlane, machines: Machines, number: in
     )
 
 
-def plane_and_members(scratch: str) -> list[str]:
+def describe_processes(scratch: str) -> list[str]:
     """Return a line for each process whose working directory is in ``scratch``."""
     lines = subprocess.run(
         ["ps", "-eo", "pid=,rss=,time=,args="], capture_output=True, text=True, check=True

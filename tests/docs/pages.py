@@ -39,17 +39,17 @@ PAGE_REQUIREMENTS = (
     NETWORK_NAMESPACES,
 )
 # How a block is run, by its language.
-RUN = {
+RUNNER_BY_LANGUAGE = {
     "sh": "set -euo pipefail\n{text}",
     "python": "python - <<'END OF PROGRAM'\n{text}END OF PROGRAM\n",
 }
 
 
 @dataclass(frozen=True)
-class Block:
+class CodeBlock:
     """One fenced code block of a page."""
 
-    place: str
+    location: str
     language: str
     words: tuple[str, ...]
     text: str
@@ -67,62 +67,62 @@ class Block:
         several = len(self.machines) > 1
         return OWN_NAME.sub(rf"\g<1>n{number}", self.text) if several else self.text
 
-    def named(self, name: str) -> str:
+    def option_value(self, name: str) -> str:
         """Return VALUE of the word ``NAME=VALUE``; empty if there is none."""
         return next(
             (word[len(name) + 1 :] for word in self.words if word.startswith(f"{name}=")), ""
         )
 
 
-def blocks(page: Path) -> list[Block]:
+def code_blocks(page: Path) -> list[CodeBlock]:
     """Return the code blocks of a page, in order."""
     text = page.read_text()
     found = []
     for fence in FENCE.finditer(text):
         language, *words = fence[1].split() or [""]
         line = text.count("\n", 0, fence.start()) + 1
-        found.append(Block(f"{page.name}, line {line}", language, tuple(words), fence[2]))
+        found.append(CodeBlock(f"{page.name}, line {line}", language, tuple(words), fence[2]))
     return found
 
 
 def member_command(number: int) -> str:
     """Return the command with which start.md starts the server with this number."""
-    start = next(block for block in blocks(DOCS / "start.md") if len(block.machines) == 3)
+    start = next(block for block in code_blocks(DOCS / "start.md") if len(block.machines) == 3)
     return start.text_for(number)
 
 
 @dataclass
-class Typist:
+class PageRunner:
     """Runs the code blocks of pages as a reader would type them."""
 
     machines: Machines
-    has_time: bool = False  # whether ``long`` blocks run
+    runs_long_blocks: bool = False  # whether ``long`` blocks run
     starting: list[tuple[Machine, bytes]] = field(default_factory=list)
     printed: str = ""
-    passed_over: bool = False  # the last block was skipped, so its output block is too
+    skipped_last_block: bool = False  # the last block was skipped, so its output block is too
 
-    def found(self) -> None:
+    def start_cluster(self) -> None:
         """Start the three servers of start.md, which most pages assume."""
         for number, machine in enumerate(self.machines.all[:3], 1):
             machine.serve(member_command(number))
             self.starting.append((machine, READY_TEXT))
         self._ready()
 
-    def follow(self, page: Path) -> None:
+    def run_page(self, page: Path) -> None:
         """Run every block. Raises an AssertionError that names the first block that fails."""
-        for block in blocks(page):
+        for block in code_blocks(page):
             if "unrun" not in block.words:
-                self.type(block)
+                self.run_block(block)
         self._ready()
 
-    def type(self, block: Block) -> None:
+    def run_block(self, block: CodeBlock) -> None:
         """Run one block on its machines."""
         if "output" in block.words:
-            if self.passed_over:
+            if self.skipped_last_block:
                 return
             parts = map(re.escape, block.text.split("..."))
             if not re.fullmatch(".*?".join(parts), self.printed, re.DOTALL):
-                raise AssertionError(f"{block.place}: printed was\n{self.printed}")
+                raise AssertionError(f"{block.location}: printed was\n{self.printed}")
             return
         if "alone" in block.words:
             for machine in self.machines.all[1:]:
@@ -130,31 +130,31 @@ class Typist:
         for number in block.machines:
             self._run(block, self.machines.all[number - 1], block.text_for(number))
 
-    def _run(self, block: Block, machine: Machine, text: str) -> None:
+    def _run(self, block: CodeBlock, machine: Machine, text: str) -> None:
         if "new-disk" in block.words:
             machine.lose_disk()
-        if file := block.named("file"):
+        if file := block.option_value("file"):
             (machine.folder / file).write_text(text)
         elif "server" in block.words:
             if any(machine is one for one, _ in self.starting):
                 self._ready()
             machine.die()
             machine.serve(text)
-            self.starting.append((machine, block.named("until").encode() or READY_TEXT))
-        elif block.language in RUN:
-            self.passed_over = not self._can_run(block)
-            if self.passed_over:
+            self.starting.append((machine, block.option_value("until").encode() or READY_TEXT))
+        elif block.language in RUNNER_BY_LANGUAGE:
+            self.skipped_last_block = not self._can_run(block)
+            if self.skipped_last_block:
                 return
             self._ready()
-            done = machine.run(RUN[block.language].format(text=text))
+            done = machine.run(RUNNER_BY_LANGUAGE[block.language].format(text=text))
             self.printed = done.stdout
             if (done.returncode != 0) != ("fails" in block.words):
-                raise AssertionError(f"{block.place}: {done}")
+                raise AssertionError(f"{block.location}: {done}")
 
-    def _can_run(self, block: Block) -> bool:
-        needed = block.named("needs")
+    def _can_run(self, block: CodeBlock) -> bool:
+        needed = block.option_value("needs")
         is_there = not needed or shutil.which(needed) is not None
-        return is_there and (self.has_time or "long" not in block.words)
+        return is_there and (self.runs_long_blocks or "long" not in block.words)
 
     def _ready(self) -> None:
         for machine, text in self.starting:

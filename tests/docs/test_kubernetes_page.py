@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from tests.docs.control_plane import ControlPlane, programs
-from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, Block, Typist, blocks
+from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, CodeBlock, PageRunner, code_blocks
 from tests.kit.machines import Machines
 from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import requires
@@ -33,16 +33,18 @@ def folder(request: pytest.FixtureRequest) -> Path:
     return programs(build=request.config.getoption("--long"))
 
 
-def block(words: str) -> Block:
+def block(words: str) -> CodeBlock:
     """Return the block of the page with these words in it."""
-    (found,) = (one for one in blocks(DOCS / "kubernetes.md") if words in one.text)
+    (found,) = (one for one in code_blocks(DOCS / "kubernetes.md") if words in one.text)
     return found
 
 
-def certify(machines: Machines) -> None:
+def create_certificates(machines: Machines) -> None:
     """Create the certificates of certificates.md, and copy each machine's files to it."""
     first = machines.all[0]
-    make = next(one for one in blocks(DOCS / "certificates.md") if "openssl req -x509" in one.text)
+    make = next(
+        one for one in code_blocks(DOCS / "certificates.md") if "openssl req -x509" in one.text
+    )
     assert first.run(make.text).returncode == 0
     for number, machine in enumerate(machines.all, 1):
         for file in [*first.folder.glob("c*.*"), *first.folder.glob(f"10.0.0.{number}/*")]:
@@ -50,7 +52,7 @@ def certify(machines: Machines) -> None:
                 shutil.copy(file, machine.folder)
 
 
-def take_manifests(plane: ControlPlane) -> None:
+def validate_manifests(plane: ControlPlane) -> None:
     """Have the API server validate this project's manifests in a dry run."""
     for name in ("statefulset.yaml", "static-pod.yaml"):
         for one in yaml.safe_load_all((REPOSITORY / "deploy" / name).read_text()):
@@ -58,7 +60,7 @@ def take_manifests(plane: ControlPlane) -> None:
             space = one["metadata"].get("namespace", "default")
             plural = f"{one['kind'].lower()}s"
             path = f"/{group}/namespaces/{space}/{plural}?dryRun=All&fieldValidation=Strict"
-            answer = plane.ask(f"'{path}'", one)
+            answer = plane.request(f"'{path}'", one)
             assert '"uid"' in answer, f"{name}: {answer}"
 
 
@@ -66,15 +68,15 @@ def take_manifests(plane: ControlPlane) -> None:
 def test_a_control_plane_runs_on_the_cluster(folder: Path, tmp_path: Path) -> None:
     requires(*PAGE_REQUIREMENTS)
     with Machines(4, tmp_path) as machines:
-        certify(machines)
-        typist = Typist(machines)
-        typist.type(block("dqlite-py server"))
+        create_certificates(machines)
+        typist = PageRunner(machines)
+        typist.run_block(block("dqlite-py server"))
         plane = ControlPlane(machines.all[3], folder)
         plane.start(block("kube-apiserver \\").text.strip() + JSON)
         plane.deploy(PODS, nodes=2)
-        eventually(lambda: plane.running() == PODS, "pods on nodes", 60.0)
-        take_manifests(plane)
-        typist.type(block("FROM kv"))
+        eventually(lambda: plane.scheduled_pod_count() == PODS, "pods on nodes", 60.0)
+        validate_manifests(plane)
+        typist.run_block(block("FROM kv"))
         counted = [
             int(count) for count in re.findall(r"^node\d +(\d+)", typist.printed, re.MULTILINE)
         ]
@@ -86,7 +88,7 @@ def test_a_control_plane_runs_on_the_cluster(folder: Path, tmp_path: Path) -> No
         plane.start(
             " ".join(["kube-apiserver", *(f"{K3S[name]}={value}" for name, value in pairs)])
         )
-        assert plane.running() == PODS
+        assert plane.scheduled_pod_count() == PODS
 
 
 def test_kubeadm_accepts_the_configuration(folder: Path, tmp_path: Path) -> None:

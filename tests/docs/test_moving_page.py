@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, Typist, blocks
+from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, PageRunner, code_blocks
 from tests.kit.machines import Machines
 from tests.kit.products import etcd_binary
 from tests.kit.requirements import ETCD, requires
-from tests.transfer.kine_writer import KineWriter, listed
+from tests.transfer.kine_writer import KineWriter, list_at_revision
 
 ROWS = 2000
 
@@ -23,19 +23,23 @@ def test_everything_moves_as_the_page_says(tmp_path: Path) -> None:
     with Machines(4, tmp_path) as machines:
         first, *_, last = machines.all
         with closing(KineWriter(first.folder / "state.db", seed=3)) as writer:
-            writer.play(ROWS)
-            live = sum(row[0].startswith("/registry/") for row in listed(writer.connection, ROWS))
+            writer.write_random_rows(ROWS)
+            live = sum(
+                row[0].startswith("/registry/") for row in list_at_revision(writer.connection, ROWS)
+            )
         last.serve(
             f"{etcd_binary('etcd')} --listen-client-urls http://0.0.0.0:2379 "
             "--advertise-client-urls http://10.0.0.4:2379"
         )
         last.wait_for()
-        typist = Typist(machines)
-        typist.follow(DOCS / "moving.md")
+        typist = PageRunner(machines)
+        typist.run_page(DOCS / "moving.md")
         asked = "etcdctl --endpoints 10.0.0.2:2379 get /registry/ --prefix --count-only -w fields"
         done = machines.all[1].run(asked)
         assert f'"Count" : {live}' in done.stdout, done
         # The package's etcdutl wrapper on the path does not start, but its binary does.
-        (restore,) = (one for one in blocks(DOCS / "moving.md") if one.text.startswith("etcdutl"))
+        (restore,) = (
+            one for one in code_blocks(DOCS / "moving.md") if one.text.startswith("etcdutl")
+        )
         done = machines.all[0].run(restore.text.replace("etcdutl", etcd_binary("etcdutl"), 1))
         assert done.returncode == 0, done

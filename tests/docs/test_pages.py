@@ -9,7 +9,14 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.config.sources import flag_names
-from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, RUN, Block, Typist, blocks
+from tests.docs.pages import (
+    DOCS,
+    PAGE_REQUIREMENTS,
+    RUNNER_BY_LANGUAGE,
+    CodeBlock,
+    PageRunner,
+    code_blocks,
+)
 from tests.kit.machines import Machines
 from tests.kit.processes import REPOSITORY
 from tests.kit.requirements import require_program, requires
@@ -17,7 +24,7 @@ from tests.kit.requirements import require_program, requires
 MACHINES = 4
 DEBIAN_PACKAGES = {"age-keygen": "age", "go": "golang", "java": "default-jdk", "node": "nodejs"}
 # Pages that have their own test module, because their commands need special setup.
-ELSEWHERE = {
+PAGES_WITH_OWN_TESTS = {
     "certificates.md",
     "django.md",
     "k3s.md",
@@ -29,53 +36,54 @@ ELSEWHERE = {
 PAGES = [
     page
     for page in sorted(DOCS.glob("*.md"))
-    if page.name not in ELSEWHERE and any(block.language in RUN for block in blocks(page))
+    if page.name not in PAGES_WITH_OWN_TESTS
+    and any(block.language in RUNNER_BY_LANGUAGE for block in code_blocks(page))
 ]
 
 
 def starts_or_ends_servers(page: Path) -> bool:
-    return any({"server", "alone"} & {*block.words} for block in blocks(page))
+    return any({"server", "alone"} & {*block.words} for block in code_blocks(page))
 
 
-ALONE = [page for page in PAGES if starts_or_ends_servers(page)]
+ISOLATED_PAGES = [page for page in PAGES if starts_or_ends_servers(page)]
 
 
 @pytest.fixture
-def typist(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Typist]:
+def typist(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[PageRunner]:
     requires(*PAGE_REQUIREMENTS)
     with Machines(MACHINES, tmp_path) as machines:
-        yield Typist(machines, has_time=bool(request.config.getoption("--long")))
+        yield PageRunner(machines, runs_long_blocks=bool(request.config.getoption("--long")))
 
 
 @pytest.mark.process
-def test_pages_about_a_running_cluster_do_what_they_say(typist: Typist) -> None:
-    typist.found()
+def test_pages_about_a_running_cluster_do_what_they_say(typist: PageRunner) -> None:
+    typist.start_cluster()
     for page in PAGES:
-        if page not in ALONE:
-            typist.follow(page)
+        if page not in ISOLATED_PAGES:
+            typist.run_page(page)
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("page", ALONE, ids=lambda page: page.name)
-def test_a_page_that_starts_servers_does_what_it_says(typist: Typist, page: Path) -> None:
-    first = next(block for block in blocks(page) if {"server", "alone"} & {*block.words})
+@pytest.mark.parametrize("page", ISOLATED_PAGES, ids=lambda page: page.name)
+def test_a_page_that_starts_servers_does_what_it_says(typist: PageRunner, page: Path) -> None:
+    first = next(block for block in code_blocks(page) if {"server", "alone"} & {*block.words})
     if 1 not in first.machines or "alone" in first.words:
-        typist.found()
-    typist.follow(page)
+        typist.start_cluster()
+    typist.run_page(page)
 
 
 @pytest.mark.parametrize(
     "block",
     [
-        pytest.param(block, id=block.place, marks=[pytest.mark.long] * ("long" in block.words))
+        pytest.param(block, id=block.location, marks=[pytest.mark.long] * ("long" in block.words))
         for page in sorted(DOCS.glob("*.md"))
-        for block in blocks(page)
-        if block.named("needs")
+        for block in code_blocks(page)
+        if block.option_value("needs")
     ],
 )
-def test_an_optional_block_has_its_program(block: Block) -> None:
+def test_an_optional_block_has_its_program(block: CodeBlock) -> None:
     """The tests above leave out a block whose program is missing; this one reports the skip."""
-    name = block.named("needs")
+    name = block.option_value("needs")
     require_program(name, DEBIAN_PACKAGES.get(name, name))
 
 

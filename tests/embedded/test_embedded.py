@@ -84,10 +84,10 @@ def test_direct_reads_are_traced_and_validated_like_other_reads(
     alone: dqlite_py.Node,
 ) -> None:
     with closing(alone.connect("app", create=True)) as connection:
-        told: list[str] = []
-        connection.set_trace_callback(told.append)
+        recorded: list[str] = []
+        connection.set_trace_callback(recorded.append)
         connection.execute("SELECT 1")
-        assert told == ["SELECT 1"]
+        assert recorded == ["SELECT 1"]
         with pytest.raises(sqlite3.ProgrammingError):
             connection.execute("SELECT ?", 5)  # type: ignore[arg-type]
 
@@ -96,8 +96,8 @@ def test_connections_take_the_arguments_of_sqlite3(alone: dqlite_py.Node) -> Non
     class Own(dqlite_py.Connection):
         pass
 
-    told = {"create": True, "detect_types": dqlite_py.PARSE_DECLTYPES, "timeout": 10}
-    with alone.connect("app", factory=Own, foreign_keys=True, **told) as connection:
+    recorded = {"create": True, "detect_types": dqlite_py.PARSE_DECLTYPES, "timeout": 10}
+    with alone.connect("app", factory=Own, foreign_keys=True, **recorded) as connection:
         assert isinstance(connection, Own)
         connection.execute("CREATE TABLE t (day DATE)")
         connection.execute("INSERT INTO t VALUES (?)", (date(2026, 6, 1),))
@@ -188,7 +188,7 @@ def test_three_nodes_in_one_process_keep_serving_while_their_leader_is_stopped(
     connections = [one.connect("app", create=True, autocommit=True) for one in nodes]
     connections[0].execute("CREATE TABLE t (a INTEGER PRIMARY KEY)")
     half, over = threading.Event(), threading.Event()
-    told: list[int] = []
+    recorded: list[int] = []
     seen: list[int] = []
 
     def write() -> None:
@@ -197,7 +197,7 @@ def test_three_nodes_in_one_process_keep_serving_while_their_leader_is_stopped(
             number += 1
             connections[1].execute("INSERT INTO t VALUES (?)", (number,))
             seen.append(connections[2].execute("SELECT max(a) FROM t").fetchone()[0])
-            told.append(number)
+            recorded.append(number)
             if number == 50:
                 half.set()
 
@@ -205,17 +205,17 @@ def test_three_nodes_in_one_process_keep_serving_while_their_leader_is_stopped(
     writing.start()
     assert half.wait(60.0)
     first.stop()  # it bootstrapped the cluster and is the leader
-    reached = len(told)
-    eventually(lambda: len(told) > reached + 50, "writes go on", 60.0)
+    reached = len(recorded)
+    eventually(lambda: len(recorded) > reached + 50, "writes go on", 60.0)
     first.start()
-    reached = len(told)
-    eventually(lambda: len(told) > reached + 20, "and on", 60.0)
+    reached = len(recorded)
+    eventually(lambda: len(recorded) > reached + 20, "and on", 60.0)
     over.set()
     writing.join(60.0)
-    assert seen == told, "what is acknowledged by one is seen by the others"
+    assert seen == recorded, "what is acknowledged by one is seen by the others"
     assert first.ready(60.0)
     again = first.connect("app")
-    assert [row[0] for row in again.execute("SELECT a FROM t ORDER BY a")] == told
+    assert [row[0] for row in again.execute("SELECT a FROM t ORDER BY a")] == recorded
     with pytest.raises(dqlite_py.OperationalError, match="stopped"):
         connections[0].execute("SELECT 1")  # opened before the restart
     for one in nodes:
@@ -274,10 +274,10 @@ def test_start_errors_are_raised_to_the_caller(
 
 @pytest.mark.parametrize("has_callback", [False, True])
 def test_a_failure_is_reported_to_the_application(tmp_path: Path, has_callback: bool) -> None:
-    told: list[BaseException] = []
+    recorded: list[BaseException] = []
 
     def failed(error: BaseException) -> None:
-        told.append(error)
+        recorded.append(error)
         one.stop()  # allowed in the callback, but not required
 
     one = node(tmp_path, failed=failed if has_callback else None).start()
@@ -292,7 +292,7 @@ def test_a_failure_is_reported_to_the_application(tmp_path: Path, has_callback: 
     with pytest.raises(dqlite_py.OperationalError):
         connection.execute("SELECT 1")
     if has_callback:
-        assert told == [error]
+        assert recorded == [error]
     else:
         with pytest.raises(DiskFailed):
             one.connect("app")
@@ -320,8 +320,8 @@ def test_a_node_changes_no_process_settings_and_exits_without_stop(tmp_path: Pat
     found = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60.0
     )
-    told = [line for line in found.stderr.splitlines() if "took long" not in line]
-    assert (found.returncode, found.stdout, told) == (0, "", [])
+    recorded = [line for line in found.stderr.splitlines() if "took long" not in line]
+    assert (found.returncode, found.stdout, recorded) == (0, "", [])
 
 
 def test_log_lines_show_their_fields_with_any_logging_configuration(tmp_path: Path) -> None:

@@ -23,10 +23,10 @@ from dqlite_py.embedded.thread import MemberThread
 from dqlite_py.embedded.transport import AsyncInProcessTransport
 from dqlite_py.pb import sql_pb2
 
-PIECES = 6
+CHUNKS = 6
 
 
-class Member:
+class FakeMemberThread:
     """A stand-in for ``MemberThread``: an event loop in another thread, and two routes."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class Member:
             await send(sql_pb2.TransactResponse(result=result, open=True))
 
     async def _query(self, _request: Any, send: SendResponse, _call: CallContext) -> None:
-        for number in range(PIECES):
+        for number in range(CHUNKS):
             row = sql_pb2.Row(values=[sql_pb2.Value(integer=number)])
             await send(sql_pb2.QueryResponse(rows=[row]))
 
@@ -59,7 +59,7 @@ class Member:
         self._loop.close()
 
 
-async def give_up(work: Coroutine[Any, Any, Any]) -> None:
+async def cancel_after_response(work: Coroutine[Any, Any, Any]) -> None:
     """Cancel ``work`` after the member has responded, but before this loop has noticed."""
     task = asyncio.ensure_future(work)
     await asyncio.sleep(0)
@@ -70,7 +70,7 @@ async def give_up(work: Coroutine[Any, Any, Any]) -> None:
 
 
 def play(scene: Any) -> None:
-    member = Member()
+    member = FakeMemberThread()
     try:
         asyncio.run(scene(AsyncInProcessTransport(cast("MemberThread", member))))
     finally:
@@ -78,8 +78,8 @@ def play(scene: Any) -> None:
 
 
 def test_no_statement_gets_the_response_of_an_earlier_cancelled_one() -> None:
-    async def scene(wire: AsyncInProcessTransport) -> None:
-        stream: CallStream = await wire.open_bidi_stream(TRANSACT_RPC, (), ())
+    async def scene(transport: AsyncInProcessTransport) -> None:
+        stream: CallStream = await transport.open_bidi_stream(TRANSACT_RPC, (), ())
         transaction = ClientTransaction(
             cast("Any", None), sql_pb2.TransactRequest.Begin(), stream, 0
         )
@@ -91,7 +91,7 @@ def test_no_statement_gets_the_response_of_an_earlier_cancelled_one() -> None:
 
         first = await execute("first")
         assert first.columns[0].name == "first"
-        await give_up(execute("second"))
+        await cancel_after_response(execute("second"))
         with pytest.raises(TransactionLost):
             await execute("third")
 
@@ -99,12 +99,12 @@ def test_no_statement_gets_the_response_of_an_earlier_cancelled_one() -> None:
 
 
 def test_a_fetch_after_a_cancelled_one_fails_instead_of_skipping_rows() -> None:
-    async def scene(wire: AsyncInProcessTransport) -> None:
+    async def scene(transport: AsyncInProcessTransport) -> None:
         rows = ResultSet(
-            stream=await wire.open_server_stream(QUERY_RPC, sql_pb2.QueryRequest(), ())
+            stream=await transport.open_server_stream(QUERY_RPC, sql_pb2.QueryRequest(), ())
         )
         assert await rows.fetch(1) == [(0,)]
-        await give_up(rows.fetch(1))
+        await cancel_after_response(rows.fetch(1))
         with pytest.raises(OperationalError, match="broke off"):
             await rows.fetch()
 

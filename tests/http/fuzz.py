@@ -20,19 +20,19 @@ from collections.abc import Callable
 from random import Random
 
 from tests.http.fuzz_client import client
-from tests.http.fuzz_frames import FrameMaker, mutated, split
-from tests.http.fuzz_owner import Owner, random_limits
+from tests.http.fuzz_frames import FrameGenerator, mutated, split
+from tests.http.fuzz_owner import FuzzServer, random_limits
 from tests.kit import raw_h2 as h2
 
 HANG_S = 120.0
-MOST_FINDINGS = 20
+MAX_FINDINGS = 20
 HUGE = 1 << 28
 
 
 def octets(draw: Random) -> int:
     """Feed random bytes or a mutated conversation; return the number of steps."""
-    owner = Owner(draw, random_limits(draw), faulty=draw.random() < 0.5)
-    maker = FrameMaker(draw, 0.0)
+    owner = FuzzServer(draw, random_limits(draw), faulty=draw.random() < 0.5)
+    maker = FrameGenerator(draw, 0.0)
     data = maker.begin()
     kind = draw.randrange(4)
     if kind == 0:
@@ -50,8 +50,8 @@ def octets(draw: Random) -> int:
 
 def frames(draw: Random) -> int:
     """Feed a sequence of frames, some of them invalid; return the number of steps."""
-    owner = Owner(draw, random_limits(draw), faulty=draw.random() < 0.5)
-    maker = FrameMaker(draw, draw.choice((0.0, 0.01, 0.05, 0.3)))
+    owner = FuzzServer(draw, random_limits(draw), faulty=draw.random() < 0.5)
+    maker = FrameGenerator(draw, draw.choice((0.0, 0.01, 0.05, 0.3)))
     steps = draw.choice((20, 100, 300))
     owner.step(maker.begin())
     for _ in range(steps):
@@ -70,7 +70,7 @@ def frames(draw: Random) -> int:
 KINDS: dict[str, Callable[[Random], int]] = {"octets": octets, "frames": frames, "client": client}
 
 
-def _end(owner: Owner, *, whole: bool) -> None:
+def _end(owner: FuzzServer, *, whole: bool) -> None:
     """Respond on all open streams, open all windows, and check that every response is sent."""
     if owner.end is None and not owner.connection.incomplete_since_s and whole:
         owner.finish()
@@ -92,22 +92,22 @@ def _end(owner: Owner, *, whole: bool) -> None:
     assert not owner.connection.sender.unary_backlog_bytes
 
 
-def converse(kind: str, seed: int, number: int) -> int:
+def run_conversation(kind: str, seed: int, number: int) -> int:
     """Run one conversation and return its number of steps. A violated invariant raises."""
     return KINDS[kind](Random(f"{kind}:{seed}:{number}"))
 
 
-def slice_of(minutes: float, seed: int) -> int:
+def fuzz_for(minutes: float, seed: int) -> int:
     """Fuzz for ``minutes``, print failures and statistics, and return the number of failures."""
     steps: collections.Counter[str] = collections.Counter()
     found: dict[str, str] = {}
     number, end_s = 0, time.monotonic() + minutes * 60
-    while time.monotonic() < end_s and len(found) < MOST_FINDINGS:
+    while time.monotonic() < end_s and len(found) < MAX_FINDINGS:
         number += 1
         for kind in KINDS:
             faulthandler.dump_traceback_later(HANG_S, exit=True)
             try:
-                steps[kind] += converse(kind, seed, number)
+                steps[kind] += run_conversation(kind, seed, number)
             except Exception:
                 text = traceback.format_exc()
                 where = "".join(text.splitlines()[-3:])
@@ -133,9 +133,9 @@ def main() -> int:
     options = parser.parse_args()
     if options.only:
         kind, seed, number = options.only.split(":")
-        print(converse(kind, int(seed), int(number)), "steps")
+        print(run_conversation(kind, int(seed), int(number)), "steps")
         return 0
-    return 1 if slice_of(options.minutes, options.seed) else 0
+    return 1 if fuzz_for(options.minutes, options.seed) else 0
 
 
 if __name__ == "__main__":

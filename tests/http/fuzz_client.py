@@ -12,15 +12,15 @@ import h2.exceptions
 import h2.settings
 
 from dqlite_py.http.h2.settings import H2Limits
-from tests.http.fuzz_frames import REGULAR, split
-from tests.http.fuzz_owner import Owner
+from tests.http.fuzz_frames import REGULAR_FIELDS, split
+from tests.http.fuzz_owner import FuzzServer
 from tests.kit.raw_h2 import request_fields
 
-STREAMS_AT_ONCE = 20
-PATIENCE = 2_000  # the most steps until all responses must have arrived
+MAX_OPEN_STREAMS = 20
+MAX_STEPS = 2_000  # the most steps until all responses must have arrived
 
 
-class Client:
+class LibraryClient:
     """A correct HTTP/2 client that sends random requests and records the responses."""
 
     def __init__(self, draw: Random) -> None:
@@ -31,11 +31,11 @@ class Client:
         self.unsent: dict[int, bytearray] = {}  # of request bodies
         self.bodies: dict[int, bytes] = {}
         self.requests: dict[int, list[tuple[bytes, bytes]]] = {}
-        self.answers: dict[int, bytearray] = defaultdict(bytearray)
+        self.responses: dict[int, bytearray] = defaultdict(bytearray)
         self.fields: dict[int, list[list[tuple[bytes, bytes]]]] = defaultdict(list)
         self.ended: set[int] = set()
         self.gone: set[int] = set()  # reset by the client
-        self.owed: dict[int, int] = defaultdict(int)
+        self.unacknowledged: dict[int, int] = defaultdict(int)
 
     @property
     def waiting(self) -> list[int]:
@@ -44,7 +44,7 @@ class Client:
     def act(self) -> None:
         """Perform one random, valid client action."""
         draw, kind = self.draw, self.draw.randrange(20)
-        if kind < 5 and len(self.waiting) < STREAMS_AT_ONCE:
+        if kind < 5 and len(self.waiting) < MAX_OPEN_STREAMS:
             self.request()
         elif kind < 12 and self.unsent:
             self.body(draw.choice(list(self.unsent)))
@@ -64,7 +64,7 @@ class Client:
     def request(self) -> None:
         """Begin a request."""
         draw, number = self.draw, self.h2.get_next_available_stream_id()
-        regular = [one for one in REGULAR if one[0] != b"content-length"]
+        regular = [one for one in REGULAR_FIELDS if one[0] != b"content-length"]
         fields = [*request_fields(b"/p/%d" % number), *draw.sample(regular, draw.randrange(3))]
         body = draw.randbytes(draw.choice((0, 5, 1_000, 100_000)))
         self.requests[number], self.bodies[number] = fields, body
@@ -86,20 +86,20 @@ class Client:
 
     def open_windows(self, *, whole: bool) -> None:
         """Return received response bytes to the flow-control windows of some or all streams."""
-        for number, owed in list(self.owed.items()):
+        for number, owed in list(self.unacknowledged.items()):
             if owed and (whole or self.draw.random() < 0.5):
-                self.owed[number] = 0
+                self.unacknowledged[number] = 0
                 self.h2.acknowledge_received_data(owed, number)
 
-    def hear(self, data: bytes) -> None:
+    def receive(self, data: bytes) -> None:
         """Process the server's output. The library raises if it violates the protocol."""
         for event in self.h2.receive_data(data):
             number = getattr(event, "stream_id", None)
             if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
                 self.fields[number].append([tuple(pair) for pair in event.headers])
             elif isinstance(event, h2.events.DataReceived):
-                self.answers[number] += event.data
-                self.owed[number] += event.flow_controlled_length
+                self.responses[number] += event.data
+                self.unacknowledged[number] += event.flow_controlled_length
             elif isinstance(event, h2.events.StreamEnded):
                 self.ended.add(number)
             elif isinstance(event, h2.events.StreamReset):
@@ -119,8 +119,8 @@ def client(draw: Random) -> int:
         min_ping_interval_s=0.0,
         min_idle_ping_interval_s=0.0,
     )
-    owner, peer = Owner(draw, limits, faulty=False), Client(draw)
-    peer.hear(owner.send())
+    owner, peer = FuzzServer(draw, limits, faulty=False), LibraryClient(draw)
+    peer.receive(owner.send())
     rounds = draw.choice((30, 200))
     for _ in range(rounds):
         for _ in range(draw.randrange(4)):
@@ -130,7 +130,7 @@ def client(draw: Random) -> int:
     steps = rounds
     while peer.waiting or peer.unsent:
         steps += 1
-        assert steps < PATIENCE, f"no answer to {peer.waiting}"
+        assert steps < MAX_STEPS, f"no answer to {peer.waiting}"
         for number in list(peer.unsent):
             peer.body(number)
         for answer in owner.open.values():
@@ -142,12 +142,12 @@ def client(draw: Random) -> int:
     return steps
 
 
-def _exchange(owner: Owner, peer: Client) -> None:
+def _exchange(owner: FuzzServer, peer: LibraryClient) -> None:
     for piece in split(peer.draw, peer.h2.data_to_send()) or [b""]:
-        peer.hear(owner.step(piece))
+        peer.receive(owner.step(piece))
 
 
-def _compare(owner: Owner, peer: Client) -> None:
+def _compare(owner: FuzzServer, peer: LibraryClient) -> None:
     assert owner.end is None
     for number, fields in peer.requests.items():
         answer = owner.all.get(number)
@@ -158,9 +158,9 @@ def _compare(owner: Owner, peer: Client) -> None:
         assert head.path == b"/p/%d" % number
         sent = peer.bodies[number]
         assert sent.startswith(bytes(answer.request))
-        if number not in peer.gone and number not in owner.heard.reset:
+        if number not in peer.gone and number not in owner.output.reset:
             assert answer.request == sent
             assert answer.request_ended
         if number not in peer.gone:
-            assert peer.answers[number] == answer.sent
-            assert peer.fields[number] == owner.heard.fields[number]
+            assert peer.responses[number] == answer.sent
+            assert peer.fields[number] == owner.output.fields[number]

@@ -8,7 +8,7 @@ import hpack
 
 from tests.kit import raw_h2 as h2
 
-REGULAR = (
+REGULAR_FIELDS = (
     (b"te", b"trailers"),
     (b"content-type", b"application/grpc"),
     (b"grpc-timeout", b"1S"),
@@ -16,7 +16,7 @@ REGULAR = (
     (b"cookie", b"a=b"),
     (b"content-length", b"7"),
 )
-WRONG_FIELDS = (
+INVALID_FIELDS = (
     (b"connection", b"close"),
     (b"Upper", b"case"),
     (b":late", b"pseudo"),
@@ -28,7 +28,7 @@ WRONG_FIELDS = (
 SIZES = (0, 0, 1, 5, 100, 1_000, 16_000, h2.DEFAULT_FRAME)
 
 
-class FrameMaker:
+class FrameGenerator:
     """Generates a peer's frames; the fraction ``wrong_rate`` violates the protocol."""
 
     def __init__(self, draw: Random, wrong_rate: float) -> None:
@@ -65,9 +65,9 @@ class FrameMaker:
         draw, number = self.draw, self.next_id
         self.next_id += 2 if draw.random() < 0.95 else 2 * draw.randint(2, 9)
         fields = h2.request_fields(draw.choice((b"/a/B", b"/p/q?r=%d" % draw.randrange(99))))
-        fields += draw.sample(REGULAR, draw.randrange(3))
+        fields += draw.sample(REGULAR_FIELDS, draw.randrange(3))
         if draw.random() < self.wrong_rate:
-            fields.insert(draw.randrange(len(fields)), draw.choice(WRONG_FIELDS))
+            fields.insert(draw.randrange(len(fields)), draw.choice(INVALID_FIELDS))
         ended = draw.random() < 0.4
         self.known.append(number)
         if not ended:

@@ -9,15 +9,15 @@ from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.sender import H2Stream
 from dqlite_py.http.h2.settings import H2Limits, RateLimit
-from tests.http.fuzz_peer import FRAME_BYTES, FRAME_HEAD_BYTES, Heard, Windows
+from tests.http.fuzz_peer import FRAME_BYTES, FRAME_HEAD_BYTES, OutputChecker, PeerWindows
 
 HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 CONTROL_BYTES = 64 * 1024  # control frames that one step's input can cause
-REMEMBERED = 11_000  # the most entries in any cache of resets, heads or fields
+MAX_CACHE_ENTRIES = 11_000  # the most entries in any cache of resets, heads or fields
 
 
 @dataclass
-class Answer:
+class StreamState:
     """The server's state of one request and its response."""
 
     stream: H2Stream
@@ -30,11 +30,11 @@ class Answer:
 
 
 @dataclass
-class Serving:
+class FuzzStreamHandler:
     """The ``StreamHandler`` of one fuzzed stream."""
 
-    owner: Owner
-    answer: Answer
+    owner: FuzzServer
+    answer: StreamState
 
     def on_body(self, data: bytes, *, ended: bool) -> None:
         self.owner.body(self.answer, data, ended=ended)
@@ -43,17 +43,17 @@ class Serving:
         assert self.owner.all[self.answer.stream.id] is self.answer
 
 
-class Owner:
+class FuzzServer:
     """The ``H2EventHandler`` of a fuzzed connection. All its choices come from ``draw``."""
 
     def __init__(self, draw: Random, limits: H2Limits, *, faulty: bool) -> None:
         self.draw = draw
         self.limits = limits
         self.faulty = faulty  # if so, it may reset streams and end the connection
-        self.windows = Windows()
-        self.heard = Heard(self.windows)
-        self.open: dict[int, Answer] = {}
-        self.all: dict[int, Answer] = {}
+        self.windows = PeerWindows()
+        self.output = OutputChecker(self.windows)
+        self.open: dict[int, StreamState] = {}
+        self.all: dict[int, StreamState] = {}
         self.end: ErrorCode | None = None
         self.now_s = 100.0
         self.connection = H2Connection(limits, self, self.now_s)
@@ -64,20 +64,20 @@ class Owner:
     def on_request(self, stream: H2Stream) -> None:
         assert self.end is None
         assert stream.id not in self.all, "a stream began twice"
-        answer = Answer(stream, request_ended=stream.remote_ended)
-        stream.handler = Serving(self, answer)
-        self.open[stream.id] = self.all[stream.id] = answer
+        state = StreamState(stream, request_ended=stream.remote_ended)
+        stream.handler = FuzzStreamHandler(self, state)
+        self.open[stream.id] = self.all[stream.id] = state
         if self.draw.random() < 0.2:
-            self.answer(answer)
+            self.respond(state)
 
-    def body(self, answer: Answer, data: bytes, *, ended: bool) -> None:
-        assert not answer.request_ended, "a body after its end"
-        answer.request += data
-        answer.request_ended = ended
-        answer.unconsumed_bytes += len(data)
-        assert answer.unconsumed_bytes <= self.limits.stream_window_bytes
+    def body(self, state: StreamState, data: bytes, *, ended: bool) -> None:
+        assert not state.request_ended, "a body after its end"
+        state.request += data
+        state.request_ended = ended
+        state.unconsumed_bytes += len(data)
+        assert state.unconsumed_bytes <= self.limits.stream_window_bytes
         if self.draw.random() < 0.5:
-            self.consume(answer)
+            self.consume(state)
 
     def on_stream_reset(self, stream: H2Stream, code: int) -> None:
         assert self.open.pop(stream.id).stream is stream, "reset twice"
@@ -102,8 +102,8 @@ class Owner:
             return
         kind = draw.randrange(20)
         if kind < 12 and self.open:
-            answer = self.open[draw.choice(list(self.open))]
-            draw.choice((self.answer, self.answer, self.consume))(answer)
+            state = self.open[draw.choice(list(self.open))]
+            draw.choice((self.respond, self.respond, self.consume))(state)
         elif kind < 14:
             connection.sender.is_writable = draw.random() < 0.7
             if connection.sender.is_writable:
@@ -117,50 +117,50 @@ class Owner:
         elif kind == 17 and self.faulty and draw.random() < 0.01:
             connection.fail(ErrorCode.NO_ERROR, "closed")
 
-    def consume(self, answer: Answer) -> None:
+    def consume(self, state: StreamState) -> None:
         """Acknowledge a random part of the received request body."""
-        size = self.draw.randint(0, answer.unconsumed_bytes)
-        if size and answer.stream.id in self.open:
-            answer.unconsumed_bytes -= size
-            self.connection.acknowledge_data(answer.stream, size)
+        size = self.draw.randint(0, state.unconsumed_bytes)
+        if size and state.stream.id in self.open:
+            state.unconsumed_bytes -= size
+            self.connection.acknowledge_data(state.stream, size)
 
-    def answer(self, answer: Answer) -> None:
+    def respond(self, state: StreamState) -> None:
         """Send a part of the response, or all of it."""
-        if answer.done:
+        if state.done:
             return
-        draw, connection, stream = self.draw, self.connection, answer.stream
+        draw, connection, stream = self.draw, self.connection, state.stream
         encode = connection.encoder.encode
         size = draw.choice((0, 1, 5, 100, 3_000, 20_000, 90_000))
         payload = draw.randbytes(1) * size if size > 100 else draw.randbytes(size)
         trailers = ((b"grpc-status", b"%d" % draw.randrange(17)),)
         kind = draw.randrange(4)
-        answer.done = kind != 1
-        if not answer.started and kind == 0:
+        state.done = kind != 1
+        if not state.started and kind == 0:
             connection.send_response(stream, encode(HEAD), payload, encode(trailers))
-            answer.sent += payload
-        elif not answer.started and kind == 2:
+            state.sent += payload
+        elif not state.started and kind == 2:
             connection.send_headers(stream, encode(HEAD + trailers), end=True)
         else:
-            if not answer.started:
+            if not state.started:
                 connection.send_headers(stream, encode(HEAD), end=False)
-            answer.sent += payload
+            state.sent += payload
             connection.send_data(stream, payload, end=kind == 2)
             if kind in (0, 3):
                 connection.send_headers(stream, encode(trailers), end=True)
-        answer.started = True
+        state.started = True
 
     def finish(self) -> None:
         """Complete every open response."""
         self.connection.sender.is_writable = True
-        for answer in list(self.open.values()):
-            while not answer.done and answer.stream.id in self.open:
-                self.answer(answer)
+        for state in list(self.open.values()):
+            while not state.done and state.stream.id in self.open:
+                self.respond(state)
         self.connection.send_queued_data()
 
-    def _reset(self, answer: Answer) -> None:
-        if answer.stream.id in self.connection.streams:
-            self.connection.reset_stream(answer.stream, ErrorCode.CANCEL)
-            del self.open[answer.stream.id]
+    def _reset(self, state: StreamState) -> None:
+        if state.stream.id in self.connection.streams:
+            self.connection.reset_stream(state.stream, ErrorCode.CANCEL)
+            del self.open[state.stream.id]
 
     # --- steps ---
 
@@ -188,7 +188,7 @@ class Owner:
             if not sender.can_send_queued_data:
                 break
             self.connection.send_queued_data()
-        frames = self.heard.take(sent)
+        frames = self.output.take(sent)
         if self.end is not None and not self._silent:
             self._silent = True
             assert frames
@@ -208,8 +208,8 @@ class Owner:
         connection, sender = self.connection, self.connection.sender
         gone = [number for number in self.open if number not in connection.streams]
         for number in gone:
-            answer = self.open.pop(number)
-            assert answer.done, "a stream went without a word"
+            state = self.open.pop(number)
+            assert state.done, "a stream went without a word"
         assert set(self.open) == set(connection.streams)
         assert len(connection.streams) <= self.limits.max_concurrent_streams
         held = 0
@@ -232,16 +232,16 @@ class Owner:
         assert len(framer._buffer) < FRAME_BYTES + FRAME_HEAD_BYTES
         if framer._block is not None:
             assert framer._block.size_bytes <= self.limits.max_header_block_bytes
-        assert len(connection._history._resets) <= REMEMBERED
-        assert len(connection._heads.cache) <= REMEMBERED
+        assert len(connection._history._resets) <= MAX_CACHE_ENTRIES
+        assert len(connection._heads.cache) <= MAX_CACHE_ENTRIES
         assert connection._decoder._table_bytes <= 4096
         assert len(connection.sender.ready_streams) <= len(connection.streams)
 
     def check_bodies(self) -> None:
         """Check that each received response body is a prefix of the body that was sent."""
-        for number, answer in self.all.items():
-            heard = self.heard.bodies.get(number, b"")
-            assert answer.sent[: len(heard)] == heard
+        for number, state in self.all.items():
+            heard = self.output.bodies.get(number, b"")
+            assert state.sent[: len(heard)] == heard
 
 
 def random_limits(draw: Random) -> H2Limits:

@@ -13,7 +13,7 @@ FRAME_BYTES = 16_384
 FRAME_HEAD_BYTES = 9
 
 
-class Windows:
+class PeerWindows:
     """The peer's flow-control windows, derived from the frames that it has sent.
 
     All input of a step is counted before its output is checked, so the output is compared with the
@@ -71,10 +71,10 @@ class Windows:
                 self._widen(number, step)
 
 
-class Heard:
+class OutputChecker:
     """Records the frames that the server sends, and checks that each is allowed at that point."""
 
-    def __init__(self, windows: Windows) -> None:
+    def __init__(self, windows: PeerWindows) -> None:
         self.windows = windows
         self.bodies: dict[int, bytearray] = defaultdict(bytearray)
         self.fields: dict[int, list[list[tuple[bytes, bytes]]]] = defaultdict(list)

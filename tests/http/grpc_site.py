@@ -17,7 +17,7 @@ from dqlite_py.http.h2.settings import H2Limits
 from dqlite_py.http.h2_protocol import H2Config, H2Timeouts
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.loop.promise import Promise as Later
-from tests.http.noted_calls import NotedCalls
+from tests.http.noted_calls import CallRecorder
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport, settle
 from tests.kit.loop import run_virtual
@@ -25,11 +25,11 @@ from tests.kit.loop import run_virtual
 LIMITS = GrpcLimits(
     max_message_bytes=1_000, stream_queue_bytes=2_000, max_incomplete_request_bytes=10_000
 )
-ROOMY = GrpcLimits(
+LARGE_BUDGET_LIMITS = GrpcLimits(
     max_message_bytes=1_000, stream_queue_bytes=2_000, max_incomplete_request_bytes=300_000
 )
-WIDE = h2.settings((h2.INITIAL_WINDOW_SIZE, h2.LARGEST_WINDOW)) + h2.window_update(0, 2**30)
-PIECE = 16_384
+WIDE_WINDOWS = h2.settings((h2.INITIAL_WINDOW_SIZE, h2.LARGEST_WINDOW)) + h2.window_update(0, 2**30)
+CHUNK_BYTES = 16_384
 
 
 class PortTransport(FakeTransport):
@@ -54,7 +54,7 @@ class PortTransport(FakeTransport):
 
 
 @dataclass
-class Answer:
+class CallResponse:
     """The part of one call's response that the client has received so far."""
 
     fields: list[dict[str, str]] = field(default_factory=list)  # one per header block
@@ -90,12 +90,12 @@ class Answer:
         return found
 
 
-class Peer:
+class H2Peer:
     """The client's end of an in-memory HTTP/2 connection."""
 
     def __init__(self, transport: PortTransport) -> None:
         self.transport = transport
-        self.answers: dict[int, Answer] = {}
+        self.answers: dict[int, CallResponse] = {}
         self.frames: list[h2.Frame] = []  # all frames received
         self._decoder = hpack.Decoder()
         self._next_id = 1
@@ -109,10 +109,10 @@ class Peer:
 
     async def call(
         self, path: str, body: bytes = b"", *more: tuple[bytes, bytes], end: bool = True
-    ) -> Answer:
+    ) -> CallResponse:
         """Start a call and send ``body``; return its response, which fills as frames arrive."""
         number = self.begin()
-        pieces = [body[at : at + PIECE] for at in range(0, len(body), PIECE)]
+        pieces = [body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES)]
         fields = h2.request_fields(path.encode(), *more)
         frames = [h2.headers(number, fields, end_stream=end and not pieces)]
         frames += [h2.data(number, piece) for piece in pieces[:-1]]
@@ -123,10 +123,10 @@ class Peer:
     def begin(self) -> int:
         """Allocate a new stream and return its id."""
         number, self._next_id = self._next_id, self._next_id + 2
-        self.answers[number] = Answer()
+        self.answers[number] = CallResponse()
         return number
 
-    def number(self, answer: Answer) -> int:
+    def number(self, answer: CallResponse) -> int:
         return next(one for one, known in self.answers.items() if known is answer)
 
     def hear(self) -> list[h2.Frame]:
@@ -155,7 +155,7 @@ class Peer:
         return [(one.last_stream_id, one.code, one.payload[8:]) for one in found]
 
     def _note(self, frame: h2.Frame) -> None:
-        answer = self.answers.setdefault(frame.stream_id, Answer())
+        answer = self.answers.setdefault(frame.stream_id, CallResponse())
         if frame.kind == h2.HEADERS:
             assert frame.flags & h2.END_HEADERS
             answer.fields.append(dict(self._decoder.decode(frame.payload)))
@@ -167,7 +167,7 @@ class Peer:
             answer.ended = True
 
 
-class Site:
+class PortHarness:
     """An in-memory client port that serves a test's gRPC methods."""
 
     def __init__(
@@ -179,7 +179,7 @@ class Site:
         connections: ConnectionLimits | None = None,
         web: Any = None,
     ) -> None:
-        self.calls = NotedCalls()
+        self.calls = CallRecorder()
         self.handled = self.calls.finished
         self.failures = self.calls.failures
         self.counted: list[str] = []
@@ -211,10 +211,10 @@ class Site:
         transport.connect()
         return transport
 
-    async def connect(self, *settings: bytes, address: str = "198.51.100.1") -> Peer:
+    async def connect(self, *settings: bytes, address: str = "198.51.100.1") -> H2Peer:
         """Connect an HTTP/2 client. Without ``settings``, its windows are wide open."""
-        peer = Peer(self.arrive(address))
-        await peer.send(h2.PREFACE, *(settings or (WIDE,)))
+        peer = H2Peer(self.arrive(address))
+        await peer.send(h2.PREFACE, *(settings or (WIDE_WINDOWS,)))
         return peer
 
     async def _handle_web(self, request: WebRequest, response: WebResponse) -> None:
@@ -226,12 +226,14 @@ class Site:
         self.failures.append((path, repr(error)))
 
 
-def serving(scene: Callable[[Site], Awaitable[None]], *methods: GrpcMethod, **options: Any) -> Site:
+def serving(
+    scene: Callable[[PortHarness], Awaitable[None]], *methods: GrpcMethod, **options: Any
+) -> PortHarness:
     """Run a scenario, then stop the port and check that it has released everything."""
     sites = []
 
     async def main() -> None:
-        site = Site(*methods, **options)
+        site = PortHarness(*methods, **options)
         sites.append(site)
         await site.port.start([])
         await scene(site)
@@ -245,7 +247,7 @@ def serving(scene: Callable[[Site], Awaitable[None]], *methods: GrpcMethod, **op
     return sites[0]
 
 
-class Go(asyncio.Event):
+class ReleaseEvent(asyncio.Event):
     """An event that also resolves the promises of waiting calls when it is set."""
 
     def __init__(self) -> None:
@@ -274,7 +276,7 @@ class Echo:
         self.calls: list[CallContext] = []
         self.requests: list[bytes] = []
         self._cancelled = 0
-        self.go = Go()
+        self.go = ReleaseEvent()
         later = self.form == "answer"
         unary: Any = self._unary_later if later else self._unary
         waits: Any = self._waits_later if later else self._waits

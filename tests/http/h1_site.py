@@ -27,7 +27,7 @@ LIMITS = Http1Limits(
 )
 
 
-class Site:
+class Http1Harness:
     """One HTTP/1.1 connection, with a record of its requests and its observer's events."""
 
     def __init__(
@@ -74,18 +74,18 @@ class Site:
 
 
 def serving(
-    scenario: Callable[[Site], Awaitable[None]],
+    scenario: Callable[[Http1Harness], Awaitable[None]],
     handler: WebHandler | None = None,
     *,
     secure: bool = False,
     extra: dict[str, Any] | None = None,
-) -> Site:
+) -> Http1Harness:
     """Run a scenario, then disconnect the client and check that no task is left."""
     sites = []
 
     async def main() -> None:
         async with asyncio.TaskGroup() as owner:
-            site = Site(handler or hello, owner, secure, extra or {})
+            site = Http1Harness(handler or hello, owner, secure, extra or {})
             sites.append(site)
             await scenario(site)
             site.transport.reset()

@@ -7,7 +7,7 @@ from collections import defaultdict
 from dqlite_py.http.grpc.service import Code, GrpcError
 
 
-class NotedCalls:
+class CallRecorder:
     """Records gRPC calls, and maps every exception other than GrpcError to INTERNAL."""
 
     shutdown_error = GrpcError(Code.UNAVAILABLE, "server stopped")

@@ -11,12 +11,19 @@ import pytest
 
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.grpc.service import Code
-from tests.http.grpc_site import ROOMY, WIDE, Echo, Peer, Site, serving
+from tests.http.grpc_site import (
+    LARGE_BUDGET_LIMITS,
+    WIDE_WINDOWS,
+    Echo,
+    H2Peer,
+    PortHarness,
+    serving,
+)
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import replies, settle
 
 QUESTION = h2.message(b"?")
-FIRST = h2.PREFACE + WIDE + h2.headers(1, h2.request_fields(b"/t.T/Unary"))
+FIRST = h2.PREFACE + WIDE_WINDOWS + h2.headers(1, h2.request_fields(b"/t.T/Unary"))
 REQUEST = b"POST /page HTTP/1.1\r\nhost: x\r\ncontent-length: 2\r\n\r\nhi"
 
 
@@ -28,8 +35,8 @@ async def page(request: Any, response: Any) -> None:
 
 @pytest.mark.parametrize("cut", range(1, 31))
 def test_http_2_is_detected_however_its_first_bytes_are_split(cut: int) -> None:
-    async def scene(site: Site) -> None:
-        peer = Peer(site.arrive())
+    async def scene(site: PortHarness) -> None:
+        peer = H2Peer(site.arrive())
         await peer.send(FIRST[:cut])
         assert not peer.transport.closing
         await peer.send(FIRST[cut:], h2.data(1, QUESTION, end_stream=True))
@@ -40,7 +47,7 @@ def test_http_2_is_detected_however_its_first_bytes_are_split(cut: int) -> None:
 
 @pytest.mark.parametrize("cut", range(1, 31))
 def test_http_1_is_detected_however_its_first_bytes_are_split(cut: int) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive()
         transport.receive(REQUEST[:cut])
         await settle()
@@ -54,8 +61,8 @@ def test_http_1_is_detected_however_its_first_bytes_are_split(cut: int) -> None:
 
 @pytest.mark.parametrize("first", [FIRST, REQUEST])
 def test_first_bytes_may_come_one_by_one(first: bytes) -> None:
-    async def scene(site: Site) -> None:
-        peer = Peer(site.arrive())
+    async def scene(site: PortHarness) -> None:
+        peer = H2Peer(site.arrive())
         for octet in first:
             peer.transport.receive(bytes([octet]))
         await settle()
@@ -70,7 +77,7 @@ def test_first_bytes_may_come_one_by_one(first: bytes) -> None:
 
 @pytest.mark.parametrize("nearly", [b"P", b"PR", b"PRI"])
 def test_a_partial_preface_waits_for_more_bytes(nearly: bytes) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive()
         transport.receive(nearly)
         await settle()
@@ -85,8 +92,8 @@ def test_a_partial_preface_waits_for_more_bytes(nearly: bytes) -> None:
 @pytest.mark.parametrize("rest", [b"HTTP/3.0\r\n\r\n", b"\0" * 30, b"HTTP/2.0\r\n\r\nSM\r\n\rx"])
 @pytest.mark.parametrize("cut", [0, 1, 6])
 def test_an_invalid_preface_gets_an_http_2_error(cut: int, rest: bytes) -> None:
-    async def scene(site: Site) -> None:
-        peer = Peer(site.arrive())
+    async def scene(site: PortHarness) -> None:
+        peer = H2Peer(site.arrive())
         if cut:
             await peer.send((b"PRI * " + rest)[:cut])
         await peer.send((b"PRI * " + rest)[cut:])
@@ -107,7 +114,7 @@ def test_an_invalid_preface_gets_an_http_2_error(cut: int, rest: bytes) -> None:
     ],
 )
 def test_a_non_http_connection_is_closed_without_a_response(said: bytes) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive()
         for octet in said:
             transport.receive(bytes([octet]))
@@ -121,18 +128,18 @@ def test_a_non_http_connection_is_closed_without_a_response(said: bytes) -> None
 
 @pytest.mark.parametrize("said", [b"GET /" + b"a" * 100_000, b"a" * 5_000 + b"\r\n\r\n"])
 def test_an_endless_request_line_is_rejected_by_http_1(said: bytes) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive()
         transport.receive(said)
         await settle()
         assert bytes(transport.sent).startswith((b"HTTP/1.1 400 ", b"HTTP/1.1 431 "))
 
-    serving(scene, limits=ROOMY)
+    serving(scene, limits=LARGE_BUDGET_LIMITS)
 
 
 @pytest.mark.parametrize("agreed", ["http/1.1", None])
 def test_the_http_2_preface_is_not_a_valid_http_1_request(agreed: str | None) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive(ssl_object=Negotiated(agreed), sslcontext=object())
         transport.secure = True
         transport.receive(h2.PREFACE if agreed else b"GET / HTTP/2.0\r\nhost: x\r\n\r\n")
@@ -153,7 +160,7 @@ class Negotiated:
 
 @pytest.mark.parametrize(("agreed", "is_h2"), [("h2", True), ("http/1.1", False), (None, True)])
 def test_alpn_takes_precedence_over_the_first_bytes(agreed: str | None, is_h2: bool) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive(ssl_object=Negotiated(agreed), sslcontext=object())
         transport.secure = True
         transport.receive(h2.PREFACE + h2.settings())
@@ -165,7 +172,7 @@ def test_alpn_takes_precedence_over_the_first_bytes(agreed: str | None, is_h2: b
 
 @pytest.mark.parametrize("said", [b"", b"P"])
 def test_a_client_that_sends_nothing_times_out(said: bytes) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive()
         if said:
             transport.receive(said)
@@ -179,7 +186,7 @@ def test_a_client_that_sends_nothing_times_out(said: bytes) -> None:
 
 
 def test_a_client_that_disconnects_before_sending_is_unregistered() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive()
         transport.end()
         await settle()
@@ -192,7 +199,7 @@ def test_a_client_that_disconnects_before_sending_is_unregistered() -> None:
 def test_connections_of_one_address_are_bounded() -> None:
     echo = Echo()
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peers = [await site.connect(address="192.0.2.1") for _ in range(2)]
         answers = [await peer.call("/t.T/Waits", QUESTION) for peer in peers]
         refused = site.arrive("192.0.2.1")
@@ -212,7 +219,7 @@ def test_connections_of_one_address_are_bounded() -> None:
 
 
 def test_the_oldest_unused_connection_is_evicted_first() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         useful = await site.connect()
         assert (await useful.call("/t.T/Unary", QUESTION)).status == (Code.OK, "")
         await asyncio.sleep(5)
@@ -230,14 +237,14 @@ def test_the_oldest_unused_connection_is_evicted_first() -> None:
     serving(scene, *Echo().methods, connections=ConnectionLimits(max_connections_per_address=4))
 
 
-def silent_goaways(peers: list[Peer]) -> list[tuple[int, int, bytes]]:
+def silent_goaways(peers: list[H2Peer]) -> list[tuple[int, int, bytes]]:
     for peer in peers:
         peer.hear()
     return [one for peer in peers for one in peer.goaways]
 
 
 def test_among_used_connections_the_longest_idle_is_evicted() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         busy = await site.connect()
         await busy.call("/t.T/Waits", QUESTION)
         web, old = site.arrive(), await site.connect()
@@ -263,7 +270,7 @@ def test_among_used_connections_the_longest_idle_is_evicted() -> None:
 
 
 def test_the_total_number_of_connections_is_limited() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peers = [await site.connect(address=f"192.0.2.{number}") for number in range(3)]
         refused = site.arrive("192.0.2.9")
         await settle()
@@ -278,7 +285,7 @@ def test_the_total_number_of_connections_is_limited() -> None:
 
 
 def test_clients_of_unix_sockets_count_as_one_address() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         first = site.arrive(peername="")
         second = site.arrive(peername="")
         await settle()
@@ -292,7 +299,7 @@ def test_clients_of_unix_sockets_count_as_one_address() -> None:
     [("198.51.100.7", "198.51.100.7"), ("::ffff:198.51.100.7", "198.51.100.7"), ("::1", "::1")],
 )
 def test_handlers_get_the_client_address_with_every_protocol(address: str, known: str) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         site.arrive(address).receive(REQUEST)
         peer = await site.connect(address=address)
         asks = [
@@ -311,7 +318,7 @@ def test_handlers_get_the_client_address_with_every_protocol(address: str, known
 
 @pytest.mark.parametrize("opening", [b"", h2.PREFACE + h2.settings(), b"GET / HTTP/1.1\r\n"])
 def test_a_connection_without_a_request_leaves_no_garbage_cycle(opening: bytes) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive()
         transport.receive(opening)
         await settle()

@@ -29,8 +29,8 @@ from dqlite_py.http.grpc.service import (
 )
 from dqlite_py.http.h2_protocol import H2Config
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.grpc_site import Site, serving
-from tests.http.noted_calls import NotedCalls
+from tests.http.grpc_site import PortHarness, serving
+from tests.http.noted_calls import CallRecorder
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -57,7 +57,7 @@ def port(
     method = GrpcMethod(LARGE, MethodKind.UNARY, bytes, large)
     service = GrpcService(
         {LARGE.encode(): method},
-        NotedCalls(),
+        CallRecorder(),
         GrpcLimits(),
         RequestMemoryBudget(1 << 20),
     )
@@ -123,7 +123,7 @@ def test_a_client_that_does_not_read_does_not_block_shutdown() -> None:
         await response.start(200, [])
         await response.write(bytes(10_000))
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         transport = site.arrive()
         transport.stalled = transport.stays = True
         transport.receive(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
@@ -145,7 +145,7 @@ def test_a_handler_that_never_ends_does_not_block_shutdown() -> None:
                 await ended.wait()
         await response.start(200, [])
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         site.arrive().receive(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
         await settle()
         assert len(site.web_requests) == 1
@@ -155,7 +155,7 @@ def test_a_handler_that_never_ends_does_not_block_shutdown() -> None:
     serving(scene, web=stubborn)
 
 
-async def stopped_soon(site: Site) -> None:
+async def stopped_soon(site: PortHarness) -> None:
     loop = asyncio.get_running_loop()
     began_s = loop.time()
     await site.port.stop(0.0)

@@ -11,7 +11,7 @@ from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod
 from dqlite_py.http.h2.sender import FrameSender
 from dqlite_py.http.h2_protocol import H2Protocol
 from dqlite_py.loop.promise import Promise
-from tests.http.grpc_site import Site, serving
+from tests.http.grpc_site import PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -32,7 +32,7 @@ class Later:
 
 
 def test_a_handler_that_returns_a_promise_has_no_task() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         before = asyncio.all_tasks()
         answer = await peer.call(PATH, QUESTION)
@@ -58,7 +58,7 @@ def test_a_resolved_promise_is_sent_in_the_iteration_of_its_request() -> None:
             answer.set_exception(GrpcError(Code.NOT_FOUND, "what?"))
         return answer
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         good, bad = await peer.call(PATH, QUESTION), await peer.call(PATH, h2.message(b"??"))
         assert len(site.port.owner) == 1, "the port's own task"
@@ -79,7 +79,7 @@ def test_responses_of_one_iteration_are_sent_in_one_write(monkeypatch: pytest.Mo
             writes.append(len(out))
         return out
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answers = [await peer.call(PATH, QUESTION) for _ in range(20)]
         monkeypatch.setattr(FrameSender, "data_to_send", counted)
@@ -126,7 +126,7 @@ def bad_step(answer: Promise[object]) -> None:
 def test_a_failed_promise_has_the_same_status_as_a_raised_error(
     give: Callable[[Promise[object]], None], status: tuple[int, str], failures: int
 ) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call(PATH, QUESTION)
         give(later.answers[0])
@@ -142,7 +142,7 @@ def test_a_failed_promise_has_the_same_status_as_a_raised_error(
 
 
 def test_an_invalid_result_does_not_affect_other_calls() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answers = [await peer.call(PATH, QUESTION) for _ in range(2)]
         no_message(later.answers[0])
@@ -159,7 +159,7 @@ def test_a_handler_that_raises_immediately_fails_only_its_call() -> None:
     def refuse(_request: bytes, _call: CallContext) -> Promise[bytes]:
         raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many")
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         for _ in range(2):
             answer = await peer.call(PATH, QUESTION)
@@ -174,7 +174,7 @@ def test_a_promise_that_needs_a_retry_continues_in_a_task() -> None:
         await asyncio.sleep(1)
         return b"second"
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call(PATH, QUESTION)
         later.answers[0].then(lambda value: value + b"!")  # type: ignore[operator]
@@ -193,7 +193,7 @@ def test_a_promise_that_needs_a_retry_continues_in_a_task() -> None:
 
 @pytest.mark.parametrize("given_first", [False, True])
 def test_resolution_and_disconnect_may_happen_in_either_order(given_first: bool) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call(PATH, QUESTION)
         if given_first:
@@ -216,7 +216,7 @@ def test_a_handler_coroutine_is_closed_if_cancelled_before_it_starts() -> None:
         begun.append(True)
         return b"!"
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await peer.send(
             h2.headers(1, h2.request_fields(PATH.encode()), end_stream=False),
@@ -229,7 +229,7 @@ def test_a_handler_coroutine_is_closed_if_cancelled_before_it_starts() -> None:
 
 
 def test_the_connection_is_the_only_holder_of_its_calls() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await peer.call(PATH, QUESTION)
         later.answers[0].set_result(b"!")

@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.http.grpc.service import Code
 from dqlite_py.http.h2.settings import H2Limits
-from tests.http.grpc_site import Echo, Peer, Site, serving
+from tests.http.grpc_site import Echo, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -19,7 +19,7 @@ UNARY, WAITS = "/t.T/Unary", "/t.T/Waits"
 PINGS = (h2.PING, 0)
 
 
-def pings(peer: Peer) -> int:
+def pings(peer: H2Peer) -> int:
     peer.hear()
     return sum((one.kind, one.flags) == PINGS for one in peer.frames)
 
@@ -27,7 +27,7 @@ def pings(peer: Peer) -> int:
 def test_shutdown_serves_streams_in_flight_and_refuses_later_ones() -> None:
     echo = Echo()
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         before = await peer.call(WAITS, QUESTION)
         async with asyncio.TaskGroup() as group:
@@ -56,7 +56,7 @@ def test_shutdown_serves_streams_in_flight_and_refuses_later_ones() -> None:
 
 
 def test_shutdown_closes_an_idle_connection_after_its_ping_ack() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer, silent = await site.connect(), site.arrive()
         async with asyncio.TaskGroup() as group:
             group.create_task(site.port.stop(100.0))
@@ -73,7 +73,7 @@ def test_shutdown_closes_an_idle_connection_after_its_ping_ack() -> None:
 def test_repeated_ping_acks_cause_only_one_final_goaway() -> None:
     echo = Echo()
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await peer.call(WAITS, QUESTION)
         async with asyncio.TaskGroup() as group:
@@ -90,7 +90,7 @@ def test_repeated_ping_acks_cause_only_one_final_goaway() -> None:
 
 
 def test_connections_that_come_while_the_port_stops_are_closed() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await peer.call(WAITS, QUESTION)
         async with asyncio.TaskGroup() as group:
@@ -104,7 +104,7 @@ def test_connections_that_come_while_the_port_stops_are_closed() -> None:
 
 
 def test_an_idle_client_is_pinged_after_two_hours() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await asyncio.sleep(7_198)
         assert pings(peer) == 0
@@ -122,7 +122,7 @@ def test_an_idle_client_is_pinged_after_two_hours() -> None:
 
 
 def test_a_client_that_ignores_the_ping_is_closed_after_20_seconds() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await peer.call(WAITS, QUESTION)
         await asyncio.sleep(7_202)
@@ -139,7 +139,7 @@ def test_a_client_that_ignores_the_ping_is_closed_after_20_seconds() -> None:
 
 
 def test_an_active_client_is_not_pinged() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         for _ in range(10):
             await asyncio.sleep(3_600)
@@ -149,7 +149,7 @@ def test_an_active_client_is_not_pinged() -> None:
     serving(scene)
 
 
-async def ping_every(peer: Peer, seconds: float, count: int) -> int:
+async def ping_every(peer: H2Peer, seconds: float, count: int) -> int:
     """Send pings, and return how many were acknowledged before the connection was closed."""
     for number in range(count):
         await peer.send(h2.ping())
@@ -168,7 +168,7 @@ def test_pings_closer_together_than_allowed_end_the_connection(
 ) -> None:
     """As in grpc-go with etcd's 5 s minimum, the first ping is free and two strikes are allowed."""
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         if streams:
             await peer.call(WAITS, QUESTION)
@@ -184,7 +184,7 @@ def test_pings_closer_together_than_allowed_end_the_connection(
 
 
 def test_server_output_resets_the_ping_strikes() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         for _ in range(20):
             assert await ping_every(peer, 0.01, 2) == 2
@@ -194,7 +194,7 @@ def test_server_output_resets_the_ping_strikes() -> None:
 
 
 def test_strikes_do_not_end_other_connections() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         one, other = await site.connect(), await site.connect()
         await ping_every(one, 0.0, 10)
         assert one.goaways
@@ -216,8 +216,8 @@ def test_strikes_do_not_end_other_connections() -> None:
 def test_a_client_that_stalls_mid_frame_is_disconnected(
     said: tuple[bytes, ...], limit_s: float
 ) -> None:
-    async def scene(site: Site) -> None:
-        peer = Peer(site.arrive())
+    async def scene(site: PortHarness) -> None:
+        peer = H2Peer(site.arrive())
         await peer.send(*said)
         await asyncio.sleep(limit_s - 1)
         assert not peer.transport.closing
@@ -234,7 +234,7 @@ def test_a_client_that_stalls_mid_frame_is_disconnected(
 
 
 def test_the_frame_timeout_does_not_apply_while_reading_is_paused() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         peer.transport.stalled = True
         frame = h2.frame(0x99, 0, 0, bytes(100))
@@ -250,7 +250,7 @@ def test_the_frame_timeout_does_not_apply_while_reading_is_paused() -> None:
 
 
 def test_many_protocol_errors_of_one_client_are_counted_once() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await peer.call(WAITS, QUESTION)
         await peer.send(h2.data(99, b"x"), h2.data(101, b"x"))

@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.http.grpc import timeout
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
-from tests.http.grpc_site import Echo, Peer, Site, serving
+from tests.http.grpc_site import Echo, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -55,7 +55,7 @@ def test_a_malformed_timeout_is_rejected(text: bytes) -> None:
 
 
 def test_a_malformed_timeout_ends_the_call_before_its_handler() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Unary", QUESTION, within(b"1s"))
         assert answer.status == (Code.INTERNAL, "malformed grpc-timeout")
@@ -71,7 +71,7 @@ def test_a_malformed_timeout_ends_the_call_before_its_handler() -> None:
 def test_a_deadline_that_passes_cancels_the_handler_at_that_time(
     text: bytes, seconds: float
 ) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call(WAITS, QUESTION, within(text))
         assert echo.calls[0].time_to_deadline_s == seconds
@@ -92,7 +92,7 @@ def test_a_deadline_that_passes_cancels_the_handler_at_that_time(
 
 @pytest.mark.parametrize("body", [b"", QUESTION, QUESTION[:3]])
 def test_a_deadline_can_expire_while_the_request_is_incomplete(body: bytes) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call(WAITS, body, within(b"1S"), end=False)
         await asyncio.sleep(1.1)
@@ -106,7 +106,7 @@ def test_a_deadline_can_expire_while_the_request_is_incomplete(body: bytes) -> N
 
 
 def test_the_deadline_has_no_effect_after_the_response() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Unary", QUESTION, within(b"1S"))
         assert answer.status == (Code.OK, "")
@@ -119,7 +119,7 @@ def test_the_deadline_has_no_effect_after_the_response() -> None:
 
 @pytest.mark.parametrize("ending", ["answered", "reset", "refused"])
 def test_a_call_that_has_ended_leaves_no_timer_behind(ending: str) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         loop: Any = asyncio.get_running_loop()
         path = "/t.T/Unary" if ending == "answered" else WAITS
@@ -135,7 +135,7 @@ def test_a_call_that_has_ended_leaves_no_timer_behind(ending: str) -> None:
 
 
 def test_a_deadline_ends_a_stream_after_what_it_has_sent() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Bidi", QUESTION, within(b"1S"), end=False)
         assert answer.messages == [(0, b"?")]
@@ -157,7 +157,7 @@ def test_a_handler_that_ignores_cancellation_cannot_respond_twice() -> None:
             await asyncio.sleep(1)
         return request
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Stubborn", QUESTION, within(b"1S"))
         await asyncio.sleep(5)
@@ -171,7 +171,7 @@ def test_a_handler_that_ignores_cancellation_cannot_respond_twice() -> None:
 
 @pytest.mark.parametrize("path", [WAITS, "/t.T/Bidi"])
 def test_a_client_that_resets_its_stream_cancels_the_handler(path: str) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call(path, QUESTION, end=path == WAITS)
         other = await peer.call(WAITS, QUESTION)
@@ -191,7 +191,7 @@ def test_a_client_that_resets_its_stream_cancels_the_handler(path: str) -> None:
 
 
 def test_a_connection_that_is_lost_cancels_all_its_handlers_and_no_others() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peers = [await site.connect(), await site.connect()]
         for peer in peers:
             await peer.call(WAITS, QUESTION)
@@ -209,7 +209,7 @@ def test_a_connection_that_is_lost_cancels_all_its_handlers_and_no_others() -> N
 
 
 def test_a_call_that_is_reset_early_never_starts_its_handler() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await peer.call(WAITS, QUESTION[:4], end=False)
         assert site.budget.available_bytes < site.service.limits.max_incomplete_request_bytes
@@ -221,7 +221,7 @@ def test_a_call_that_is_reset_early_never_starts_its_handler() -> None:
 
 
 def test_shutdown_sends_a_status_to_running_calls() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answers = [await peer.call(WAITS, QUESTION)]
         answers.append(await peer.call("/t.T/Bidi", QUESTION, end=False))
@@ -236,8 +236,8 @@ def test_shutdown_sends_a_status_to_running_calls() -> None:
 
 
 def test_shutdown_waits_for_calls_that_end_within_the_grace_period() -> None:
-    async def scene(site: Site) -> None:
-        peer: Peer = await site.connect()
+    async def scene(site: PortHarness) -> None:
+        peer: H2Peer = await site.connect()
         answer = await peer.call(WAITS, QUESTION)
         asyncio.get_running_loop().call_later(0.9, echo.go.set)
         before_s = asyncio.get_running_loop().time()
@@ -263,7 +263,7 @@ def test_a_handler_cannot_send_after_its_call_has_ended() -> None:
 
     reached: list[bool] = []
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/TalksOn", QUESTION, within(b"1S"))
         await asyncio.sleep(2)

@@ -26,7 +26,7 @@ from dqlite_py.http.grpc.service import (
     MethodKind,
 )
 from dqlite_py.http.h2.settings import H2Limits
-from tests.http.grpc_site import LIMITS, WIDE, Echo, Peer, Site, serving
+from tests.http.grpc_site import LIMITS, WIDE_WINDOWS, Echo, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -38,7 +38,7 @@ ROOMY = GrpcLimits(max_message_bytes=1_000_000, stream_queue_bytes=2_000)
 FULL = (Code.RESOURCE_EXHAUSTED, BUDGET_EXHAUSTED_MESSAGE)
 
 
-class Talker:
+class StreamingMethod:
     """A method that streams ``count`` messages of ``size`` bytes, and counts those it has sent."""
 
     def __init__(self, count: int, size: int) -> None:
@@ -55,15 +55,15 @@ class Talker:
             raise
 
 
-def held_bytes(peer: Peer) -> int:
+def held_bytes(peer: H2Peer) -> int:
     return int(peer.transport.protocol.connection.sender.queued_bytes)
 
 
 @pytest.mark.parametrize("size", [100, 1_000, 50_000])
 def test_a_client_that_opens_no_window_makes_the_handler_wait(size: int) -> None:
-    talker = Talker(1_000, size)
+    talker = StreamingMethod(1_000, size)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT, h2.window_update(0, 2**30))
         answer = await peer.call("/t.T/Talk", QUESTION)
         await asyncio.sleep(100)
@@ -84,9 +84,9 @@ def test_a_client_that_opens_no_window_makes_the_handler_wait(size: int) -> None
 
 
 def test_other_streams_continue_while_one_is_blocked() -> None:
-    talker, echo = Talker(1_000, 1_000), Echo()
+    talker, echo = StreamingMethod(1_000, 1_000), Echo()
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer, other = await site.connect(SHUT), await site.connect()
         await peer.call("/t.T/Talk", QUESTION)
         for each in (peer, other):
@@ -99,9 +99,9 @@ def test_other_streams_continue_while_one_is_blocked() -> None:
 
 
 def test_a_handler_that_waits_to_send_is_cancelled_with_its_client() -> None:
-    talker = Talker(1_000, 1_000)
+    talker = StreamingMethod(1_000, 1_000)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)
         await peer.call("/t.T/Talk", QUESTION)
         await peer.send(h2.rst_stream(1))
@@ -112,9 +112,9 @@ def test_a_handler_that_waits_to_send_is_cancelled_with_its_client() -> None:
 
 
 def test_a_transport_that_is_full_makes_the_handler_wait() -> None:
-    talker = Talker(1_000, 1_000)
+    talker = StreamingMethod(1_000, 1_000)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         peer.transport.stalled = True
         answer = await peer.call("/t.T/Talk", QUESTION)
@@ -129,7 +129,7 @@ def test_a_transport_that_is_full_makes_the_handler_wait() -> None:
     serving(scene, talker.method)
 
 
-class Large:
+class LargeResponseMethod:
     """A unary method with a response of ``size`` bytes."""
 
     def __init__(self, size: int) -> None:
@@ -141,9 +141,9 @@ class Large:
 
 
 def test_a_large_response_does_not_delay_small_ones() -> None:
-    large, echo = Large(100_000_000), Echo()
+    large, echo = LargeResponseMethod(100_000_000), Echo()
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer, other = await site.connect(), await site.connect()
         number = peer.begin()
         peer.transport.receive(h2.headers(number, h2.request_fields(b"/t.T/Large")))
@@ -165,7 +165,7 @@ def test_a_large_response_does_not_delay_small_ones() -> None:
     serving(scene, large.method, *echo.methods)
 
 
-class Brook:
+class LazyMethod:
     """A unary method that returns a ``LazyMessage``, whose announced size may be wrong."""
 
     def __init__(self, count: int, size: int, said_bytes: int | None = None) -> None:
@@ -193,9 +193,9 @@ class Brook:
 def test_a_lazy_message_is_produced_as_the_client_reads_it(
     fields: tuple[tuple[bytes, bytes], ...],
 ) -> None:
-    brook = Brook(1_000, 1_000)
+    brook = LazyMethod(1_000, 1_000)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT, h2.window_update(0, 2**30))
         answer = await peer.call("/t.T/Brook", QUESTION, *fields)
         await asyncio.sleep(100)
@@ -214,10 +214,14 @@ def test_a_lazy_message_is_produced_as_the_client_reads_it(
 
 
 def test_a_lazy_message_that_ends_early_is_an_error() -> None:
-    brook, short, long = Brook(10, 100), Brook(10, 100, 1_001), Brook(1, 1, MAX_RESPONSE_BYTES + 1)
+    brook, short, long = (
+        LazyMethod(10, 100),
+        LazyMethod(10, 100, 1_001),
+        LazyMethod(1, 1, MAX_RESPONSE_BYTES + 1),
+    )
     brook.fails_after = 5
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         for one, status in (
             (brook, (Code.OUT_OF_RANGE, "gone")),
             (short, (Code.INTERNAL, "grpc: the response lacks 1 bytes")),
@@ -239,9 +243,9 @@ def test_a_lazy_message_that_ends_early_is_an_error() -> None:
 
 
 def test_a_cancelled_lazy_message_is_not_produced_further() -> None:
-    brook = Brook(1_000, 1_000)
+    brook = LazyMethod(1_000, 1_000)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)
         await peer.call("/t.T/Brook", QUESTION)
         assert not brook.closed
@@ -268,7 +272,7 @@ def test_a_part_produced_after_the_client_has_gone_is_not_sent() -> None:
     async def answer(_request: bytes, _call: CallContext) -> LazyMessage:
         return LazyMessage(5_010, parts())
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)
         await peer.call("/t.T/Late", QUESTION)
         await peer.send(h2.rst_stream(1))
@@ -284,7 +288,7 @@ def test_a_chunked_response_is_limited_to_the_maximum_message_size() -> None:
     async def answer(_request: bytes, _call: CallContext) -> ChunkedMessage:
         return ChunkedMessage([piece] * (1 << 11))
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)
         found = await peer.call("/t.T/Brook", QUESTION)
         text = "grpc: trying to send message larger than max (2147483648 vs. 2147483647)"
@@ -294,9 +298,9 @@ def test_a_chunked_response_is_limited_to_the_maximum_message_size() -> None:
 
 
 def test_streams_take_turns_frame_by_frame() -> None:
-    large = Large(200_000)
+    large = LargeResponseMethod(200_000)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)
         for _ in range(3):
             await peer.call("/t.T/Large", QUESTION)
@@ -325,7 +329,7 @@ def test_an_unread_request_stream_closes_its_window() -> None:
     window = 65_535
     message = h2.message(bytes(995))
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Late", end=False)
         for _ in range(window // len(message)):
@@ -350,7 +354,7 @@ def test_an_unread_request_stream_closes_its_window() -> None:
 
 
 def test_a_request_stream_that_is_read_keeps_its_window_open() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Bidi", end=False)
         for _ in range(1_000):
@@ -364,7 +368,7 @@ def test_a_request_stream_that_is_read_keeps_its_window_open() -> None:
 
 
 def test_a_bidi_call_responds_to_each_message_as_it_arrives() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Bidi", end=False)
         assert answer.fields == []
@@ -384,8 +388,8 @@ def test_messages_sent_at_once_arrive_one_by_one(fields: tuple[tuple[bytes, byte
     async def several(_request: bytes, send: Any, _call: CallContext) -> None:
         await send([b"one", b"", b"three" * 100])
 
-    async def scene(site: Site) -> None:
-        peer = await site.connect(WIDE)
+    async def scene(site: PortHarness) -> None:
+        peer = await site.connect(WIDE_WINDOWS)
         answer = await peer.call("/t.T/Several", QUESTION, *fields)
         told = [gzip.decompress(data) if packed else data for packed, data in answer.messages]
         assert told == [b"one", b"", b"three" * 100]
@@ -401,7 +405,7 @@ def test_a_handler_that_ends_early_resets_the_request_stream() -> None:
             await send(request)
             return
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/First", QUESTION, end=False)
         assert answer.status == (Code.OK, "")
@@ -431,7 +435,7 @@ def never_reads() -> GrpcMethod:
     ],
 )
 def test_buffered_requests_are_limited_across_all_connections(path: str, body: bytes) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         most = LIMITS.max_incomplete_request_bytes // (1_000 + 5 + MESSAGE_OVERHEAD_BYTES)
         peers = [await site.connect() for _ in range(most + 3)]
         answers = [await peer.call(path, body, end=False) for peer in peers]
@@ -457,7 +461,7 @@ def test_compressed_messages_are_charged_at_their_decompressed_size() -> None:
     squeezed = gzip.compress(bytes(1_000))
     bomb = (b"\x01" + h2.u32(len(squeezed)) + squeezed) * 20
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Sleeps", bomb, (b"grpc-encoding", b"gzip"), end=False)
         assert answer.status == FULL
@@ -466,7 +470,7 @@ def test_compressed_messages_are_charged_at_their_decompressed_size() -> None:
 
 
 def test_tiny_messages_are_charged_for_their_overhead() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Sleeps", h2.message(b"") * 1_000, end=False)
         assert answer.status == FULL

@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.http.grpc.messages import MessageAssembler
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
-from tests.http.grpc_site import LIMITS, Answer, Echo, Site, serving
+from tests.http.grpc_site import LIMITS, CallResponse, Echo, PortHarness, serving
 from tests.kit import raw_h2 as h2
 
 pytestmark = pytest.mark.usefixtures("unary_form")
@@ -28,11 +28,11 @@ def packed(payload: bytes) -> bytes:
     return b"\x01" + h2.u32(len(squeezed)) + squeezed
 
 
-def asked(path: str, body: bytes, *fields: tuple[bytes, bytes], end: bool = True) -> Answer:
+def asked(path: str, body: bytes, *fields: tuple[bytes, bytes], end: bool = True) -> CallResponse:
     """Make one call to an echo method, and return its response."""
-    answers: list[Answer] = []
+    answers: list[CallResponse] = []
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answers.append(await peer.call(path, body, *fields, end=end))
 
@@ -52,7 +52,7 @@ def test_a_message_comes_back(kind: str, payload: bytes) -> None:
 
 @pytest.mark.parametrize("size", range(1, 14))
 def test_a_message_may_be_split_anywhere(size: int) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call(UNARY, end=False)
         body = h2.message(b"question")
@@ -165,7 +165,7 @@ def test_an_incomplete_message_in_tiny_frames_has_little_memory_overhead() -> No
 @pytest.mark.parametrize("kind", [UNARY, STREAM])
 @pytest.mark.parametrize("at_once", [True, False])
 def test_a_second_message_in_a_single_request_call_is_rejected(kind: str, at_once: bool) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         message = h2.message(b"x")
         if at_once:
@@ -221,7 +221,7 @@ def test_undecodable_requests_are_rejected_with_the_reason(kind: MethodKind, wor
         async for _ in requests:
             raise AssertionError
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Never", h2.message(b"x"))
         assert answer.status == (Code.INTERNAL, f"{words} no such thing")
@@ -239,7 +239,7 @@ def test_a_handler_that_returns_a_non_message_fails_the_call(kind: MethodKind) -
     async def stream(_request: bytes, send: Any, _call: CallContext) -> None:
         await send(None)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Odd", h2.message(b"x"))
         assert answer.status[0] == Code.INTERNAL
@@ -256,7 +256,7 @@ def test_a_response_of_any_size_is_sent() -> None:
     async def large(_request: bytes, _call: CallContext) -> bytes:
         return bytes(size)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Large", h2.message(b"x"))
         for _ in range(10):

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.http.grpc.messages import percent_encode
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
-from tests.http.grpc_site import Answer, Echo, Site, serving
+from tests.http.grpc_site import CallResponse, Echo, PortHarness, serving
 from tests.kit import raw_h2 as h2
 
 pytestmark = pytest.mark.usefixtures("unary_form")
@@ -19,11 +19,11 @@ UNARY = "/t.T/Unary"
 QUESTION = h2.message(b"?")
 
 
-def called(*fields: tuple[bytes, bytes], path: str = UNARY) -> tuple[Echo, Answer]:
+def called(*fields: tuple[bytes, bytes], path: str = UNARY) -> tuple[Echo, CallResponse]:
     """Make one call with these headers."""
     echo, answers = Echo(), []
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answers.append(await peer.call(path, QUESTION, *fields))
 
@@ -58,7 +58,7 @@ def test_calls_without_metadata_and_deadline_have_none() -> None:
 def test_equal_headers_are_parsed_only_once() -> None:
     echo = Echo()
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         for token in (b"a", b"a", b"b", b"a"):
             await peer.call(UNARY, QUESTION, (b"token", token))
@@ -133,7 +133,7 @@ def test_the_content_type_decides_whether_a_request_is_grpc(
     async def page(_request: Any, response: Any) -> None:
         await response.start(415, [])
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         fields = [pair for pair in h2.request_fields(UNARY.encode()) if pair[0] != b"content-type"]
         fields.append((b"content-type", content_type))
@@ -176,7 +176,7 @@ def test_a_handlers_grpc_error_becomes_the_status(code: Code) -> None:
     async def refuses(_request: bytes, _call: CallContext) -> bytes:
         raise GrpcError(code, "because of ü")
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Refuses", QUESTION)
         assert answer.status == (code, "because of %C3%BC")
@@ -194,7 +194,7 @@ def test_a_handlers_exception_is_sent_and_reported(sent: int) -> None:
             await send(b"one")
         raise ValueError("oh")
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Fails", QUESTION)
         assert answer.status == (Code.INTERNAL, "broken: oh")
@@ -209,7 +209,7 @@ def test_a_stream_without_messages_has_a_head_and_trailers() -> None:
     async def silent(_request: bytes, _send: Any, _call: CallContext) -> None:
         return
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Silent", QUESTION)
         assert [list(one) for one in answer.fields] == [
@@ -224,7 +224,7 @@ def test_handlers_get_the_common_name_of_the_client_certificate() -> None:
     echo = Echo()
     certificate = {"subject": ((("organizationName", "o"),), (("commonName", "root"),))}
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         site_peer = site.arrive(sslcontext=object(), peercert=certificate)
         from_root = type(await site.connect())(site_peer)
         await from_root.send(h2.PREFACE, h2.settings())

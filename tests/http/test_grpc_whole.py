@@ -6,7 +6,7 @@ from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.settings import H2Limits
 from dqlite_py.loop.promise import Promise
-from tests.http.grpc_site import WIDE, Peer, Site, serving
+from tests.http.grpc_site import WIDE_WINDOWS, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -40,13 +40,13 @@ class Echo:
         return None if request == b"busy" else request
 
 
-async def ask(peer: Peer, request: bytes, *more: tuple[bytes, bytes]) -> tuple[int, list[bytes]]:
+async def ask(peer: H2Peer, request: bytes, *more: tuple[bytes, bytes]) -> tuple[int, list[bytes]]:
     answer = await peer.call(PATH, h2.message(request), *more)
     return answer.status[0], [message for _, message in answer.messages]
 
 
 def test_a_repeated_call_takes_the_fast_path() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         for request in (b"first", b"second", b"busy", b"third"):
             assert await ask(peer, request) == (Code.OK, [request])
@@ -68,7 +68,7 @@ def test_a_repeated_call_takes_the_fast_path() -> None:
 
 
 def test_an_awaitable_result_gets_a_stream_that_the_client_may_reset() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         assert await ask(peer, b"first") == (Code.OK, [b"first"])
         waits = await peer.call(PATH, h2.message(b"later"))
@@ -87,14 +87,14 @@ def test_an_awaitable_result_gets_a_stream_that_the_client_may_reset() -> None:
 
 
 def test_the_fast_path_obeys_and_replenishes_flow_control_windows() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(h2.settings())
         request = b"x" * 900
         for _ in range(h2.DEFAULT_WINDOW // 1_000):
             assert await ask(peer, request) == (Code.OK, [request])
         waits = [await peer.call(PATH, h2.message(request)) for _ in range(20)]
         assert not waits[-1].ended, "the client has no room for it"
-        await peer.send(WIDE)
+        await peer.send(WIDE_WINDOWS)
         assert waits[-1].status == (Code.OK, "")
         for _ in range(2 * h2.DEFAULT_WINDOW // 1_000):
             assert await ask(peer, request) == (Code.OK, [request])
@@ -106,7 +106,7 @@ def test_the_fast_path_obeys_and_replenishes_flow_control_windows() -> None:
 
 
 def test_pending_fast_path_calls_count_against_the_stream_limit() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         assert await ask(peer, b"first") == (Code.OK, [b"first"])
         waits = [await peer.call(PATH, h2.message(b"later")) for _ in range(4)]

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.h1_site import Site, get, hello, serving
+from tests.http.h1_site import Http1Harness, get, hello, serving
 from tests.kit.fake_transport import settle
 
 
@@ -26,7 +26,7 @@ async def measure(request: WebRequest, response: WebResponse) -> None:
 
 
 def test_a_connection_carries_one_request_after_another() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/a"), get("/b"))
         first, second = site.answers("GET", "GET")
         assert (first.status, first.body, second.status, second.body) == (200, b"/a", 200, b"/b")
@@ -45,7 +45,7 @@ def test_pipelined_requests_are_served_one_at_a_time_in_order() -> None:
             await release.wait()
         await hello(request, response)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/slow") + get("/b") + get("/c"))
         assert site.paths == ["/slow"]
         release.set()
@@ -56,7 +56,7 @@ def test_pipelined_requests_are_served_one_at_a_time_in_order() -> None:
 
 
 def test_a_response_to_head_has_only_headers() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/abc", method="HEAD") + get("/d"))
         head, after = site.answers("HEAD", "GET")
         assert (head.headers["content-length"], head.body, after.body) == ("4", b"", b"/d")
@@ -65,7 +65,7 @@ def test_a_response_to_head_has_only_headers() -> None:
 
 
 def test_request_and_response_bodies_are_streamed() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         head = get("/", "transfer-encoding: chunked", method="POST")
         await site.send(head, b"3\r\nabc\r\n")
         assert site.answers("POST")[0].chunks == [b"abc"]
@@ -81,7 +81,7 @@ def test_request_and_response_bodies_are_streamed() -> None:
 
 
 def test_http_1_0_is_closed_after_its_response() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(b"GET /old HTTP/1.0\r\n\r\n")
         [reply] = site.answers()
         assert (reply.status, reply.body, reply.whole) == (200, b"/old", True)
@@ -91,7 +91,7 @@ def test_http_1_0_is_closed_after_its_response() -> None:
 
 
 def test_a_streamed_response_to_http_1_0_ends_with_the_connection() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(b"POST / HTTP/1.0\r\ncontent-length: 3\r\n\r\nabc")
         assert bytes(site.transport.sent).endswith(b"\r\n\r\nabc")
         assert b"transfer-encoding" not in site.transport.sent.lower()
@@ -101,7 +101,7 @@ def test_a_streamed_response_to_http_1_0_ends_with_the_connection() -> None:
 
 
 def test_connection_close_is_obeyed() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/a", "connection: close") + get("/b"))
         assert site.paths == ["/a"]
         assert site.answers()[0].headers["connection"] == "close"
@@ -111,7 +111,7 @@ def test_connection_close_is_obeyed() -> None:
 
 
 def test_with_tls_the_connection_closes_right_after_the_last_response() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/a", "connection: close"))
         assert site.answers()[0].body == b"/a"
         assert site.transport.lost
@@ -121,7 +121,7 @@ def test_with_tls_the_connection_closes_right_after_the_last_response() -> None:
 
 
 def test_the_target_and_the_headers_are_parsed() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("http://other/p%20q?a=1&b=2?", "X-Twice: 1", "x-twice: 2"))
         [request] = site.requests
         assert (request.method, request.path, request.query) == ("GET", "/p%20q", "a=1&b=2?")
@@ -136,7 +136,7 @@ def test_the_target_and_the_headers_are_parsed() -> None:
 def test_over_tls_the_name_in_the_certificate_is_known() -> None:
     certificate = {"subject": ((("organizationName", "o"),), (("commonName", "root"),))}
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/"))
         assert site.requests[0].secure
         assert site.requests[0].certificate_name == "root"
@@ -151,7 +151,7 @@ def test_100_continue_is_sent_when_the_handler_reads_the_body() -> None:
         await wanted.wait()
         await measure(request, response)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/", "expect: 100-continue", "content-length: 3", method="POST"))
         assert not site.transport.sent
         wanted.set()
@@ -164,7 +164,7 @@ def test_100_continue_is_sent_when_the_handler_reads_the_body() -> None:
 
 
 def test_100_continue_is_not_sent_for_a_rejected_request() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/", "expect: 100-continue", "content-length: 3", method="POST"))
         [reply] = site.answers("POST")
         assert (reply.status, reply.headers["connection"]) == (200, "close")
@@ -175,7 +175,7 @@ def test_100_continue_is_not_sent_for_a_rejected_request() -> None:
 
 @pytest.mark.parametrize("size", [10, 900])
 def test_a_small_unread_body_is_discarded(size: int) -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         post = get("/a", f"content-length: {size}", method="POST")
         await site.send(post, b"x" * (size - 5), b"x" * 5 + get("/b"))
         assert [reply.body for reply in site.answers("POST", "GET")] == [b"/a", b"/b"]
@@ -188,7 +188,7 @@ def test_a_client_that_half_closes_still_gets_its_response() -> None:
         await asyncio.sleep(2.0)
         await hello(request, response)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         site.transport.receive(get("/a"))
         site.transport.end()
         await asyncio.sleep(2.5)
@@ -209,12 +209,12 @@ def test_the_handler_is_cancelled_when_the_client_disconnects() -> None:
             events.append(request.path)
             raise
 
-    async def reset(site: Site) -> None:
+    async def reset(site: Http1Harness) -> None:
         await site.send(get("/reset"))
         site.transport.reset()
         await settle()
 
-    async def half_closed(site: Site) -> None:
+    async def half_closed(site: Http1Harness) -> None:
         await site.send(get("/ended"))
         site.transport.end()
         await asyncio.sleep(4.0)
@@ -225,7 +225,7 @@ def test_the_handler_is_cancelled_when_the_client_disconnects() -> None:
 
 
 def test_draining_ends_an_idle_connection_at_once() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/a"))
         site.protocol.drain()
         await settle()
@@ -242,7 +242,7 @@ def test_draining_finishes_the_current_request_with_connection_close() -> None:
         await release.wait()
         await hello(request, response)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/a") + get("/b"))
         site.protocol.drain()
         release.set()
@@ -256,7 +256,7 @@ def test_draining_finishes_the_current_request_with_connection_close() -> None:
 
 
 def test_draining_before_the_first_request_serves_it_if_it_has_come() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         site.transport.receive(get("/a"))
         site.protocol.drain()
         await settle()
@@ -266,7 +266,7 @@ def test_draining_before_the_first_request_serves_it_if_it_has_come() -> None:
 
 
 def test_closing_cancels_the_handler_and_truncates_its_response() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         post = get("/", "transfer-encoding: chunked", method="POST")
         await site.send(post + b"3\r\nabc\r\n")
         site.protocol.close()

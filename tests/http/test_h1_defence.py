@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.h1_site import LIMITS, Site, get, hello, serving
+from tests.http.h1_site import LIMITS, Http1Harness, get, hello, serving
 from tests.http.test_h1_conversation import echo, measure
 from tests.kit.fake_transport import settle
 
@@ -33,7 +33,7 @@ TOO_LONG = "a" * (LIMITS.max_header_bytes + 1)
     ],
 )
 def test_invalid_requests_are_rejected(request_bytes: bytes, status: int) -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(request_bytes)
         [reply] = site.answers()
         assert (reply.status, reply.headers["connection"]) == (status, "close")
@@ -46,7 +46,7 @@ def test_invalid_requests_are_rejected(request_bytes: bytes, status: int) -> Non
 
 
 def test_content_length_with_chunked_encoding_closes_the_connection() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         post = get("/", "content-length: 3", "transfer-encoding: chunked", method="POST")
         await site.send(post + b"1\r\na\r\n0\r\n\r\n" + get("/next"))
         [reply] = site.answers()
@@ -56,7 +56,7 @@ def test_content_length_with_chunked_encoding_closes_the_connection() -> None:
 
 
 def test_the_rest_of_a_rejected_request_is_read_so_the_client_sees_the_error() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(b"nonsense\r\n\r\n", b"more", b"and more")
         assert site.transport.reading
         assert not site.transport.closing
@@ -69,7 +69,7 @@ def test_the_rest_of_a_rejected_request_is_read_so_the_client_sees_the_error() -
 
 
 def test_under_tls_the_rest_is_read_before_closing() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(b"nonsense\r\n\r\n", b"more")
         assert site.answers()[0].status == 400
         assert not site.transport.closing
@@ -81,7 +81,7 @@ def test_under_tls_the_rest_is_read_before_closing() -> None:
 
 
 def test_with_tls_the_end_of_input_closes_the_connection() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/", "transfer-encoding: chunked", method="POST"))
         site.transport.end()
         await settle()
@@ -91,7 +91,7 @@ def test_with_tls_the_end_of_input_closes_the_connection() -> None:
 
 
 def test_a_request_ending_in_its_header_is_refused() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(b"GET / HT")
         site.transport.end()
         await settle()
@@ -104,7 +104,7 @@ def test_a_body_larger_than_the_handler_reads_is_413() -> None:
     async def picky(request: WebRequest, response: WebResponse) -> None:
         await request.read(10)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/", "content-length: 5000", method="POST") + b"x" * 500)
         [reply] = site.answers("POST")
         assert (reply.status, reply.headers["connection"]) == (413, "close")
@@ -116,7 +116,7 @@ def test_a_body_larger_than_the_handler_reads_is_413() -> None:
 
 @pytest.mark.parametrize("damage", [b"zz\r\nabc\r\n", b"3\r\nabcdef\r\n", b"f" * 2000])
 def test_a_malformed_body_is_400_before_the_response_starts(damage: bytes) -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(POST_CHUNKED + damage)
         [reply] = site.answers("POST")
         assert (reply.status // 100, reply.headers["connection"]) == (4, "close")
@@ -125,7 +125,7 @@ def test_a_malformed_body_is_400_before_the_response_starts(damage: bytes) -> No
 
 
 def test_a_malformed_body_truncates_a_started_response() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(POST_CHUNKED + b"3\r\nabc\r\n", b"zz\r\n")
         assert site.transport.aborted
         assert not site.answers("POST")[0].whole
@@ -135,7 +135,7 @@ def test_a_malformed_body_truncates_a_started_response() -> None:
 
 # --- timeouts -------------------------------------------------------------------------------------
 def test_a_header_that_does_not_end_is_408() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         for letter in b"GET / HTTP/1.1\r\nhost: x":
             site.transport.receive(bytes((letter,)))
             await asyncio.sleep(0.5)
@@ -148,7 +148,7 @@ def test_a_header_that_does_not_end_is_408() -> None:
 
 @pytest.mark.parametrize(("requests", "patience_s"), [(0, 5.0), (1, 60.0)])
 def test_a_silent_connection_is_closed(requests: int, patience_s: float) -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(*[get("/")] * requests)
         await asyncio.sleep(patience_s - 0.5)
         assert not site.transport.closing
@@ -160,7 +160,7 @@ def test_a_silent_connection_is_closed(requests: int, patience_s: float) -> None
 
 
 def test_a_body_that_does_not_come_is_408() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/", "content-length: 3000", method="POST"))
         for _ in range(30):
             await asyncio.sleep(1.0)
@@ -173,7 +173,7 @@ def test_a_body_that_does_not_come_is_408() -> None:
 
 
 def test_a_body_may_take_long_if_it_comes_steadily() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/", "content-length: 9000", method="POST"))
         for _ in range(60):
             await asyncio.sleep(1.0)
@@ -185,7 +185,7 @@ def test_a_body_may_take_long_if_it_comes_steadily() -> None:
 
 
 def test_the_body_timeout_ends_when_the_response_starts() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(POST_CHUNKED)
         await asyncio.sleep(1000.0)
         await site.send(b"1\r\nx\r\n0\r\n\r\n")
@@ -199,7 +199,7 @@ def test_the_handlers_time_does_not_count_toward_the_body_timeout() -> None:
         await asyncio.sleep(100.0)
         await measure(request, response)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/", "content-length: 4", method="POST"))
         await asyncio.sleep(105.0)
         await site.send(b"abcd")
@@ -216,7 +216,7 @@ def test_a_handler_that_does_not_read_stops_the_client() -> None:
         await wanted.wait()
         await measure(request, response)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/", "content-length: 9000", method="POST"))
         for _ in range(18):
             await site.send(b"x" * 500)
@@ -237,7 +237,7 @@ def test_endless_pipelining_gets_backpressure() -> None:
     async def stuck(_request: WebRequest, _response: WebResponse) -> None:
         await never.wait()
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         for _ in range(100):
             await site.send(get("/"))
         assert len(site.requests) == 1
@@ -255,7 +255,7 @@ def test_a_client_that_reads_slowly_slows_its_handler_only() -> None:
             await response.write(b"x" * 500)
             written.append(number)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         site.transport.stalled = True
         await site.send(get("/"))
         assert len(written) < 5
@@ -282,7 +282,7 @@ def test_a_client_that_reads_nothing_is_cut_off_and_its_handler_cancelled() -> N
             cancelled.append(True)
             raise
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         site.transport.stalled = True
         await site.send(get("/"))
         await asyncio.sleep(30.0)
@@ -294,7 +294,7 @@ def test_a_client_that_reads_nothing_is_cut_off_and_its_handler_cancelled() -> N
 
 
 def test_a_client_that_does_not_read_its_last_response_is_disconnected() -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         site.transport.stalled = True
         await site.send(get("/", "connection: close"))
         await asyncio.sleep(60.0)
@@ -321,7 +321,7 @@ def test_a_handler_that_fails_before_responding_gives_500_and_is_reported(broken
     async def sometimes(request: WebRequest, response: WebResponse) -> None:
         await (broken if request.path == "/bad" else hello)(request, response)  # type: ignore[operator]
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/bad"), get("/good"))
         bad, good = site.answers("GET", "GET")
         assert (bad.status, bad.body, good.body) == (500, b"internal error\n", b"/good")
@@ -348,7 +348,7 @@ async def write_more(_request: WebRequest, response: WebResponse) -> None:
 
 @pytest.mark.parametrize("broken", [fail_late, write_less, write_more])
 def test_a_truncated_response_does_not_look_complete(broken: object) -> None:
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(get("/"))
         assert site.transport.aborted
         assert not site.answers()[0].whole
@@ -371,7 +371,7 @@ CONVERSATION = (
 def test_responses_do_not_depend_on_how_the_input_is_split(seed: int) -> None:
     random = Random(seed)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         at = 0
         while at < len(CONVERSATION):
             size = random.choice((1, 2, 3, 10, 50))
@@ -389,7 +389,7 @@ def test_responses_do_not_depend_on_how_the_input_is_split(seed: int) -> None:
 def test_damaged_input_closes_the_connection_cleanly(seed: int) -> None:
     random = Random(seed)
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         data = bytearray(CONVERSATION * 2)
         for _ in range(random.randrange(1, 8)):
             at = random.randrange(len(data))

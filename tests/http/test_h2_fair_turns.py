@@ -14,8 +14,8 @@ from dqlite_py.http.scheduler import FairScheduler
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import WebRequest, WebResponse
 from dqlite_py.loop.client_context import ClientState
-from tests.http.conversation import Conversation
-from tests.http.noted_calls import NotedCalls
+from tests.http.conversation import H2Harness
+from tests.http.noted_calls import CallRecorder
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport
 
@@ -28,7 +28,7 @@ class Site:
         self.connections = ConnectionRegistry(limits or ConnectionLimits(), self.ended.append)
         self.owner = TaskOwner(self._failed)
         failed = self._failed
-        service = GrpcService({}, NotedCalls(), GrpcLimits(), RequestMemoryBudget(1 << 20))
+        service = GrpcService({}, CallRecorder(), GrpcLimits(), RequestMemoryBudget(1 << 20))
         self.setting = H2Config(service, self._answer, failed)
 
     def connect(self) -> FakeTransport:
@@ -126,28 +126,28 @@ def test_reading_pauses_for_a_peer_that_does_not_read_its_responses() -> None:
 
 
 def test_a_header_bomb_ends_the_connection_at_once() -> None:
-    talk = Conversation()
+    talk = H2Harness()
     bomb = b"\x40" + h2.field(b"x-bomb", b"b" * 3_900)[1:]
-    talk.say(h2.headers(1, h2.block(h2.REQUEST) + bomb, end_stream=True))
+    talk.send(h2.headers(1, h2.block(h2.REQUEST) + bomb, end_stream=True))
     many = h2.block(h2.REQUEST) + bytes([0x80 | 62]) * 10_000
-    talk.breaks(h2.headers(3, many, end_stream=True), code=h2.ENHANCE_YOUR_CALM)
-    assert [stream.id for stream in talk.seen.requests] == [1]
+    talk.assert_connection_error(h2.headers(3, many, end_stream=True), code=h2.ENHANCE_YOUR_CALM)
+    assert [stream.id for stream in talk.events.requests] == [1]
 
 
 def test_a_header_list_a_little_too_large_resets_its_stream_only() -> None:
-    talk = Conversation()
+    talk = H2Harness()
     more = [(b"x-%d" % number, b"v" * 1_000) for number in range(70)]
     block = h2.block([*h2.REQUEST, *more])
     parts = [block[at : at + 16_000] for at in range(0, len(block), 16_000)]
     assert len(block) > talk.limits.max_header_list_bytes - 70 * 32
     frames = [h2.headers(1, parts[0], end_headers=False, end_stream=True)]
     frames += [h2.continuation(1, part, end_headers=part is parts[-1]) for part in parts[1:]]
-    heard = talk.say(*frames)
+    heard = talk.send(*frames)
     assert [(one.kind, one.code) for one in heard] in (
         [(h2.RST_STREAM, h2.ENHANCE_YOUR_CALM)],
         [(h2.GOAWAY, h2.ENHANCE_YOUR_CALM)],  # the compressed block has a limit as well
     )
-    assert talk.seen.requests == []
+    assert talk.events.requests == []
 
 
 def test_the_largest_backlog_is_disconnected_when_the_total_is_too_large() -> None:
@@ -172,11 +172,11 @@ def test_the_largest_backlog_is_disconnected_when_the_total_is_too_large() -> No
 
 
 def test_a_response_counts_in_full_until_its_last_byte_is_sent() -> None:
-    talk = Conversation()
-    talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 999)), h2.headers(1, end_stream=True))
-    talk.answer(1, bytes(1_000))
+    talk = H2Harness()
+    talk.send(h2.settings((h2.INITIAL_WINDOW_SIZE, 999)), h2.headers(1, end_stream=True))
+    talk.respond(1, bytes(1_000))
     assert talk.connection.sender.queued_bytes >= 1_000
-    talk.say(h2.window_update(1, 1))
+    talk.send(h2.window_update(1, 1))
     assert talk.connection.sender.queued_bytes == 0
 
 
@@ -252,24 +252,24 @@ def test_cancelled_responses_leave_the_backlog_without_further_input() -> None:
 
 
 def test_only_unary_responses_count_as_backlog() -> None:
-    talk = Conversation()
-    talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)))
-    talk.say(h2.headers(1, end_stream=True), h2.headers(3, end_stream=True))
+    talk = H2Harness()
+    talk.send(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)))
+    talk.send(h2.headers(1, end_stream=True), h2.headers(3, end_stream=True))
     connection = talk.connection
     connection.send_data(connection.streams[1], bytes(1_000), end=False)
     connection.send_response(connection.streams[3], b"", bytes(2_000), b"")
     assert connection.sender.unary_backlog_bytes == 2_000
-    talk.say(h2.window_update(3, 1_999))
+    talk.send(h2.window_update(3, 1_999))
     assert connection.sender.unary_backlog_bytes == 2_000
-    talk.say(h2.window_update(3, 1))
+    talk.send(h2.window_update(3, 1))
     assert connection.sender.unary_backlog_bytes == 0
 
 
 def test_a_reset_stream_releases_its_queued_data() -> None:
-    talk = Conversation()
-    talk.say(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)), h2.headers(1, end_stream=True))
-    talk.answer(1, bytes(1_000))
-    talk.say(h2.rst_stream(1))
+    talk = H2Harness()
+    talk.send(h2.settings((h2.INITIAL_WINDOW_SIZE, 0)), h2.headers(1, end_stream=True))
+    talk.respond(1, bytes(1_000))
+    talk.send(h2.rst_stream(1))
     assert talk.connection.sender.queued_bytes == 0
 
 

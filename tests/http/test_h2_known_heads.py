@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.http.h2.request_head import HeaderFields, MalformedHeaders, RequestHeadParser
 from dqlite_py.http.h2.settings import H2Limits
-from tests.http.conversation import Conversation
+from tests.http.conversation import H2Harness
 from tests.kit import raw_h2 as h2
 
 PSEUDO = ((b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a/B"))
@@ -49,37 +49,37 @@ def large(number: int) -> bytes:
 
 
 def test_large_heads_of_open_streams_are_bounded_and_small_ones_are_not() -> None:
-    talk = Conversation(H2Limits(max_large_heads_bytes=105_000))
+    talk = H2Harness(H2Limits(max_large_heads_bytes=105_000))
     for number in range(1, 100, 2):
-        talk.say(large(number))
-    assert len(talk.seen.requests) == 10
-    heard = talk.say(large(101))
+        talk.send(large(number))
+    assert len(talk.events.requests) == 10
+    heard = talk.send(large(101))
     assert [(one.kind, one.code) for one in heard] == [(h2.RST_STREAM, h2.REFUSED_STREAM)]
-    talk.say(*(h2.headers(number) for number in range(103, 503, 2)))
-    assert len(talk.seen.requests) == 210
-    talk.say(h2.rst_stream(1), h2.rst_stream(3))
-    talk.say(large(1001), large(1003), large(1005))
-    assert [stream.id for stream in talk.seen.requests[210:]] == [1001, 1003]
-    talk.alive()
+    talk.send(*(h2.headers(number) for number in range(103, 503, 2)))
+    assert len(talk.events.requests) == 210
+    talk.send(h2.rst_stream(1), h2.rst_stream(3))
+    talk.send(large(1001), large(1003), large(1005))
+    assert [stream.id for stream in talk.events.requests[210:]] == [1001, 1003]
+    talk.assert_alive()
 
 
 def test_large_heads_in_sequence_are_not_limited() -> None:
-    talk = Conversation(H2Limits(max_large_heads_bytes=15_000))
+    talk = H2Harness(H2Limits(max_large_heads_bytes=15_000))
     for number in range(1, 1_000, 2):
-        talk.say(large(number))
-        talk.answer(number)
-        talk.say(h2.rst_stream(number))
-    assert len(talk.seen.requests) == 500
+        talk.send(large(number))
+        talk.respond(number)
+        talk.send(h2.rst_stream(number))
+    assert len(talk.events.requests) == 500
 
 
 def test_headers_repeated_by_index_count_at_full_size() -> None:
     """A 20-byte block can reference 60 kB of headers, which the handler then copies."""
-    talk = Conversation(H2Limits(max_large_heads_bytes=100_000))
+    talk = H2Harness(H2Limits(max_large_heads_bytes=100_000))
     entry = b"\x40" + h2.field(b"x-large", b"v" * 3_000)[1:]
-    talk.say(h2.headers(1, h2.block(h2.REQUEST) + entry))
+    talk.send(h2.headers(1, h2.block(h2.REQUEST) + entry))
     for number in (3, 5, 7):
-        talk.say(h2.headers(number, h2.block(h2.REQUEST) + bytes([0x80 | 62]) * 15))
-    assert [stream.id for stream in talk.seen.requests] == [1, 3, 5]
+        talk.send(h2.headers(number, h2.block(h2.REQUEST) + bytes([0x80 | 62]) * 15))
+    assert [stream.id for stream in talk.events.requests] == [1, 3, 5]
 
 
 def test_a_repeated_head_is_parsed_once() -> None:

@@ -13,7 +13,7 @@ import uvloop
 
 from dqlite_py.http.client_port import ListenerConfig
 from dqlite_py.http.h2_protocol import LINGER_S, MAX_LINGER_BYTES
-from tests.http.grpc_site import Echo, Peer, Site, serving
+from tests.http.grpc_site import Echo, H2Peer, PortHarness, serving
 from tests.http.test_client_port_stop import port
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
@@ -21,7 +21,7 @@ from tests.kit.fake_transport import settle
 WRONG = h2.data(1, b"on no stream")
 
 
-async def broken(site: Site) -> Peer:
+async def broken(site: PortHarness) -> H2Peer:
     """Return a peer that has violated the protocol and stays connected."""
     peer = await site.connect()
     peer.transport.stays = True
@@ -31,7 +31,7 @@ async def broken(site: Site) -> Peer:
 
 
 def test_the_server_lingers_after_goaway() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await broken(site)
         assert peer.transport.ended
         assert not peer.transport.closing
@@ -49,7 +49,7 @@ def test_a_peer_that_has_already_disconnected_is_closed(monkeypatch: pytest.Monk
     def refuse() -> None:
         raise OSError(errno.ENOTCONN, "not connected")
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         monkeypatch.setattr(peer.transport, "write_eof", refuse)
         await peer.send(WRONG)
@@ -59,7 +59,7 @@ def test_a_peer_that_has_already_disconnected_is_closed(monkeypatch: pytest.Monk
 
 
 def test_lingering_times_out() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await broken(site)
         await asyncio.sleep(LINGER_S - 0.1)
         assert not peer.transport.closing
@@ -70,7 +70,7 @@ def test_lingering_times_out() -> None:
 
 
 def test_lingering_ends_after_too_much_input() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await broken(site)
         for _ in range(MAX_LINGER_BYTES // 65_536):
             await peer.send(bytes(65_536))
@@ -82,7 +82,7 @@ def test_lingering_ends_after_too_much_input() -> None:
 
 
 def test_shutdown_lingers_for_requests_that_cross_the_final_goaway() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         peer.transport.stays = True
         assert (await peer.call("/t.T/Unary", h2.message(b"?"))).status == (0, "")

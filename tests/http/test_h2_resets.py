@@ -9,8 +9,8 @@ import pytest
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.h2.settings import H2Limits
 from dqlite_py.http.h2_protocol import SLICE_BYTES, THROTTLED_SLICE_BYTES
-from tests.http.conversation import Conversation
-from tests.http.grpc_site import Echo, PortTransport, Site, serving
+from tests.http.conversation import H2Harness
+from tests.http.grpc_site import Echo, PortHarness, PortTransport, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -34,32 +34,32 @@ def resets(numbers: range) -> bytes:
 
 
 def test_rapid_resets_end_the_connection() -> None:
-    talk = Conversation()
-    talk.breaks(rapid(LIMITS.reset_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM)
+    talk = H2Harness()
+    talk.assert_connection_error(rapid(LIMITS.reset_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM)
 
 
 @pytest.mark.parametrize("age_s", [0.0, LIMITS.free_reset_age_s - 0.01])
 def test_early_resets_are_penalized_however_many_streams_are_open(age_s: float) -> None:
-    talk = Conversation()
-    talk.say(requests(ids(MANY)))
+    talk = H2Harness()
+    talk.send(requests(ids(MANY)))
     talk.now_s += age_s
-    talk.breaks(resets(ids(MANY)), code=h2.ENHANCE_YOUR_CALM)
+    talk.assert_connection_error(resets(ids(MANY)), code=h2.ENHANCE_YOUR_CALM)
 
 
 def test_thousands_of_late_cancellations_are_not_penalized() -> None:
-    talk = Conversation()
+    talk = H2Harness()
     for first in (1, 2 * MANY + 1):
-        talk.say(requests(ids(MANY, first)))
+        talk.send(requests(ids(MANY, first)))
         talk.now_s += LIMITS.free_reset_age_s
-        talk.say(resets(ids(MANY, first)))
+        talk.send(resets(ids(MANY, first)))
         assert len(talk.connection.streams) == 0
-    talk.alive()
+    talk.assert_alive()
 
 
 def test_resets_at_a_known_deadline_are_not_rapid_resets() -> None:
     """Over gRPC: the server ends the calls a moment before the client resets them."""
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         fields = h2.request_fields(b"/t.T/Waits", (b"grpc-timeout", b"100m"))
         for number in ids(COUNT):
@@ -76,24 +76,26 @@ def test_resets_at_a_known_deadline_are_not_rapid_resets() -> None:
 
 
 def test_a_second_reset_of_an_expired_stream_counts() -> None:
-    talk = Conversation()
-    talk.say(h2.headers(1, end_stream=True))
+    talk = H2Harness()
+    talk.send(h2.headers(1, end_stream=True))
     talk.connection.expect_reset(talk.stream(1))
-    talk.answer(1)
-    talk.say(h2.rst_stream(1))
-    talk.breaks(h2.rst_stream(1) * (LIMITS.reset_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM)
+    talk.respond(1)
+    talk.send(h2.rst_stream(1))
+    talk.assert_connection_error(
+        h2.rst_stream(1) * (LIMITS.reset_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM
+    )
 
 
 def test_a_peer_that_calms_down_is_no_longer_throttled() -> None:
-    talk = Conversation()
-    talk.say(rapid(LIMITS.reset_rate.burst // 2))
+    talk = H2Harness()
+    talk.send(rapid(LIMITS.reset_rate.burst // 2))
     assert talk.connection.is_throttled(talk.now_s)
     talk.now_s += LIMITS.reset_rate.burst / LIMITS.reset_rate.per_s
     assert not talk.connection.is_throttled(talk.now_s)
 
 
 def test_many_floods_take_no_more_of_an_iteration_than_one() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         flooders = [(await site.connect()).transport for _ in range(FLOODERS)]
         modest = await site.connect()
         pair = h2.headers(1, BLOCK) + h2.rst_stream(1)
@@ -121,7 +123,7 @@ def test_many_floods_take_no_more_of_an_iteration_than_one() -> None:
 
 
 def test_all_input_of_a_throttled_peer_is_processed() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         suspect = await site.connect()
         suspect.transport.receive(rapid(600))
         suspect.transport.receive(h2.ping(b"the last"))

@@ -21,8 +21,8 @@ from dqlite_py.http.grpc.service import (
 from dqlite_py.http.h2_protocol import PAUSE_READING_BUFFER_BYTES, H2Config, H2Protocol, H2Timeouts
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.conversation import Conversation
-from tests.http.noted_calls import NotedCalls
+from tests.http.conversation import H2Harness
+from tests.http.noted_calls import CallRecorder
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport, settle
 
@@ -43,7 +43,7 @@ class Site:
         listen = GrpcMethod(LISTEN, MethodKind.BIDI, bytes, self._listen)
         service = GrpcService(
             {LISTEN.encode(): listen},
-            NotedCalls(),
+            CallRecorder(),
             GrpcLimits(),
             RequestMemoryBudget(1 << 20),
         )
@@ -199,13 +199,13 @@ class MovedLoop:
 
 
 def test_streams_that_are_reset_leave_nothing_waiting_for_a_window() -> None:
-    it = Conversation()
-    it.say(h2.headers(1, end_stream=True))
-    it.answer(1, bytes(h2.DEFAULT_WINDOW))  # the connection's window is now closed
+    it = H2Harness()
+    it.send(h2.headers(1, end_stream=True))
+    it.respond(1, bytes(h2.DEFAULT_WINDOW))  # the connection's window is now closed
     for number in range(3, 1003, 2):
-        it.say(h2.headers(number, end_stream=True))
-        it.answer(number)
-        it.say(h2.rst_stream(number))
+        it.send(h2.headers(number, end_stream=True))
+        it.respond(number)
+        it.send(h2.rst_stream(number))
     sender = it.connection.sender
     assert not sender.queued_bytes
     sender.connection_window += 1000

@@ -11,7 +11,7 @@ from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2_protocol import H2Timeouts
 from dqlite_py.http.h2_web import DISCARD_BODY_TIMEOUT_S
 from dqlite_py.http.web import BUDGET_EXHAUSTED_MESSAGE
-from tests.http.grpc_site import ROOMY, Answer, Peer, Site, serving
+from tests.http.grpc_site import LARGE_BUDGET_LIMITS, CallResponse, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -30,8 +30,8 @@ def fields(method: str = "GET", path: str = "/page", *more: tuple[bytes, bytes])
 
 
 async def ask(
-    peer: Peer, head: h2.Fields | None = None, *pieces: bytes, end: bool = True
-) -> Answer:
+    peer: H2Peer, head: h2.Fields | None = None, *pieces: bytes, end: bool = True
+) -> CallResponse:
     """Make a request; return its response, which fills as frames arrive."""
     number = peer.begin()
     frames = [h2.headers(number, head or fields(), end_stream=end and not pieces)]
@@ -47,10 +47,12 @@ async def echo(request: Any, response: Any) -> None:
     await response.write(body)
 
 
-def asked(handler: Any, head: h2.Fields | None = None, *pieces: bytes) -> tuple[Site, Answer]:
+def asked(
+    handler: Any, head: h2.Fields | None = None, *pieces: bytes
+) -> tuple[PortHarness, CallResponse]:
     answers = []
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answers.append(await ask(peer, head, *pieces))
         assert peer.goaways == []
@@ -85,9 +87,9 @@ def test_a_handler_gets_the_method_path_and_headers() -> None:
 
 
 def test_a_handler_gets_the_client_identity_with_tls() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         certificate = {"subject": ((("commonName", "root"),),)}
-        peer = Peer(site.arrive(sslcontext=object(), peercert=certificate))
+        peer = H2Peer(site.arrive(sslcontext=object(), peercert=certificate))
         await peer.send(h2.PREFACE, h2.settings())
         await ask(peer)
 
@@ -113,7 +115,7 @@ def test_a_body_above_the_handlers_limit_is_413(more: int) -> None:
 
 
 def test_a_body_too_large_is_refused_before_it_ends() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), bytes(1_001), end=False)
         assert answer.head[":status"] == "413"
@@ -166,7 +168,7 @@ def test_a_client_that_resets_cancels_the_handler() -> None:
             ended.append("cancelled")
             raise
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await ask(peer)
         await peer.send(h2.rst_stream(1))
@@ -185,7 +187,7 @@ def test_shutdown_resets_running_requests() -> None:
         await response.start(200, [])
         await asyncio.sleep(1_000)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await ask(peer)
         await site.port.stop(1.0)
@@ -205,7 +207,7 @@ def test_a_client_that_opens_no_window_makes_the_handler_wait() -> None:
             await response.write(bytes(10_000))
             wrote.append(10_000)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)
         answer = await ask(peer)
         await asyncio.sleep(10)
@@ -226,7 +228,7 @@ def test_a_handler_ends_once_a_long_response_of_known_length_is_sent() -> None:
         await response.write(bytes(300_000))
         ended.append(response)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)
         answer = await ask(peer)
         assert not ended
@@ -247,7 +249,7 @@ def test_a_handler_that_reads_nothing_closes_the_window() -> None:
             size += len(chunk)
         await response.start(200, [("x-size", str(size))])
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), *[bytes(16_384)] * 16, end=False)
         stream = peer.transport.protocol.connection.streams[1]
@@ -259,14 +261,14 @@ def test_a_handler_that_reads_nothing_closes_the_window() -> None:
         await peer.send(h2.data(1, b"the end", end_stream=True))
         assert answer.head["x-size"] == str(16 * 16_384 + 7)
 
-    serving(scene, web=late, limits=ROOMY)
+    serving(scene, web=late, limits=LARGE_BUDGET_LIMITS)
 
 
 def test_bodies_that_no_handler_reads_count_against_the_budget() -> None:
     async def waits(request: Any, response: Any) -> None:
         await asyncio.Event().wait()  # as for a password check
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         head = b"POST /db/query HTTP/1.1\r\nHost: h\r\nContent-Length: 999999\r\n\r\n"
         oldest, newest = site.arrive(), site.arrive()
         oldest.receive(head + bytes(130_000))
@@ -281,7 +283,7 @@ def test_bodies_that_no_handler_reads_count_against_the_budget() -> None:
             False,
         )
 
-    site = serving(scene, web=waits, limits=ROOMY)
+    site = serving(scene, web=waits, limits=LARGE_BUDGET_LIMITS)
     assert site.counted[:2] == ["unread_input"] * 2
 
 
@@ -292,7 +294,7 @@ async def greedy(request: Any, response: Any) -> None:
 
 @pytest.mark.parametrize("speaks_h2", [True, False])
 def test_incomplete_bodies_are_bounded_over_all_connections(speaks_h2: bool) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         hog = await site.connect()
         await ask(hog, fields("POST"), bytes(9_000), end=False)
         if speaks_h2:
@@ -314,7 +316,7 @@ def test_incomplete_bodies_are_bounded_over_all_connections(speaks_h2: bool) -> 
 
 
 def test_calls_and_pages_share_a_connection() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         page, call = await ask(peer), await peer.call("/no.Such/Method")
         assert page.head[":status"] == "200"
@@ -325,7 +327,7 @@ def test_calls_and_pages_share_a_connection() -> None:
 
 @pytest.mark.parametrize("said", [b"", b"{"])
 def test_a_body_that_never_ends_times_out(said: bytes) -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), said, end=False)
         await asyncio.sleep(H2Timeouts().body_timeout_s - 1)
@@ -342,7 +344,7 @@ def test_a_body_that_never_ends_times_out(said: bytes) -> None:
 
 
 def test_a_body_that_comes_steadily_may_take_longer() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         times = H2Timeouts()
         answer = await ask(peer, fields("POST"), b"x", end=False)
@@ -367,7 +369,7 @@ def test_the_body_timeout_ends_when_the_response_starts() -> None:
         async for piece in request.chunks:
             await response.write(piece)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), b"a", end=False)
         await asyncio.sleep(1_000)
@@ -384,7 +386,7 @@ async def _answers_at_once(_request: Any, response: Any) -> None:
 
 def test_a_client_may_finish_a_short_body_that_the_handler_ignores() -> None:
     # curl fails if its upload is reset, even when it has the complete response.
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), end=False)
         assert (answer.head[":status"], bytes(answer.body)) == ("404", b"none")
@@ -396,7 +398,7 @@ def test_a_client_may_finish_a_short_body_that_the_handler_ignores() -> None:
 
 
 def test_a_client_that_does_not_finish_its_body_is_reset_soon() -> None:
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await ask(peer, fields("POST"), end=False)
         await asyncio.sleep(DISCARD_BODY_TIMEOUT_S * 1.1)

@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.http.grpc.call import MAX_EAGERLY_STARTED_STREAMS
 from dqlite_py.http.grpc.service import CallContext, GrpcMethod, MethodKind, SendResponse
-from tests.http.grpc_site import Answer, Peer, Site, serving
+from tests.http.grpc_site import CallResponse, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 
@@ -34,7 +34,7 @@ class Listener:
             await send(request)
 
 
-async def crowd(peer: Peer, listener: Listener, started: int) -> None:
+async def crowd(peer: H2Peer, listener: Listener, started: int) -> None:
     """Open enough streams that the handler of the next one starts lazily."""
     for _ in range(MAX_EAGERLY_STARTED_STREAMS):
         await peer.call(PATH, end=False)
@@ -43,7 +43,7 @@ async def crowd(peer: Peer, listener: Listener, started: int) -> None:
     assert listener.started == started
 
 
-async def idle(peer: Peer) -> Answer:
+async def idle(peer: H2Peer) -> CallResponse:
     answer = await peer.call(PATH, end=False)
     await settle()
     return answer
@@ -53,7 +53,7 @@ async def idle(peer: Peer) -> Answer:
 def test_a_lazy_stream_starts_with_its_first_message(client_first: bool) -> None:
     listener = Listener(client_first=client_first)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await crowd(peer, listener, MAX_EAGERLY_STARTED_STREAMS)
         answer = await idle(peer)
@@ -70,7 +70,7 @@ def test_a_lazy_stream_starts_with_its_first_message(client_first: bool) -> None
 def test_a_lazy_stream_that_ends_without_a_message_succeeds() -> None:
     listener = Listener(client_first=True)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await crowd(peer, listener, MAX_EAGERLY_STARTED_STREAMS)
         answer = await idle(peer)
@@ -85,7 +85,7 @@ def test_a_lazy_stream_that_ends_without_a_message_succeeds() -> None:
 def test_shutdown_does_not_wait_for_unused_streams() -> None:
     listener = Listener(client_first=True)
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         await crowd(peer, listener, MAX_EAGERLY_STARTED_STREAMS)
         answer = await idle(peer)

@@ -11,7 +11,7 @@ from functools import partial
 from dqlite_py.http.grpc.service import CallContext, GrpcMethod, MethodKind, SendResponse
 from dqlite_py.http.scheduler import MAX_HANDLERS_PER_ITERATION, HandlerPacer
 from dqlite_py.loop.client_context import CURRENT_CLIENT
-from tests.http.grpc_site import Peer, Site, serving
+from tests.http.grpc_site import H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 
 CROWD = 20 * MAX_HANDLERS_PER_ITERATION
@@ -78,7 +78,7 @@ def crowd() -> bytes:
     return b"".join(h2.headers(number, fields) for number in range(1, 2 * CROWD, 2))
 
 
-async def until(peer: Peer, listeners: Listeners, count: int) -> None:
+async def until(peer: H2Peer, listeners: Listeners, count: int) -> None:
     for _ in range(10 * CROWD):
         if listeners.open == count:
             return
@@ -90,7 +90,7 @@ def test_streams_are_freed_with_their_connection() -> None:
     """Reference counting must suffice, because a garbage collection would be slow at that point."""
     listeners = Listeners()
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         peer.transport.receive(crowd())
         await until(peer, listeners, CROWD)
@@ -111,7 +111,7 @@ def test_streams_are_freed_with_their_connection() -> None:
 def test_handlers_of_streams_that_ended_meanwhile_never_start() -> None:
     listeners = Listeners()
 
-    async def scene(site: Site) -> None:
+    async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         peer.transport.receive(crowd())
         peer.transport.reset()

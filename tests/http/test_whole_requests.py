@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.http.h1_fast_path import FastPathExchange, parse_simple_request
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.h1_site import Site, serving
+from tests.http.h1_site import Http1Harness, serving
 
 GET = b"GET /a?b=c HTTP/1.1\r\nHost: x\r\n\r\n"
 POST = b"POST /a HTTP/1.1\r\nhost:x\r\ncontent-length: 3\r\n\r\nabc"
@@ -77,7 +77,7 @@ def test_both_paths_respond_alike_on_one_connection() -> None:
         POST.replace(b"POST", b"PUT"),
     ]
 
-    async def scenario(site: Site) -> None:
+    async def scenario(site: Http1Harness) -> None:
         await site.send(b"".join(asked), *asked, *asked[::-1])
         for cut in (len(POST) - 3, len(POST) - 1):  # the body arrives after its header
             await site.send(POST[:cut], POST[cut:])

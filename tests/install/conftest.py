@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.install.roots import SYSTEMD_MACHINES, Root, booted
+from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
 from tests.kit.requirements import requires
 
 
@@ -18,7 +18,7 @@ def may_build(request: pytest.FixtureRequest) -> bool:
 
 
 @pytest.fixture
-def machine(tmp_path: Path) -> Iterator[Root]:
+def machine(tmp_path: Path) -> Iterator[SystemdMachine]:
     """One machine that runs systemd and has no package source."""
     requires(*SYSTEMD_MACHINES)
     with booted(1, tmp_path) as (root,):

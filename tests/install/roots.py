@@ -27,7 +27,7 @@ from tests.kit.toolchains import NotBuilt, cache
 
 HERE = Path(__file__).parent
 UNITS = "etc/systemd/system"
-FOLDERS = (
+ROOT_DIRECTORIES = (
     f"{UNITS}/service.d",
     "var/lib/systemd",
     "var/log/units",
@@ -37,7 +37,7 @@ FOLDERS = (
     "mnt",
 )
 LINKS = ("bin", "sbin", "lib", "lib64")  # into usr
-OF_ETC = ("login.defs", "pam.d", "security", "alternatives", "ssl/openssl.cnf")
+SHARED_ETC_ENTRIES = ("login.defs", "pam.d", "security", "alternatives", "ssl/openssl.cnf")
 INSTALL_TIMEOUT_S = 600.0
 WHEELS_TIMEOUT_S = 600.0
 BOOT_TIMEOUT_S = 60.0
@@ -46,7 +46,7 @@ SYSTEMD = Path("/lib/systemd/systemd")
 PYTHON = "/usr" if sys.base_prefix == "/usr" else "/srv/python"
 VERSION = "{}.{}".format(*sys.version_info)
 # There is no journal, and services must not inherit the variables that disguise the user manager.
-EVERY_SERVICE = """\
+SERVICE_DROP_IN = """\
 [Service]
 StandardOutput=append:/var/log/units/%n.log
 StandardError=inherit
@@ -140,7 +140,7 @@ def wheel_of_checkout(packages: Path, folder: Path) -> str:
     return str(wheel)
 
 
-class Root:
+class SystemdMachine:
     """One test machine with its own root directory. ``run`` executes commands on it as root."""
 
     def __init__(
@@ -223,7 +223,7 @@ class Root:
         return environment
 
     def _make(self) -> None:
-        for folder in (*FOLDERS, "local", "share"):
+        for folder in (*ROOT_DIRECTORIES, "local", "share"):
             (self.path / folder).mkdir(parents=True)
         (self.path / "tmp").chmod(0o1777)
         (self.path / "var/tmp").chmod(0o1777)
@@ -232,7 +232,7 @@ class Root:
             if Path("/", name).is_symlink():
                 (self.path / name).symlink_to(f"usr/{name}")
         etc = self.path / "etc"
-        for name in OF_ETC:
+        for name in SHARED_ETC_ENTRIES:
             here, there = Path("/etc", name), etc / name
             there.parent.mkdir(parents=True, exist_ok=True)
             if here.is_dir():
@@ -250,7 +250,7 @@ class Root:
         (self.path / "local" / "python3").symlink_to(f"{PYTHON}/bin/python{VERSION}")
         for target in ("basic", "multi-user", "shutdown"):
             (self.path / UNITS / f"{target}.target").write_text("[Unit]\n")
-        (self.path / UNITS / "service.d/test.conf").write_text(EVERY_SERVICE)
+        (self.path / UNITS / "service.d/test.conf").write_text(SERVICE_DROP_IN)
         (self.path / "var/lib/systemd/user").symlink_to(f"/{UNITS}")  # `enable` writes there
         (self.path / "var/lib/log").symlink_to("/var/log")  # LogsDirectory= of a user manager
 
@@ -262,7 +262,7 @@ class Root:
         """Start a server command in the background. It runs until the machine stops."""
         self._machine.serve(text)
 
-    def done(self, text: str) -> str:
+    def check_output(self, text: str) -> str:
         """Run shell commands, assert that they succeed, and return their output."""
         done = self.run(text)
         assert done.returncode == 0, f"{text}\n{done.stdout}{done.stderr}{self.logs()}"
@@ -285,7 +285,7 @@ class Root:
 
     def link_program(self) -> None:
         """Make /opt/dqlite-py from the checkout and the packages of the tests, without pip."""
-        self.done(f"{PYTHON}/bin/python{VERSION} -m venv --without-pip /opt/dqlite-py")
+        self.check_output(f"{PYTHON}/bin/python{VERSION} -m venv --without-pip /opt/dqlite-py")
         (packages,) = self.program.glob("lib/*/site-packages")
         (packages / "tests.pth").write_text("/srv/dqlite_py\n/srv/packages\n")
         (self.program / "bin/dqlite-py").write_text(COMMAND)
@@ -297,7 +297,7 @@ class Root:
             self.link_program()
         return self.run(f"{INSTALL} {words}")
 
-    def installed(self, words: str) -> str:
+    def install_successfully(self, words: str) -> str:
         """Install as ``install`` does, successfully, and return the warnings."""
         done = self.install(words)
         assert done.returncode == 0, f"{done.stdout}{done.stderr}{self.logs()}"
@@ -308,14 +308,14 @@ class Root:
         self.power_off()
         self.boot()
 
-    def state(self) -> str:
+    def service_state(self) -> str:
         """Return the state of the service, such as "active" or "activating"."""
         return self.run("systemctl is-active dqlite-py").stdout.strip()
 
     def wait_until_ready(self) -> None:
-        eventually(lambda: self.state() == "active", "the service is ready", BOOT_TIMEOUT_S)
+        eventually(lambda: self.service_state() == "active", "the service is ready", BOOT_TIMEOUT_S)
 
-    def take_program(self) -> None:
+    def restore_cached_program(self) -> None:
         """Copy in the program that an earlier test installed, so that installing is an upgrade.
 
         A full installation takes pip a minute on each machine.
@@ -323,7 +323,7 @@ class Root:
         if self._kept.exists() and not self.program.exists():
             shutil.copytree(self._kept, self.program, symlinks=True)
 
-    def keep_program(self) -> None:
+    def cache_program(self) -> None:
         """Cache the installed program for other machines, unless one is cached already."""
         if self.program.exists() and not self._kept.exists():
             scratch = tempfile.mkdtemp(prefix="building-", dir=cache())
@@ -341,7 +341,7 @@ class Root:
 
     def kill(self, unit: str) -> None:
         """Kill the processes of a service as a power loss does: it stays down until started."""
-        self.done(f"systemctl kill --signal=KILL {unit} && systemctl stop {unit}")
+        self.check_output(f"systemctl kill --signal=KILL {unit} && systemctl stop {unit}")
 
 
 def _end(boot: subprocess.Popen[bytes], group: Path) -> None:
@@ -353,7 +353,7 @@ def _end(boot: subprocess.Popen[bytes], group: Path) -> None:
 
 
 @contextmanager
-def roots(count: int, folder: Path) -> Iterator[list[Root]]:
+def roots(count: int, folder: Path) -> Iterator[list[SystemdMachine]]:
     """Yield machines ``n1``, ``n2`` and so on, at 10.0.0.1 and up. Raises NotBuilt.
 
     The first installs from the checkout, and the others from a wheel of it, which is faster.
@@ -367,12 +367,12 @@ def roots(count: int, folder: Path) -> Iterator[list[Root]]:
 @contextmanager
 def booted(
     count: int, folder: Path, packages: Path | None = None, wheel: str = ""
-) -> Iterator[list[Root]]:
+) -> Iterator[list[SystemdMachine]]:
     """Yield booted machines on which pip finds only ``packages``."""
     with Machines(count, folder) as machines, ExitStack() as running:
         found = []
         for number, machine in enumerate(machines.all, 1):
-            root = Root(machine, f"n{number}", packages, wheel if number > 1 else "")
+            root = SystemdMachine(machine, f"n{number}", packages, wheel if number > 1 else "")
             running.callback(root.power_off)
             root.boot()
             found.append(root)

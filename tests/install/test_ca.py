@@ -12,8 +12,8 @@ import pytest
 
 from jepsen.nodes import released
 from jepsen.nodes.released import SECOND
-from tests.docs.pages import DOCS, blocks
-from tests.install.roots import SYSTEMD_MACHINES, Root, booted
+from tests.docs.pages import DOCS, code_blocks
+from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, booted
 from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.products import etcd_binary
 from tests.kit.requirements import requires
@@ -27,7 +27,7 @@ PUT = "curl -sf --cacert /etc/dqlite-py/ca.crt --cert {0}.crt --key {0}.key {1}/
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[Root]]:
+def machines(tmp_path: Path) -> Iterator[list[SystemdMachine]]:
     requires(*SYSTEMD_MACHINES)
     with booted(3, tmp_path) as found:
         for machine in found:
@@ -36,70 +36,74 @@ def machines(tmp_path: Path) -> Iterator[list[Root]]:
         yield found
 
 
-def read(machine: Root, name: str) -> bytes:
+def read(machine: SystemdMachine, name: str) -> bytes:
     return (machine.path / "etc/dqlite-py" / name).read_bytes()
 
 
-def can_write(machine: Root, pair: str) -> bool:
+def can_write(machine: SystemdMachine, pair: str) -> bool:
     words = PUT.format(pair, "https://10.0.0.1:2379", '{"key": "aw=="}')
     return machine.run(words).returncode == 0
 
 
-def assert_one_cluster_with_a_random_ca(machines: Sequence[Root]) -> None:
+def assert_one_cluster_with_a_random_ca(machines: Sequence[SystemdMachine]) -> None:
     for machine in machines:
         machine.wait_until_ready()
     (ca,) = {read(machine, "ca.crt") for machine in machines}
     assert ca.count(b"BEGIN") == 1
-    rows = json.loads(machines[0].done("dqlite-py certificate status -o json"))
+    rows = json.loads(machines[0].check_output("dqlite-py certificate status -o json"))
     assert [row["member"] for row in rows] == [machine.name for machine in machines]
     assert all(row["issuer"].startswith("dqlite-py CA ") for row in rows)
     assert can_write(machines[1], "/etc/dqlite-py/client")
 
 
-def type_section(title: str, machines: Sequence[Root]) -> None:
+def type_section(title: str, machines: Sequence[SystemdMachine]) -> None:
     """Run the commands of one section of the manual, each block on its machines in turn."""
     page = DOCS / "certificates.md"
     section = page.read_text().partition(f"# {title}\n")[2].partition("\n#")[0]
     found = [
-        block for block in blocks(page) if "installed" in block.words and block.text in section
+        block for block in code_blocks(page) if "installed" in block.words and block.text in section
     ]
     assert found
     for block in found:
         for number in block.machines:
-            machines[number - 1].done("cd /tmp\n" + block.text)
+            machines[number - 1].check_output("cd /tmp\n" + block.text)
 
 
-def use_released_program(machine: Root) -> None:
+def use_released_program(machine: SystemdMachine) -> None:
     shutil.copytree(released.source(SECOND), machine.path / "opt/released").chmod(0o755)
     (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
     paths.write_text(paths.read_text().replace("/srv/dqlite_py", "/opt/released"))
 
 
-def test_the_script_installs_an_earlier_release(machine: Root) -> None:
+def test_the_script_installs_an_earlier_release(machine: SystemdMachine) -> None:
     machine.link_program()
     use_released_program(machine)
-    machine.installed("--cluster-init")
+    machine.install_successfully("--cluster-init")
     assert can_write(machine, "/etc/dqlite-py/client")
 
 
-def test_a_released_installation_is_upgraded_and_its_token_revoked(machines: list[Root]) -> None:
+def test_a_released_installation_is_upgraded_and_its_token_revoked(
+    machines: list[SystemdMachine],
+) -> None:
     first, second, witness = machines
     script = subprocess.check_output(["git", "show", f"{SECOND}:install.sh"], cwd=REPOSITORY)
     roles = (f"--cluster-init --token {TOKEN}", JOIN, f"--witness {JOIN}")
     for machine, role in zip(machines, roles, strict=True):
         use_released_program(machine)
         (machine.path / "opt/released/install.sh").write_bytes(script)
-        machine.done(f"INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh /opt/released/install.sh {role}")
-    first.done("cp -a /etc/dqlite-py /tmp/old")
+        machine.check_output(
+            f"INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh /opt/released/install.sh {role}"
+        )
+    first.check_output("cp -a /etc/dqlite-py /tmp/old")
     for machine in machines:
         if machine is second:
             assert "upgrade" in first.run("dqlite-py certificate rotate-ca").stderr
         (paths,) = machine.program.glob("lib/*/site-packages/tests.pth")
         paths.write_text(paths.read_text().replace("/opt/released", "/srv/dqlite_py"))
-        machine.installed("")
+        machine.install_successfully("")
     assert can_write(first, "/tmp/old/client")
 
-    new_token = first.done("dqlite-py token --generate")
+    new_token = first.check_output("dqlite-py token --generate")
     for machine in machines:
         (machine.path / "etc/dqlite-py/token").write_text(new_token)
     type_section("After a token has leaked", machines)
@@ -111,48 +115,52 @@ def test_a_released_installation_is_upgraded_and_its_token_revoked(machines: lis
     assert not [*witness.path.glob("etc/dqlite-py/c*.key")]
     before = [read(machine, "peer.crt") for machine in machines]
     for machine in machines:
-        machine.installed("")
+        machine.install_successfully("")
     assert [read(machine, "peer.crt") for machine in machines] == before
-    witness.installed("--witness --server https://10.0.0.2:2379 --tls-san witness.example.org")
+    witness.install_successfully(
+        "--witness --server https://10.0.0.2:2379 --tls-san witness.example.org"
+    )
     assert read(witness, "peer.crt") != before[2]
 
 
-def test_users_reset_and_rejoin_work_with_a_random_ca(machines: list[Root]) -> None:
+def test_users_reset_and_rejoin_work_with_a_random_ca(machines: list[SystemdMachine]) -> None:
     first, second, witness = machines
     for machine, role in zip(
         machines, (f"--cluster-init --token {TOKEN}", JOIN, f"--witness {JOIN}"), strict=True
     ):
-        machine.installed(role)
+        machine.install_successfully(role)
     assert_one_cluster_with_a_random_ca(machines)
     assert not [*witness.path.glob("etc/dqlite-py/c*.key")]
     assert not can_write(witness, "/etc/dqlite-py/server")
     type_section("Certificates for users", machines)
     type_section("Rotating the CA", machines)
     for machine in (second, witness):
-        machine.done("systemctl stop dqlite-py")
-    first.done("dqlite-py service reset")
+        machine.check_output("systemctl stop dqlite-py")
+    first.check_output("dqlite-py service reset")
     for machine in (second, witness):
-        machine.done("dqlite-py service rejoin --server https://10.0.0.1:2379")
+        machine.check_output("dqlite-py service rejoin --server https://10.0.0.1:2379")
     eventually(lambda: first.run("dqlite-py status --cluster").returncode == 0, "health", 60)
-    first.done("dqlite-py sql shop -c 'SELECT 1'")
+    first.check_output("dqlite-py sql shop -c 'SELECT 1'")
 
 
 @pytest.mark.parametrize("is_listed", [True, False])
 def test_servers_can_be_installed_and_started_in_any_order(
-    machines: list[Root], is_listed: bool
+    machines: list[SystemdMachine], is_listed: bool
 ) -> None:
     listed = ",".join(f"n{number}=https://10.0.0.{number}:2380" for number in (1, 2, 3))
     roles = [f"--cluster-init --token {TOKEN}", JOIN, JOIN]
     if is_listed:
         roles = [f"--initial-cluster {listed} --token {TOKEN}"] * 3
     for number in (3, 1, 2):
-        machines[number - 1].done(f"{NO_WAIT} {roles[number - 1]} --address 10.0.0.{number}")
+        machines[number - 1].check_output(
+            f"{NO_WAIT} {roles[number - 1]} --address 10.0.0.{number}"
+        )
     for machine in reversed(machines):
-        machine.done("systemctl start --no-block dqlite-py")
+        machine.check_output("systemctl start --no-block dqlite-py")
     assert_one_cluster_with_a_random_ca(machines)
 
     first, ca = machines[0], read(machines[1], "ca.crt")
     first.lose_disk()
     first.link_program()
-    first.done(f"{NO_WAIT} {roles[0]} --address 10.0.0.1")
+    first.check_output(f"{NO_WAIT} {roles[0]} --address 10.0.0.1")
     assert read(first, "ca.crt") == ca

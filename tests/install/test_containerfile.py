@@ -14,7 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.install.roots import PYTHON, SYSTEMD_MACHINES, Root, roots, wheel_of_checkout, wheels
+from tests.install.roots import (
+    PYTHON,
+    SYSTEMD_MACHINES,
+    SystemdMachine,
+    roots,
+    wheel_of_checkout,
+    wheels,
+)
 from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import requires
 
@@ -32,7 +39,7 @@ def instructions() -> list[Instruction]:
 class Image:
     """A container image that is being built on one test machine."""
 
-    def __init__(self, root: Root) -> None:
+    def __init__(self, root: SystemdMachine) -> None:
         self.root = root
         self.environment: dict[str, str] = {}
         self.user, self.folder = "0:0", "/"
@@ -48,7 +55,7 @@ class Image:
         return f"{path}{variables}cd {self.folder} && exec {become} sh -c {shlex.quote(words)}"
 
 
-def build(found: list[Root], context: Path) -> Image:
+def build(found: list[SystemdMachine], context: Path) -> Image:
     """Carry out all instructions; return the last image."""
     stages: dict[str, Image] = {}
     image = Image(found[0])
@@ -62,7 +69,7 @@ def build(found: list[Root], context: Path) -> Image:
             case "COPY":
                 _copy(rest.split(), stages, image, context)
             case "RUN":
-                image.root.done(image.line(rest))
+                image.root.check_output(image.line(rest))
             case "ENV":
                 image.environment |= dict(one.split("=", 1) for one in rest.split())
             case "USER":

@@ -17,13 +17,19 @@ import pytest
 
 from dqlite_py.cli.main import main
 from dqlite_py.cli.service_unit import parse_exec_start
-from tests.docs.pages import DOCS, blocks
-from tests.install.roots import SYSTEMD_MACHINES, Root, build_tools, roots, wheel_of_checkout
+from tests.docs.pages import DOCS, code_blocks
+from tests.install.roots import (
+    SYSTEMD_MACHINES,
+    SystemdMachine,
+    build_tools,
+    roots,
+    wheel_of_checkout,
+)
 from tests.install.test_k3s_page import members, type_block
 from tests.kit.processes import REPOSITORY, ServerProcess
 from tests.kit.products import Address
 from tests.kit.requirements import require_program, requires
-from tests.transfer.kine_writer import KineWriter, listed
+from tests.transfer.kine_writer import KineWriter, list_at_revision
 
 SCRIPT = REPOSITORY / "install.sh"
 FIRST = ("--cluster-init", "--address=10.0.0.1")
@@ -294,7 +300,7 @@ def test_the_units_command_bootstraps_a_cluster_and_notifies_systemd(tmp_path: P
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[Root]]:
+def machines(tmp_path: Path) -> Iterator[list[SystemdMachine]]:
     requires(*SYSTEMD_MACHINES)
     with roots(2, tmp_path) as found:
         yield found
@@ -313,10 +319,10 @@ chmod +x $DQLITE_PY_UNPACK/bin/python
 
 
 @pytest.mark.process
-def test_flags_are_validated_before_anything_is_installed(machine: Root) -> None:
+def test_flags_are_validated_before_anything_is_installed(machine: SystemdMachine) -> None:
     wheel = Path(wheel_of_checkout(build_tools(), machine.path / "own")).name
     (machine.path / "tmp" / "file").write_text(ONE_FILE)
-    machine.done("git config --global safe.directory '*'")
+    machine.check_output("git config --global safe.directory '*'")
     for source in ("/tmp/file", "git+file:///srv/dqlite_py@HEAD", f"file:///own/{wheel}"):
         wrong = f"sh install.sh --source {source} --cluster-init --election-timeout 3"
         refused = machine.run(wrong)
@@ -328,29 +334,29 @@ def test_flags_are_validated_before_anything_is_installed(machine: Root) -> None
 @pytest.mark.process
 @pytest.mark.timeout(1200)  # pip is slow
 @pytest.mark.long
-def test_a_service_from_its_installation_to_its_removal(machines: list[Root]) -> None:
+def test_a_service_from_its_installation_to_its_removal(machines: list[SystemdMachine]) -> None:
     first, second = machines
-    first.take_program()
+    first.restore_cached_program()
     refused = first.run("sh install.sh --cluster-init --election-timeout 3")
     assert (refused.returncode, refused.stderr.count("\n")) == (1, 1), refused
     assert "--election-timeout" in refused.stderr
     assert not (first.path / "etc/systemd/system/dqlite-py.service").exists()
-    for block in blocks(DOCS / "service.md"):
+    for block in code_blocks(DOCS / "service.md"):
         if block.language == "sh" and "unrun" not in block.words:
             type_block(block, machines)
-    first.keep_program()
+    first.cache_program()
     assert {*members(first)} == {"n1", "n2"}
     assert "--cluster-init" in (first.path / "etc/systemd/system/dqlite-py.service").read_text()
 
-    first.done("dqlite-py member remove n2")
-    second.done("dqlite-py-uninstall.sh")
+    first.check_output("dqlite-py member remove n2")
+    second.check_output("dqlite-py-uninstall.sh")
     left = [path for path in second.path.rglob("*dqlite-py*") if "units" not in path.parts]
     assert {str(path.relative_to(second.path)) for path in left} == {
         "etc/dqlite-py",
         "var/lib/dqlite-py",
     }
     assert (second.path / "etc/dqlite-py/token").exists()
-    first.done("dqlite-py-uninstall.sh --data")
+    first.check_output("dqlite-py-uninstall.sh --data")
     assert not [path for path in first.path.rglob("*dqlite-py*") if "units" not in path.parts]
     assert "dqlite-py" not in (first.path / "etc/passwd").read_text()
 
@@ -358,22 +364,24 @@ def test_a_service_from_its_installation_to_its_removal(machines: list[Root]) ->
 @pytest.mark.process
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_a_snapshot_waits_for_the_first_start(machines: list[Root]) -> None:
+def test_a_snapshot_waits_for_the_first_start(machines: list[SystemdMachine]) -> None:
     machine = machines[0]
     with closing(KineWriter(machine.path / "tmp" / "state.db", seed=5)) as writer:
-        writer.play(50)
-        live = sum(row[0].startswith("/registry/") for row in listed(writer.connection, 50))
+        writer.write_random_rows(50)
+        live = sum(
+            row[0].startswith("/registry/") for row in list_at_revision(writer.connection, 50)
+        )
     # An installation that lost power here.
-    machine.done("python3 -m venv --without-pip /opt/dqlite-py")
-    assert "-m venv --clear" in machine.done("sh install.sh --dry-run --cluster-init")
-    machine.done("rm -r /opt/dqlite-py")
-    machine.take_program()
+    machine.check_output("python3 -m venv --without-pip /opt/dqlite-py")
+    assert "-m venv --clear" in machine.check_output("sh install.sh --dry-run --cluster-init")
+    machine.check_output("rm -r /opt/dqlite-py")
+    machine.restore_cached_program()
     words = "--cluster-init --restore /tmp/state.db"
-    machine.done(f"umask 077 && INSTALL_DQLITE_PY_SKIP_START=true sh install.sh {words}")
-    machine.done("sh install.sh && rm /tmp/state.db")
+    machine.check_output(f"umask 077 && INSTALL_DQLITE_PY_SKIP_START=true sh install.sh {words}")
+    machine.check_output("sh install.sh && rm /tmp/state.db")
     count = "SELECT 'live', count(*) FROM kv WHERE key GLOB '/registry/*'"
-    assert re.search(rf"live\W+{live}\b", machine.done(f'dqlite-py sql etcd -c "{count}"'))
-    assert "--restore" not in machine.done("sh install.sh --dry-run")
+    assert re.search(rf"live\W+{live}\b", machine.check_output(f'dqlite-py sql etcd -c "{count}"'))
+    assert "--restore" not in machine.check_output("sh install.sh --dry-run")
 
 
 def test_settings_can_be_checked_without_a_start(

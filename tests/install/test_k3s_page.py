@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.docs.pages import DOCS, Block, blocks
-from tests.install.roots import SYSTEMD_MACHINES, Root, roots
+from tests.docs.pages import DOCS, CodeBlock, code_blocks
+from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, roots
 from tests.kit.processes import eventually
 from tests.kit.requirements import requires
 from tests.kit.toolchains import go_program
-from tests.transfer.kine_writer import KineWriter, listed
+from tests.transfer.kine_writer import KineWriter, list_at_revision
 
 pytestmark = [pytest.mark.process, pytest.mark.long, pytest.mark.timeout(1200)]  # pip is slow
 
@@ -45,74 +45,80 @@ HEALTH = "dqlite-py sql etcd -c 'SELECT 1'"
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[list[Root]]:
+def machines(tmp_path: Path) -> Iterator[list[SystemdMachine]]:
     requires(*SYSTEMD_MACHINES)
     with roots(4, tmp_path) as found:
         yield found
 
 
-def type_block(block: Block, machines: list[Root]) -> None:
+def type_block(block: CodeBlock, machines: list[SystemdMachine]) -> None:
     """Run a block on its machines, with the first machine's current token."""
     for number in block.machines:
         machine, text = machines[number - 1], block.text
         if "new-disk" in block.words:
             machine.lose_disk()
         if re.search(r"\bTOKEN\b", text):
-            text = re.sub(r"\bTOKEN\b", machines[0].done("cat /etc/dqlite-py/token").strip(), text)
-        machine.take_program()
-        machine.done(text)
-        machine.keep_program()
+            text = re.sub(
+                r"\bTOKEN\b", machines[0].check_output("cat /etc/dqlite-py/token").strip(), text
+            )
+        machine.restore_cached_program()
+        machine.check_output(text)
+        machine.cache_program()
 
 
-def members(machine: Root) -> dict[str, dict[str, Any]]:
+def members(machine: SystemdMachine) -> dict[str, dict[str, Any]]:
     """Return the rows of ``dqlite-py status`` by server name; the cluster must be healthy."""
-    rows = json.loads(machine.done("dqlite-py status --cluster -o json"))
+    rows = json.loads(machine.check_output("dqlite-py status --cluster -o json"))
     return {row["name"]: row for row in rows}
 
 
-def test_the_page_makes_a_datastore_for_k3s(machines: list[Root]) -> None:
+def test_the_page_makes_a_datastore_for_k3s(machines: list[SystemdMachine]) -> None:
     *three, alone = machines
     state_db = alone.path / STATE_DB
     state_db.parent.mkdir(parents=True)
     with closing(KineWriter(state_db, seed=5)) as writer:
-        writer.play(ROWS)
-        live = sum(row[0].startswith("/registry/") for row in listed(writer.connection, ROWS))
-    for block in blocks(PAGE):
+        writer.write_random_rows(ROWS)
+        live = sum(
+            row[0].startswith("/registry/") for row in list_at_revision(writer.connection, ROWS)
+        )
+    for block in code_blocks(PAGE):
         if block.language == "sh" and "unrun" not in block.words:
             type_block(block, machines)
             if CONFIG in block.text:
                 assert {*members(three[0])} == {"n1", "n2", "n3"}
     assert {*members(three[0])} == {"n1", "n2", "n3"}
     count = "SELECT 'live', count(*) FROM kv WHERE key GLOB '/registry/*'"
-    assert re.search(rf"live\W+{live}\b", alone.done(f'dqlite-py sql etcd -c "{count}"'))
+    assert re.search(rf"live\W+{live}\b", alone.check_output(f'dqlite-py sql etcd -c "{count}"'))
 
 
-def install_datastore(machines: list[Root]) -> None:
+def install_datastore(machines: list[SystemdMachine]) -> None:
     """Follow the page up to and including the block that configures k3s."""
-    for block in blocks(PAGE):
+    for block in code_blocks(PAGE):
         if block.language == "sh" and "unrun" not in block.words:
             type_block(block, machines)
             if CONFIG in block.text:
                 return
 
 
-def datastore_flags(machine: Root) -> str:
+def datastore_flags(machine: SystemdMachine) -> str:
     config = yaml.safe_load((machine.path / CONFIG[1:]).read_text())
     return " ".join(f"--{key}={value}" for key, value in config.items() if key != "token")
 
 
-def kill_leader(machines: list[Root]) -> Root:
+def kill_leader(machines: list[SystemdMachine]) -> SystemdMachine:
     leader = find_leader(machines)
     leader.kill("dqlite-py.service")
     return leader
 
 
-def find_leader(machines: list[Root]) -> Root:
+def find_leader(machines: list[SystemdMachine]) -> SystemdMachine:
     name = next(name for name, row in members(machines[0]).items() if row["role"] == "leader")
     return next(machine for machine in machines if machine.name == name)
 
 
-def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[Root], may_build: bool) -> None:
+def test_k3s_calls_survive_the_loss_of_the_leader(
+    machines: list[SystemdMachine], may_build: bool
+) -> None:
     """Make k3s's own datastore calls with the settings of the page while the leader is killed."""
     program = go_program("k3s", ".", build=may_build)
     machines = machines[:3]
@@ -142,7 +148,9 @@ def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[Root], may_buil
     assert len(found["versions"]) == len(machines)
 
 
-def test_k3s_servers_share_their_bootstrap_data(machines: list[Root], may_build: bool) -> None:
+def test_k3s_servers_share_their_bootstrap_data(
+    machines: list[SystemdMachine], may_build: bool
+) -> None:
     """Run k3s's startup code on one machine after the other, while a member is down."""
     program = go_program("k3s_start", ".", build=may_build, tags=K3S_TAGS)
     install_datastore(machines)
@@ -154,8 +162,8 @@ def test_k3s_servers_share_their_bootstrap_data(machines: list[Root], may_build:
     for machine in machines:
         shutil.copy(program, machine.path / "local" / "k3s-start")
         # k3s needs a default route; nothing is there.
-        machine.done("ip route replace default via 10.0.0.250")
-        machine.done(f"k3s-start {flags} --token=K3S_TOKEN --data-dir=/{K3S_DATA}")
+        machine.check_output("ip route replace default via 10.0.0.250")
+        machine.check_output(f"k3s-start {flags} --token=K3S_TOKEN --data-dir=/{K3S_DATA}")
         files = sorted((machine.path / K3S_DATA / "tls").glob("*-ca.*"))
         assert files
         authorities.add(b"".join(file.read_bytes() for file in files))
@@ -171,10 +179,10 @@ def test_full_k3s_servers_survive_the_loss_of_the_leader(tmp_path: Path, may_bui
     program = go_program("k3s_start", "./server", build=may_build, tags=SERVER_TAGS)
     with roots(3, tmp_path) as machines:
         install_datastore(machines)
-        kubernetes_goes_on(machines, program)
+        assert_kubernetes_survives(machines, program)
 
 
-def kubernetes_goes_on(machines: list[Root], program: Path) -> None:
+def assert_kubernetes_survives(machines: list[SystemdMachine], program: Path) -> None:
     """Write through both API servers before and after a failure; both must see every write."""
     *serving, _ = machines
     for machine in serving:
@@ -182,18 +190,18 @@ def kubernetes_goes_on(machines: list[Root], program: Path) -> None:
         (machine.path / "local" / "kubectl").symlink_to("k3s")
         (machine.path / "etc/systemd/system/k3s.service").write_text(UNIT)
         # k3s needs a default route; nothing is there.
-        machine.done("ip route replace default via 10.0.0.250")
-        machine.done("systemctl start k3s")
+        machine.check_output("ip route replace default via 10.0.0.250")
+        machine.check_output("systemctl start k3s")
 
     def write(numbers: range) -> None:
         for number in numbers:
-            serving[number % 2].done(f"kubectl create configmap c{number}")
+            serving[number % 2].check_output(f"kubectl create configmap c{number}")
 
     write(range(OBJECTS))
     lost = kill_leader(machines)
     write(range(OBJECTS, 2 * OBJECTS))
-    lost.done("systemctl start dqlite-py")
+    lost.check_output("systemctl start dqlite-py")
     for machine in serving:
-        found = machine.done("kubectl get configmaps --output=name").split()
+        found = machine.check_output("kubectl get configmaps --output=name").split()
         assert {f"configmap/c{number}" for number in range(2 * OBJECTS)} <= {*found}
-        machine.done("systemctl stop k3s")
+        machine.check_output("systemctl stop k3s")

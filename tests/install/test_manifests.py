@@ -16,7 +16,7 @@ import yaml
 
 from dqlite_py.cli.main import main
 from tests.docs.pages import PAGE_REQUIREMENTS
-from tests.docs.test_kubernetes_page import certify
+from tests.docs.test_kubernetes_page import create_certificates
 from tests.kit.machines import Machine, Machines
 from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import requires
@@ -50,7 +50,7 @@ class Pod:
             line = line.replace(name, here)
         self._machine.serve(f"exec {line}")
 
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether all of the container's probes succeed."""
         probes = [probe for name, probe in self._container.items() if name.endswith("Probe")]
         assert len(probes) == 3
@@ -71,7 +71,7 @@ def test_the_images_default_command_is_valid(
     assert capsys.readouterr().err == ""
 
 
-def of_the_set(folder: Path, number: int) -> dict[str, str]:
+def statefulset_substitutes(folder: Path, number: int) -> dict[str, str]:
     """Return the substitutes for a StatefulSet pod: its secret, its name and its peers' hosts."""
     hosts = {
         f"dqlite-py-{other}.dqlite-py-members": f"10.0.0.{other + 1}" for other in range(MEMBERS)
@@ -79,7 +79,7 @@ def of_the_set(folder: Path, number: int) -> dict[str, str]:
     return {"/secret": str(folder), "$(NAME)": f"dqlite-py-{number}", **hosts}
 
 
-def of_a_machine(folder: Path, number: int) -> dict[str, str]:
+def static_pod_substitutes(folder: Path, number: int) -> dict[str, str]:
     """Return the substitutes for a static pod: the machine's files and its name."""
     return {"/etc/dqlite-py": str(folder), "--name=n1": f"--name=n{number + 1}"}
 
@@ -89,18 +89,18 @@ def of_a_machine(folder: Path, number: int) -> dict[str, str]:
 def test_the_pods_form_a_cluster(file: str, tmp_path: Path) -> None:
     requires(*PAGE_REQUIREMENTS)
     if file == "static-pod.yaml":
-        spec, given = spec_of(file, "Pod"), of_a_machine
+        spec, given = spec_of(file, "Pod"), static_pod_substitutes
     else:
         of_set = spec_of(file, "StatefulSet")
         assert of_set["replicas"] == MEMBERS
-        spec, given = of_set["template"]["spec"], of_the_set
+        spec, given = of_set["template"]["spec"], statefulset_substitutes
     (container,) = spec["containers"]
     with Machines(MEMBERS, tmp_path) as machines:
-        certify(machines)
+        create_certificates(machines)
         pods = []
         for number, machine in enumerate(machines.all):
             folder = machine.folder
             (folder / "token").write_text("open-sesame\n")
             pods.append(Pod(machine, f"10.0.0.{number + 1}", container))
             pods[-1].start({"/data/": f"{folder}/", **given(folder, number)})
-        eventually(lambda: all(pod.is_well() for pod in pods), "all are ready", READY_TIMEOUT_S)
+        eventually(lambda: all(pod.is_healthy() for pod in pods), "all are ready", READY_TIMEOUT_S)

@@ -104,10 +104,10 @@ def test_the_single_file_installs_a_service_without_python(program: Path, tmp_pa
     with roots(1, tmp_path) as (machine,):
         shutil.copy(program, machine.path / "tmp" / "file")
         install = "INSTALL_DQLITE_PY_PYTHON=/nowhere /tmp/file service install"
-        machine.done(f"{install} --cluster-init")
-        machine.done(install)
-        machine.done("dqlite-py service install")
-        machine.done("dqlite-py sql app --create -c 'CREATE TABLE t (x)'")
-        assert "n1" in machine.done("dqlite-py member list")
-        machine.done("dqlite-py-uninstall.sh --data")
+        machine.check_output(f"{install} --cluster-init")
+        machine.check_output(install)
+        machine.check_output("dqlite-py service install")
+        machine.check_output("dqlite-py sql app --create -c 'CREATE TABLE t (x)'")
+        assert "n1" in machine.check_output("dqlite-py member list")
+        machine.check_output("dqlite-py-uninstall.sh --data")
         assert not machine.program.exists()

@@ -73,15 +73,15 @@ def test_a_changed_package_is_refused(
             source = f"/own/{Path(wheel_of_checkout(packages, machine.path / 'own')).name}"
         with zipfile.ZipFile(changed, "a") as wheel:
             wheel.writestr(f"{package}/added.py", "")
-        machine.done("git config --global safe.directory '*'")
+        machine.check_output("git config --global safe.directory '*'")
         refused = machine.run(f"{INSTALL} {source}")
         assert refused.returncode == 1, refused
         assert "DO NOT MATCH THE HASHES" in refused.stderr
         assert not (machine.program / "bin/dqlite-py").exists()
 
         changed.write_bytes(genuine)
-        machine.done(f"{INSTALL} {source}")
-        frozen = machine.done("/opt/dqlite-py/bin/pip list --format=freeze")
+        machine.check_output(f"{INSTALL} {source}")
+        frozen = machine.check_output("/opt/dqlite-py/bin/pip list --format=freeze")
         pairs = (line.split("==") for line in frozen.split())
         installed = {canonicalize_name(name): version for name, version in pairs}
         assert pinned("runtime").items() <= installed.items()

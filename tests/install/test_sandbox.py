@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from dqlite_py.cli.service_unit import parse_environment, parse_exec_start
-from tests.install.roots import INSTALL, UNITS, Root
+from tests.install.roots import INSTALL, UNITS, SystemdMachine
 from tests.kit.processes import eventually
 
 pytestmark = pytest.mark.process
@@ -22,7 +22,7 @@ HOME, ROOT_HOME = "/home", "/root"  # on the test machines
 PLACES = (f"{HOME}/pi", "/root", "/tmp", "/var/tmp", "/mnt", "/srv", "/etc", "/var/log", "/run")
 
 
-def can_write(machine: Root, directory: str) -> bool:
+def can_write(machine: SystemdMachine, directory: str) -> bool:
     """Return whether the running server could write a file that is visible outside its sandbox."""
     name = shlex.quote(f"{directory}/probe-{os.urandom(4).hex()}")
     inside = 'nsenter --mount --target "$(systemctl show -p MainPID --value dqlite-py)"'
@@ -30,59 +30,59 @@ def can_write(machine: Root, directory: str) -> bool:
     return machine.run(f"{inside} {user} touch {name} && rm {name}").returncode == 0
 
 
-def wait_for_backup(machine: Root, directory: str) -> None:
+def wait_for_backup(machine: SystemdMachine, directory: str) -> None:
     def has_files() -> bool:
-        machine.done("dqlite-py sql app --create -c 'CREATE TABLE t (x); DROP TABLE t'")
+        machine.check_output("dqlite-py sql app --create -c 'CREATE TABLE t (x); DROP TABLE t'")
         return bool(machine.run(f"find {shlex.quote(directory)} -type f -size +0").stdout)
 
     eventually(has_files, f"a backup in {directory}", BACKUP_TIMEOUT_S)
 
 
-def test_the_sandbox_opens_only_what_the_settings_need(machine: Root) -> None:
+def test_the_sandbox_opens_only_what_the_settings_need(machine: SystemdMachine) -> None:
     backups, logs = f"{HOME}/pi/{ODD}", f"/var/log/{ODD}"
-    machine.done(f"mkdir -m 777 {HOME}/pi /srv/open /var/lib/dqlite-py '/mnt/ssd %n'")
-    machine.done("chmod 755 /mnt/ssd* && ln -s /mnt/ssd* /var/lib/dqlite-py/data")
+    machine.check_output(f"mkdir -m 777 {HOME}/pi /srv/open /var/lib/dqlite-py '/mnt/ssd %n'")
+    machine.check_output("chmod 755 /mnt/ssd* && ln -s /mnt/ssd* /var/lib/dqlite-py/data")
     listen = "--listen-client-urls https://0.0.0.0:2379,unix:///run/dqlite-py/socket"
-    machine.installed(f"{LONE} {listen} --log-outputs {shlex.quote(logs)}/log,stderr")
+    machine.install_successfully(f"{LONE} {listen} --log-outputs {shlex.quote(logs)}/log,stderr")
     assert (machine.path / "mnt/ssd %n/identity.json").exists()
     assert "ready to serve" in (machine.path / logs[1:] / "log").read_text()
     assert not any(can_write(machine, place) for place in ("/srv/open", f"{HOME}/pi", "/tmp"))
-    machine.installed(f"{LONE} {listen} {BACKUPS} --snapshot-dir {shlex.quote(backups)}")
+    machine.install_successfully(f"{LONE} {listen} {BACKUPS} --snapshot-dir {shlex.quote(backups)}")
     assert can_write(machine, backups)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("place", PLACES)
 def test_every_kind_of_path_works_in_every_place_and_after_a_reboot(
-    machine: Root, place: str
+    machine: SystemdMachine, place: str
 ) -> None:
     base = f"{place}/{ODD}"
-    machine.done(f"chmod 755 /root && mkdir -p {shlex.quote(base)} /var/lib/dqlite-py")
+    machine.check_output(f"chmod 755 /root && mkdir -p {shlex.quote(base)} /var/lib/dqlite-py")
     here = f"cd {shlex.quote(base)} &&"
-    machine.done(f'{here} mkdir data && ln -s "$PWD/data" /var/lib/dqlite-py/data')
-    machine.done(f"{here} openssl rand -hex 20 >token && chmod 600 token")
-    machine.done(
+    machine.check_output(f'{here} mkdir data && ln -s "$PWD/data" /var/lib/dqlite-py/data')
+    machine.check_output(f"{here} openssl rand -hex 20 >token && chmod 600 token")
+    machine.check_output(
         f"{here} openssl req -x509 -newkey ed25519 -nodes -subj /CN=n1 -keyout key -out crt"
         " && chmod 644 key"
     )
     machine.link_program()
     own = "--token-file token --peer-cert-file crt --peer-key-file key --peer-trusted-ca-file crt"
     outputs = '--snapshot-dir backups --snapshot-mirror mirror --log-outputs "$PWD/logs/log"'
-    machine.done(f"{here} {INSTALL} {LONE} {BACKUPS} {own} {outputs}")
+    machine.check_output(f"{here} {INSTALL} {LONE} {BACKUPS} {own} {outputs}")
     for name in ("backups", "mirror"):
         assert can_write(machine, f"{base}/{name}")
     wait_for_backup(machine, f"{base}/backups")
     if place != "/run":
         machine.reboot()
         machine.wait_until_ready()
-        machine.installed("")
+        machine.install_successfully("")
 
 
 @pytest.mark.long
-def test_the_default_backup_directory_beside_linked_data_works(machine: Root) -> None:
-    machine.done("mkdir -p /mnt/ssd/data /var/lib/dqlite-py")
-    machine.done("ln -s /mnt/ssd/data /var/lib/dqlite-py/data")
-    machine.installed(f"{LONE} {BACKUPS}")
+def test_the_default_backup_directory_beside_linked_data_works(machine: SystemdMachine) -> None:
+    machine.check_output("mkdir -p /mnt/ssd/data /var/lib/dqlite-py")
+    machine.check_output("ln -s /mnt/ssd/data /var/lib/dqlite-py/data")
+    machine.install_successfully(f"{LONE} {BACKUPS}")
     wait_for_backup(machine, "/mnt/ssd/data-snapshots")
 
 
@@ -96,53 +96,59 @@ def test_the_default_backup_directory_beside_linked_data_works(machine: Root) ->
         f"mkdir -p {HOME}/pi/ssd && ln -s {HOME}/pi/ssd /var/lib/dqlite-py",
     ],
 )
-def test_the_data_can_be_on_another_disk(machine: Root, preparation: str) -> None:
-    machine.done(preparation)
-    machine.installed(f"{LONE} {BACKUPS}")
+def test_the_data_can_be_on_another_disk(machine: SystemdMachine, preparation: str) -> None:
+    machine.check_output(preparation)
+    machine.install_successfully(f"{LONE} {BACKUPS}")
     wait_for_backup(machine, "/var/lib/dqlite-py/data-snapshots/")
 
 
 @pytest.mark.long
-def test_volatile_directories_and_a_low_port_work_after_a_reboot(machine: Root) -> None:
+def test_volatile_directories_and_a_low_port_work_after_a_reboot(machine: SystemdMachine) -> None:
     listen = "--listen-client-urls https://0.0.0.0:443,unix:///run/dqlite-py/socket"
-    machine.installed(f"{LONE} {listen} --log-outputs /var/log/dqlite-py/log")
-    machine.done("rm -r /var/log/dqlite-py")  # as where /var/log is in memory
+    machine.install_successfully(f"{LONE} {listen} --log-outputs /var/log/dqlite-py/log")
+    machine.check_output("rm -r /var/log/dqlite-py")  # as where /var/log is in memory
     machine.reboot()
     machine.wait_until_ready()
 
 
 @pytest.mark.long
-def test_a_backup_disk_may_be_missing_at_boot_appear_and_be_swapped(machine: Root) -> None:
+def test_a_backup_disk_may_be_missing_at_boot_appear_and_be_swapped(
+    machine: SystemdMachine,
+) -> None:
     mount = "mount -t tmpfs -o mode=755 disk /mnt/nas"
     mount_used = f"{mount} && install -d -o dqlite-py /mnt/nas/k3s"
-    machine.done(f"mkdir /mnt/nas && {mount}")
-    machine.installed(f"{LONE} {BACKUPS} --snapshot-dir /mnt/nas/k3s")
+    machine.check_output(f"mkdir /mnt/nas && {mount}")
+    machine.install_successfully(f"{LONE} {BACKUPS} --snapshot-dir /mnt/nas/k3s")
     machine.reboot()
     machine.wait_until_ready()
-    assert "/mnt/nas/k3s is not available" in machine.installed("")
+    assert "/mnt/nas/k3s is not available" in machine.install_successfully("")
     assert not [*(machine.path / "mnt/nas").iterdir()]  # nothing goes to the wrong disk
-    machine.done(mount_used)
+    machine.check_output(mount_used)
     wait_for_backup(machine, "/mnt/nas/k3s")
-    machine.done("systemctl restart dqlite-py")
-    machine.done(f"umount --lazy /mnt/nas && {mount_used}")
+    machine.check_output("systemctl restart dqlite-py")
+    machine.check_output(f"umount --lazy /mnt/nas && {mount_used}")
     assert can_write(machine, "/mnt/nas/k3s")
 
 
 @pytest.mark.long
-def test_nothing_is_created_below_a_mount_point_without_its_disk(machine: Root) -> None:
-    machine.done("mkdir /mnt/nas && echo 'nas:/x /mnt/nas nfs nofail 0 0' >/etc/fstab")
-    assert "is not available" in machine.installed(f"{LONE} {BACKUPS} --snapshot-dir /mnt/nas/k3s")
+def test_nothing_is_created_below_a_mount_point_without_its_disk(machine: SystemdMachine) -> None:
+    machine.check_output("mkdir /mnt/nas && echo 'nas:/x /mnt/nas nfs nofail 0 0' >/etc/fstab")
+    assert "is not available" in machine.install_successfully(
+        f"{LONE} {BACKUPS} --snapshot-dir /mnt/nas/k3s"
+    )
     assert not [*(machine.path / "mnt/nas").iterdir()]
 
 
 @pytest.mark.long
 def test_a_path_that_the_user_cannot_use_is_refused_before_the_service_changes(
-    machine: Root,
+    machine: SystemdMachine,
 ) -> None:
-    machine.installed(LONE)
-    machine.done(f"mkdir -m 700 {HOME}/pi && touch {ROOT_HOME}/key /srv/key && chmod 600 /srv/key")
+    machine.install_successfully(LONE)
+    machine.check_output(
+        f"mkdir -m 700 {HOME}/pi && touch {ROOT_HOME}/key /srv/key && chmod 600 /srv/key"
+    )
     saved = "cat /etc/dqlite-py/flags; systemctl cat dqlite-py; systemctl show -p MainPID dqlite-py"
-    before = machine.done(saved)
+    before = machine.check_output(saved)
     for words, text in {
         f"{BACKUPS} --snapshot-dir {HOME}/pi/backups": f"may not enter {HOME}/pi;",
         f"{BACKUPS} --snapshot-mirror {ROOT_HOME}/backups": "may not enter /root;",
@@ -155,7 +161,7 @@ def test_a_path_that_the_user_cannot_use_is_refused_before_the_service_changes(
     }.items():
         refused = machine.install(f"{LONE} {words}")
         assert (refused.returncode, text in refused.stderr) == (1, True), (words, refused)
-    assert machine.done(saved) == before
+    assert machine.check_output(saved) == before
     assert not [*(machine.path / HOME[1:] / "pi").iterdir()]
 
 
@@ -176,41 +182,49 @@ snapshot-dir: /mnt/{ODD}
 
 @pytest.mark.long
 @pytest.mark.parametrize("place", ["/etc", f"{HOME}/pi", "/tmp"])
-def test_a_settings_file_configures_the_service(machine: Root, place: str) -> None:
+def test_a_settings_file_configures_the_service(machine: SystemdMachine, place: str) -> None:
     file = machine.path / place[1:] / "my 100%.yaml"
     file.parent.mkdir(exist_ok=True)
     file.write_text(SETTINGS)
     words = f"--config-file '{place}/{file.name}' --address 127.0.0.1"
     refused = machine.install(f"{words} --server https://10.0.0.2:2379 --token x")
     assert (refused.returncode, "--server" in refused.stderr) == (1, True), refused
-    machine.installed(words)
+    machine.install_successfully(words)
     wait_for_backup(machine, f"/mnt/{ODD}")
-    assert "edge" in machine.done("dqlite-py member list")
+    assert "edge" in machine.check_output("dqlite-py member list")
     file.write_text(SETTINGS.replace("/mnt/", "/tmp/"))
-    machine.installed("")
+    machine.install_successfully("")
     wait_for_backup(machine, f"/tmp/{ODD}")
 
 
 @pytest.mark.long
-def test_a_settings_file_without_a_data_directory_uses_the_state_directory(machine: Root) -> None:
+def test_a_settings_file_without_a_data_directory_uses_the_state_directory(
+    machine: SystemdMachine,
+) -> None:
     (machine.path / "etc/edge.toml").write_text('name = "edge"\n')
-    assert "has no effect" in machine.installed("--cluster-init --config-file /etc/edge.toml")
+    assert "has no effect" in machine.install_successfully(
+        "--cluster-init --config-file /etc/edge.toml"
+    )
     assert (machine.path / "var/lib/dqlite-py/edge.dqlite/identity.json").exists()
 
 
 @pytest.mark.long
-def test_the_environment_file_has_credentials_and_settings(machine: Root) -> None:
+def test_the_environment_file_has_credentials_and_settings(machine: SystemdMachine) -> None:
     machine.link_program()
     secret = "s/+= \"'$`\\x"
-    machine.done("mkdir /etc/dqlite-py")
-    machine.done(f"echo 'DQLITE_PY_SNAPSHOT_DIR=\"{HOME}/b\"' >/etc/dqlite-py/environment")
+    machine.check_output("mkdir /etc/dqlite-py")
+    machine.check_output(f"echo 'DQLITE_PY_SNAPSHOT_DIR=\"{HOME}/b\"' >/etc/dqlite-py/environment")
     variables = "AWS_ENDPOINT_URL=http://127.0.0.1:9 AWS_ACCESS_KEY_ID=id"
     variables += f" AWS_SECRET_ACCESS_KEY={shlex.quote(secret)}"
-    machine.done(f"{variables} {INSTALL} {LONE} {BACKUPS} --snapshot-mirror s3://backups/edge")
-    assert "http://127.0.0.1:9/" in machine.installed("")  # an upgrade probes the bucket with them
-    seen = machine.done("cat /proc/$(systemctl show -p MainPID --value dqlite-py)/environ")
+    machine.check_output(
+        f"{variables} {INSTALL} {LONE} {BACKUPS} --snapshot-mirror s3://backups/edge"
+    )
+    assert "http://127.0.0.1:9/" in machine.install_successfully(
+        ""
+    )  # an upgrade probes the bucket with them
+    seen = machine.check_output("cat /proc/$(systemctl show -p MainPID --value dqlite-py)/environ")
     assert f"AWS_SECRET_ACCESS_KEY={secret}" in seen.split("\0")
-    assert machine.done("stat -c '%a %U' /etc/dqlite-py/environment") == "600 root\n"
+    assert machine.check_output("stat -c '%a %U' /etc/dqlite-py/environment") == "600 root\n"
     assert can_write(machine, f"{HOME}/b")
 
 
@@ -232,7 +246,7 @@ def random_value(random: Random) -> str:
 @pytest.mark.parametrize(
     "seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))]
 )
-def test_recovery_reads_a_unit_as_systemd_does(machine: Root, seed: int) -> None:
+def test_recovery_reads_a_unit_as_systemd_does(machine: SystemdMachine, seed: int) -> None:
     random = Random(seed)
     lines = [f"{random.choice(['', ' '])}V{n}={random_value(random)}\n# V=1\n" for n in range(200)]
     variables = "".join(lines) + "ONE=a b\n"
@@ -243,7 +257,7 @@ def test_recovery_reads_a_unit_as_systemd_does(machine: Root, seed: int) -> None
     (machine.path / "record").write_text(
         '#!/bin/sh\nenv -0 >/env; printf "%s\\0" "$0" "$@" >/argv\n'
     )
-    machine.done("chmod +x /record && systemctl start probe")
+    machine.check_output("chmod +x /record && systemctl start probe")
     seen = dict(pair.split("=", 1) for pair in (machine.path / "env").read_text().split("\0")[:-1])
     parsed = parse_environment(variables)
     assert parsed == {

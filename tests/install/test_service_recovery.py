@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from tests.install.roots import INSTALL, SYSTEMD_MACHINES, Root, booted
+from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
 from tests.install.test_sandbox import BACKUPS, HOME, LONE, ROOT_HOME, SETTINGS, wait_for_backup
 from tests.kit.processes import eventually
 from tests.kit.requirements import require_module, requires
@@ -23,33 +23,35 @@ TOKEN = f"--token {os.urandom(20).hex()}"
 REJOIN = "dqlite-py service rejoin --server https://10.0.0.2:2379"
 
 
-def insert(machine: Root, number: int) -> None:
+def insert(machine: SystemdMachine, number: int) -> None:
     sql = f"CREATE TABLE IF NOT EXISTS row (x); INSERT INTO row VALUES ({number})"
-    machine.done(f"dqlite-py sql app --create -c '{sql}'")
+    machine.check_output(f"dqlite-py sql app --create -c '{sql}'")
 
 
-def rows(machine: Root) -> list[int]:
-    printed = machine.done("dqlite-py sql app -m csv -c 'SELECT x FROM row'")
+def rows(machine: SystemdMachine) -> list[int]:
+    printed = machine.check_output("dqlite-py sql app -m csv -c 'SELECT x FROM row'")
     return [int(word) for word in printed.split() if word.isdecimal()]
 
 
-def refusal(machine: Root, command: str) -> str:
+def refusal(machine: SystemdMachine, command: str) -> str:
     done = machine.run(command)
     assert done.returncode, done
     assert "Traceback" not in done.stderr
     return done.stderr
 
 
-def assert_owned_by_service(machine: Root) -> None:
-    assert machine.done("find /var/lib/dqlite-py ! -user dqlite-py") == ""
+def assert_owned_by_service(machine: SystemdMachine) -> None:
+    assert machine.check_output("find /var/lib/dqlite-py ! -user dqlite-py") == ""
 
 
-def test_a_service_is_rolled_back_to_a_snapshot_that_only_root_can_read(machine: Root) -> None:
-    machine.installed(LONE)
+def test_a_service_is_rolled_back_to_a_snapshot_that_only_root_can_read(
+    machine: SystemdMachine,
+) -> None:
+    machine.install_successfully(LONE)
     insert(machine, 1)
-    machine.done("cd /root && dqlite-py snapshot save old.zip")
+    machine.check_output("cd /root && dqlite-py snapshot save old.zip")
     insert(machine, 2)
-    report = machine.done("cd /root && dqlite-py service restore old.zip")
+    report = machine.check_output("cd /root && dqlite-py service restore old.zip")
     assert rows(machine) == [1]
     assert "dqlite-py service rejoin --server https://127.0.0.1:2379" in report
     assert "--cluster-reset" not in report
@@ -59,15 +61,15 @@ def test_a_service_is_rolled_back_to_a_snapshot_that_only_root_can_read(machine:
 
 
 @pytest.mark.long
-def test_a_refused_recovery_leaves_the_service_as_it_was(machine: Root) -> None:
+def test_a_refused_recovery_leaves_the_service_as_it_was(machine: SystemdMachine) -> None:
     machine.link_program()
     assert "is not installed" in refusal(machine, "/opt/dqlite-py/bin/dqlite-py service reset")
-    machine.installed(LONE)
+    machine.install_successfully(LONE)
     insert(machine, 1)
-    machine.done(
+    machine.check_output(
         f"echo nothing >{ROOT_HOME}/bad.zip && dqlite-py snapshot save {ROOT_HOME}/good.zip"
     )
-    pid = machine.done("systemctl show -p MainPID dqlite-py")
+    pid = machine.check_output("systemctl show -p MainPID dqlite-py")
     for command, text in {
         f"dqlite-py service restore {ROOT_HOME}/none.zip": "does not exist",
         f"dqlite-py service restore {ROOT_HOME}/good.zip --identity ''": "empty value",
@@ -79,72 +81,78 @@ def test_a_refused_recovery_leaves_the_service_as_it_was(machine: Root) -> None:
         "flock /run/dqlite-py-recovery.lock dqlite-py service reset": "still running",
     }.items():
         assert text in refusal(machine, command), command
-    assert machine.done("systemctl show -p MainPID dqlite-py") == pid  # it was not even stopped
+    assert (
+        machine.check_output("systemctl show -p MainPID dqlite-py") == pid
+    )  # it was not even stopped
     for command in (f"dqlite-py service restore {ROOT_HOME}/bad.zip", "dqlite-py service reset"):
         assert "was started again" in refusal(machine, command)
         machine.wait_until_ready()
         assert rows(machine) == [1]
-    machine.done("systemctl stop dqlite-py")
+    machine.check_output("systemctl stop dqlite-py")
     assert "remains stopped" in refusal(machine, f"dqlite-py service restore {ROOT_HOME}/bad.zip")
-    assert machine.state() == "inactive"
+    assert machine.service_state() == "inactive"
 
 
 @pytest.mark.long
-def test_a_restore_on_a_full_disk_keeps_the_data_and_can_be_repeated(machine: Root) -> None:
-    machine.done(f"mkdir -p {DATA} && mount -t tmpfs -o size=400m disk {DATA}")
-    machine.installed(LONE)
+def test_a_restore_on_a_full_disk_keeps_the_data_and_can_be_repeated(
+    machine: SystemdMachine,
+) -> None:
+    machine.check_output(f"mkdir -p {DATA} && mount -t tmpfs -o size=400m disk {DATA}")
+    machine.install_successfully(LONE)
     insert(machine, 1)
-    machine.done("dqlite-py sql app -c 'CREATE TABLE big AS SELECT randomblob(4000000)'")
-    machine.done(f"dqlite-py snapshot save {ROOT_HOME}/old.zip")
+    machine.check_output("dqlite-py sql app -c 'CREATE TABLE big AS SELECT randomblob(4000000)'")
+    machine.check_output(f"dqlite-py snapshot save {ROOT_HOME}/old.zip")
     insert(machine, 2)
-    machine.done(f"systemctl stop dqlite-py; ! cat /dev/zero >{DATA}/filler")
+    machine.check_output(f"systemctl stop dqlite-py; ! cat /dev/zero >{DATA}/filler")
     refusal(machine, f"dqlite-py service restore {ROOT_HOME}/old.zip")
-    machine.done(f"rm {DATA}/filler && systemctl start dqlite-py")
+    machine.check_output(f"rm {DATA}/filler && systemctl start dqlite-py")
     assert rows(machine) == [1, 2]
-    machine.done(f"dqlite-py service restore {ROOT_HOME}/old.zip")
+    machine.check_output(f"dqlite-py service restore {ROOT_HOME}/old.zip")
     assert rows(machine) == [1]
 
 
 @pytest.mark.long
-def test_a_service_with_a_settings_file_is_restored(machine: Root) -> None:
+def test_a_service_with_a_settings_file_is_restored(machine: SystemdMachine) -> None:
     (machine.path / "etc/edge.yaml").write_text(SETTINGS)
-    machine.installed("--config-file /etc/edge.yaml --address 127.0.0.1")
+    machine.install_successfully("--config-file /etc/edge.yaml --address 127.0.0.1")
     insert(machine, 1)
-    machine.done(f"dqlite-py snapshot save {ROOT_HOME}/old.zip")
+    machine.check_output(f"dqlite-py snapshot save {ROOT_HOME}/old.zip")
     insert(machine, 2)
-    machine.done(f"dqlite-py service restore {ROOT_HOME}/old.zip --bump-revision 1000")
+    machine.check_output(f"dqlite-py service restore {ROOT_HOME}/old.zip --bump-revision 1000")
     assert rows(machine) == [1]
     assert "in /etc/edge.yaml, set `server` to" in refusal(machine, REJOIN)
 
 
 @pytest.mark.long
-def test_encrypted_backups_restore_a_moment_and_a_new_machine(machine: Root) -> None:
+def test_encrypted_backups_restore_a_moment_and_a_new_machine(machine: SystemdMachine) -> None:
     pyrage = require_module("pyrage")
     identity = pyrage.x25519.Identity.generate()
     (machine.path / "root/key").write_text(f"{identity}\n")
     (machine.path / "root/key").chmod(0o600)
     (machine.path / "home/recipients").write_text(f"{identity.to_public()}\n")
     backups = f"{BACKUPS} --snapshot-dir /mnt/backups --snapshot-recipients {HOME}/recipients"
-    machine.installed(f"{LONE} {backups}")
+    machine.install_successfully(f"{LONE} {backups}")
     wait_for_backup(machine, "/mnt/backups")
     insert(machine, 1)
-    moment = machine.done("TZ=EAST-5 date +%FT%T.%3N").strip()
+    moment = machine.check_output("TZ=EAST-5 date +%FT%T.%3N").strip()
     insert(machine, 2)
-    machine.done(
+    machine.check_output(
         f"TZ=EAST-5 dqlite-py service restore /mnt/backups"
         f" --until {moment} --identity {ROOT_HOME}/key"
     )
     assert rows(machine) == [1]
     insert(machine, 3)
-    machine.done("dqlite-py-uninstall.sh --data && mv /mnt/backups /root")
-    machine.installed(f"{LONE} --restore {ROOT_HOME}/backups --restore-identity {ROOT_HOME}/key")
+    machine.check_output("dqlite-py-uninstall.sh --data && mv /mnt/backups /root")
+    machine.install_successfully(
+        f"{LONE} --restore {ROOT_HOME}/backups --restore-identity {ROOT_HOME}/key"
+    )
     assert rows(machine) == [1, 3]
-    assert machine.done("ls /var/lib/dqlite-py") == "data\n"  # the copy of the key is gone
-    machine.installed("")
+    assert machine.check_output("ls /var/lib/dqlite-py") == "data\n"  # the copy of the key is gone
+    machine.install_successfully("")
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Root]]:
+def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[SystemdMachine]]:
     """Three services with the row 1, bootstrapped by the first server or by all three."""
     requires(*SYSTEMD_MACHINES)
     with booted(3, tmp_path) as machines:
@@ -154,18 +162,18 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Roo
             if getattr(request, "param", "") == "initial-cluster":
                 machine.link_program()
                 words = f"--initial-cluster {peers} {TOKEN} --address 10.0.0.{number}"
-                machine.done(f"INSTALL_DQLITE_PY_SKIP_START=true {INSTALL} {words}")
-                machine.done("systemctl start --no-block dqlite-py")
+                machine.check_output(f"INSTALL_DQLITE_PY_SKIP_START=true {INSTALL} {words}")
+                machine.check_output("systemctl start --no-block dqlite-py")
             else:
-                machine.installed(f"{role} {TOKEN} --address 10.0.0.{number}")
-        assert_whole(machines)
+                machine.install_successfully(f"{role} {TOKEN} --address 10.0.0.{number}")
+        assert_cluster_recovered(machines)
         insert(machines[0], 1)
         assert rows(machines[1]) == [1]
         yield machines
 
 
-def assert_whole(machines: list[Root]) -> None:
-    def is_whole(machine: Root) -> bool:
+def assert_cluster_recovered(machines: list[SystemdMachine]) -> None:
+    def is_whole(machine: SystemdMachine) -> bool:
         done = machine.run("dqlite-py status --cluster -o json")
         return done.returncode == 0 and all(f'"{one.name}"' in done.stdout for one in machines)
 
@@ -174,26 +182,26 @@ def assert_whole(machines: list[Root]) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("cluster", ["cluster-init", "initial-cluster"], indirect=True)
-def test_a_survivor_is_reset_and_the_others_rejoin(cluster: list[Root]) -> None:
+def test_a_survivor_is_reset_and_the_others_rejoin(cluster: list[SystemdMachine]) -> None:
     first, survivor, third = cluster
     assert "was started again" in refusal(survivor, "dqlite-py service reset")
     assert "nothing was changed" in refusal(first, REJOIN.replace("0.2:", "0.3:"))
     for machine in (first, third):
-        machine.done("systemctl stop dqlite-py")
+        machine.check_output("systemctl stop dqlite-py")
     survivor.reboot()  # it now waits for a quorum, and is never ready
-    assert REJOIN in survivor.done("dqlite-py service reset")
+    assert REJOIN in survivor.check_output("dqlite-py service reset")
     insert(survivor, 2)
-    first.done("systemctl start --no-block dqlite-py")
+    first.check_output("systemctl start --no-block dqlite-py")
     for machine in (first, third):
-        assert "The previous data is kept" in machine.done(REJOIN)
+        assert "The previous data is kept" in machine.check_output(REJOIN)
         assert_owned_by_service(machine)
-    first.installed("")  # an upgrade does not bring --cluster-init back
-    assert "--cluster-init" not in first.done("systemctl cat dqlite-py")
-    assert_whole(cluster)
+    first.install_successfully("")  # an upgrade does not bring --cluster-init back
+    assert "--cluster-init" not in first.check_output("systemctl cat dqlite-py")
+    assert_cluster_recovered(cluster)
     assert [rows(machine) for machine in cluster] == [[1, 2]] * 3
 
 
-def interrupt(machine: Root, command: str, random: Random, within_s: float) -> None:
+def interrupt(machine: SystemdMachine, command: str, random: Random, within_s: float) -> None:
     """Run a command, and end it at a random moment by a signal or a power loss."""
     fault, delay_s = random.choice(["INT", "KILL", "power"]), random.uniform(0.3, 1) * within_s
     signal = "INT" if fault == "INT" else "KILL"
@@ -207,10 +215,10 @@ def interrupt(machine: Root, command: str, random: Random, within_s: float) -> N
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_interrupted_recoveries_end_in_one_cluster_with_the_right_rows(
-    cluster: list[Root], seed: int
+    cluster: list[SystemdMachine], seed: int
 ) -> None:
     random, expected, duration_s = Random(seed), [1], 4.0
-    cluster[0].done(f"dqlite-py snapshot save {ROOT_HOME}/old.zip")
+    cluster[0].check_output(f"dqlite-py snapshot save {ROOT_HOME}/old.zip")
     snapshot = (cluster[0].path / "root/old.zip").read_bytes()
     for number in range(2, 5):
         chosen, *others = random.sample(cluster, len(cluster))
@@ -218,7 +226,7 @@ def test_interrupted_recoveries_end_in_one_cluster_with_the_right_rows(
         expected.append(number)
         assert rows(chosen) == expected
         for machine in others:
-            machine.done("systemctl disable --now dqlite-py")
+            machine.check_output("systemctl disable --now dqlite-py")
         command = "dqlite-py service reset"
         if random.random() < 0.5:
             (chosen.path / "root/old.zip").write_bytes(snapshot)
@@ -231,10 +239,10 @@ def test_interrupted_recoveries_end_in_one_cluster_with_the_right_rows(
         chosen.wait_until_ready()
         rejoin = f"dqlite-py service rejoin --server https://10.0.0.{chosen.name[1:]}:2379"
         for machine in others:
-            machine.done("systemctl enable dqlite-py")
+            machine.check_output("systemctl enable dqlite-py")
             interrupt(machine, rejoin, random, duration_s / 2)
             done = machine.run(rejoin)
             assert done.returncode == 0 or "already rejoined" in done.stderr, done
             machine.wait_until_ready()
-        assert_whole(cluster)
+        assert_cluster_recovered(cluster)
         assert [rows(machine) for machine in cluster] == [expected] * 3

@@ -17,13 +17,13 @@ from pathlib import Path
 from random import Random
 
 import dqlite_py
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import Dqlite, Options
 
 CANNOT_MOUNT = 77  # exit code
 DISK_BYTES = 200 << 20
-_PATIENCE_S = 60.0
+_TIMEOUT_S = 60.0
 _KEYS = 60
 _ROWS = 20  # of 1 MB each
 
@@ -90,13 +90,13 @@ def _value(number: int) -> bytes:
 
 def _connect(cluster: Cluster) -> closing[dqlite_py.Connection]:
     url = f"dqlite://{','.join(cluster.endpoints)}/app?create=true"
-    return closing(dqlite_py.connect(url, autocommit=True, timeout_s=_PATIENCE_S))
+    return closing(dqlite_py.connect(url, autocommit=True, timeout_s=_TIMEOUT_S))
 
 
 def _populate(cluster: Cluster) -> None:
     for member in cluster.members:
         raft = member.address.data_dir / "raft"
-        eventually((raft / "reserve.tmp").exists, "the reserve", _PATIENCE_S)
+        eventually((raft / "reserve.tmp").exists, "the reserve", _TIMEOUT_S)
     with _connect(cluster) as connection:
         connection.execute("CREATE TABLE t(a)")
         for _ in range(_ROWS):
@@ -108,10 +108,10 @@ def _populate(cluster: Cluster) -> None:
 def _assert_serves(cluster: Cluster, deleted: int) -> None:
     """Delete one more key, and read the others and the rows through every member."""
     first = cluster.members[0]
-    eventually(lambda: first.client.delete(b"key %02d" % deleted), "a delete", _PATIENCE_S)
+    eventually(lambda: first.client.delete(b"key %02d" % deleted), "a delete", _TIMEOUT_S)
     expected = {b"key %02d" % number: _value(number) for number in range(deleted + 1, _KEYS)}
     for member in cluster.members:
-        found = eventually(lambda m=member: m.client.prefix(b"key "), "a read", _PATIENCE_S)
+        found = eventually(lambda m=member: m.client.prefix(b"key "), "a read", _TIMEOUT_S)
         assert {pair.key: pair.value for pair in found.kvs} == expected
     with _connect(cluster) as connection:
         assert connection.execute("SELECT count(*) FROM t").fetchall() == [(_ROWS,)]
@@ -119,7 +119,7 @@ def _assert_serves(cluster: Cluster, deleted: int) -> None:
 
 def _command(cluster: Cluster, *arguments: str) -> subprocess.CompletedProcess[str]:
     program = str(Path(sys.executable).parent / "dqlite-py")
-    return run([program, *arguments, "--endpoints", cluster.endpoints[0]], _PATIENCE_S)
+    return run([program, *arguments, "--endpoints", cluster.endpoints[0]], _TIMEOUT_S)
 
 
 def _database_bytes(member: ServerProcess) -> int:
@@ -146,8 +146,8 @@ def all_disks_full(cluster: Cluster) -> None:
         dropped = _command(cluster, "sql", "etcd", ".drop app")
         assert dropped.returncode == 0, dropped.stderr
         for member in cluster.members:
-            eventually(lambda m=member: _database_bytes(m) < 1 << 20, "a freed file", _PATIENCE_S)
-    eventually(lambda: client.put(b"resumed", b"yes"), "a put", _PATIENCE_S)
+            eventually(lambda m=member: _database_bytes(m) < 1 << 20, "a freed file", _TIMEOUT_S)
+    eventually(lambda: client.put(b"resumed", b"yes"), "a put", _TIMEOUT_S)
     assert all(member.running for member in cluster.members)
 
 
@@ -157,11 +157,11 @@ def filled_under_writes(cluster: Cluster) -> None:
     client, acknowledged = cluster.members[0].client, []
     with _filled(cluster):
         for number in range(300):
-            with suppress(Refused):
+            with suppress(RpcFailed):
                 client.put(b"more %d" % number, _value(number), timeout_s=2.0)
                 acknowledged.append(number)
         _assert_serves(cluster, 0)
-    eventually(lambda: client.put(b"resumed", b"yes"), "a put", _PATIENCE_S)
+    eventually(lambda: client.put(b"resumed", b"yes"), "a put", _TIMEOUT_S)
     for member in cluster.members:
         assert member.running
         assert all(member.client.get(b"more %d" % key) == _value(key) for key in acknowledged)

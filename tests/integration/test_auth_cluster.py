@@ -16,10 +16,10 @@ from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.pb import admin_pb2, election_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, eventually, run
 from tests.kit.products import Options
-from tests.kit.users import UserClient, add_user, found, grant, grant_role
+from tests.kit.users import UserClient, add_user, enable_auth_with_users, grant, grant_role
 
 pytestmark = [
     pytest.mark.process,
@@ -53,7 +53,7 @@ def clients(cluster: Cluster) -> Iterator[list[UserClient]]:
 
 @pytest.fixture(scope="module")
 def root(clients: list[UserClient]) -> str:
-    return found(clients[0])
+    return enable_auth_with_users(clients[0])
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,7 @@ def alice(clients: list[UserClient], root: str) -> str:
 def outcome(work: Any, *arguments: Any) -> Any:
     try:
         return work(*arguments)
-    except Refused as refused:
+    except RpcFailed as refused:
         return refused.code, refused.text
 
 

@@ -15,12 +15,12 @@ import jwt
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.pki import Authority
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Options
 from tests.kit.tls_servers import SecureDqlite, credentials
-from tests.kit.users import UserClient, add_user, found
+from tests.kit.users import UserClient, add_user, enable_auth_with_users
 
 pytestmark = [
     pytest.mark.process,
@@ -48,7 +48,7 @@ def cluster(ca: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator
             member.credentials = credentials(ca, ca.issue("kit-client"))
         running.start()
         with client_of(ca, running.members[0], "kit-client") as client:
-            found(client)
+            enable_auth_with_users(client)
         yield running
         for member in running.members:
             assert b"Traceback" not in member.log()
@@ -59,7 +59,7 @@ def client_of(ca: Authority, member: ServerProcess, name: str) -> UserClient:
 
 
 def refusal(client: UserClient, request: Any, token: str | None = None, **metadata: str) -> str:
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(RpcFailed) as caught:
         client.call(request, token, **metadata)
     return caught.value.text
 

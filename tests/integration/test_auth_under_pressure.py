@@ -25,13 +25,13 @@ from dqlite_py.sql.redaction import WITHHELD_MESSAGE
 from jepsen.nodes import released
 from jepsen.nodes.released import COMMITS
 from tests.embedded.test_embedded import node as embedded_node
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import TOKEN, Options
 from tests.kit.sql_client import SqlClient
 from tests.kit.sql_cluster import statement
-from tests.kit.users import WRITE, UserClient, add_user, found, grant, grant_role
-from tests.rqlite.asking import ask, download
+from tests.kit.users import WRITE, UserClient, add_user, enable_auth_with_users, grant, grant_role
+from tests.rqlite.asking import download, send_request
 from tests.status import chromium
 
 pytestmark = pytest.mark.process
@@ -77,7 +77,7 @@ def audit_lines(server: ServerProcess, event: str) -> list[dict[str, Any]]:
     return [line for line in lines if line["msg"] == "audit" and line["event"] == event]
 
 
-class Site:
+class ServerWithUsers:
     """A server with users; ``writer`` may only write the database ``box``."""
 
     def __init__(self, server: ServerProcess, users: UserClient) -> None:
@@ -85,7 +85,7 @@ class Site:
         with closing(SqlClient(self.endpoint)) as anybody:
             anybody.call("CreateDatabase", pb.CreateDatabaseRequest(name="box"))
             assert not anybody.execute("box", *SCHEMA).HasField("error")
-        self.root = found(users)
+        self.root = enable_auth_with_users(users)
         self.writer = self.add("writer", "box", WRITE)
 
     def add(self, name: str, database: str, *kind: int) -> str:
@@ -101,11 +101,11 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site() -> Iterator[Site]:
+def site() -> Iterator[ServerWithUsers]:
     with Cluster(size=1, options=Options(extra=FLAGS)) as cluster:
         (server,) = cluster.start().members
         with UserClient(server.address.client) as users:
-            yield Site(server, users)
+            yield ServerWithUsers(server, users)
 
 
 @pytest.fixture(scope="module")
@@ -116,7 +116,7 @@ def open_server() -> Iterator[ServerProcess]:
 
 
 # --- write-only users -----------------------------------------------------------------------------
-def error_texts(site: Site, token: str, sql: str) -> list[str]:
+def error_texts(site: ServerWithUsers, token: str, sql: str) -> list[str]:
     """Return the error of a statement on each path that can run it."""
     begin = pb.TransactRequest(begin={"database": "box"})
     with closing(SqlClient(site.endpoint, token)) as client:
@@ -130,14 +130,14 @@ def error_texts(site: Site, token: str, sql: str) -> list[str]:
         ("request?transaction&", [sql, sql]),
         ("load?", f"{sql};".encode()),
     ):
-        response = ask(site.endpoint, f"/db/{path}database=box", body, authorization=token)
+        response = send_request(site.endpoint, f"/db/{path}database=box", body, authorization=token)
         texts.append(response.results[0]["error"])
     assert len(texts) == 7
     return texts
 
 
 @pytest.mark.parametrize("sql", LEAKS)
-def test_errors_quote_stored_values_only_to_readers(site: Site, sql: str) -> None:
+def test_errors_quote_stored_values_only_to_readers(site: ServerWithUsers, sql: str) -> None:
     assert all(STORED in text for text in error_texts(site, site.root, sql))
     for text in error_texts(site, site.writer, sql):
         assert STORED not in text
@@ -145,23 +145,27 @@ def test_errors_quote_stored_values_only_to_readers(site: Site, sql: str) -> Non
 
 
 @pytest.mark.parametrize("sql", MISTAKES)
-def test_a_write_only_user_sees_errors_that_quote_no_stored_values(site: Site, sql: str) -> None:
+def test_a_write_only_user_sees_errors_that_quote_no_stored_values(
+    site: ServerWithUsers, sql: str
+) -> None:
     assert set(error_texts(site, site.writer, sql)) == {MISTAKES[sql]}
 
 
-def test_a_write_only_user_may_send_the_probe_and_no_other_query(site: Site) -> None:
+def test_a_write_only_user_may_send_the_probe_and_no_other_query(site: ServerWithUsers) -> None:
     with closing(SqlClient(site.endpoint, site.writer)) as writer:
         assert writer.query("box", "SELECT 1") == [1]
         probe, query = statement("SELECT 1"), statement("SELECT a FROM t")
         for fields in ({"statement": query}, {"statement": probe, "more": [query]}):
-            with pytest.raises(Refused, match="permission denied"):
+            with pytest.raises(RpcFailed, match="permission denied"):
                 writer.call("Read", pb.QueryRequest(database="box", **fields))
-        with pytest.raises(Refused, match="permission denied"):
+        with pytest.raises(RpcFailed, match="permission denied"):
             writer.query("other", "SELECT 1")
 
 
 @pytest.mark.parametrize("commit", COMMITS)
-def test_a_write_only_user_connects_with_a_released_driver(site: Site, commit: str) -> None:
+def test_a_write_only_user_connects_with_a_released_driver(
+    site: ServerWithUsers, commit: str
+) -> None:
     source = released.source(commit)
     program = f"""if True:
         import dqlite_py
@@ -174,7 +178,7 @@ def test_a_write_only_user_connects_with_a_released_driver(site: Site, commit: s
 
 
 # --- revocation -----------------------------------------------------------------------------------
-def test_a_revocation_interrupts_endless_statements(site: Site) -> None:
+def test_a_revocation_interrupts_endless_statements(site: ServerWithUsers) -> None:
     endless = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
     with (
         closing(SqlClient(site.endpoint, site.add("busy", "box"))) as busy,
@@ -186,25 +190,25 @@ def test_a_revocation_interrupts_endless_statements(site: Site) -> None:
             threads.submit(busy.query, "box", endless),
         ]
         waiting = pb.TransactRequest(begin={"database": "box"})
-        eventually(lambda: under_way(site.server) >= 2, "both statements run")
+        eventually(lambda: calls_in_flight(site.server) >= 2, "both statements run")
         site.revoke("busy")
         for call in running:
-            with pytest.raises(Refused, match="permission denied"):
+            with pytest.raises(RpcFailed, match="permission denied"):
                 call.result()
         assert next(root.transact(iter([waiting]))).open
 
 
-def under_way(server: ServerProcess) -> int:
+def calls_in_flight(server: ServerProcess) -> int:
     """Return the number of Execute and Query calls in flight."""
     signs = {"grpc_server_started_total": 1, "grpc_server_handled_total": -1}
     return sum(
         signs.get(line.partition("{")[0], 0) * int(float(line.split()[-1]))
-        for line in ask(server.address.client, "/metrics").text.splitlines()
+        for line in send_request(server.address.client, "/metrics").text.splitlines()
         if 'grpc_method="Execute"' in line or 'grpc_method="Query"' in line
     )
 
 
-def test_a_revocation_aborts_a_dump(site: Site) -> None:
+def test_a_revocation_aborts_a_dump(site: ServerWithUsers) -> None:
     rows = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n LIMIT 200) "
     with closing(SqlClient(site.endpoint, site.root)) as root:
         root.call("CreateDatabase", pb.CreateDatabaseRequest(name="large"))
@@ -222,21 +226,21 @@ def test_a_revocation_aborts_a_dump(site: Site) -> None:
 
 
 # --- the audit log --------------------------------------------------------------------------------
-def test_logins_are_audited_on_every_path(site: Site) -> None:
+def test_logins_are_audited_on_every_path(site: ServerWithUsers) -> None:
     site.add("visitor", "box")
     metrics = f"127.0.0.1:{site.server.address.metrics_port}"
     for password in ("sesame", "wrong-sesame"):
         login = {"name": "visitor", "password": password}
-        ask(site.endpoint, "/v3/auth/authenticate", login)
-        ask(
+        send_request(site.endpoint, "/v3/auth/authenticate", login)
+        send_request(
             site.endpoint,
             "/db/query?database=box&q=VALUES(1)",
             authorization=basic(f"visitor:{password}"),
         )
-        ask(metrics, "/status/login", login, content_type="application/json")
-    with pytest.raises(Refused):
+        send_request(metrics, "/status/login", login, content_type="application/json")
+    with pytest.raises(RpcFailed):
         site.users.log_in("visitor", "wrong-sesame")
-    with pytest.raises(Refused):
+    with pytest.raises(RpcFailed):
         site.users.log_in("sesame", "visitor")
     *known, unknown = audit_lines(site.server, "login")[-9:]
     assert [(line["user"], line["client"], line["outcome"]) for line in known] == [
@@ -246,16 +250,16 @@ def test_logins_are_audited_on_every_path(site: Site) -> None:
     assert b"sesame" not in site.server.log()
 
 
-def test_changes_and_denials_over_http_are_audited(site: Site) -> None:
+def test_changes_and_denials_over_http_are_audited(site: ServerWithUsers) -> None:
     name = "evil\n\x1b[2J\x9b"
-    ask(site.endpoint, "/v3/auth/role/add", {"name": name}, authorization=site.root)
+    send_request(site.endpoint, "/v3/auth/role/add", {"name": name}, authorization=site.root)
     assert audit_lines(site.server, "role.add")[-1]["role"] == name
     assert all(line.isprintable() for line in site.server.log().decode().splitlines())
     loader = site.add("loader", "box", WRITE)
     for dump in (f"INSERT INTO sink VALUES('{STORED}');", f"{STORED};"):
-        ask(site.endpoint, "/db/load?database=box", dump.encode(), authorization=loader)
-    ask(site.endpoint, "/db/backup?database=box", authorization=loader)
-    ask(site.endpoint, "/db/query?database=box&q=VALUES(1)", authorization=loader)
+        send_request(site.endpoint, "/db/load?database=box", dump.encode(), authorization=loader)
+    send_request(site.endpoint, "/db/backup?database=box", authorization=loader)
+    send_request(site.endpoint, "/db/query?database=box&q=VALUES(1)", authorization=loader)
     lines = [
         *audit_lines(site.server, "database.load")[-2:],
         audit_lines(site.server, "database.download")[-1],
@@ -272,8 +276,8 @@ def test_the_audit_reasons_of_an_unusable_upload_are_stable() -> None:
     with Cluster(size=1, options=Options(extra=FLAGS)) as cluster:
         (server,) = cluster.start().members
         endpoint = server.address.client
-        ask(endpoint, "/db/execute?database=unusable&create", ["CREATE TABLE t(a)"])
-        ask(endpoint, "/boot?database=unusable", b"SELECT 1;")
+        send_request(endpoint, "/db/execute?database=unusable&create", ["CREATE TABLE t(a)"])
+        send_request(endpoint, "/boot?database=unusable", b"SELECT 1;")
         with closing(http.client.HTTPConnection(endpoint, timeout=30)) as connection:
             chunked = {"transfer-encoding": "chunked"}
             connection.request("POST", "/boot?database=unusable", b"no chunk\r\n", chunked)
@@ -285,15 +289,15 @@ def test_the_audit_reasons_of_an_unusable_upload_are_stable() -> None:
 
 def test_a_restore_and_the_cluster_token_are_audited(open_server: ServerProcess) -> None:
     endpoint = open_server.address.client
-    ask(endpoint, "/db/execute?database=copy&create", ["CREATE TABLE t(a)"])
-    ask(endpoint, "/db/load?database=copy", download(endpoint, "/db/backup?database=copy"))
+    send_request(endpoint, "/db/execute?database=copy&create", ["CREATE TABLE t(a)"])
+    send_request(endpoint, "/db/load?database=copy", download(endpoint, "/db/backup?database=copy"))
     for event in ("create", "download", "restore", "load"):
         (line,) = audit_lines(open_server, f"database.{event}")
         assert (line["outcome"], line["database"], line["client"]) == ("ok", "copy", "127.0.0.1")
     for password in (f"not-{TOKEN}", TOKEN):
         login = {"name": "", "password": password}
         metrics = f"127.0.0.1:{open_server.address.metrics_port}"
-        ask(metrics, "/status/login", login, content_type="application/json")
+        send_request(metrics, "/status/login", login, content_type="application/json")
     assert [line["outcome"] for line in audit_lines(open_server, "login")] == ["denied", "ok"]
     assert TOKEN.encode() not in open_server.log()
 
@@ -318,7 +322,7 @@ def put_request(key: str) -> dict[str, str]:
 
 
 def exists(server: ServerProcess, key: str) -> bool:
-    return "kvs" in ask(server.address.client, "/v3/kv/range", put_request(key)).json()
+    return "kvs" in send_request(server.address.client, "/v3/kv/range", put_request(key)).json()
 
 
 @pytest.mark.parametrize("prefix", ["/v3/", "/v3beta/"])
@@ -337,10 +341,12 @@ def test_a_foreign_page_cannot_write_through_the_gateway(
     endpoint = open_server.address.client
     for path, method in METHOD_BY_URL_PATH.items():
         if method not in READ_ONLY_METHODS:
-            response = ask(endpoint, path.replace("/v3/", prefix), put_request("no"), **headers)
+            response = send_request(
+                endpoint, path.replace("/v3/", prefix), put_request("no"), **headers
+            )
             assert response.status == 403, path
     assert not exists(open_server, "no")
-    assert ask(endpoint, f"{prefix}kv/range", put_request("no"), **headers).status == 200
+    assert send_request(endpoint, f"{prefix}kv/range", put_request("no"), **headers).status == 200
 
 
 def test_programs_and_named_origins_write_through_the_gateway(open_server: ServerProcess) -> None:
@@ -351,7 +357,9 @@ def test_programs_and_named_origins_write_through_the_gateway(open_server: Serve
         {"origin": FRIEND},
         {"origin": f"http://{endpoint}"},
     ):
-        assert ask(endpoint, "/v3/kv/put", put_request(str(headers)), **headers).status == 200
+        assert (
+            send_request(endpoint, "/v3/kv/put", put_request(str(headers)), **headers).status == 200
+        )
         assert exists(open_server, str(headers))
 
 

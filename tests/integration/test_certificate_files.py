@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from tests.kit.etcd_client import EtcdClient, Refused
-from tests.kit.pki import Authority, Pair
+from tests.kit.etcd_client import EtcdClient, RpcFailed
+from tests.kit.pki import Authority, KeyPair
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import under_test
 from tests.kit.tls_servers import credentials, tls_server, under_tls
@@ -19,11 +19,11 @@ pytestmark = [
 ]
 
 
-def is_served(member: ServerProcess, ca: Authority, pair: Pair) -> bool:
+def is_served(member: ServerProcess, ca: Authority, pair: KeyPair) -> bool:
     client = EtcdClient(member.address.client, credentials(ca, pair))
     try:
         client.put(b"k", b"v")
-    except Refused:
+    except RpcFailed:
         return False
     finally:
         client.close()

@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.processes import Cluster, ServerProcess, run
 from tests.kit.products import TOKEN
-from tests.kit.workload import Writers, assert_kept
+from tests.kit.workload import Writers, assert_writes_durable
 
 pytestmark = pytest.mark.process
 
@@ -75,4 +75,4 @@ def test_a_cluster_rotates_its_token_under_writes(tmp_path: Path) -> None:
         assert not joins_with(cluster, newcomer, TOKEN)
         assert joins_with(cluster, newcomer, NEW)
         assert token(members[0])[1] == f"{NEW}\n"
-        assert_kept(writers.told, writers.prefix, [member.client for member in members])
+        assert_writes_durable(writers.told, writers.prefix, [member.client for member in members])

@@ -11,7 +11,7 @@ import pytest
 from tests.kit.check import assert_identical_files
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import Options, under_test
-from tests.kit.workload import Writers, assert_kept, assert_same_hash
+from tests.kit.workload import Writers, assert_same_hash, assert_writes_durable
 
 pytestmark = pytest.mark.process
 
@@ -28,9 +28,11 @@ MOMENTS_OF_JOIN_S = (0.2, 0.4, 0.6, 0.8)
 REWRITING_OFTEN = Options(snapshot_count=20)
 
 
-def assert_whole(cluster: Cluster, writers: Writers) -> None:
-    cluster.wait_level(60.0)
-    assert_kept(writers.told, writers.prefix, [member.client for member in cluster.members])
+def assert_no_data_lost(cluster: Cluster, writers: Writers) -> None:
+    cluster.wait_same_revision(60.0)
+    assert_writes_durable(
+        writers.told, writers.prefix, [member.client for member in cluster.members]
+    )
     assert_same_hash(cluster)
     if cluster.product.name == "dqlite":
         assert_identical_files(cluster)
@@ -54,7 +56,7 @@ def test_kills_during_checkpoints_and_trimming_lose_nothing() -> None:
                 victim.kill()
                 writers.wait_for(100)
                 victim.restart()
-        assert_whole(cluster, writers)
+        assert_no_data_lost(cluster, writers)
 
 
 def far_behind(cluster: Cluster) -> tuple[ServerProcess, Writers]:
@@ -110,7 +112,7 @@ def test_a_kill_during_snapshot_transfer_loses_nothing(slow_cluster: Cluster, vi
     killed.restart(wait=False)
     for member in slow_cluster.members:
         member.wait_ready(60.0)
-    assert_whole(slow_cluster, writers)
+    assert_no_data_lost(slow_cluster, writers)
     if slow_cluster.product.name == "dqlite":
         assert generation(behind) > before, "the log sufficed: no snapshot was sent"
 
@@ -127,7 +129,7 @@ def test_a_server_killed_during_its_join_joins_after_a_restart() -> None:
         second.start()
         third.start()
         cluster.wait_leader()
-        cluster.wait_level()
+        cluster.wait_same_revision()
         for member in cluster.members:
             assert member.client.get(b"before", serializable=True) == b"joining"
         names = sorted(member.name for member in first.client.members().members)
@@ -152,5 +154,5 @@ def test_a_join_survives_a_kill_of_the_first_server() -> None:
             member.wait_ready(60.0)
         third.start()
         cluster.wait_leader()
-        cluster.wait_level()
+        cluster.wait_same_revision()
         assert third.client.get(b"before", serializable=True) == b"joining"

@@ -29,7 +29,7 @@ PAGE_BYTES = 4096
 
 
 @dataclass
-class Site:
+class StoppedServer:
     """A stopped server's data directory, and an undamaged copy of it."""
 
     server: ServerProcess
@@ -53,7 +53,7 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoppedServer]:
     """A single server that has written, checkpointed and trimmed its log, then stopped."""
     folder = tmp_path_factory.mktemp("damage")
     with Cluster(Dqlite(), size=1, options=Options(snapshot_count=40), directory=folder) as cluster:
@@ -62,7 +62,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         for number in range(PUTS):
             server.client.put(key(number), value(number))
         assert server.terminate() == 0
-        site = Site(server, folder / "undamaged")
+        site = StoppedServer(server, folder / "undamaged")
         shutil.copytree(site.data, site.copy)
         yield site
 
@@ -198,7 +198,9 @@ ALWAYS = {
     "name",
     [name if name in ALWAYS else pytest.param(name, marks=pytest.mark.long) for name in DAMAGES],
 )
-def test_a_damaged_file_is_named_in_the_refusal_and_nothing_changes(site: Site, name: str) -> None:
+def test_a_damaged_file_is_named_in_the_refusal_and_nothing_changes(
+    site: StoppedServer, name: str
+) -> None:
     damage = DAMAGES[name]
     site.restore()
     path = damage.file(site.data)
@@ -220,7 +222,7 @@ def test_a_damaged_file_is_named_in_the_refusal_and_nothing_changes(site: Site, 
         ), file
 
 
-def test_the_undamaged_copy_starts_with_all_data(site: Site) -> None:
+def test_the_undamaged_copy_starts_with_all_data(site: StoppedServer) -> None:
     site.restore()
     site.server.start()
     found = {pair.key: pair.value for pair in site.server.client.prefix(b"key ").kvs}

@@ -16,7 +16,7 @@ from dqlite_py.system.disk import OsDisk
 from tests.kit.check import check
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import Dqlite, Options
-from tests.kit.released import TODAYS, exchange, released_server
+from tests.kit.released import CURRENT_SERVER, released_server, restart_as
 from tests.kit.scraping import scrape
 
 pytestmark = pytest.mark.process
@@ -65,7 +65,7 @@ def test_a_server_replaces_its_damaged_file_with_a_peers_copy(tmp_path: Path, le
         cluster.start()
         for number in range(PUTS):
             cluster.wait_leader().client.put(b"key %d" % number, value(number))
-        cluster.wait_level()
+        cluster.wait_same_revision()
         leader = cluster.wait_leader()
         victim = leader if leads else next(one for one in cluster.members if one is not leader)
         page = damage(victim)
@@ -79,7 +79,7 @@ def test_a_server_replaces_its_damaged_file_with_a_peers_copy(tmp_path: Path, le
         assert b"%d" % page in told
         victim.wait_log(b"database file replaced")
         cluster.wait_leader().client.put(b"after", b"1")
-        cluster.wait_level()
+        cluster.wait_same_revision()
         assert victim.client.get(b"after") == b"1"
         checked = "dqlite_pages_checked_timestamp_seconds"
         eventually(lambda: scrape(victim).of(checked), "a look at all pages", timeout_s=60.0)
@@ -171,7 +171,7 @@ def test_a_snapshot_succeeds_once_the_damaged_file_is_replaced(tmp_path: Path) -
         victim = cluster.start().members[0]
         endpoint = ["--endpoints", victim.address.client]
         assert main(["sql", "shop", "--create", "-c", SHOP, *endpoint]) == 0
-        cluster.wait_level()
+        cluster.wait_same_revision()
         damage(victim, "shop-*")
         victim.start()
         assert main(["snapshot", "save", str(tmp_path / "saved.zip"), *endpoint]) == 0
@@ -202,10 +202,10 @@ def test_released_files_get_checksums_and_survive_a_downgrade(tmp_path: Path) ->
         def put_some() -> None:
             for _ in range(PUTS):
                 cluster.wait_leader().client.put(b"key %d" % next(numbers), b"x" * 500)
-            cluster.wait_level()
+            cluster.wait_same_revision()
 
         def upgrade() -> None:
-            exchange(cluster, member, TODAYS)
+            restart_as(cluster, member, CURRENT_SERVER)
             # Pages that were replayed from the log get checksums when a checkpoint writes them.
             check(member.client, checkpoint=True)
             eventually(lambda: all_summed(member), "checksums of all pages", timeout_s=60.0)
@@ -213,7 +213,7 @@ def test_released_files_get_checksums_and_survive_a_downgrade(tmp_path: Path) ->
         put_some()
         upgrade()
         put_some()
-        exchange(cluster, member, released)
+        restart_as(cluster, member, released)
         put_some()  # the release does not update the checksums of these pages
         upgrade()
         found = {pair.key for pair in member.client.prefix(b"key ").kvs}

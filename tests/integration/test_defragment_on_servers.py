@@ -42,7 +42,7 @@ def fill_and_empty(member: ServerProcess) -> None:
     client.call(rpc.CompactionRequest(revision=client.revision(), physical=True), 60.0)
 
 
-class Busy:
+class BusyClient:
     """A client thread that writes and reads continuously, and records its first error."""
 
     def __init__(self, member: ServerProcess) -> None:
@@ -63,7 +63,7 @@ class Busy:
         except Exception as error:
             self.error = error
 
-    def __enter__(self) -> Busy:
+    def __enter__(self) -> BusyClient:
         self._thread.start()
         return self
 
@@ -75,17 +75,17 @@ class Busy:
 def test_reads_and_writes_continue_while_the_database_shrinks(cluster: Cluster) -> None:
     first, second, third = cluster.members
     fill_and_empty(second)
-    cluster.wait_level()
+    cluster.wait_same_revision()
     before = size_of(third)
     assert before > KEYS * len(VALUE)
-    with Busy(third) as busy:
+    with BusyClient(third) as busy:
         eventually(lambda: busy.done > 2, "the first requests", 10.0)
         done = busy.done
         second.client.raw("/etcdserverpb.Maintenance/Defragment", b"", 60.0)
         meanwhile = busy.done - done
     assert busy.error is None
     assert meanwhile > 0
-    cluster.wait_level()
+    cluster.wait_same_revision()
     for member in cluster.members:
         assert size_of(member) < before // 10
     hashes = {m.client.call(rpc.HashKVRequest()).hash for m in cluster.members}
@@ -114,7 +114,7 @@ def test_killing_the_leader_during_defragmentation_leaves_a_consistent_database(
     cluster.wait_leader(cluster.running())
     other.client.raw("/etcdserverpb.Maintenance/Defragment", b"", 60.0)
     leader.start()
-    cluster.wait_level()
+    cluster.wait_same_revision()
     for member in cluster.members:
         assert size_of(member) < before // 10
     everything = rpc.HashRequest().SerializeToString()

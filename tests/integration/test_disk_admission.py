@@ -14,7 +14,7 @@ import pytest
 import dqlite_py
 from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.requirements import USER_NAMESPACES, requires
 from tests.kit.scraping import page, scrape
@@ -96,7 +96,7 @@ def test_puts_continue_after_sql_fills_the_smallest_disk(
         room = os.statvfs(filler.parent)
         filler.write_bytes(bytes(room.f_bavail * room.f_frsize - (4 << 20)))
         eventually(lambda: alarms(last) == [small.client.status().header.member_id], "the alarm")
-        with pytest.raises(Refused, match="database space exceeded"):
+        with pytest.raises(RpcFailed, match="database space exceeded"):
             last.client.put(b"key", b"refused")
         assert "NOSPACE" in page(first, "/health")[1]
         shown = findings(capsys, first)

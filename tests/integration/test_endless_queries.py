@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.sql_client import SqlClient
 from tests.kit.sql_cluster import statement
@@ -36,7 +36,7 @@ def repeating(member: ServerProcess, *jobs: Callable[[SqlClient], object]) -> It
     def repeat(job: Callable[[SqlClient], object], client: SqlClient) -> None:
         while not stop.wait(0.01):
             # The server interrupts these jobs, and at the end their channel is closed.
-            with suppress(Refused, ValueError, AssertionError):
+            with suppress(RpcFailed, ValueError, AssertionError):
                 job(client)
 
     threads = [

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import dqlite_py
-from bench.caller import Caller
+from bench.caller import BlockingGrpcClient
 from bench.fast_path_switch import PATCHES, Switch
 from bench.fast_paths import SwitchableDqlite, Switches
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -132,11 +132,13 @@ def etcd_program(server: ServerProcess, rng: Random) -> Iterator[object]:
     client, lease = server.client, rng.randrange(1, 1 << 62)
     first = client.grant(3600, lease).header.revision + 1
     # grpcio sends a different timeout header with each call, which the gRPC fast path declines.
-    with Caller(server.address.client, TIMEOUT_S) as plain_client:
+    with BlockingGrpcClient(server.address.client, TIMEOUT_S) as plain_client:
         for _ in range(60):
             yield comparable(random_write(client, rng, lease))
             get = rpc.RangeRequest(key=rng.choice(KEYS), serializable=rng.random() < 0.7)
-            data = plain_client.call("/etcdserverpb.KV/Range", get.SerializeToString()).first
+            data = plain_client.call(
+                "/etcdserverpb.KV/Range", get.SerializeToString()
+            ).first_message
             yield comparable(rpc.RangeResponse.FromString(data))
             yield comparable(client.call(rpc.RangeRequest(limit=rng.randrange(30), **ALL_KEYS)))
     last = client.revision()

@@ -19,7 +19,7 @@ import pytest
 import dqlite_py
 from dqlite_py.config import flag_names
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.lock_client import LockClient
 from tests.kit.pki import Authority
 from tests.kit.ports import free_ports
@@ -183,7 +183,7 @@ def test_a_slow_call_is_logged_with_its_client_over_grpc_and_over_json(tmp_path:
             closing(HTTPConnection(address, timeout=10, source_address=elsewhere)) as asking,
         ):
             client.lock(b"held")
-            with pytest.raises(Refused):
+            with pytest.raises(RpcFailed):
                 client.lock(b"held", timeout_s=1.0)
             name = json.dumps({"name": b64encode(b"held").decode()})
             asking.request("POST", "/v3/lock/lock", name, {"grpc-timeout": "1S"})
@@ -234,7 +234,7 @@ def test_client_cert_allowed_hostname_rejects_other_certificates(tmp_path: Path)
                 client.close()
 
         assert ask(friend.certificate, friend.key)
-        with pytest.raises(Refused):
+        with pytest.raises(RpcFailed):
             ask(stranger.certificate, stranger.key)
         eventually(lambda: b"its owner is none of those allowed" in server.log(), "it is told")
 

@@ -28,7 +28,7 @@ def listed(everyone: Sequence[Address], scheme: str = "http") -> str:
     return ",".join(f"{one.name}={scheme}://127.0.0.1:{one.peer_port}" for one in everyone)
 
 
-class Together(Dqlite):
+class BootstrappingDqlite(Dqlite):
     """Servers that bootstrap from ``--initial-cluster``, as etcd's do."""
 
     starts_together = True
@@ -41,7 +41,7 @@ class Together(Dqlite):
         return [*kept, f"--initial-cluster={listed(everyone)}"]
 
 
-class SecureTogether(SecureDqlite):
+class SecureBootstrappingDqlite(SecureDqlite):
     """Servers that bootstrap from ``--initial-cluster`` with mutual TLS and no token."""
 
     starts_together = True
@@ -57,7 +57,7 @@ class SecureTogether(SecureDqlite):
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    with Cluster(Together()) as unstarted:
+    with Cluster(BootstrappingDqlite()) as unstarted:
         yield unstarted
 
 
@@ -173,7 +173,7 @@ def test_the_output_of_member_add_starts_the_new_member(tmp_path: Path) -> None:
 
 def test_peers_with_certificates_need_no_token(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "pki")
-    with Cluster(SecureTogether(ca), directory=tmp_path) as secure:
+    with Cluster(SecureBootstrappingDqlite(ca), directory=tmp_path) as secure:
         shown = credentials(ca, ca.issue("kit-client"))
         for member in secure.members:
             member.credentials = shown
@@ -186,7 +186,7 @@ def test_peers_with_certificates_need_no_token(tmp_path: Path) -> None:
 def test_a_server_joins_a_single_server_by_certificate(tmp_path: Path) -> None:
     """kubeadm starts its second control plane this way, without a token."""
     ca = Authority(tmp_path / "pki")
-    with Cluster(SecureTogether(ca), 2, directory=tmp_path) as secure:
+    with Cluster(SecureBootstrappingDqlite(ca), 2, directory=tmp_path) as secure:
         first, second = secure.members
         for member in secure.members:
             member.credentials = credentials(ca, ca.issue("kit-client"))

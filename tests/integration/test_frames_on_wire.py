@@ -106,7 +106,7 @@ def test_a_followers_log_holds_the_pages_of_the_whole_database(tmp_path: Path) -
         hand_leadership(cluster, leader)
         for number in range(WRITES):
             leader.client.put(b"wire/%03d" % number, b"value of %d" % number)
-        cluster.wait_level()
+        cluster.wait_same_revision()
         assert cluster.wait_leader() is leader
         assert_identical_files(cluster)
         (database,) = check(follower.client, checkpoint=True).databases

@@ -43,7 +43,7 @@ def rss_mib(server: ServerProcess) -> float:
 
 
 @contextmanager
-def served_meanwhile(server: ServerProcess) -> Iterator[None]:
+def with_normal_client(server: ServerProcess) -> Iterator[None]:
     """Run a normal client during the block, and check its results, latency and server memory."""
     done = threading.Event()
     slowest: list[float] = []
@@ -79,7 +79,7 @@ def served_meanwhile(server: ServerProcess) -> Iterator[None]:
     assert b"Traceback" not in server.log()
 
 
-def throw(port: int, *pieces: bytes) -> bytes:
+def send_garbage(port: int, *pieces: bytes) -> bytes:
     """Connect, send the chunks, and return the reply until the server closes or is silent."""
     heard = b""
     with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as stranger:
@@ -155,9 +155,9 @@ PORTS = {
 @pytest.mark.parametrize("port", PORTS)
 def test_garbage_does_not_affect_other_clients(server: ServerProcess, port: str) -> None:
     number, garbage = PORTS[port]
-    with served_meanwhile(server):
+    with with_normal_client(server):
         for pieces in garbage(Random(port)):
-            throw(number(server), *pieces)
+            send_garbage(number(server), *pieces)
 
 
 @pytest.mark.parametrize("port", PORTS)
@@ -167,7 +167,7 @@ def test_many_silent_connections_do_not_affect_other_clients(
     number = PORTS[port][0](server)
     held: list[socket.socket] = []
     try:
-        with served_meanwhile(server):
+        with with_normal_client(server):
             for _ in range(MANY):
                 stranger = socket.create_connection(("127.0.0.1", number), TIMEOUT_S)
                 stranger.sendall(b"\0")
@@ -185,6 +185,6 @@ def test_many_silent_connections_do_not_affect_other_clients(
 def test_replies_to_garbage_leak_no_paths_or_tracebacks(server: ServerProcess) -> None:
     for port in (server.address.real_peer_port, server.address.client_port):
         for pieces in ((b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",), (b"\xff" * 100,)):
-            heard = throw(port, *pieces)
+            heard = send_garbage(port, *pieces)
             assert str(server.address.data_dir).encode() not in heard
             assert b"Traceback" not in heard

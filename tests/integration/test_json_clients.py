@@ -45,7 +45,7 @@ def member() -> Iterator[ServerProcess]:
         yield cluster.start().members[0]
 
 
-def ask(member: ServerProcess, path: str, **fields: Any) -> tuple[int, Any]:
+def call_gateway(member: ServerProcess, path: str, **fields: Any) -> tuple[int, Any]:
     with closing(Stream(member, path, json.dumps(fields).encode())) as stream:
         return stream.answer.status, json.loads(stream.answer.read())
 
@@ -54,7 +54,7 @@ def encoded(value: bytes) -> str:
     return base64.b64encode(value).decode()
 
 
-def figure(member: ServerProcess, name: str) -> float:
+def metric_value(member: ServerProcess, name: str) -> float:
     with urllib.request.urlopen(f"http://{member.address.client}/metrics") as response:
         text = response.read().decode()
     found = re.search(rf"^{name} (\S+)$", text, re.MULTILINE)
@@ -66,12 +66,16 @@ def test_the_request_size_limits_match_etcds(
     member: ServerProcess,
 ) -> None:
     value = bytes(range(256)) * 4096  # 1 MiB
-    assert ask(member, "kv/put", key=encoded(b"k"), value=encoded(value))[0] == 200
-    _, answer = ask(member, "kv/range", key=encoded(b"k"))
+    assert call_gateway(member, "kv/put", key=encoded(b"k"), value=encoded(value))[0] == 200
+    _, answer = call_gateway(member, "kv/range", key=encoded(b"k"))
     assert base64.b64decode(answer["kvs"][0]["value"]) == value
-    status, answer = ask(member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * (7 * MIB // 4)))
+    status, answer = call_gateway(
+        member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * (7 * MIB // 4))
+    )
     assert (status, answer["message"]) == (400, "etcdserver: request is too large")
-    status, answer = ask(member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * (5 * MIB // 2)))
+    status, answer = call_gateway(
+        member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * (5 * MIB // 2))
+    )
     assert (status, answer["code"]) == (429, 8)
 
 
@@ -79,14 +83,14 @@ def test_a_watch_is_removed_when_its_client_disconnects(member: ServerProcess) -
     streams = [Stream(member, "watch", WATCH_ALL) for _ in range(20)]
     for stream in streams:
         assert stream.line()["created"]
-    assert figure(member, "etcd_debugging_mvcc_watch_stream_total") == 20
-    ask(member, "kv/put", key=encoded(b"k"))
+    assert metric_value(member, "etcd_debugging_mvcc_watch_stream_total") == 20
+    call_gateway(member, "kv/put", key=encoded(b"k"))
     for stream in streams:
         [event] = stream.line()["events"]
         assert event["kv"]["key"] == encoded(b"k")
         stream.close()
     eventually(
-        lambda: figure(member, "etcd_debugging_mvcc_watch_stream_total") == 0,
+        lambda: metric_value(member, "etcd_debugging_mvcc_watch_stream_total") == 0,
         "the server forgets the watches",
     )
 
@@ -94,10 +98,12 @@ def test_a_watch_is_removed_when_its_client_disconnects(member: ServerProcess) -
 def test_a_stalled_watch_client_does_not_block_writers(member: ServerProcess) -> None:
     with closing(Stream(member, "watch", WATCH_ALL)) as idle:
         for _ in range(40):
-            status, _ = ask(member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * 300_000))
+            status, _ = call_gateway(
+                member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * 300_000)
+            )
             assert status == 200
         # The server does not queue the 12 MB of events, but the client still gets them all.
-        assert figure(member, "dqlite_watch_queued_bytes") < 8 * MIB
+        assert metric_value(member, "dqlite_watch_queued_bytes") < 8 * MIB
         assert idle.line()["created"]
         events: list[Any] = []
         while len(events) < 40:

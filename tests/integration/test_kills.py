@@ -14,7 +14,7 @@ import pytest
 from tests.kit.check import assert_identical_files
 from tests.kit.processes import Cluster
 from tests.kit.products import under_test
-from tests.kit.workload import Told, Writers, assert_kept, assert_same_hash
+from tests.kit.workload import WriteOutcomes, Writers, assert_same_hash, assert_writes_durable
 
 pytestmark = pytest.mark.process
 
@@ -30,15 +30,17 @@ def cluster() -> Iterator[Cluster]:
 
 
 def check_round(cluster: Cluster, writers: Writers) -> None:
-    cluster.wait_level()
-    assert_kept(writers.told, writers.prefix, [member.client for member in cluster.members])
+    cluster.wait_same_revision()
+    assert_writes_durable(
+        writers.told, writers.prefix, [member.client for member in cluster.members]
+    )
     assert_same_hash(cluster)
 
 
-def check_everything(cluster: Cluster, rounds: list[tuple[bytes, Told]]) -> None:
+def check_everything(cluster: Cluster, rounds: list[tuple[bytes, WriteOutcomes]]) -> None:
     clients = [member.client for member in cluster.members]
     for prefix, told in rounds:
-        assert_kept(told, prefix, clients)
+        assert_writes_durable(told, prefix, clients)
     if cluster.product.name == "dqlite":
         assert_identical_files(cluster)
 

@@ -11,15 +11,15 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from tests.kit.apiserver_cache import Cache
+from tests.kit.apiserver_cache import WatchCache
 from tests.kit.apiserver_load import (
     Compactor,
     Controller,
     Reader,
     assert_acknowledged,
-    newest,
+    latest_acknowledged,
 )
-from tests.kit.apiserver_store import Connection, Store
+from tests.kit.apiserver_store import FailoverConnection, ResourceStore
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Options, under_test
 from tests.kit.workload import assert_same_hash
@@ -44,11 +44,11 @@ class ApiServer:
     """A simulated kube-apiserver, with ``CONNECTIONS`` cache connections and a few for writers."""
 
     cluster: Cluster
-    caches: list[Cache] = field(default_factory=list)
-    connections: list[Connection] = field(default_factory=list)
+    caches: list[WatchCache] = field(default_factory=list)
+    connections: list[FailoverConnection] = field(default_factory=list)
 
-    def connect(self, number: int) -> Connection:
-        connection = Connection(self.cluster.endpoints, number)
+    def connect(self, number: int) -> FailoverConnection:
+        connection = FailoverConnection(self.cluster.endpoints, number)
         self.connections.append(connection)
         return connection
 
@@ -57,22 +57,22 @@ class ApiServer:
             connection = self.connect(number)
             prefix = b"/registry/resource%02d/" % number
             self.caches += [
-                Cache(
-                    Store(connection),
+                WatchCache(
+                    ResourceStore(connection),
                     prefix,
                     watches_compaction=stream == 0,
                     absent_s=ABSENT_S if stream == 4 and number % 4 == 0 else 0.0,
                 )
                 for stream in range(STREAMS_PER_CONNECTION)
             ]
-        stores = [Store(self.connect(number)) for number in range(CONTROLLERS)]
+        stores = [ResourceStore(self.connect(number)) for number in range(CONTROLLERS)]
         firsts = self.caches[::STREAMS_PER_CONNECTION]
         self.controllers = [
             Controller(firsts, [store] * len(firsts), f"{SEED}/controller/{number}")
             for number, store in enumerate(stores)
         ]
         self.compactors = [
-            Compactor(Store(self.connect(number)), COMPACT_S, f"{SEED}/compactor/{number}")
+            Compactor(ResourceStore(self.connect(number)), COMPACT_S, f"{SEED}/compactor/{number}")
             for number in range(2)
         ]
         present = [cache for cache in self.caches if not cache.absent_s]
@@ -111,7 +111,7 @@ class ApiServer:
         """Wait until every cache has caught up, and check that it equals the store."""
         for cache in self.caches:
             assert await cache.check(FRESH_AT_END_S)
-        told = newest(self.controllers)
+        told = latest_acknowledged(self.controllers)
         assert told
         for cache in self.caches:
             assert_acknowledged(cache, told)

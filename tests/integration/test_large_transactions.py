@@ -8,9 +8,9 @@ from contextlib import suppress
 import pytest
 
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually
-from tests.kit.released import TODAYS, exchange, released_server, runs_as
+from tests.kit.released import CURRENT_SERVER, released_server, restart_as, runs_as
 from tests.kit.sql_client import SqlClient
 
 pytestmark = pytest.mark.process
@@ -44,7 +44,7 @@ def test_a_transaction_larger_than_an_entry_is_atomic() -> None:
             assert client_of(member).query("app", KINDS) == ["new"]
 
         def update() -> None:
-            with suppress(Refused):  # the leader is killed
+            with suppress(RpcFailed):  # the leader is killed
                 sql.execute("app", "UPDATE doc SET kind = 'end', body = randomblob(100000)")
 
         before = leader.client.status().raftIndex
@@ -58,7 +58,7 @@ def test_a_transaction_larger_than_an_entry_is_atomic() -> None:
         found = {tuple(client_of(member).query("app", KINDS)) for member in others}
         assert found in ({("new",)}, {("end",)})
         leader.start()
-        cluster.wait_level()
+        cluster.wait_same_revision()
         assert {tuple(client_of(leader).query("app", KINDS))} == found
 
 
@@ -72,10 +72,10 @@ def test_a_large_transaction_is_refused_while_a_released_member_cannot_read_it()
         copy = "CREATE TABLE copy AS SELECT * FROM doc"
         refused = sql.execute("app", copy).error
         assert refused.name == "SQLITE_TOOBIG", refused
-        exchange(cluster, older, TODAYS)
+        restart_as(cluster, older, CURRENT_SERVER)
         cluster.wait_voters()
         eventually(lambda: not sql.execute("app", copy).HasField("error"), "all can read it")
-        cluster.wait_level()
+        cluster.wait_same_revision()
         for member in cluster.members:
             assert client_of(member).query("app", "SELECT count(*) FROM copy") == [600]
             assert b"Traceback" not in member.log()

@@ -22,7 +22,7 @@ def test_puts_and_reads_succeed_while_the_leaders_disk_is_stalled(tmp_path: Path
         environment = disk.environment()
         leader.command = ["env", *(f"{k}={v}" for k, v in environment.items()), *leader.command]
         cluster.start()
-        cluster.let_lead(leader)
+        cluster.move_leader_to(leader)
         leader.client.put(b"before", b"")
         disk.set_sync_delay_ms(STANDS_STILL_MS)
         for number in range(100):

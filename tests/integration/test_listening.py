@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kit.namespaces import apart, beside, can_be_apart
+from tests.kit.namespaces import can_create_namespaces, in_namespace_of, in_new_namespace
 from tests.kit.processes import Cluster, ServerProcess, run
 from tests.kit.products import Dqlite
 from tests.kit.requirements import requires, unavailable
@@ -30,7 +30,7 @@ DEBIAN = "127.0.0.1 localhost\n::1 localhost ip6-localhost\n"
 
 @pytest.fixture(autouse=True)
 def _own_network() -> None:
-    if not can_be_apart():
+    if not can_create_namespaces():
         requires(unavailable("network-namespaces", "this user cannot create them with unshare"))
 
 
@@ -44,14 +44,14 @@ def served(
     with Cluster(Dqlite(), size=1, directory=directory / "servers") as cluster:
         (server,) = cluster.members
         command = [*server.command[:4], f"--data-dir={server.address.data_dir}", *flags]
-        server.start(command=apart(command, ipv6=ipv6, hosts=hosts))
+        server.start(command=in_new_namespace(command, ipv6=ipv6, hosts=hosts))
         yield server
 
 
 def unreachable(server: ServerProcess, *hosts: str) -> str:
     """Return the addresses, among the server's ports on ``hosts``, that refuse a connection."""
     places = [f"{host}:{port}" for host in hosts for port in PORTS]
-    done = run(beside(server.pid, [sys.executable, "-c", CONNECT, *places]))
+    done = run(in_namespace_of(server.pid, [sys.executable, "-c", CONNECT, *places]))
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -112,8 +112,8 @@ def test_a_member_survives_a_change_of_its_host_name(tmp_path: Path) -> None:
                 f"--advertise-client-urls=http://{name}:2379",
                 f"--initial-advertise-peer-urls=http://{name}:2380",
             ]
-            server.start(command=apart(command, hosts=hosts, name=name))
+            server.start(command=in_new_namespace(command, hosts=hosts, name=name))
             assert unreachable(server, "127.0.0.1") == ""
             asked = [*server.command[:3], "member", "list", "--endpoints=127.0.0.1:2379"]
-            assert f"http://{name}:2379" in run(beside(server.pid, asked)).stdout
+            assert f"http://{name}:2379" in run(in_namespace_of(server.pid, asked)).stdout
             server.terminate()

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.etcdctl import FollowedCommand, etcdctl
 from tests.kit.lock_client import LockClient
 from tests.kit.processes import Cluster, ServerProcess, eventually
@@ -40,7 +40,7 @@ def _all_run(cluster: Cluster) -> None:
     cluster.wait_voters()
 
 
-def ask_json(member: ServerProcess, path: str, timeout_s: float = 30.0, **fields: str) -> Any:
+def call_gateway(member: ServerProcess, path: str, timeout_s: float = 30.0, **fields: str) -> Any:
     url, body = f"http://{member.address.client}/v3/{path}", json.dumps(fields).encode()
     with urllib.request.urlopen(url, body, timeout_s) as answer:
         return json.loads(answer.read())
@@ -55,7 +55,7 @@ def keys_of(member: ServerProcess, name: bytes) -> list[bytes]:
     return [one.key for one in found]
 
 
-def in_line(member: ServerProcess, name: bytes, count: int) -> list[bytes]:
+def wait_for_queue(member: ServerProcess, name: bytes, count: int) -> list[bytes]:
     def enough() -> list[bytes]:
         keys = keys_of(member, name)
         return keys if len(keys) == count else []
@@ -72,9 +72,9 @@ def test_etcdctl_and_the_lock_service_share_one_queue(cluster: Cluster) -> None:
     ):
         first.until("mixed/")
         ours = client.lock_later(b"mixed", 0x10)
-        in_line(n3, b"mixed", 2)
+        wait_for_queue(n3, b"mixed", 2)
         with FollowedCommand(n3.address.client, "lock", "mixed", "--ttl=600") as last:
-            line = in_line(n3, b"mixed", 3)
+            line = wait_for_queue(n3, b"mixed", 3)
             assert line[1] == b"mixed/10"
             assert first.text().strip() == line[0].decode()
             assert not ours.done()
@@ -108,7 +108,7 @@ def test_the_lock_of_a_killed_holder_passes_on_after_its_ttl(cluster: Cluster) -
         with FollowedCommand(n1.address.client, "lock", "left", f"--ttl={SHORT_TTL_S}") as holder:
             holder.until("left/")
             waiting = client.lock_later(b"left", 0x21)
-            in_line(n1, b"left", 2)
+            wait_for_queue(n1, b"left", 2)
             assert not waiting.done()
         killed_s = time.monotonic()
         assert waiting.result(FAILOVER_S).key == b"left/21"
@@ -132,8 +132,8 @@ def test_locks_and_elections_survive_a_leader_kill(cluster: Cluster) -> None:
         elected.until("first")
         waiting = other.lock_later(b"over", 0x32)
         candidate = client.campaign_later(b"office", 0x31, b"second")
-        in_line(one, b"over", 2)
-        [first, _] = in_line(one, b"office", 2)
+        wait_for_queue(one, b"over", 2)
+        [first, _] = wait_for_queue(one, b"office", 2)
         told = other.observe(b"office")
         assert next(told).value == b"first"
         leader.kill()
@@ -164,7 +164,7 @@ def test_the_lock_passes_on_if_its_holder_dies_with_the_leader(cluster: Cluster)
         with FollowedCommand(one.address.client, "lock", "both", f"--ttl={SHORT_TTL_S}") as holder:
             holder.until("both/")
             waiting = client.lock_later(b"both", 0x41)
-            in_line(one, b"both", 2)
+            wait_for_queue(one, b"both", 2)
         leader.kill()
         killed_s = time.monotonic()
         assert waiting.result(FAILOVER_S).key == b"both/41"
@@ -182,7 +182,7 @@ def test_elect_prints_each_leader_to_a_listener(cluster: Cluster) -> None:
         first.until("p1")
         listener.until("p1")
         with FollowedCommand(n3.address.client, "elect", "post", "p2") as second:
-            line = in_line(n1, b"post", 2)
+            line = wait_for_queue(n1, b"post", 2)
             assert second.text() == ""
             n1.client.delete(line[0])
             second.until("p2")
@@ -196,14 +196,14 @@ def test_a_cancelled_waiter_leaves_the_queue_immediately(cluster: Cluster) -> No
     with LockClient(n2.address.client) as client:
         client.lock(b"given-up", 0x51)
         cancel = client.lock_until_cancelled(b"given-up", 0x52)
-        in_line(n3, b"given-up", 2)
+        wait_for_queue(n3, b"given-up", 2)
         later = client.lock_later(b"given-up", 0x53)
-        in_line(n3, b"given-up", 3)
+        wait_for_queue(n3, b"given-up", 3)
         cancel()
-        assert in_line(n3, b"given-up", 2) == [b"given-up/51", b"given-up/53"]
-        with pytest.raises(Refused, match="DEADLINE_EXCEEDED"):
+        assert wait_for_queue(n3, b"given-up", 2) == [b"given-up/51", b"given-up/53"]
+        with pytest.raises(RpcFailed, match="DEADLINE_EXCEEDED"):
             client.lock(b"given-up", 0x52, timeout_s=0.5)
-        in_line(n3, b"given-up", 2)
+        wait_for_queue(n3, b"given-up", 2)
         client.unlock(b"given-up/51")
         assert later.result(20).key == b"given-up/53"
 
@@ -215,10 +215,10 @@ def test_a_waiter_whose_lease_ends_gets_session_expired(cluster: Cluster) -> Non
     with LockClient(n2.address.client) as client:
         client.lock(b"ended", 0x58)
         waiting = client.lock_later(b"ended", 0x59)
-        in_line(n3, b"ended", 2)
+        wait_for_queue(n3, b"ended", 2)
         n1.client.revoke(0x59)
         client.unlock(b"ended/58")
-        with pytest.raises(Refused, match="UNKNOWN: mutex: session is expired"):
+        with pytest.raises(RpcFailed, match="UNKNOWN: mutex: session is expired"):
             waiting.result(20)
 
 
@@ -228,15 +228,15 @@ def test_locks_work_through_the_json_gateway(cluster: Cluster) -> None:
         n1.client.grant(600, lease)
 
     def lock(member: ServerProcess, lease: int) -> bytes:
-        found = ask_json(member, "lock/lock", name=encoded(b"json"), lease=str(lease))
+        found = call_gateway(member, "lock/lock", name=encoded(b"json"), lease=str(lease))
         return base64.b64decode(found["key"])
 
     assert lock(n1, 0x61) == b"json/61"
     with ThreadPoolExecutor(1) as thread:
         second = thread.submit(lock, n2, 0x62)
-        in_line(n3, b"json", 2)
+        wait_for_queue(n3, b"json", 2)
         assert not second.done()
-        ask_json(n3, "lock/unlock", key=encoded(b"json/61"))
+        call_gateway(n3, "lock/unlock", key=encoded(b"json/61"))
         assert second.result(20) == b"json/62"
 
 
@@ -247,5 +247,5 @@ def test_a_disconnected_json_client_leaves_the_queue(cluster: Cluster) -> None:
     with LockClient(n1.address.client) as client:
         client.lock(b"gone", 0x71)
     with pytest.raises(TimeoutError):
-        ask_json(n2, "lock/lock", 1.0, name=encoded(b"gone"), lease=str(0x72))
-    assert in_line(n1, b"gone", 1) == [b"gone/71"]
+        call_gateway(n2, "lock/lock", 1.0, name=encoded(b"gone"), lease=str(0x72))
+    assert wait_for_queue(n1, b"gone", 1) == [b"gone/71"]

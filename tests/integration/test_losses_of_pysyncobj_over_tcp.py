@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from tests.kit.check import assert_identical_files
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Options, under_test
 from tests.kit.workload import assert_same_hash
@@ -19,21 +19,21 @@ VALUE_BYTES = 20_000  # makes the snapshot several megabytes, in many chunks
 OFTEN = Options(snapshot_count=20)
 
 
-class Waiting:
+class BackgroundPut:
     """A put in a background thread, whose outcome is not known yet."""
 
     def __init__(self, member: ServerProcess, key: bytes) -> None:
         self.key = key
-        self.told: object = None
+        self.outcome: object = None
         self._member = member
         self._thread = threading.Thread(target=self._put)
         self._thread.start()
 
     def _put(self) -> None:
         try:
-            self.told = self._member.client.put(self.key, b"lost", timeout_s=20.0)
-        except Refused as error:
-            self.told = error
+            self.outcome = self._member.client.put(self.key, b"lost", timeout_s=20.0)
+        except RpcFailed as error:
+            self.outcome = error
 
     def join(self) -> None:
         self._thread.join()
@@ -51,18 +51,18 @@ def test_p1b_a_deposed_leader_that_gets_a_snapshot_acknowledges_no_lost_write() 
         others = [member for member in cluster.members if member is not old]
         old.client.put(b"before", b"x")
         cluster.isolate(old)
-        waiting = [Waiting(old, b"lost%d" % number) for number in range(2)]
+        waiting = [BackgroundPut(old, b"lost%d" % number) for number in range(2)]
         new = cluster.wait_leader(others)
         for number in range(WRITES):
             new.client.put(b"k%d" % number, b"%d " % number * (VALUE_BYTES // 4))
         cluster.heal()
-        cluster.wait_level(60.0)
+        cluster.wait_same_revision(60.0)
         for put in waiting:
             put.join()
-            assert put.told is not None
+            assert put.outcome is not None
             for member in cluster.members:
                 value = member.client.get(put.key)
-                if not isinstance(put.told, Refused):
+                if not isinstance(put.outcome, RpcFailed):
                     assert value == b"lost", f"{put.key!r} was acknowledged and is not there"
         assert_same_hash(cluster)
         if cluster.product.name == "dqlite":

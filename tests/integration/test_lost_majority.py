@@ -11,11 +11,11 @@ import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.altered import altered
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.scraping import scrape
-from tests.kit.workload import Told, Writers, read_all
-from tests.rqlite.asking import ask
+from tests.kit.workload import WriteOutcomes, Writers, read_all
+from tests.rqlite.asking import send_request
 
 pytestmark = pytest.mark.process
 
@@ -33,7 +33,7 @@ def reset(member: ServerProcess, **environment: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def assert_has_its_part(told: Told, client: EtcdClient, revision: int) -> None:
+def assert_has_its_part(told: WriteOutcomes, client: EtcdClient, revision: int) -> None:
     """Assert that the member has every acknowledged write up to the end of its log."""
     last = client.revision()
     assert last >= revision
@@ -43,7 +43,7 @@ def assert_has_its_part(told: Told, client: EtcdClient, revision: int) -> None:
     assert {key: found[key].value for key in expected} == expected
 
 
-def lose_two(cluster: Cluster) -> tuple[ServerProcess, Told, int]:
+def lose_two(cluster: Cluster) -> tuple[ServerProcess, WriteOutcomes, int]:
     """Kill two of three members under writes; return the stopped third, writes and revision."""
     survivor, *lost = cluster.members
     with Writers(cluster, PREFIX) as writers:
@@ -54,7 +54,7 @@ def lose_two(cluster: Cluster) -> tuple[ServerProcess, Told, int]:
     # The log names the remedy, since `member remove` cannot work.
     survivor.wait_log(b"--cluster-reset")
     assert b"member remove" not in survivor.log()
-    answer = ask(survivor.address.client, "/leader")
+    answer = send_request(survivor.address.client, "/leader")
     assert (answer.status, answer.error) == (503, "there is no leader at the moment")
     survivor.terminate()
     return survivor, writers.told, revision
@@ -162,9 +162,9 @@ def test_an_uncommitted_removal_does_not_block_a_reset() -> None:
         survivor.client.put(b"k", b"v")
         gone = named(survivor, lost.name)
         lost.kill()
-        with pytest.raises(Refused):  # the change is in the survivor's log but cannot commit
+        with pytest.raises(RpcFailed):  # the change is in the survivor's log but cannot commit
             survivor.client.call(rpc.MemberRemoveRequest(ID=gone))
-        with pytest.raises(Refused, match="UNAVAILABLE: etcdserver: request timed out"):
+        with pytest.raises(RpcFailed, match="UNAVAILABLE: etcdserver: request timed out"):
             survivor.client.put(b"k", b"w")
         survivor.terminate()
         code, printed = reset(survivor)
@@ -186,7 +186,7 @@ def test_a_write_forwarded_to_a_dying_leader_has_an_unknown_outcome() -> None:
             writing = pool.submit(other.client.put, b"k", b"v")
             eventually(lambda: scrape(other).of(BEGUN, grpc_method="Put"), "it is on its way")
             leader.kill()
-            with pytest.raises(Refused, match="timed out, possibly due to connection lost"):
+            with pytest.raises(RpcFailed, match="timed out, possibly due to connection lost"):
                 writing.result()
 
 

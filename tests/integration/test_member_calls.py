@@ -9,23 +9,23 @@ import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.altered import altered
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import Options
 from tests.kit.users import UserClient
 
 pytestmark = pytest.mark.process
 
-NOBODY = "http://127.0.0.1:9"
-NOBODY_ELSE = "http://127.0.0.1:10"
-NOBODY_AT_ALL = "http://127.0.0.1:11"
-PATIENT_MS = 5_000  # how long a leader without followers stays the leader
+UNREACHABLE_URL = "http://127.0.0.1:9"
+SECOND_UNREACHABLE_URL = "http://127.0.0.1:10"
+THIRD_UNREACHABLE_URL = "http://127.0.0.1:11"
+LONG_ELECTION_TIMEOUT_MS = 5_000  # how long a leader without followers stays the leader
 SOON_S = 0.5
 TWO_LEARNERS = Options(extra=("--max-learners=2",))
 
 
 def refusal(member: ServerProcess, request: Any, timeout_s: float = 20.0) -> str:
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(RpcFailed) as refused:
         member.client.call(request, timeout_s)
     return str(refused.value)
 
@@ -43,13 +43,13 @@ def cluster() -> Iterator[Cluster]:
 
 def test_a_member_is_added_moved_and_removed(cluster: Cluster) -> None:
     client, add = cluster.members[0].client, rpc.MemberAddRequest
-    added = client.call(add(peerURLs=[NOBODY], isLearner=True))
+    added = client.call(add(peerURLs=[UNREACHABLE_URL], isLearner=True))
     new = added.member
-    assert (new.peerURLs, new.isLearner, new.name) == ([NOBODY], True, "")
+    assert (new.peerURLs, new.isLearner, new.name) == ([UNREACHABLE_URL], True, "")
     assert new in added.members
-    moved = client.call(rpc.MemberUpdateRequest(ID=new.ID, peerURLs=[NOBODY_ELSE]))
-    assert [one.peerURLs for one in moved.members if one.isLearner] == [[NOBODY_ELSE]]
-    other = client.call(add(peerURLs=[NOBODY], isLearner=True)).member
+    moved = client.call(rpc.MemberUpdateRequest(ID=new.ID, peerURLs=[SECOND_UNREACHABLE_URL]))
+    assert [one.peerURLs for one in moved.members if one.isLearner] == [[SECOND_UNREACHABLE_URL]]
+    other = client.call(add(peerURLs=[UNREACHABLE_URL], isLearner=True)).member
     left = client.call(rpc.MemberRemoveRequest(ID=new.ID))
     assert [one.ID for one in left.members if one.isLearner] == [other.ID]
     assert client.members().members == left.members
@@ -68,13 +68,14 @@ def test_invalid_adds_and_promotions_are_refused(cluster: Cluster) -> None:
         "FAILED_PRECONDITION: etcdserver: can only promote a learner member"
     )
     learners = [
-        client.call(add(peerURLs=[url], isLearner=True)).member.ID for url in (NOBODY, NOBODY_ELSE)
+        client.call(add(peerURLs=[url], isLearner=True)).member.ID
+        for url in (UNREACHABLE_URL, SECOND_UNREACHABLE_URL)
     ]
     assert refusal(first, promote(ID=learners[0])) == (
         "FAILED_PRECONDITION: etcdserver: can only promote a learner member which is in sync with "
         "leader"
     )
-    assert refusal(first, add(peerURLs=[NOBODY_AT_ALL], isLearner=True)) == (
+    assert refusal(first, add(peerURLs=[THIRD_UNREACHABLE_URL], isLearner=True)) == (
         "FAILED_PRECONDITION: etcdserver: too many learner members in cluster"
     )
     for learner in learners:
@@ -117,26 +118,26 @@ def test_the_last_voter_cannot_be_removed_and_a_learner_serves_few_calls() -> No
             "FAILED_PRECONDITION: etcdserver: rpc not supported for learner"
         )
         assert second.client.range(b"k", serializable=True).count == 0
-        waiting = rpc.MemberAddRequest(peerURLs=[NOBODY], isLearner=True)
+        waiting = rpc.MemberAddRequest(peerURLs=[UNREACHABLE_URL], isLearner=True)
         first.client.call(waiting)
         request = rpc.MemberPromoteRequest(ID=id_of(second))
         promoted = eventually(lambda: first.client.call(request), "the learner caught up")
-        assert [one.peerURLs for one in promoted.members if one.isLearner] == [[NOBODY]]
+        assert [one.peerURLs for one in promoted.members if one.isLearner] == [[UNREACHABLE_URL]]
         second.wait_ready()
         second.client.put(b"k", b"v")
 
 
 def test_changes_that_overlap_or_lack_a_majority_are_refused() -> None:
-    with Cluster(size=2, options=Options(election_ms=PATIENT_MS)) as cluster:
+    with Cluster(size=2, options=Options(election_ms=LONG_ELECTION_TIMEOUT_MS)) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         next(member for member in cluster.members if member is not leader).kill()
-        learner = rpc.MemberAddRequest(peerURLs=[NOBODY], isLearner=True)
+        learner = rpc.MemberAddRequest(peerURLs=[UNREACHABLE_URL], isLearner=True)
         assert refusal(leader, learner, SOON_S).startswith("DEADLINE_EXCEEDED")
         assert refusal(leader, learner, SOON_S) == (
             "FAILED_PRECONDITION: etcdserver: another re-configuration is in progress"
         )
-        voter = rpc.MemberAddRequest(peerURLs=[NOBODY])
+        voter = rpc.MemberAddRequest(peerURLs=[UNREACHABLE_URL])
         eventually(
             lambda: refusal(leader, voter) == "UNAVAILABLE: etcdserver: unhealthy cluster",
             "the dead member is missed",

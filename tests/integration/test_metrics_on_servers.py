@@ -19,12 +19,12 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb.sql_pb2 import CreateDatabaseRequest, DropDatabaseRequest
 from tests.abuse.attacks import BIG_KEY, GET_BIG, RANGE
 from tests.kit import raw_h2 as h2
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import Dqlite, Options
 from tests.kit.raw_h2_client import RawConnection
 from tests.kit.requirements import not_applicable
-from tests.kit.scraping import Moves, Scrape, page, scrape
+from tests.kit.scraping import MetricTracker, Scrape, page, scrape
 from tests.kit.sql_client import SqlClient
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
@@ -105,7 +105,7 @@ OF_REQUESTS = (
     "grpc_server_msg_sent_total",
     "grpc_server_handling_seconds",
 )
-MOVES = Moves()
+MOVES = MetricTracker()
 MOVED, moved, is_shown = MOVES.names, MOVES.moved, MOVES.is_shown
 
 
@@ -184,7 +184,7 @@ def test_request_metrics(leader: ServerProcess, follower: ServerProcess) -> None
 
 def test_a_refused_call_is_counted_by_its_code(leader: ServerProcess) -> None:
     before = scrape(leader)
-    with pytest.raises(Refused):
+    with pytest.raises(RpcFailed):
         leader.client.revoke(4711)
     refused = {"grpc_method": "LeaseRevoke", "grpc_code": "NotFound"}
     now = scrape(leader)
@@ -358,7 +358,7 @@ def test_backpressure_metrics_of_a_client_that_does_not_read(leader: ServerProce
 
 def test_a_paused_leader_counts_late_heartbeats(leader: ServerProcess) -> None:
     before = scrape(leader)
-    leader.stand_still(0.4)  # less than an election timeout
+    leader.pause_for(0.4)  # less than an election timeout
     moved(leader, before, "etcd_server_heartbeat_send_failures_total")
 
 
@@ -375,8 +375,8 @@ def test_metrics_of_a_lost_quorum(cluster: Cluster, leader: ServerProcess) -> No
             moved(leader, before, "etcd_server_slow_read_indexes_total")
             now = moved(leader, before, "etcd_server_has_leader")
             assert now.value("etcd_server_has_leader") == 0
-        assert isinstance(written.exception(), Refused)
-        assert isinstance(read.exception(), Refused)
+        assert isinstance(written.exception(), RpcFailed)
+        assert isinstance(read.exception(), RpcFailed)
         moved(
             leader,
             before,
@@ -413,7 +413,7 @@ def test_peer_and_snapshot_metrics_of_a_member_that_fails_and_returns(
     moved(leader, before, "etcd_network_snapshot_send_failures", timeout_s=30.0)
     cluster.proxy.heal()
     follower.start()
-    cluster.wait_level()
+    cluster.wait_same_revision()
     moved(
         leader,
         before,

@@ -11,7 +11,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import TOKEN, Dqlite, Product
-from tests.kit.released import TODAYS, released_server
+from tests.kit.released import CURRENT_SERVER, released_server
 
 pytestmark = pytest.mark.process
 
@@ -22,7 +22,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster.start()
 
 
-def move(cluster: Cluster, *members: ServerProcess, product: Product = TODAYS) -> None:
+def move(cluster: Cluster, *members: ServerProcess, product: Product = CURRENT_SERVER) -> None:
     """Give members new peer ports for their next start."""
     ports = free_ports()
     for member in members:
@@ -50,7 +50,7 @@ def test_a_moved_member_rejoins_and_is_listed_at_its_new_address(cluster: Cluste
     moved.start()
     assert listed(cluster, moved) == [peer_url(moved)]
     moved.client.put(b"k", b"v")
-    cluster.wait_level()
+    cluster.wait_same_revision()
 
 
 def test_a_member_update_survives_a_restart_with_unchanged_flags(cluster: Cluster) -> None:

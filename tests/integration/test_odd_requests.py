@@ -17,7 +17,7 @@ import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit import raw_h2 as h2
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.raw_h2_client import RawConnection
 from tests.kit.users import UserClient, add_user, grant_role
@@ -110,7 +110,7 @@ def test_a_watch_from_a_negative_revision_is_compacted(member: ServerProcess) ->
 
 def test_auth_enable_requires_root_to_have_the_root_role(client: UserClient) -> None:
     client.call(rpc.AuthUserAddRequest(name="root", password="secret"))
-    with pytest.raises(Refused, match="root user does not have root role"):
+    with pytest.raises(RpcFailed, match="root user does not have root role"):
         client.call(rpc.AuthEnableRequest())
     client.call(rpc.AuthUserDeleteRequest(name="root"))
 

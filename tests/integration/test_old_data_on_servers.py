@@ -16,7 +16,7 @@ from tests.kit.products import Dqlite, Options
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 # Long timeouts, so that a busy machine does not cause unexpected elections.
-PATIENT = Options(heartbeat_ms=200, election_ms=2000)
+LONG_TIMEOUTS = Options(heartbeat_ms=200, election_ms=2000)
 REFUSED = 1
 COMMITS_RECORDED = 80  # enough that a killed member has recorded some as committed
 WAIT_S = 60.0
@@ -24,7 +24,7 @@ WAIT_S = 60.0
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with Cluster(Dqlite(), options=PATIENT, directory=tmp_path) as cluster:
+    with Cluster(Dqlite(), options=LONG_TIMEOUTS, directory=tmp_path) as cluster:
         yield cluster.start()
 
 
@@ -40,7 +40,7 @@ def _put_back(member: ServerProcess, copy: Path) -> None:
     copy.rename(member.address.data_dir)
 
 
-def _last_words(member: ServerProcess) -> str:
+def _exit_message(member: ServerProcess) -> str:
     """Wait for a member to exit, and return its only error line, which must be the last."""
     assert member.wait_exit(WAIT_S) == REFUSED
     log = member.log().decode()
@@ -64,7 +64,7 @@ def _join_again(cluster: Cluster, member: ServerProcess, line: str) -> None:
     flags = [f for f in member.command if not f.startswith(("--server=", "--cluster-init"))]
     member.start(command=[*flags, server])
     cluster.wait_voters(WAIT_S)
-    cluster.wait_level(WAIT_S)
+    cluster.wait_same_revision(WAIT_S)
 
 
 def test_a_member_on_an_older_copy_exits_with_a_one_line_remedy(cluster: Cluster) -> None:
@@ -74,11 +74,11 @@ def test_a_member_on_an_older_copy_exits_with_a_one_line_remedy(cluster: Cluster
     copy = _copy(victim)
     for number in range(20):
         leader.client.put(b"k", b"%d" % number)
-    cluster.wait_level()
+    cluster.wait_same_revision()
     victim.kill()
     _put_back(victim, copy)
     victim.start(wait=False)
-    line = _last_words(victim)
+    line = _exit_message(victim)
     assert "older" in line
     assert re.search(r"entry \d+.* \d+", line)
     assert "--server" in line
@@ -91,7 +91,7 @@ def test_a_member_on_an_older_copy_exits_with_a_one_line_remedy(cluster: Cluster
 def test_a_member_with_entries_that_the_majority_lost_exits_alone(cluster: Cluster) -> None:
     knows, away, forgets = cluster.members
     knows.client.put(b"before", b"1")
-    cluster.wait_level()
+    cluster.wait_same_revision()
     copy = _copy(forgets)
     away.kill()
     eventually(lambda: knows.client.put(b"lost", b"1"), "two members go on", WAIT_S)
@@ -109,7 +109,7 @@ def test_a_member_with_entries_that_the_majority_lost_exits_alone(cluster: Clust
     assert leader.client.get(b"lost") is None
 
     knows.start(wait=False)
-    line = _last_words(knows)
+    line = _exit_message(knows)
     assert "lost" in line
     assert "data directory" in line
     assert cluster.wait_leader(majority) is leader
@@ -143,7 +143,7 @@ def test_starting_a_copy_of_a_running_member_stops_no_member(
             puts += 1
     finally:
         twin.close()
-    cluster.wait_level(WAIT_S)
+    cluster.wait_same_revision(WAIT_S)
     for each in (*cluster.members, twin):
         assert b"Traceback" not in each.log()
     assert all(each.running for each in cluster.members)

@@ -15,7 +15,7 @@ from tests.kit.check import assert_identical_files
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Options, under_test
 from tests.kit.register import Readers
-from tests.kit.workload import Writers, assert_kept, assert_same_hash
+from tests.kit.workload import Writers, assert_same_hash, assert_writes_durable
 
 pytestmark = pytest.mark.process
 
@@ -103,9 +103,9 @@ def test_no_write_is_lost_and_no_read_is_stale_under_random_faults() -> None:
                 cluster.wait_leader(timeout_s=30.0)
                 readers.put(cluster.wait_leader().client)
                 for member in cluster.members:
-                    readers.wait_answers(member)
-        cluster.wait_level(60.0)
-        assert_kept(writers.told, writers.prefix, clients)
+                    readers.wait_for_reads(member)
+        cluster.wait_same_revision(60.0)
+        assert_writes_durable(writers.told, writers.prefix, clients)
         assert_same_hash(cluster)
         if cluster.product.name == "dqlite":
             assert_identical_files(cluster)

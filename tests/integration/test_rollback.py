@@ -14,7 +14,7 @@ from dqlite_py.backup.restore import KUBERNETES_REVISION_BUMP
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.backup.test_archive import keyspace
 from tests.backup.test_disasters import run_snapshot, snapshot
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import Dqlite, Options
 from tests.kit.requirements import MOUNTS, ROOT_USER
@@ -61,7 +61,7 @@ def test_a_cluster_rolls_back_to_a_snapshot_and_the_other_server_rejoins(tmp_pat
         assert after.member_id == before.member_id
         assert first.client.get(POD) == b"good"
         assert first.client.revision() > max(seen, KUBERNETES_REVISION_BUMP)
-        with pytest.raises(Refused, match="compacted"):
+        with pytest.raises(RpcFailed, match="compacted"):
             first.client.call(rpc.RangeRequest(key=POD, revision=seen))
 
         second.start(wait=False)

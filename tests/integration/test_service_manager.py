@@ -19,16 +19,16 @@ from tests.kit.products import Dqlite
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
-HEARD_WITHIN_S = 20.0
+NOTIFY_TIMEOUT_S = 20.0
 
 
-class Manager:
+class FakeSystemd:
     """A fake systemd that receives a server's sd_notify messages."""
 
     def __init__(self, address: str) -> None:
         self.address = address
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self._socket.settimeout(HEARD_WITHIN_S)
+        self._socket.settimeout(NOTIFY_TIMEOUT_S)
         self._socket.bind("\0" + address[1:] if address.startswith("@") else address)
 
     def close(self) -> None:
@@ -41,7 +41,7 @@ class Manager:
 
     def until(self, name: str) -> dict[str, str]:
         """Return the next message that has the field ``name``."""
-        deadline = time.monotonic() + HEARD_WITHIN_S
+        deadline = time.monotonic() + NOTIFY_TIMEOUT_S
         while time.monotonic() < deadline:
             if name in (state := self.next()):
                 return state
@@ -49,8 +49,8 @@ class Manager:
 
 
 @pytest.fixture
-def manager(tmp_path: Path) -> Iterator[Manager]:
-    with closing(Manager(str(tmp_path / "notify"))) as listening:
+def manager(tmp_path: Path) -> Iterator[FakeSystemd]:
+    with closing(FakeSystemd(str(tmp_path / "notify"))) as listening:
         yield listening
 
 
@@ -68,7 +68,7 @@ def managed(server: ServerProcess, address: str, **more: str) -> list[str]:
 
 
 def test_systemd_is_notified_of_readiness_liveness_reload_and_stop(
-    cluster: Cluster, manager: Manager
+    cluster: Cluster, manager: FakeSystemd
 ) -> None:
     server = cluster.members[0]
     server.start(command=managed(server, manager.address, WATCHDOG_USEC="400000"))
@@ -87,7 +87,7 @@ def test_systemd_is_notified_of_readiness_liveness_reload_and_stop(
     assert "READY" not in manager.until("STOPPING")
 
 
-def test_a_hung_server_sends_no_watchdog_messages(cluster: Cluster, manager: Manager) -> None:
+def test_a_hung_server_sends_no_watchdog_messages(cluster: Cluster, manager: FakeSystemd) -> None:
     server = cluster.members[0]
     server.start(command=managed(server, manager.address, WATCHDOG_USEC="200000"))
     manager.until("READY")
@@ -97,7 +97,7 @@ def test_a_hung_server_sends_no_watchdog_messages(cluster: Cluster, manager: Man
         for _ in range(100):  # drain the earlier messages
             manager.next()
     server.resume()
-    manager._socket.settimeout(HEARD_WITHIN_S)
+    manager._socket.settimeout(NOTIFY_TIMEOUT_S)
     assert manager.until("WATCHDOG")
 
 
@@ -110,7 +110,7 @@ def test_a_server_killed_by_its_watchdog_logs_where_it_hung(cluster: Cluster) ->
 
 
 def test_a_server_without_a_quorum_extends_its_start_timeout_with_a_status(
-    cluster: Cluster, manager: Manager
+    cluster: Cluster, manager: FakeSystemd
 ) -> None:
     cluster.start()
     for member in cluster.members:
@@ -129,7 +129,7 @@ def test_a_server_without_a_quorum_extends_its_start_timeout_with_a_status(
 def test_an_abstract_notify_socket_works_and_losing_it_is_harmless(cluster: Cluster) -> None:
     server = cluster.members[0]
     address = f"@dqlite-py-test-{os.getpid()}"
-    with closing(Manager(address)) as manager:
+    with closing(FakeSystemd(address)) as manager:
         server.start(command=managed(server, address, WATCHDOG_USEC="200000"))
         assert manager.until("READY")
     server.wait_log(b"the service manager can not be told")
@@ -200,7 +200,7 @@ def test_a_server_stops_when_its_terminal_closes(cluster: Cluster) -> None:
         eventually(lambda: log.exists() and b"ready to serve" in log.read_bytes(), "it serves")
         os.close(theirs)
         os.close(ours)
-        assert process.wait(HEARD_WITHIN_S) == 0
+        assert process.wait(NOTIFY_TIMEOUT_S) == 0
     finally:
         process.kill()
         process.wait()

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.kit.etcd_client import EtcdClient, Refused, prefix_end
+from tests.kit.etcd_client import EtcdClient, RpcFailed, prefix_end
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import under_test
 from tests.kit.workload import Writers
@@ -30,7 +30,7 @@ def leader_and_others(cluster: Cluster) -> tuple[ServerProcess, list[ServerProce
     return leader, [member for member in cluster.members if member is not leader]
 
 
-class Watching:
+class EventCollector:
     """Collects (revision, key) of every event below a prefix until a fence key is seen."""
 
     def __init__(self, client: EtcdClient, prefix: bytes, fence: bytes) -> None:
@@ -59,7 +59,7 @@ class Watching:
 def test_a_watch_on_a_survivor_sees_every_write_once_and_in_order(cluster: Cluster) -> None:
     leader, others = leader_and_others(cluster)
     fence = b"watched/fence"
-    watches = [Watching(member.client, b"watched/", fence) for member in others]
+    watches = [EventCollector(member.client, b"watched/", fence) for member in others]
     with Writers(cluster, b"watched/") as writers:
         writers.wait_for(300)
         leader.kill()
@@ -79,7 +79,7 @@ def keep_alive(client: EtcdClient, lease_id: int) -> int:
     """Renew a lease once; return its TTL, or 0 while there is no leader."""
     try:
         return int(client.keep_alive(lease_id, timeout_s=2.0).TTL)
-    except (Refused, StopIteration):
+    except (RpcFailed, StopIteration):
         return 0
 
 

@@ -12,7 +12,7 @@ import pytest
 from msgpack import unpackb
 
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.etcd_client import TIMEOUT_S, Refused
+from tests.kit.etcd_client import TIMEOUT_S, RpcFailed
 from tests.kit.processes import Cluster
 from tests.kit.sql_client import SqlClient
 from tests.kit.sql_cluster import plain, statement
@@ -36,34 +36,42 @@ def client() -> Iterator[SqlClient]:
         client.close()
 
 
-def execute(client: SqlClient, said: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
-    answer = client.call("Execute", pb.ExecuteRequest(database=NAME, statements=[said], **fields))
-    return answer, [row for result in answer.results for row in result.rows]
+def execute(
+    client: SqlClient, sql_message: pb.Statement, **fields: Any
+) -> tuple[Any, list[pb.Row]]:
+    response = client.call(
+        "Execute", pb.ExecuteRequest(database=NAME, statements=[sql_message], **fields)
+    )
+    return response, [row for result in response.results for row in result.rows]
 
 
-def query(client: SqlClient, said: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
-    request = pb.QueryRequest(database=NAME, statement=said, **fields)
-    pieces = list(client.stream("Query", request))
-    return pieces[-1], [row for piece in pieces for row in piece.rows]
+def query(client: SqlClient, sql_message: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
+    request = pb.QueryRequest(database=NAME, statement=sql_message, **fields)
+    chunks = list(client.stream("Query", request))
+    return chunks[-1], [row for chunk in chunks for row in chunk.rows]
 
 
-def read(client: SqlClient, said: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
-    answer = client.call("Read", pb.QueryRequest(database=NAME, statement=said, **fields))
-    return answer, list(answer.rows)
+def read(client: SqlClient, sql_message: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
+    response = client.call("Read", pb.QueryRequest(database=NAME, statement=sql_message, **fields))
+    return response, list(response.rows)
 
 
-def transact(client: SqlClient, said: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
+def transact(
+    client: SqlClient, sql_message: pb.Statement, **fields: Any
+) -> tuple[Any, list[pb.Row]]:
     begin = pb.TransactRequest.Begin(database=NAME, **fields)
-    requests = [pb.TransactRequest(begin=begin), pb.TransactRequest(execute=said)]
-    _, answer = client.transact(iter(requests))
-    return answer, list(answer.result.rows)
+    requests = [pb.TransactRequest(begin=begin), pb.TransactRequest(execute=sql_message)]
+    _, response = client.transact(iter(requests))
+    return response, list(response.result.rows)
 
 
-def transact_later(client: SqlClient, said: pb.Statement, **fields: Any) -> tuple[Any, list[Any]]:
+def transact_later(
+    client: SqlClient, sql_message: pb.Statement, **fields: Any
+) -> tuple[Any, list[Any]]:
     begin = pb.TransactRequest.Begin(database=NAME)
-    requests = [pb.TransactRequest(begin=begin), pb.TransactRequest(execute=said, **fields)]
-    _, answer = client.transact(iter(requests))
-    return answer, list(answer.result.rows)
+    requests = [pb.TransactRequest(begin=begin), pb.TransactRequest(execute=sql_message, **fields)]
+    _, response = client.transact(iter(requests))
+    return response, list(response.result.rows)
 
 
 Way = Callable[..., tuple[Any, list[pb.Row]]]
@@ -86,33 +94,33 @@ def test_connection_settings_apply_to_a_call(client: SqlClient, way: Way) -> Non
             _, rows = way(client, statement(f"PRAGMA {name}"), connection=connection)
             assert [plain(row) for row in rows] == [int(value)], name
     counts = dict(zip(COUNTS, (3, 4, 5), strict=True))
-    said = statement("SELECT last_insert_rowid(), changes(), total_changes()")
-    _, rows = way(client, said, connection=pb.Connection(**counts))
+    sql_message = statement("SELECT last_insert_rowid(), changes(), total_changes()")
+    _, rows = way(client, sql_message, connection=pb.Connection(**counts))
     assert [plain(row) for row in rows] == [(3, 4, 5)]
 
 
 @pytest.mark.parametrize("way", [execute, query])
 def test_a_call_is_interrupted_at_its_timeout(client: SqlClient, way: Way) -> None:
-    answer, _ = way(client, statement(ENDLESS), timeout_ms=50)
-    assert answer.error.name == "SQLITE_INTERRUPT"
+    response, _ = way(client, statement(ENDLESS), timeout_ms=50)
+    assert response.error.name == "SQLITE_INTERRUPT"
 
 
 @every_way
 def test_an_error_has_its_offset_in_the_statement(client: SqlClient, way: Way) -> None:
-    answer, _ = way(client, statement("SELECT 1, price"))
-    assert (answer.error.code, answer.error.name) == (1, "SQLITE_ERROR")
-    assert (answer.error.message, answer.error.offset) == ("no such column: price", 10)
+    response, _ = way(client, statement("SELECT 1, price"))
+    assert (response.error.code, response.error.name) == (1, "SQLITE_ERROR")
+    assert (response.error.message, response.error.offset) == ("no such column: price", 10)
 
 
 def test_a_failed_statement_is_identified_by_its_index_with_and_without_each(
     client: SqlClient,
 ) -> None:
-    said = ["INSERT INTO item(b) VALUES('x')", "INSERT INTO nowhere VALUES(1)"]
-    answer = client.execute(NAME, *said)
-    assert (answer.error.statement, answer.error.name) == (1, "SQLITE_ERROR")
+    sql_message = ["INSERT INTO item(b) VALUES('x')", "INSERT INTO nowhere VALUES(1)"]
+    response = client.execute(NAME, *sql_message)
+    assert (response.error.statement, response.error.name) == (1, "SQLITE_ERROR")
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b = 'x'") == [0]
-    answer = client.execute(NAME, *said, each=True)
-    (refused,) = answer.refused
+    response = client.execute(NAME, *sql_message, each=True)
+    (refused,) = response.refused
     assert (refused.statement, refused.code, refused.name) == (1, 1, "SQLITE_ERROR")
     assert (refused.message, refused.offset) == ("no such table: nowhere", -1)
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b = 'x'") == [1]
@@ -121,10 +129,10 @@ def test_a_failed_statement_is_identified_by_its_index_with_and_without_each(
 def test_a_write_can_be_conditional_on_the_database_version(client: SqlClient) -> None:
     seen, _ = read(client, statement("SELECT * FROM item"))
     insert = statement("INSERT INTO item(a) VALUES(?) RETURNING a", (0.5,))
-    answer, _ = execute(client, insert, expected_version=seen.version)
-    assert answer.results[0].columns[0].declared_type == "REAL"
-    answer, _ = execute(client, insert, expected_version=seen.version)
-    assert answer.error.name == "SQLITE_BUSY_SNAPSHOT"
+    response, _ = execute(client, insert, expected_version=seen.version)
+    assert response.results[0].columns[0].declared_type == "REAL"
+    response, _ = execute(client, insert, expected_version=seen.version)
+    assert response.error.name == "SQLITE_BUSY_SNAPSHOT"
 
 
 def test_a_write_can_be_conditional_on_the_tables_that_were_read(client: SqlClient) -> None:
@@ -150,10 +158,10 @@ def test_a_part_of_a_blob_is_written_in_a_transaction(client: SqlClient) -> None
         pb.TransactRequest(write_blob=pb.TransactRequest.WriteBlob(**part)),
         pb.TransactRequest(commit=pb.TransactRequest.Commit()),
     ]
-    assert not any(answer.HasField("error") for answer in client.transact(iter(requests)))
-    answer, rows = query(client, statement("SELECT c FROM item WHERE id = 1000"))
+    assert not any(response.HasField("error") for response in client.transact(iter(requests)))
+    response, rows = query(client, statement("SELECT c FROM item WHERE id = 1000"))
     assert plain(rows[0]) == b"\0\0xy\0"
-    assert answer.columns[0].declared_type == "BLOB"
+    assert response.columns[0].declared_type == "BLOB"
 
 
 def test_begin_must_be_the_first_request_and_cannot_be_repeated(client: SqlClient) -> None:
@@ -167,11 +175,11 @@ def test_begin_must_be_the_first_request_and_cannot_be_repeated(client: SqlClien
 
 
 def test_rows_are_packed_on_request(client: SqlClient) -> None:
-    answer, _ = transact(client, statement("SELECT ?, ?, ?, ?", VALUES), packs_rows=True)
-    packed = answer.result.packed_rows
-    assert [tuple(row) for piece in packed for row in unpackb(piece)] == [VALUES]
-    answer, _ = query(client, statement("SELECT ?, ?, ?, ?", VALUES), packs_rows=True)
-    assert [tuple(row) for row in unpackb(answer.packed_rows)] == [VALUES]
+    response, _ = transact(client, statement("SELECT ?, ?, ?, ?", VALUES), packs_rows=True)
+    packed = response.result.packed_rows
+    assert [tuple(row) for chunk in packed for row in unpackb(chunk)] == [VALUES]
+    response, _ = query(client, statement("SELECT ?, ?, ?, ?", VALUES), packs_rows=True)
+    assert [tuple(row) for row in unpackb(response.packed_rows)] == [VALUES]
 
 
 @pytest.mark.parametrize("way", [query, read])
@@ -187,38 +195,38 @@ def test_a_database_is_created_with_its_quota(client: SqlClient) -> None:
     listed = client.call("ListDatabases", pb.ListDatabasesRequest()).databases
     assert {one.name: one.quota_bytes for one in listed}["small"] == 1 << 17
     client.execute("small", "CREATE TABLE large(value)")
-    answer = client.execute("small", "INSERT INTO large VALUES(zeroblob(200000))")
-    assert answer.error.name == "SQLITE_FULL"
+    response = client.execute("small", "INSERT INTO large VALUES(zeroblob(200000))")
+    assert response.error.name == "SQLITE_FULL"
 
 
 @pytest.mark.parametrize("way", [execute, transact])
 def test_rows_affected_sums_all_parameter_sets_and_changes_counts_the_last(
     client: SqlClient, way: Way
 ) -> None:
-    answer, _ = way(client, statement("INSERT INTO item(b) VALUES(?)", ("m",), ("n",)))
-    result = answer.results[0] if way is execute else answer.result
+    response, _ = way(client, statement("INSERT INTO item(b) VALUES(?)", ("m",), ("n",)))
+    result = response.results[0] if way is execute else response.result
     assert (result.rows_affected, result.changes, result.total_changes) == (2, 1, 2)
 
 
 def test_databases_are_created_and_dropped_by_name(client: SqlClient) -> None:
     create = pb.CreateDatabaseRequest(name="brief")
     client.call("CreateDatabase", create)
-    with pytest.raises(Refused, match="ALREADY_EXISTS"):
+    with pytest.raises(RpcFailed, match="ALREADY_EXISTS"):
         client.call("CreateDatabase", create)
     create.if_absent = True
     client.call("CreateDatabase", create)
     client.call("SetQuota", pb.SetQuotaRequest(name="brief", quota_bytes=1 << 20))
     client.call("DropDatabase", pb.DropDatabaseRequest(name="brief"))
-    with pytest.raises(Refused, match="NOT_FOUND"):
+    with pytest.raises(RpcFailed, match="NOT_FOUND"):
         client.call("DropDatabase", pb.DropDatabaseRequest(name="brief"))
     client.call("DropDatabase", pb.DropDatabaseRequest(name="brief", if_exists=True))
 
 
 def test_a_backup_is_a_sqlite_file_with_its_checksum(client: SqlClient) -> None:
-    pieces = list(client.stream("Backup", pb.BackupRequest(database=NAME)))
-    data = b"".join(piece.data for piece in pieces)
+    chunks = list(client.stream("Backup", pb.BackupRequest(database=NAME)))
+    data = b"".join(chunk.data for chunk in chunks)
     assert data.startswith(b"SQLite format 3\0")
-    assert pieces[-1].sha256 == sha256(data).digest()
+    assert chunks[-1].sha256 == sha256(data).digest()
 
 
 def test_an_idempotency_key_deduplicates_and_must_start_with_a_version(client: SqlClient) -> None:
@@ -231,7 +239,7 @@ def test_an_idempotency_key_deduplicates_and_must_start_with_a_version(client: S
     for _ in range(2):
         assert not client.execute(NAME, insert, idempotency_key=key).HasField("error")
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b = 'once'") == [1]
-    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: .*idempotency key"):
+    with pytest.raises(RpcFailed, match=r"INVALID_ARGUMENT: .*idempotency key"):
         client.execute(NAME, insert, idempotency_key="mine")
     # The request has already finished.
     client.call("Interrupt", pb.InterruptRequest(database=NAME, idempotency_key=key))
@@ -253,8 +261,8 @@ def test_a_client_can_roll_back_its_transaction(client: SqlClient) -> None:
 def test_several_queries_see_one_snapshot(client: SqlClient) -> None:
     named = dict(zip("abcd", VALUES, strict=True))
     more = [statement("SELECT ?, ?, ?, ?", VALUES), statement("SELECT :a, :b, :c, :d", named)]
-    answer, _ = read(client, statement("SELECT 1"), more=more)
-    assert [[plain(row) for row in one.rows] for one in answer.more] == [[VALUES], [VALUES]]
+    response, _ = read(client, statement("SELECT 1"), more=more)
+    assert [[plain(row) for row in one.rows] for one in response.more] == [[VALUES], [VALUES]]
 
 
 def test_an_idle_transaction_is_aborted_for_another_writer(client: SqlClient) -> None:
@@ -268,11 +276,11 @@ def test_an_idle_transaction_is_aborted_for_another_writer(client: SqlClient) ->
         yield pb.TransactRequest(commit=pb.TransactRequest.Commit())
 
     client.execute(NAME, "INSERT INTO item(b) VALUES('z')")
-    answers = client.transact(requests())
-    assert next(answers).open
-    assert next(answers).result.rows_affected
+    responses = client.transact(requests())
+    assert next(responses).open
+    assert next(responses).result.rows_affected
     deleted.set()
-    (lost,) = answers
+    (lost,) = responses
     assert lost.error.name == "SQLITE_ABORT_ROLLBACK"
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b IN ('y', 'z')") == [2]
 
@@ -281,8 +289,8 @@ def test_read_refers_large_or_slow_queries_to_the_streaming_call(
     client: SqlClient,
 ) -> None:
     much = statement("SELECT zeroblob(3000000)")
-    for said in much, statement(ENDLESS):
-        answer, rows = read(client, said, timeout_ms=50)
-        assert answer.unfinished
+    for sql_message in much, statement(ENDLESS):
+        response, rows = read(client, sql_message, timeout_ms=50)
+        assert response.unfinished
         assert not rows
     assert len(plain(query(client, much)[1][0])) == 3_000_000

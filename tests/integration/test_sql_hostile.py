@@ -14,7 +14,7 @@ import pytest
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit import hostile_sql
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import Dqlite, Options
 from tests.kit.sql_client import SqlClient
@@ -91,7 +91,7 @@ def test_sigterm_ends_a_server_whose_statement_cannot_be_interrupted(server: Ser
             connection.execute(setup)
 
     def query() -> None:
-        with closing(SqlClient(server.address.client)) as client, suppress(Refused):
+        with closing(SqlClient(server.address.client)) as client, suppress(RpcFailed):
             client.query("app", sql)
 
     def cpu_ticks() -> int:

@@ -18,12 +18,12 @@ import pytest
 import dqlite_py
 from dqlite_py.cli.main import main
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, eventually
 from tests.kit.products import Dqlite, Options
 from tests.kit.scraping import scrape
 from tests.kit.sql_client import SqlClient
-from tests.kit.users import UserClient, found, grant
+from tests.kit.users import UserClient, enable_auth_with_users, grant
 
 pytestmark = pytest.mark.process
 
@@ -51,7 +51,7 @@ def transfer(clients: list[SqlClient], random: Random, name: str) -> None:
                 ("INSERT INTO transfers VALUES(?)", (name,)),
                 idempotency_key=f"{newest.version}:{name}",
             )
-        except Refused as refused:
+        except RpcFailed as refused:
             assert refused.outcome_unknown, refused
             continue
         assert not answer.HasField("error"), answer.error
@@ -79,7 +79,7 @@ def test_no_transfer_is_lost_or_doubled_while_leaders_are_killed() -> None:
                     try:
                         transfer(clients, random, f"{number}/{serial}")
                         break
-                    except Refused as refused:  # from the ListDatabases call
+                    except RpcFailed as refused:  # from the ListDatabases call
                         assert refused.outcome_unknown, refused
 
         with ThreadPoolExecutor(4) as threads:
@@ -119,7 +119,7 @@ def test_a_backup_is_a_database_that_sqlite_opens(member: Cluster, tmp_path: Pat
     connection = sqlite3.connect(tmp_path / "copy")
     assert connection.execute("SELECT length(a) FROM t").fetchall() == [(300_000,)]
     client.call("DropDatabase", pb.DropDatabaseRequest(name="bank"))
-    with pytest.raises(Refused, match="NOT_FOUND"):
+    with pytest.raises(RpcFailed, match="NOT_FOUND"):
         client.query("bank", "SELECT 1")
 
 
@@ -128,14 +128,14 @@ def test_failed_calls_have_specific_status_codes(member: Cluster) -> None:
     create = pb.CreateDatabaseRequest(name="again")
     client.call("CreateDatabase", create)
     client.call("CreateDatabase", pb.CreateDatabaseRequest(name="again", if_absent=True))
-    with pytest.raises(Refused, match="ALREADY_EXISTS"):
+    with pytest.raises(RpcFailed, match="ALREADY_EXISTS"):
         client.call("CreateDatabase", create)
-    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: .*64"):
+    with pytest.raises(RpcFailed, match=r"INVALID_ARGUMENT: .*64"):
         client.call("CreateDatabase", pb.CreateDatabaseRequest(name="etcd"))
-    with pytest.raises(Refused, match="NOT_FOUND"):
+    with pytest.raises(RpcFailed, match="NOT_FOUND"):
         client.execute("nowhere", "SELECT 1")
     client.call("DropDatabase", pb.DropDatabaseRequest(name="nowhere", if_exists=True))
-    with pytest.raises(Refused, match=r"INVALID_ARGUMENT: .*idempotency key"):
+    with pytest.raises(RpcFailed, match=r"INVALID_ARGUMENT: .*idempotency key"):
         client.execute("again", "SELECT 1", idempotency_key="unversioned")
 
 
@@ -221,7 +221,7 @@ def test_a_disconnect_interrupts_the_clients_running_statement(member: Cluster) 
 
 def test_permissions_on_the_key_of_a_database_control_access_to_it(member: Cluster) -> None:
     users = UserClient(member.members[0].address.client)
-    token = found(users)  # enables authentication
+    token = enable_auth_with_users(users)  # enables authentication
     root = client_of(member, 0, token)
     for name in ("apples", "other"):
         root.call("CreateDatabase", pb.CreateDatabaseRequest(name=name))
@@ -237,7 +237,7 @@ def test_permissions_on_the_key_of_a_database_control_access_to_it(member: Clust
             try:
                 ask()
                 allowed.append(True)
-            except Refused as refused:
+            except RpcFailed as refused:
                 assert refused.code == "PERMISSION_DENIED"
                 allowed.append(False)
         return allowed[0], allowed[1]
@@ -255,11 +255,11 @@ def test_permissions_on_the_key_of_a_database_control_access_to_it(member: Clust
         ("SetQuota", pb.SetQuotaRequest(name="apples")),
         ("DropDatabase", pb.DropDatabaseRequest(name="apples")),
     ):
-        with pytest.raises(Refused, match="PERMISSION_DENIED"):
+        with pytest.raises(RpcFailed, match="PERMISSION_DENIED"):
             alice.call(*request)
     create = "CREATE INDEX by_case ON kv (lower(key))"
-    with pytest.raises(Refused, match="PERMISSION_DENIED"):
+    with pytest.raises(RpcFailed, match="PERMISSION_DENIED"):
         alice.execute("etcd", create)
     assert not root.execute("etcd", create).HasField("error")
-    with pytest.raises(Refused, match="user name is empty"):
+    with pytest.raises(RpcFailed, match="user name is empty"):
         client_of(member, 0).query("apples", "SELECT 1")

@@ -11,7 +11,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.processes import Cluster
 from tests.kit.sql_client import SqlClient
 from tests.kit.sql_cluster import statement
-from tests.kit.users import WRITE, UserClient, found, grant
+from tests.kit.users import WRITE, UserClient, enable_auth_with_users, grant
 
 pytestmark = pytest.mark.process
 
@@ -26,7 +26,10 @@ def test_a_write_only_user_sees_no_rows() -> None:
             anybody.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
             anybody.execute(NAME, "CREATE TABLE t(a)", "INSERT INTO t VALUES(1)")
         with UserClient(endpoint) as users:
-            users.call(grant("as", f"dqlite/sql/{NAME}".encode(), kind=WRITE), found(users))
+            users.call(
+                grant("as", f"dqlite/sql/{NAME}".encode(), kind=WRITE),
+                enable_auth_with_users(users),
+            )
             login = rpc.AuthenticateRequest(name="alice", password="wonder")
             token = users.call(login).token
             root = users.log_in("root", "secret")

@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.older_sqlite import OnOlderSqlite, require_older_sqlite
 from tests.kit.processes import Cluster
-from tests.kit.released import TODAYS, exchange
+from tests.kit.released import CURRENT_SERVER, restart_as
 from tests.kit.sql_client import SqlClient
 
 pytestmark = pytest.mark.process
@@ -49,12 +49,12 @@ def test_an_index_is_correct_with_any_leader_and_on_every_member(cluster: Cluste
         )
         assert not answer.HasField("error")
         assert not client.execute(NAME, FILL).HasField("error")
-    exchange(cluster, second, TODAYS)
+    restart_as(cluster, second, CURRENT_SERVER)
     cluster.wait_leader()
     rows = 60
     assert_sound(cluster, rows)  # a newer SQLite reads an older one's index
     for leader in (second, first, second):
-        cluster.let_lead(leader)
+        cluster.move_leader_to(leader)
         with closing(SqlClient(leader.address.client)) as client:
             for change in (f"DELETE FROM t WHERE id = {rows}", "UPDATE t SET r = r + 0.2"):
                 assert not client.execute(NAME, change).HasField("error"), leader.name

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import under_test
 from tests.kit.register import KEY, Readers
@@ -34,15 +34,15 @@ def test_a_partitioned_member_serves_no_stale_linearizable_read(role: str) -> No
         cluster.isolate(lonely)
         cluster.wait_leader(others)
         others[0].client.put(KEY, b"new")
-        with pytest.raises(Refused):
+        with pytest.raises(RpcFailed):
             lonely.client.get(KEY, timeout_s=3.0)
         # Serializable reads still work, and return the stale value.
         assert lonely.client.get(KEY, serializable=True) == b"old"
-        with pytest.raises(Refused):
+        with pytest.raises(RpcFailed):
             lonely.client.put(KEY, b"lost", timeout_s=3.0)
         assert others[0].client.get(KEY) == b"new"
         cluster.heal()
-        cluster.wait_level()
+        cluster.wait_same_revision()
         assert lonely.client.get(KEY) in {b"new", b"lost"}  # the refused put's outcome is unknown
 
 
@@ -54,7 +54,7 @@ def test_a_paused_leader_serves_no_stale_read_when_it_resumes() -> None:
                 old = cluster.wait_leader()
                 others = [member for member in cluster.members if member is not old]
                 put_through(others[0], readers, 5)
-                readers.wait_answers(old)
+                readers.wait_for_reads(old)
                 old.pause()  # with reads in flight, and more arriving during the pause
                 try:
                     cluster.wait_leader(others)
@@ -62,7 +62,7 @@ def test_a_paused_leader_serves_no_stale_read_when_it_resumes() -> None:
                 finally:
                     old.resume()
                 put_through(others[1], readers, 20)
-                readers.wait_answers(old)
+                readers.wait_for_reads(old)
                 cluster.wait_leader()
 
 
@@ -77,4 +77,4 @@ def test_reads_stay_fresh_while_a_member_is_partitioned_and_returns() -> None:
                 put_through(others[0], readers, 20)
                 cluster.heal()
                 put_through(others[1], readers, 5)
-                readers.wait_answers(lonely)
+                readers.wait_for_reads(lonely)

@@ -35,7 +35,7 @@ EVERYTHING = {"key": PREFIX, "range_end": prefix_end(PREFIX)}
 # Allows for the queues of all streams (64 MiB, plus copies in transit), the process and its
 # database. The growth is usually 122 MB, and 197 MB if a connection's requests arrive one by one,
 # so that each stream fills its window. Without limits it would be gigabytes.
-MOST_GROWTH_MB = 240.0
+MAX_GROWTH_MB = 240.0
 READERS_AGAIN = 4  # clients that resume reading at the end
 
 
@@ -160,6 +160,6 @@ def test_a_thousand_stalled_watchers_block_no_writer_and_use_bounded_memory() ->
 def check_load(load: Load, before_mb: float) -> None:
     growth_mb = max([*load.rss_mb, rss_mb(load.server.pid)]) - before_mb
     print(f"{len(load.acknowledged)} puts, grew by {growth_mb:.0f} MB")
-    assert growth_mb < MOST_GROWTH_MB
+    assert growth_mb < MAX_GROWTH_MB
     assert load.seen == sorted(set(load.acknowledged))
     assert len(load.acknowledged) == WRITERS * PUTS

@@ -15,8 +15,8 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.kit.etcd_client import EtcdClient, Refused
-from tests.kit.pki import Authority, Pair
+from tests.kit.etcd_client import EtcdClient, RpcFailed
+from tests.kit.pki import Authority, KeyPair
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import etcd_binary
@@ -42,14 +42,14 @@ def cluster(ca: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator
             assert b"Traceback" not in member.log()
 
 
-def https(ca: Authority, pair: Pair | None) -> ssl.SSLContext:
+def https(ca: Authority, pair: KeyPair | None) -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=str(ca.path))
     if pair is not None:
         context.load_cert_chain(pair.certificate, pair.key)
     return context
 
 
-def get(url: str, ca: Authority, pair: Pair | None) -> bytes:
+def get(url: str, ca: Authority, pair: KeyPair | None) -> bytes:
     with urllib.request.urlopen(url, timeout=10, context=https(ca, pair)) as response:
         content: bytes = response.read()
         return content
@@ -62,7 +62,7 @@ def logged(member: ServerProcess, text: str) -> None:
 def test_writes_through_any_member_reach_all_members(cluster: Cluster) -> None:
     for member in cluster.members:
         member.client.put(member.name.encode(), b"v")
-    cluster.wait_level()
+    cluster.wait_same_revision()
     for member in cluster.members:
         for other in cluster.members:
             assert member.client.get(other.name.encode()) == b"v"
@@ -82,7 +82,7 @@ def test_the_cluster_survives_a_leader_kill(cluster: Cluster) -> None:
     cluster.wait_leader(others)
     others[0].client.put(b"after", b"v")
     leader.restart()
-    cluster.wait_level()
+    cluster.wait_same_revision()
     assert leader.client.get(b"after") == b"v"
 
 
@@ -96,7 +96,7 @@ def test_a_client_without_a_certificate_of_the_cluster_is_refused(
     reason = b"showed no certificate" if who == "nobody" else b"certificate is not accepted"
 
     def refused_and_told() -> bool:
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(RpcFailed) as refused:
             client.put(b"k", b"v")
         assert refused.value.code == "UNAVAILABLE"
         return reason in member.log()  # the log is limited to one such line per second
@@ -108,7 +108,7 @@ def test_a_client_without_a_certificate_of_the_cluster_is_refused(
 def test_a_plain_connection_is_refused_with_a_line_and_no_traceback(cluster: Cluster) -> None:
     member = cluster.members[1]
     client = EtcdClient(member.address.client)
-    with pytest.raises(Refused):
+    with pytest.raises(RpcFailed):
         client.put(b"k", b"v")
     client.close()
     logged(member, "TLS handshake refused")
@@ -164,11 +164,11 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(
         return str({key: value for ((key, value),) in found["subject"]}["commonName"])
 
     assert shown() == member.name
-    ca.issue("renewed").copy_to(Pair(used, used.with_suffix(".key")))
+    ca.issue("renewed").copy_to(KeyPair(used, used.with_suffix(".key")))
     assert shown() == "renewed"
     # Existing client and peer connections keep working.
     member.client.put(b"k", b"renewed")
-    cluster.wait_level()
+    cluster.wait_same_revision()
 
 
 @pytest.mark.requires(ETCD)

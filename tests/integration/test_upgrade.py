@@ -12,13 +12,13 @@ import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from jepsen.nodes.released import COMMITS, FIRST, SECOND
-from tests.backup.test_disasters import repeated
-from tests.kit.processes import Cluster, NeverHappened, ServerProcess, eventually
+from tests.backup.test_disasters import run_repeatedly
+from tests.kit.processes import Cluster, ServerProcess, WaitTimeout, eventually
 from tests.kit.products import Options, Product
-from tests.kit.released import TODAYS, exchange, released_server, runs_as
+from tests.kit.released import CURRENT_SERVER, released_server, restart_as, runs_as
 from tests.kit.sql_client import SqlClient
-from tests.kit.users import UserClient, found
-from tests.kit.workload import Writers, assert_kept, assert_same_hash
+from tests.kit.users import UserClient, enable_auth_with_users
+from tests.kit.workload import Writers, assert_same_hash, assert_writes_durable
 
 pytestmark = pytest.mark.process
 
@@ -39,7 +39,7 @@ def write_everything(member: ServerProcess) -> None:
     sql.execute("shop", "CREATE TABLE t(a)", "INSERT INTO t VALUES('old')")
     sql.close()
     with UserClient(member.address.client) as users:
-        token = found(users)
+        token = enable_auth_with_users(users)
         users.call(rpc.AuthDisableRequest(), token)
 
 
@@ -57,7 +57,7 @@ def read_everything(member: ServerProcess) -> None:
         assert users.call(rpc.AuthUserListRequest()).users == ["alice", "root"]
 
 
-def ask_what_an_older_leader_ignores(asked: ServerProcess) -> None:
+def assert_unsupported_settings_fail(asked: ServerProcess) -> None:
     """Assert that connection settings that an older leader would ignore raise an error."""
     url = f"dqlite://{asked.address.client}/keys?create=true"
     with closing(dqlite_py.connect(url, autocommit=True)) as connection:
@@ -93,14 +93,16 @@ def test_a_rolling_upgrade_and_one_downgrade_lose_no_write(
     commit: str,
 ) -> None:
     released = released_server(commit)
-    upgrade_while_writing(released, [(0, TODAYS), (1, TODAYS), (2, TODAYS), (1, released)])
+    upgrade_while_writing(
+        released, [(0, CURRENT_SERVER), (1, CURRENT_SERVER), (2, CURRENT_SERVER), (1, released)]
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", COMMITS)
 def test_a_full_upgrade_rollback_and_second_upgrade_lose_no_write(commit: str) -> None:
     released = released_server(commit)
-    products = (TODAYS, released, TODAYS)
+    products = (CURRENT_SERVER, released, CURRENT_SERVER)
     upgrade_while_writing(released, [(number, to) for to in products for number in range(3)])
 
 
@@ -117,16 +119,18 @@ def upgrade_while_writing(released: Product, steps: Sequence[tuple[int, Product]
             connection.executescript("CREATE TABLE numbers(n, data)")
             with (
                 Writers(cluster, b"upgrade/", count=3) as writers,
-                repeated(partial(insert, connection)) as inserted,
+                run_repeatedly(partial(insert, connection)) as inserted,
             ):
                 for number, product in steps:
                     wait_for_writes(writers, inserted)
-                    exchange(cluster, cluster.members[number], product)
+                    restart_as(cluster, cluster.members[number], product)
                     wait_for_writes(writers, inserted)
-                    cluster.let_lead(cluster.members[number])
+                    cluster.move_leader_to(cluster.members[number])
                 wait_for_writes(writers, inserted)
         assert_same_hash(cluster)
-        assert_kept(writers.told, writers.prefix, [member.client for member in cluster.members])
+        assert_writes_durable(
+            writers.told, writers.prefix, [member.client for member in cluster.members]
+        )
         for member in cluster.members:
             read_everything(member)
             with closing(SqlClient(member.address.client)) as sql:
@@ -146,7 +150,7 @@ def test_a_member_of_one_version_joins_a_cluster_of_the_other(
     joiner_is_new: bool, commit: str
 ) -> None:
     released = released_server(commit)
-    others, joining = (released, TODAYS) if joiner_is_new else (TODAYS, released)
+    others, joining = (released, CURRENT_SERVER) if joiner_is_new else (CURRENT_SERVER, released)
     with Cluster(others, options=QUICK) as cluster:
         runs_as(cluster, cluster.members[2], joining)
         cluster.members[0].start()
@@ -156,7 +160,7 @@ def test_a_member_of_one_version_joins_a_cluster_of_the_other(
         cluster.wait_voters()
         cluster.members[2].client.put(b"k", b"from the joiner")
         if joiner_is_new and commit == FIRST:
-            ask_what_an_older_leader_ignores(cluster.members[2])
+            assert_unsupported_settings_fail(cluster.members[2])
         for member in cluster.members:
             read_everything(member)
         assert_same_hash(cluster)
@@ -175,12 +179,12 @@ def test_an_older_version_refuses_a_log_with_deltas_and_leaves_it_intact() -> No
         (member,) = cluster.start().members
         assert not logs_deltas(member)
         cluster.options = Options(extra=(*QUICK.extra, "--downgrade-window=0s"))
-        exchange(cluster, member, TODAYS)
+        restart_as(cluster, member, CURRENT_SERVER)
         eventually(lambda: logs_deltas(member), "deltas")
         cluster.options = QUICK
-        with pytest.raises(NeverHappened, match=r"ended with 1 before[^$]*NewerFormat"):
-            exchange(cluster, member, released)
-        runs_as(cluster, member, TODAYS)
+        with pytest.raises(WaitTimeout, match=r"ended with 1 before[^$]*NewerFormat"):
+            restart_as(cluster, member, released)
+        runs_as(cluster, member, CURRENT_SERVER)
         member.start()
         assert member.client.get(b"changed") == b"3"
 
@@ -190,7 +194,7 @@ def test_the_second_release_reads_the_deltas_that_todays_server_logs() -> None:
     with Cluster(released, size=1, options=QUICK) as cluster:
         (member,) = cluster.start().members
         eventually(lambda: logs_deltas(member), "deltas")
-        exchange(cluster, member, TODAYS)
+        restart_as(cluster, member, CURRENT_SERVER)
         member.client.put(b"changed", b"2")
         assert logs_deltas(member)
         member.kill()

@@ -13,7 +13,7 @@ from jepsen.nodes import released
 from jepsen.nodes.released import COMMITS
 from tests.integration import driver_program
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, run
-from tests.kit.released import TODAYS, released_server, runs_as
+from tests.kit.released import CURRENT_SERVER, released_server, runs_as
 
 pytestmark = pytest.mark.process
 
@@ -31,7 +31,7 @@ def assert_program_works(driver: Path, server: ServerProcess, database: str) -> 
 
 @pytest.fixture(scope="module")
 def todays_server() -> Iterator[ServerProcess]:
-    with Cluster(TODAYS, 1) as cluster:
+    with Cluster(CURRENT_SERVER, 1) as cluster:
         yield cluster.start().members[0]
 
 
@@ -53,9 +53,9 @@ def test_todays_driver_works_with_a_released_server(commit: str) -> None:
 def test_both_drivers_work_through_a_follower_of_the_other_version(commit: str) -> None:
     with Cluster(released_server(commit), 2) as cluster:
         old, new = cluster.members
-        runs_as(cluster, new, TODAYS)
+        runs_as(cluster, new, CURRENT_SERVER)
         cluster.start()
         for leader, follower in ((old, new), (new, old)):
-            cluster.let_lead(leader)
+            cluster.move_leader_to(leader)
             assert_program_works(released.source(commit), follower, f"old-{follower.name}")
             assert_program_works(REPOSITORY, follower, f"new-{follower.name}")

@@ -21,7 +21,7 @@ from tests.kit.check import check
 from tests.kit.etcd_client import CHANNEL_OPTIONS
 from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, run
 from tests.kit.products import Options, Product
-from tests.kit.released import TODAYS, released_server, runs_as
+from tests.kit.released import CURRENT_SERVER, released_server, runs_as
 from tests.kit.sql_client import SqlClient
 
 pytestmark = pytest.mark.process
@@ -119,7 +119,7 @@ def test_the_directory_of_a_killed_release_survives_an_upgrade_and_a_downgrade(c
     with Cluster(release, 1) as cluster:
         (member,) = cluster.start().members
         create_shop(member)
-        for number, successor in enumerate((TODAYS, release)):
+        for number, successor in enumerate((CURRENT_SERVER, release)):
             write_round(member, f"in-the-files-{number}")
             check(member.client, checkpoint=True)
             write_round(member, f"in-the-log-{number}")
@@ -140,7 +140,7 @@ def test_an_etcd_snapshot_of_a_release_restores_a_cluster(tmp_path: Path, commit
         with grpc.insecure_channel(member.address.client, options=CHANNEL_OPTIONS) as channel:
             chunks = channel.unary_stream("/etcdserverpb.Maintenance/Snapshot")(b"", timeout=60)
             path.write_bytes(b"".join(rpc.SnapshotResponse.FromString(c).blob for c in chunks))
-    with restored(TODAYS, path) as cluster:
+    with restored(CURRENT_SERVER, path) as cluster:
         assert keyspace_of(cluster.start().members[0]) == written
 
 
@@ -161,7 +161,7 @@ def test_snapshots_and_archived_changes_of_the_second_release_are_restored(tmp_p
         until, rows_then = moment_between_writes(), rows_of(member)
         write_round(member, "after-the-moment")
         wait_archived(member, folder)
-        kill_and_start(cluster, member, TODAYS)
+        kill_and_start(cluster, member, CURRENT_SERVER)
         write_round(member, "archived-today")
         wait_archived(member, folder)
         written = content_of(member)
@@ -174,7 +174,7 @@ def test_snapshots_and_archived_changes_of_the_second_release_are_restored(tmp_p
         snapshot_command(REPOSITORY, "rewind", then, f"--dir={folder}", f"--until={until}")
         snapshot_command(REPOSITORY, "restore", then, "--database=shop", "--as=past", endpoints)
         assert rows_of(member, "past") == rows_then
-    with restored(TODAYS, rewound) as cluster:
+    with restored(CURRENT_SERVER, rewound) as cluster:
         assert content_of(cluster.start().members[0]) == written
 
 
@@ -184,7 +184,7 @@ def test_a_snapshot_of_one_version_restores_a_cluster_of_the_other(
     tmp_path: Path, written_today: bool
 ) -> None:
     path, release = tmp_path / "saved.zip", released_server(SECOND)
-    writer, reader = (TODAYS, release) if written_today else (release, TODAYS)
+    writer, reader = (CURRENT_SERVER, release) if written_today else (release, CURRENT_SERVER)
     with Cluster(writer, 1) as cluster:
         (member,) = cluster.start().members
         create_shop(member)
@@ -206,7 +206,7 @@ def test_a_feed_of_the_second_release_resumes_after_the_upgrade() -> None:
             with connection.changes() as feed:
                 since = feed.position
             connection.execute("INSERT INTO t VALUES ('before')")
-            kill_and_start(cluster, member, TODAYS)
+            kill_and_start(cluster, member, CURRENT_SERVER)
             connection.execute("INSERT INTO t VALUES ('after')")
             with connection.changes(since=since) as feed:
                 assert [next(feed).changes[0]["new"]["a"] for _ in range(2)] == ["before", "after"]

@@ -16,13 +16,13 @@ import sqlalchemy
 import dqlite_py
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import idempotency_table
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.nodes import released
 from jepsen.nodes.released import COMMITS, SECOND
 from tests.kit.processes import Cluster, ServerProcess, run
-from tests.kit.released import TODAYS, exchange, released_server, runs_as
+from tests.kit.released import CURRENT_SERVER, released_server, restart_as, runs_as
 from tests.kit.sql_client import SqlClient
-from tests.kit.users import WRITE, UserClient, found, grant
+from tests.kit.users import WRITE, UserClient, enable_auth_with_users, grant
 
 pytestmark = pytest.mark.process
 
@@ -61,13 +61,13 @@ def numbered(number: int) -> str:
 def test_a_retry_runs_once_whichever_version_leads(commit: str) -> None:
     with Cluster(released_server(commit), 2) as cluster:
         old, new = cluster.members
-        runs_as(cluster, new, TODAYS)
-        cluster.start().let_lead(old)
+        runs_as(cluster, new, CURRENT_SERVER)
+        cluster.start().move_leader_to(old)
         with connect(new, autocommit=True) as connection:
             connection.execute("CREATE TABLE t(a)")
             connection.execute("CREATE TABLE u(a)")
             for number, leader in enumerate((old, new, old, new, old), 1):
-                cluster.let_lead(leader)
+                cluster.move_leader_to(leader)
                 for server in (old, new):
                     if number > 1:
                         assert send(server, numbered(number - 1)) == 2 * number - 3
@@ -75,7 +75,7 @@ def test_a_retry_runs_once_whichever_version_leads(commit: str) -> None:
                 assert send(old, numbered(number)) == 2 * number - 1
                 assert send(new, f"0:{number}") == 2 * number
                 for server in (old, new) if number > 1 else ():
-                    with pytest.raises(Refused):
+                    with pytest.raises(RpcFailed):
                         # A first attempt that arrives after later requests.
                         send(server, numbered(0))
                 inserts = "INSERT INTO u VALUES(1);" * 40
@@ -93,7 +93,7 @@ def test_a_downgraded_server_does_not_repeat_an_evicted_request(commit: str) -> 
             connect(server, autocommit=True) as idle,
         ):
             connection.execute("CREATE TABLE t(a)")
-            exchange(cluster, server, TODAYS)
+            restart_as(cluster, server, CURRENT_SERVER)
             connection.execute("INSERT INTO t VALUES(1)")
             flood = []
             with closing(SqlClient(server.address.client)) as client:
@@ -101,16 +101,16 @@ def test_a_downgraded_server_does_not_repeat_an_evicted_request(commit: str) -> 
                     (database,) = client.call("ListDatabases", pb.ListDatabasesRequest()).databases
                     flood.append(f"{database.version}:{number}{'x' * 300_000}")
                     send(server, flood[-1])
-            exchange(cluster, server, released_server(commit))
-            with pytest.raises(Refused):
+            restart_as(cluster, server, released_server(commit))
+            with pytest.raises(RpcFailed):
                 send(server, flood[0])
             assert send(server, flood[-1]) == 41
             connection.executescript("BEGIN; INSERT INTO t VALUES(1); COMMIT")
             with suppress(dqlite_py.OutcomeUnknown):  # its version may predate the flood
                 idle.execute("DELETE FROM t WHERE 0")
             idle.execute("INSERT INTO t VALUES(1)")
-        exchange(cluster, server, TODAYS)
-        with pytest.raises(Refused, match=r"FAILED_PRECONDITION: .* too old to tell"):
+        restart_as(cluster, server, CURRENT_SERVER)
+        with pytest.raises(RpcFailed, match=r"FAILED_PRECONDITION: .* too old to tell"):
             send(server, flood[0])
         assert value(server, "SELECT count(*) FROM t") == 43
 
@@ -129,7 +129,7 @@ def test_the_records_of_a_released_driver_are_bounded(commit: str, tmp_path: Pat
         send(server, "0:early", sql=evicted)
         assert run(command, 120.0, env=environment).returncode == 0
         assert value(server, SIZE) > 3 * idempotency_table.MAX_RESPONSE_BYTES
-        exchange(cluster, server, TODAYS)
+        restart_as(cluster, server, CURRENT_SERVER)
         with closing(SqlClient(server.address.client)) as client:
             client.call("SetQuota", pb.SetQuotaRequest(name="app", quota_bytes=256 << 10))
         assert run(command, 120.0, env=environment).returncode == 0
@@ -146,9 +146,9 @@ def test_the_records_of_a_released_driver_are_bounded(commit: str, tmp_path: Pat
             connection.execute("DELETE FROM t WHERE 0")
             with pytest.raises(dqlite_py.OperationalError, match="may have"):
                 connection.execute("INSERT INTO t VALUES(zeroblob(200000))")
-        with pytest.raises(Refused, match=r"FAILED_PRECONDITION: .* a request has run under it"):
+        with pytest.raises(RpcFailed, match=r"FAILED_PRECONDITION: .* a request has run under it"):
             send(server, "0:early", sql=evicted)
-        exchange(cluster, server, TODAYS)
+        restart_as(cluster, server, CURRENT_SERVER)
         assert value(server, "SELECT n FROM counter") == 120
 
 
@@ -161,12 +161,12 @@ async def insert_with_asyncio(url: str) -> int:
 
 @pytest.mark.parametrize("commit", ["", pytest.param(SECOND, marks=pytest.mark.long)])
 def test_a_write_only_user_connects_and_gets_no_stored_response_of_another(commit: str) -> None:
-    with Cluster(released_server(commit) if commit else TODAYS, 1) as cluster:
+    with Cluster(released_server(commit) if commit else CURRENT_SERVER, 1) as cluster:
         (server,) = cluster.start().members
         with connect(server) as connection:
             connection.execute("CREATE TABLE t(a)")
         with UserClient(server.address.client) as users:
-            users.call(grant("as", b"dqlite/sql/app", kind=WRITE), found(users))
+            users.call(grant("as", b"dqlite/sql/app", kind=WRITE), enable_auth_with_users(users))
             alice, root = users.log_in("alice", "wonder"), users.log_in("root", "secret")
         with connect(server, "alice:wonder@") as connection:
             assert connection.execute("INSERT INTO t VALUES(1), (2)").rowcount == 2
@@ -180,11 +180,11 @@ def test_a_write_only_user_connects_and_gets_no_stored_response_of_another(commi
             assert connection.exec_driver_sql("INSERT INTO t VALUES(1)").rowcount == 1
         assert send(server, "0:key", root) == 86
         if commit:  # the release's records have no owner
-            exchange(cluster, server, TODAYS)
+            restart_as(cluster, server, CURRENT_SERVER)
             with UserClient(server.address.client) as users:
                 alice = users.log_in("alice", "wonder")
             with closing(SqlClient(server.address.client, alice)) as client:
                 assert not client.execute("app", INSERT, idempotency_key="0:key").results[0].rows
         else:
-            with pytest.raises(Refused, match="INVALID_ARGUMENT"):
+            with pytest.raises(RpcFailed, match="INVALID_ARGUMENT"):
                 send(server, "0:key", alice)

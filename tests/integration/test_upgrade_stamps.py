@@ -8,9 +8,9 @@ import time
 import pytest
 
 from jepsen.nodes.released import FIRST, SECOND
-from tests.kit.processes import Cluster, NeverHappened, ServerProcess, eventually
+from tests.kit.processes import Cluster, ServerProcess, WaitTimeout, eventually
 from tests.kit.products import Options
-from tests.kit.released import TODAYS, exchange, released_server, runs_as
+from tests.kit.released import CURRENT_SERVER, released_server, restart_as, runs_as
 from tests.kit.workload import assert_same_hash
 
 pytestmark = pytest.mark.process
@@ -38,16 +38,16 @@ def test_a_downgrade_works_until_stamps_begin_and_is_refused_afterwards(commit: 
     released = released_server(commit)
     with Cluster(released, size=1) as cluster:
         (member,) = cluster.start().members
-        for product in (TODAYS, released):
-            exchange(cluster, member, product)
+        for product in (CURRENT_SERVER, released):
+            restart_as(cluster, member, product)
             assert not stamps_a_write(member)
         cluster.options = NO_WINDOW
-        exchange(cluster, member, TODAYS)
+        restart_as(cluster, member, CURRENT_SERVER)
         eventually(lambda: stamps_a_write(member), "a stamp")
         cluster.options = Options()
-        with pytest.raises(NeverHappened, match=r"ended with 1 before[^$]*NewerFormat"):
-            exchange(cluster, member, released)
-        runs_as(cluster, member, TODAYS)
+        with pytest.raises(WaitTimeout, match=r"ended with 1 before[^$]*NewerFormat"):
+            restart_as(cluster, member, released)
+        runs_as(cluster, member, CURRENT_SERVER)
         member.start()
         assert member.client.get(b"key") == b"stamped"
         assert stamps_a_write(member)  # without a new downgrade window
@@ -55,7 +55,7 @@ def test_a_downgrade_works_until_stamps_begin_and_is_refused_afterwards(commit: 
 
 @pytest.mark.parametrize("commit", RELEASES)
 def test_a_release_that_joins_suspends_stamps_until_it_is_upgraded(commit: str) -> None:
-    with Cluster(TODAYS, size=2, options=NO_WINDOW) as cluster:
+    with Cluster(CURRENT_SERVER, size=2, options=NO_WINDOW) as cluster:
         founder, joiner = cluster.members
         founder.start()
         assert stamps_a_write(founder)
@@ -65,10 +65,10 @@ def test_a_release_that_joins_suspends_stamps_until_it_is_upgraded(commit: str) 
         cluster.wait_voters()
         before = stamps_in(founder)
         for leader in (joiner, founder):
-            cluster.let_lead(leader)
+            cluster.move_leader_to(leader)
             leader.client.put(b"key", b"mixed")
         assert_same_hash(cluster)
         assert (stamps_in(founder), stamps_in(joiner)) == (before, [])
         cluster.options = NO_WINDOW
-        exchange(cluster, joiner, TODAYS)
+        restart_as(cluster, joiner, CURRENT_SERVER)
         eventually(lambda: stamps_a_write(joiner), "a stamp")

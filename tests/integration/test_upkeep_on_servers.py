@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import Refused
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import Options
 
@@ -80,7 +80,7 @@ def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(
     raised = eventually(lambda: alarms_of(member), "an alarm", 30.0)
     assert raised == [(member_id, rpc.CORRUPT)]
     for other in compared.members:
-        with pytest.raises(Refused) as refusal:
+        with pytest.raises(RpcFailed) as refusal:
             other.client.put(b"k", b"v")
         assert (refusal.value.code, refusal.value.text) == (
             "DATA_LOSS",
@@ -94,7 +94,7 @@ def test_the_initial_corruption_check_refuses_to_start_a_damaged_member(compared
     into_the_file(member)
     member.kill()
     member.start(command=[*member.command, "--initial-corrupt-check"])  # nothing is wrong yet
-    compared.wait_level()
+    compared.wait_same_revision()
     member.kill()
     damage(member)
     member.start(wait=False, command=[*member.command, "--initial-corrupt-check"])
@@ -116,7 +116,7 @@ def test_auto_compaction_discards_old_history(flags: tuple[str, ...]) -> None:
             client.put(b"k", b"2")
             try:
                 client.range(b"k", revision=first)
-            except Refused as refusal:
+            except RpcFailed as refusal:
                 return refusal.text == "etcdserver: mvcc: required revision has been compacted"
             return False
 
@@ -142,13 +142,13 @@ def test_a_downgrade_is_visible_on_all_members_and_survives_a_restart() -> None:
 
         assert downgrade(first, "VALIDATE", "3.5") == "3.6"
         assert downgrade(second, "ENABLE", "3.5.0") == "3.6"
-        with pytest.raises(Refused) as refusal:
+        with pytest.raises(RpcFailed) as refusal:
             downgrade(third, "ENABLE", "3.5.0")
         assert refusal.value.text == "etcdserver: cluster has a downgrade job in progress"
         third.restart()
-        cluster.wait_level()
+        cluster.wait_same_revision()
         for member in cluster.members:
             assert shown(member) == (True, "3.5.0")
         assert downgrade(third, "CANCEL") == "3.6"
-        cluster.wait_level()
+        cluster.wait_same_revision()
         eventually(lambda: [*map(shown, cluster.members)] == [(False, "")] * 3, "the end", 10.0)

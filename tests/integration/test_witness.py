@@ -16,7 +16,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.processes import Cluster, ServerProcess, addresses, eventually, run, spawn
 from tests.kit.products import TOKEN, Dqlite, Options
-from tests.kit.workload import Writers, assert_kept, assert_same_hash
+from tests.kit.workload import Writers, assert_same_hash, assert_writes_durable
 
 pytestmark = pytest.mark.process
 
@@ -36,14 +36,14 @@ class WitnessProcess(ServerProcess):
             self.wait_log(READY)
 
 
-class Site:
+class WitnessCluster:
     """Two servers, and a witness that has joined them."""
 
     def __init__(self, folder: Path) -> None:
         self.servers = Cluster(size=2, directory=folder)
-        self.witness = self.newcomer(folder / "witness", "--witness")
+        self.witness = self.new_joiner(folder / "witness", "--witness")
 
-    def newcomer(self, folder: Path, *flags: str) -> WitnessProcess:
+    def new_joiner(self, folder: Path, *flags: str) -> WitnessProcess:
         """Return another process that joins the first server; its client port is not used."""
         (own,) = addresses(1, folder, proxied=False)
         own = replace(own, name=folder.name)
@@ -58,8 +58,8 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    site = Site(tmp_path_factory.mktemp("site"))
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WitnessCluster]:
+    site = WitnessCluster(tmp_path_factory.mktemp("site"))
     with site.servers as servers:
         servers.start()
         try:
@@ -69,7 +69,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             site.witness.close()
 
 
-def test_a_witness_is_a_voter_without_client_urls(site: Site) -> None:
+def test_a_witness_is_a_voter_without_client_urls(site: WitnessCluster) -> None:
     members = site.servers.members[0].client.members().members
     (record,) = [one for one in members if one.name == site.witness.name]
     assert not record.isLearner
@@ -83,7 +83,7 @@ def test_a_witness_is_a_voter_without_client_urls(site: Site) -> None:
     eventually(lambda: kept.search(site.page("/metrics")), "it keeps what is written")
 
 
-def test_every_member_list_marks_the_witness(site: Site) -> None:
+def test_every_member_list_marks_the_witness(site: WitnessCluster) -> None:
     client = site.servers.members[0].client
     added = client.call(rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True))
     new = added.member.ID
@@ -94,7 +94,7 @@ def test_every_member_list_marks_the_witness(site: Site) -> None:
 
 
 def test_status_on_the_machine_of_a_witness_points_to_its_health_page(
-    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    site: WitnessCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(
         "dqlite_py.cli.diagnosis.DEFAULT_METRICS_PORT", site.witness.address.metrics_port
@@ -110,20 +110,20 @@ def test_status_on_the_machine_of_a_witness_points_to_its_health_page(
 
 
 def test_leadership_cannot_be_moved_to_a_witness(
-    site: Site, capsys: pytest.CaptureFixture[str]
+    site: WitnessCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     endpoint = site.servers.members[0].address.client
     assert main(["leader", "move", site.witness.name, "--endpoints", endpoint]) == 1
     assert "voter" in capsys.readouterr().err
 
 
-def test_witness_needs_little_memory(site: Site) -> None:
+def test_witness_needs_little_memory(site: WitnessCluster) -> None:
     with Writers(site.servers, b"memory/") as writers:
         writers.wait_for(300)
     assert rss_mb(site.witness.pid) <= RSS_MAX_MB
 
 
-def test_nothing_is_lost_when_either_server_is_killed(site: Site) -> None:
+def test_nothing_is_lost_when_either_server_is_killed(site: WitnessCluster) -> None:
     for number in range(2):
         with Writers(site.servers, b"kill/%d/" % number) as writers:
             writers.wait_for(100)
@@ -132,13 +132,13 @@ def test_nothing_is_lost_when_either_server_is_killed(site: Site) -> None:
             writers.wait_for(100)  # the other server is the leader now
             leader.restart()
             writers.wait_for(50)
-        site.servers.wait_level()
+        site.servers.wait_same_revision()
         clients = [member.client for member in site.servers.members]
-        assert_kept(writers.told, writers.prefix, clients)
+        assert_writes_durable(writers.told, writers.prefix, clients)
     assert_same_hash(site.servers)
 
 
-def test_a_lagging_server_catches_up_from_the_witness(site: Site) -> None:
+def test_a_lagging_server_catches_up_from_the_witness(site: WitnessCluster) -> None:
     leader = site.servers.wait_leader()
     (other,) = [member for member in site.servers.members if member is not leader]
     other.kill()
@@ -151,18 +151,18 @@ def test_a_lagging_server_catches_up_from_the_witness(site: Site) -> None:
     assert b"a server gets from here what it lacks" in site.witness.log()
     other.client.put(b"alone/after", b"x")
     leader.restart()
-    site.servers.wait_level()
+    site.servers.wait_same_revision()
     assert leader.client.get(b"alone/after", serializable=True) == b"x"
 
 
-def test_a_witness_restarts_on_its_data(site: Site) -> None:
+def test_a_witness_restarts_on_its_data(site: WitnessCluster) -> None:
     site.witness.restart()
     eventually(lambda: "true" in site.page("/health"), "it is well")
     lines = [line for line in site.witness.log().splitlines() if b"--server" in line]
     assert [b"the flag still says where this member listens" in line for line in lines] == [True]
 
 
-def test_a_witness_restarts_without_its_join_flags(site: Site) -> None:
+def test_a_witness_restarts_without_its_join_flags(site: WitnessCluster) -> None:
     joining = ("--server=", "--token=", "--listen-peer-urls=", "--initial-advertise-peer-urls=")
     assert site.witness.terminate() == 0
     assert b"asked to stop" in site.witness.log()
@@ -178,12 +178,14 @@ def refused(process: ServerProcess, *flags: str) -> str:
     return str(done.stderr.strip().splitlines()[-1])
 
 
-def test_invalid_witness_starts_are_refused_in_one_line(site: Site, tmp_path: Path) -> None:
-    second = site.newcomer(tmp_path / "second", "--witness")
+def test_invalid_witness_starts_are_refused_in_one_line(
+    site: WitnessCluster, tmp_path: Path
+) -> None:
+    second = site.new_joiner(tmp_path / "second", "--witness")
     message = refused(second)
     assert "witness" in message
     assert "dqlite-py member remove" in message
-    founding = site.newcomer(tmp_path / "founding", "--witness", "--cluster-init")
+    founding = site.new_joiner(tmp_path / "founding", "--witness", "--cluster-init")
     message = refused(founding)
     assert "witness" in message
     assert "--server" in message

@@ -9,12 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.interop.scenarios import (
-    MESSAGE_LIMIT_BYTES,
-    READ_BACK_BYTES,
-    Counts,
-    expected,
-)
+from tests.interop.scenarios import MESSAGE_LIMIT_BYTES, READ_BACK_BYTES, RepeatCounts, expected
 from tests.kit.processes import REPOSITORY, run
 from tests.kit.toolchains import go_program, node_folder
 
@@ -24,15 +19,15 @@ Expectations = dict[str, dict[str, Any]]
 
 
 @dataclass(frozen=True)
-class Program:
+class ClientProgram:
     """A client program. ``command`` receives whether it may build; ``own`` overrides results."""
 
     name: str
     command: Callable[[bool], list[str]]
-    own: Callable[[Counts], Expectations] = field(default=lambda _counts: {})
+    own: Callable[[RepeatCounts], Expectations] = field(default=lambda _counts: {})
     only_own: bool = False
 
-    def expected(self, counts: Counts) -> Expectations:
+    def expected(self, counts: RepeatCounts) -> Expectations:
         return ({} if self.only_own else expected(counts)) | self.own(counts)
 
 
@@ -48,7 +43,7 @@ def _node(script: str) -> Callable[[bool], list[str]]:
     return lambda build: ["node", str(node_folder("node", build=build) / script)]
 
 
-def _etcd_go(counts: Counts) -> Expectations:
+def _etcd_go(counts: RepeatCounts) -> Expectations:
     common = expected(counts)
     kept = ("cancel", "deadline", "sequential", "concurrent")
     large = {name: seen for name, seen in common["large"].items() if name != "at_limit"}
@@ -60,7 +55,7 @@ def _etcd_go(counts: Counts) -> Expectations:
     }
 
 
-def _etcd_node(counts: Counts) -> Expectations:
+def _etcd_node(counts: RepeatCounts) -> Expectations:
     common = expected(counts)
     return {name: common[name] for name in ("sequential", "concurrent")} | {
         "unary": {
@@ -81,19 +76,24 @@ def _etcd_node(counts: Counts) -> Expectations:
 PROGRAMS = {
     program.name: program
     for program in (
-        Program("grpcio", _python("grpcio_sync")),
-        Program("grpcio-aio", _python("grpcio_aio")),
-        Program("grpclib", _python("grpclib_client")),
-        Program("go-grpc", _go("grpcclient")),
-        Program("go-etcd", _go("etcdclient"), _etcd_go, only_own=True),
-        Program("node-grpc-js", _node("grpc_js.js")),
-        Program("node-etcd3", _node("etcd3.js"), _etcd_node, only_own=True),
+        ClientProgram("grpcio", _python("grpcio_sync")),
+        ClientProgram("grpcio-aio", _python("grpcio_aio")),
+        ClientProgram("grpclib", _python("grpclib_client")),
+        ClientProgram("go-grpc", _go("grpcclient")),
+        ClientProgram("go-etcd", _go("etcdclient"), _etcd_go, only_own=True),
+        ClientProgram("node-grpc-js", _node("grpc_js.js")),
+        ClientProgram("node-etcd3", _node("etcd3.js"), _etcd_node, only_own=True),
     )
 }
 
 
-def outcome(
-    program: Program, endpoint: str, scenarios: Sequence[str], counts: Counts, *, build: bool
+def run_program(
+    program: ClientProgram,
+    endpoint: str,
+    scenarios: Sequence[str],
+    counts: RepeatCounts,
+    *,
+    build: bool,
 ) -> Expectations:
     """Run a program to completion, and return the result of each scenario.
 

@@ -16,15 +16,15 @@ READ_BACK_BYTES = 1_500_000
 
 
 @dataclass(frozen=True)
-class Counts:
+class RepeatCounts:
     """The number of repetitions in the sequential and the concurrent scenario."""
 
     sequential: int
     concurrent: int
 
 
-QUICK = Counts(sequential=300, concurrent=100)
-LONG = Counts(sequential=10_000, concurrent=1_000)
+QUICK = RepeatCounts(sequential=300, concurrent=100)
+LONG = RepeatCounts(sequential=10_000, concurrent=1_000)
 
 # Put and Range of one key; an error from the service; an unknown method.
 UNARY = {
@@ -54,7 +54,7 @@ LARGE = {
 }
 
 
-def expected(counts: Counts) -> dict[str, dict[str, Any]]:
+def expected(counts: RepeatCounts) -> dict[str, dict[str, Any]]:
     """Return what each scenario must print."""
     return {
         "unary": UNARY,

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.interop.programs import PROGRAMS, Expectations, outcome
-from tests.interop.scenarios import LONG, QUICK, Counts
+from tests.interop.programs import PROGRAMS, Expectations, run_program
+from tests.interop.scenarios import LONG, QUICK, RepeatCounts
 from tests.kit.processes import ServerProcess
 
 pytestmark = pytest.mark.process
@@ -54,6 +54,6 @@ def test_thousands_of_streams_on_one_connection(
 
 
 def ask(
-    server: ServerProcess, name: str, scenarios: list[str], counts: Counts, **build: Any
+    server: ServerProcess, name: str, scenarios: list[str], counts: RepeatCounts, **build: Any
 ) -> Expectations:
-    return outcome(PROGRAMS[name], server.address.client, scenarios, counts, **build)
+    return run_program(PROGRAMS[name], server.address.client, scenarios, counts, **build)

@@ -11,9 +11,9 @@ import pytest
 
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.interop.third_party import ALLOWED, LIBRARIES, PASSWORD, USER, Seen, outcome
+from tests.interop.third_party import ALLOWED_PREFIX, LIBRARIES, PASSWORD, USER, Seen, run_library
 from tests.kit.etcd_client import EtcdClient
-from tests.kit.pki import Authority, Pair
+from tests.kit.pki import Authority, KeyPair
 from tests.kit.products import under_test
 from tests.kit.tls_servers import credentials, secure_cluster, tls_server
 
@@ -33,7 +33,7 @@ CASES = [
 
 
 @dataclass(frozen=True)
-class Site:
+class TlsCluster:
     """Servers that require a client certificate, which has no common name.
 
     A common name would count as a user, and the gateway would reject it (etcd behaviour).
@@ -41,7 +41,7 @@ class Site:
 
     endpoints: list[str]
     authority: Authority
-    pair: Pair
+    pair: KeyPair
 
     @property
     def files(self) -> list[Path]:
@@ -52,7 +52,7 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsCluster]:
     """Three members, or a single one when the real etcd 3.5.1 validates the programs."""
     folder = tmp_path_factory.mktemp("third-party")
     authority = Authority(folder / "pki")
@@ -60,10 +60,10 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     if under_test().name == "etcd":
         more = (f"--trusted-ca-file={authority.path}", "--client-cert-auth")
         with tls_server(folder, authority.issue("etcd"), *more) as lone:
-            yield Site([lone.address.client], authority, pair)
+            yield TlsCluster([lone.address.client], authority, pair)
         return
     with secure_cluster(authority, folder / "members") as cluster:
-        yield Site(cluster.start().endpoints, authority, pair)
+        yield TlsCluster(cluster.start().endpoints, authority, pair)
 
 
 @pytest.fixture(scope="module")
@@ -74,18 +74,18 @@ def seen() -> dict[str, Seen]:
 
 @pytest.mark.parametrize(("name", "scenario"), CASES)
 def test_a_library_sees_what_etcd_promises(
-    name: str, scenario: str, site: Site, seen: dict[str, Seen], may_build: bool
+    name: str, scenario: str, site: TlsCluster, seen: dict[str, Seen], may_build: bool
 ) -> None:
     library = LIBRARIES[name]
     wanted = library.expected()
     if name not in seen:
         asked = [one for one in wanted if one != "auth"]
-        seen[name] = outcome(library, site.endpoints, site.files, asked, build=may_build)
+        seen[name] = run_library(library, site.endpoints, site.files, asked, build=may_build)
     assert seen[name][scenario] == wanted[scenario]
 
 
 @pytest.fixture(scope="module")
-def guarded(site: Site) -> Iterator[Site]:
+def guarded(site: TlsCluster) -> Iterator[TlsCluster]:
     """The same servers with authentication enabled."""
     client = site.client()
 
@@ -97,7 +97,9 @@ def guarded(site: Site) -> Iterator[Site]:
         ask("RoleAdd", rpc.AuthRoleAddRequest(name=name))
         ask("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=name))
     perm = auth_pb2.Permission(
-        permType=auth_pb2.Permission.READWRITE, key=ALLOWED, range_end=ALLOWED[:-1] + b"0"
+        permType=auth_pb2.Permission.READWRITE,
+        key=ALLOWED_PREFIX,
+        range_end=ALLOWED_PREFIX[:-1] + b"0",
     )
     ask("RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest(name=USER, perm=perm))
     ask("AuthEnable", rpc.AuthEnableRequest())
@@ -107,8 +109,8 @@ def guarded(site: Site) -> Iterator[Site]:
 
 @pytest.mark.parametrize("name", LIBRARIES)
 def test_a_library_logs_in_and_has_its_users_permissions(
-    name: str, guarded: Site, may_build: bool
+    name: str, guarded: TlsCluster, may_build: bool
 ) -> None:
     library = LIBRARIES[name]
-    found = outcome(library, guarded.endpoints, guarded.files, ["auth"], build=may_build)
+    found = run_library(library, guarded.endpoints, guarded.files, ["auth"], build=may_build)
     assert found["auth"] == library.expected()["auth"]

@@ -21,7 +21,7 @@ TIMEOUT_S = 240.0
 Seen = dict[str, dict[str, Any]]
 
 USER, PASSWORD = "worker", "password"
-ALLOWED = b"mine/"  # the prefix within which the user may do everything
+ALLOWED_PREFIX = b"mine/"  # the prefix within which the user may do everything
 
 
 # Receives whether slow builds are allowed, and returns a command line and its environment.
@@ -125,7 +125,7 @@ LIBRARIES = {
 }
 
 
-def outcome(
+def run_library(
     library: Library,
     endpoints: Sequence[str],
     files: Sequence[Path],

@@ -13,7 +13,7 @@ from typing import IO
 import pytest
 
 from jepsen.nodes.clock import SOURCE, WallClock
-from jepsen.nodes.library import build
+from jepsen.nodes.library import compile_library
 
 READER = """
 import sys, time, datetime, threading
@@ -69,7 +69,7 @@ class Server:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    build(SOURCE)
+    compile_library(SOURCE)
     server = Server(WallClock(tmp_path))
     yield server
     server.close()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from jepsen.nodes.library import build
+from jepsen.nodes.library import compile_library
 from jepsen.nodes.lossy_disk import SOURCE, LossyDisk
 
 WRITER = """
@@ -25,7 +25,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 @pytest.fixture
 def disk(tmp_path: Path) -> LossyDisk:
-    build(SOURCE)
+    compile_library(SOURCE)
     (tmp_path / "data").mkdir()
     lossy = LossyDisk(tmp_path / "data")
     lossy.lossy = True

@@ -13,13 +13,13 @@ from random import Random
 import pytest
 
 import jepsen
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from jepsen.history import FAIL, INFO
-from jepsen.matrix import SENSELESS, cells
+from jepsen.matrix import EXCLUDED_PAIRS, select_cells
 from jepsen.nemesis import all_nemeses
 from jepsen.net import grudges
 from jepsen.nodes import ledger as ledgers
-from jepsen.nodes.ledger import Ledger
+from jepsen.nodes.ledger import ResourceLedger
 from jepsen.nodes.products import DEBIAN_ETCD
 from jepsen.run import REPOSITORY, CannotRun, Options, execute
 from jepsen.workloads import all_workloads, under_tls
@@ -30,7 +30,7 @@ SEEDS = range(20)
 IMPORTS_TESTS = re.compile(r"^\s*(from|import) tests\b", re.MULTILINE)
 
 
-def sees(pairs: list[grudges.Pair], name: str, names: list[str]) -> set[str]:
+def sees(pairs: list[grudges.DirectedLink], name: str, names: list[str]) -> set[str]:
     """Return the members that ``name`` reaches in both directions, including itself."""
     return {o for o in names if (name, o) not in pairs and (o, name) not in pairs}
 
@@ -79,12 +79,12 @@ def test_one_way_cuts_one_direction_only(seed: int) -> None:
 def test_only_refusals_are_classified_as_definite_failures(
     code: str, text: str, outcome: str
 ) -> None:
-    assert classify(Refused(code, text)) == outcome
-    assert classify(Refused(code, text), reads_only=True) == FAIL
+    assert classify(RpcFailed(code, text)) == outcome
+    assert classify(RpcFailed(code, text), reads_only=True) == FAIL
 
 
 def test_the_matrix_has_every_pair_and_a_reason_for_each_excluded_one() -> None:
-    found = cells()
+    found = select_cells()
     assert len(found) == len(all_workloads()) * len(all_nemeses())
     left_out = {(cell.workload, cell.nemesis) for cell in found if cell.reason}
     plain = {(workload, "certificates") for workload in all_workloads() if not under_tls(workload)}
@@ -95,12 +95,12 @@ def test_the_matrix_has_every_pair_and_a_reason_for_each_excluded_one() -> None:
         if (nemesis.needs.loses_writes and workload not in ("prefix", "rewind"))
         or (nemesis.needs.backups and workload != "rewind")
     }
-    assert left_out == set(SENSELESS) | plain | special
+    assert left_out == set(EXCLUDED_PAIRS) | plain | special
 
 
 def test_an_excluded_pair_is_excluded_under_tls_too() -> None:
-    (cell,) = cells(["membership-tls"], ["member"])
-    assert cell.reason == SENSELESS["membership", "member"]
+    (cell,) = select_cells(["membership-tls"], ["member"])
+    assert cell.reason == EXCLUDED_PAIRS["membership", "member"]
 
 
 def test_an_sql_workload_cannot_run_on_etcd(
@@ -125,7 +125,7 @@ def test_clean_removes_only_the_resources_of_dead_runs(
     sleeper = [sys.executable, "-c", "import time; time.sleep(600)"]
     left, other = subprocess.Popen(sleeper), subprocess.Popen(sleeper)
     try:
-        dead = Ledger.claim()
+        dead = ResourceLedger.claim()
         dead.add_process(left.pid)
         dead.add("folders", str(tmp_path / "gone"))
         (tmp_path / "gone").mkdir()
@@ -150,7 +150,7 @@ def test_a_reused_process_id_is_not_killed(tmp_path: Path, monkeypatch: pytest.M
     with subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"]) as other:
         try:
             entries = {"processes": {str(other.pid): 1}, "mounts": [], "namespaces": []}
-            assert ledgers.undo({**entries, "links": [], "folders": []}) == []
+            assert ledgers.remove_resources({**entries, "links": [], "folders": []}) == []
             assert other.poll() is None
         finally:
             other.kill()

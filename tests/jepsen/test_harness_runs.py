@@ -10,7 +10,7 @@ import pytest
 
 from jepsen import run
 from jepsen.checkers.result import Result
-from jepsen.history import Event, Operation, pair, read_history
+from jepsen.history import Event, Operation, pair_events, read_history
 from jepsen.run import Options, execute
 from jepsen.workloads.alchemy_bank import AlchemyBank
 from jepsen.workloads.driver_append import DriverAppends
@@ -20,7 +20,7 @@ from jepsen.workloads.http_feed import HttpFeed
 from jepsen.workloads.session import Session
 from jepsen.workloads.sql_append import SqlAppends
 from jepsen.workloads.sql_bank import SqlBank
-from jepsen.workloads.workload import Scale, Workload
+from jepsen.workloads.workload import RunSize, Workload
 
 SECONDS = 8.0
 FEW_SECONDS = 4.0
@@ -34,7 +34,7 @@ class AllSql(Workload):
     needs_sql = True
     lowered_limits = DriverLarge.lowered_limits
 
-    def __init__(self, random: Random, scale: Scale) -> None:
+    def __init__(self, random: Random, scale: RunSize) -> None:
         super().__init__(random, scale)
         kinds = (SqlBank, SqlAppends, HttpBank, HttpFeed, AlchemyBank, DriverAppends, DriverLarge)
         self._all: list[Workload] = [kind(random, scale) for kind in kinds]
@@ -94,5 +94,5 @@ def test_a_short_run_is_valid(
     assert outcome["verdict"] == "valid", (wrong, outcome["errors"])
     assert outcome["operations"]["ok"] > 20
     assert outcome["availability"]["faults"] >= 1
-    operations = pair(read_history(outcome["history"]))
+    operations = pair_events(read_history(outcome["history"]))
     assert len(operations) == outcome["operations"]["total"]

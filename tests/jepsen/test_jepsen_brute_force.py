@@ -12,8 +12,8 @@ import pytest
 from jepsen.checkers.linearizable import check_registers
 from jepsen.checkers.list_append import check_list_append
 from jepsen.checkers.whole_store import check_store
-from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Operation, pair
-from tests.kit.jepsen_world import SmallStore, Weather, simulate, whole_store
+from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Operation, pair_events
+from tests.kit.jepsen_world import FaultRates, ReferenceStore, simulate, whole_store
 
 HISTORIES = 400
 
@@ -44,7 +44,7 @@ def random_history(rng: random.Random, count: int, *, revisions: bool) -> list[O
             extra = {**extra, "revision": rng.randrange(2, 5)}
         extra = extra if outcome == OK else {}
         events.append(Event(index, index, outcome, number, f, "x", value, extra=extra))
-    return pair(events)
+    return pair_events(events)
 
 
 def possible(operations: list[Operation]) -> bool:
@@ -123,7 +123,7 @@ def random_lists(rng: random.Random) -> list[Operation]:
         begun.add(number)
         index = len(events)
         events.append(Event(index, index, kind, number, "txn", None, transactions[number]))
-    return pair(events)
+    return pair_events(events)
 
 
 def serializable_lists(operations: list[Operation]) -> bool:
@@ -155,7 +155,7 @@ def test_the_search_for_cycles_agrees_with_the_definition() -> None:
 
 def random_store(rng: random.Random) -> list[Operation]:
     """Return a few operations of a correct store, in which one response may be corrupted."""
-    weather = Weather(unknown=0.35, refused=0.05, pause=0.1)
+    weather = FaultRates(unknown=0.35, refused=0.05, pause=0.1)
     events = simulate(rng, whole_store(rng, 6, keys=2), clients=4, weather=weather)
     answered = [event for event in events if event.type == OK]
     if answered and rng.random() < 0.8:
@@ -166,7 +166,7 @@ def random_store(rng: random.Random) -> list[Operation]:
         if donors and rng.random() < 0.5:
             spoilt = replace(event, value=rng.choice(donors).value)
         events[event.index] = spoilt
-    return pair(events)
+    return pair_events(events)
 
 
 def possible_store(operations: list[Operation]) -> bool:
@@ -181,7 +181,7 @@ def possible_store(operations: list[Operation]) -> bool:
 
 
 def legal_store(order: tuple[Operation, ...]) -> bool:
-    store = SmallStore()
+    store = ReferenceStore()
     for place, each in enumerate(order):
         if any(later.end < each.start for later in order[place + 1 :]):
             return False

@@ -9,8 +9,8 @@ from itertools import combinations, permutations
 from typing import Any
 
 from jepsen.checkers.read_write import check_read_write
-from jepsen.history import INFO, OK, Event, Operation, pair
-from tests.kit.jepsen_world import Answer, Ask, Weather, simulate
+from jepsen.history import INFO, OK, Event, Operation, pair_events
+from tests.kit.jepsen_world import FaultRates, SimRequest, SimResult, simulate
 
 HISTORIES = 1_000
 Micro = list[list[Any]]
@@ -23,7 +23,7 @@ class Registers:
         self.rows: dict[str, tuple[Any, int]] = {}
         self.revision = 1
 
-    def run(self, asked: Micro) -> Answer:
+    def run(self, asked: Micro) -> SimResult:
         self.revision += any(name == "w" for name, _, _ in asked)
         answer: Micro = []
         mods: list[int | None] = []
@@ -36,19 +36,19 @@ class Registers:
         return answer, {"revision": self.revision, "mod_revisions": mods}
 
 
-def transactions(rng: random.Random) -> Iterator[Ask]:
+def transactions(rng: random.Random) -> Iterator[SimRequest]:
     store = Registers()
     values = iter(range(100))
     for _ in range(5):
         asked: Micro = []
         for key in rng.sample("wxyz", rng.randint(1, 4)):
             asked.append(["w", key, next(values)] if rng.random() < 0.5 else ["r", key, None])
-        yield Ask("txn", asked, lambda asked=asked: store.run(asked))
+        yield SimRequest("txn", asked, lambda asked=asked: store.run(asked))
 
 
 def random_transactions(rng: random.Random) -> list[Operation]:
     """Return a correct history in which one read may be replaced by another version."""
-    weather = Weather(unknown=0.25, refused=0.05, pause=0.1)
+    weather = FaultRates(unknown=0.25, refused=0.05, pause=0.1)
     events = simulate(rng, transactions(rng), clients=4, weather=weather)
     reads = [
         (event, place)
@@ -61,7 +61,7 @@ def random_transactions(rng: random.Random) -> list[Operation]:
         event, place = rng.choice(reads)
         key = event.value[place][1]
         events[event.index] = show(event, place, rng.choice([(None, 0), *versions(events, key)]))
-    return pair(events)
+    return pair_events(events)
 
 
 def versions(events: list[Event], key: str) -> Iterator[tuple[Any, int]]:
@@ -108,8 +108,8 @@ def test_every_impossible_history_is_found_and_no_correct_one_is_refused() -> No
     impossible = 0
     for seed in range(HISTORIES):
         rng = random.Random(seed)
-        correct = simulate(rng, transactions(rng), clients=4, weather=Weather(unknown=0.25))
-        assert check_read_write(pair(correct)).valid is True, seed
+        correct = simulate(rng, transactions(rng), clients=4, weather=FaultRates(unknown=0.25))
+        assert check_read_write(pair_events(correct)).valid is True, seed
         operations = random_transactions(random.Random(seed))
         if not possible(operations):
             impossible += 1

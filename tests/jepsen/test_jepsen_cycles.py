@@ -11,8 +11,8 @@ import pytest
 from jepsen.checkers.list_append import check_list_append
 from jepsen.checkers.read_write import check_read_write
 from jepsen.checkers.result import Result
-from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair
-from tests.kit.jepsen_world import Answer, Ask, Weather, simulate
+from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
+from tests.kit.jepsen_world import FaultRates, SimRequest, SimResult, simulate
 
 Micro = list[list[Any]]
 
@@ -57,7 +57,7 @@ def one_by_one(*texts: str, outcomes: dict[int, str] | None = None) -> list[Even
 
 
 def append_kinds(events: list[Event]) -> set[str]:
-    return check_list_append(pair(events)).kinds()
+    return check_list_append(pair_events(events)).kinds()
 
 
 @pytest.mark.parametrize(
@@ -107,25 +107,25 @@ def test_a_client_that_reads_an_older_state_violates_process_order() -> None:
 def test_registers_are_ordered_by_revisions() -> None:
     read = {"revision": 3, "mod_revisions": [2, 0]}
     torn = together("wx1 wy1", "rx1 ry_", t0={"revision": 2}, t1=read)
-    assert check_read_write(pair(torn)).kinds() == {
+    assert check_read_write(pair_events(torn)).kinds() == {
         "G-single", "wrong at its revision",
     }  # fmt: skip
     wrong = {"revision": 3, "mod_revisions": [3]}
     moved = together("wx1", "rx1", t0={"revision": 2}, t1=wrong)
-    assert "incompatible order" in check_read_write(pair(moved)).kinds()
+    assert "incompatible order" in check_read_write(pair_events(moved)).kinds()
     aborted = together("wx1", "rx1", outcomes={0: FAIL}, t1={"revision": 2, "mod_revisions": [2]})
-    assert "G1a" in check_read_write(pair(aborted)).kinds()
+    assert "G1a" in check_read_write(pair_events(aborted)).kinds()
     late = one_by_one("wx1", "rx_")
     late[1] = replace(late[1], extra={"revision": 2})
     late[3] = replace(late[3], extra={"revision": 1, "mod_revisions": [0]})
-    assert check_read_write(pair(late)).kinds() == {"G-single-realtime", "real-time order"}
+    assert check_read_write(pair_events(late)).kinds() == {"G-single-realtime", "real-time order"}
 
 
 class Lists:
     def __init__(self) -> None:
         self.lists: dict[str, list[int]] = {}
 
-    def run(self, asked: Micro) -> Answer:
+    def run(self, asked: Micro) -> SimResult:
         answer = []
         for name, key, value in asked:
             values = self.lists.setdefault(key, [])
@@ -140,7 +140,7 @@ class Registers:
         self.rows: dict[str, tuple[int, int]] = {}
         self.revision = 1
 
-    def run(self, asked: Micro) -> Answer:
+    def run(self, asked: Micro) -> SimResult:
         answer, revisions = [], []
         revision = self.revision + any(name == "w" for name, _, _ in asked)
         for name, key, value in asked:
@@ -153,7 +153,7 @@ class Registers:
         return answer, {"revision": revision, "mod_revisions": revisions}
 
 
-def transactions(rng: random.Random, count: int, store: Any, write: str) -> Iterator[Ask]:
+def transactions(rng: random.Random, count: int, store: Any, write: str) -> Iterator[SimRequest]:
     fresh = iter(range(1 << 60))
     for number in range(count):
         asked: Micro = []
@@ -162,7 +162,7 @@ def transactions(rng: random.Random, count: int, store: Any, write: str) -> Iter
             # Rotate the keys, so that lists stay short.
             key_name = f"{number // 200}.{key}"
             asked.append([name, key_name, next(fresh) if name == write else None])
-        yield Ask("txn", asked, lambda asked=asked: store.run(asked))
+        yield SimRequest("txn", asked, lambda asked=asked: store.run(asked))
 
 
 KINDS: dict[str, tuple[Callable[[], Any], str, Callable[..., Result]]] = {
@@ -174,13 +174,13 @@ KINDS: dict[str, tuple[Callable[[], Any], str, Callable[..., Result]]] = {
 def generated(kind: str, seed: int, count: int = 500) -> list[Event]:
     store, write, _ = KINDS[kind]
     rng = random.Random(seed)
-    return simulate(rng, transactions(rng, count, store(), write), weather=Weather(unknown=0.1))
+    return simulate(rng, transactions(rng, count, store(), write), weather=FaultRates(unknown=0.1))
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(8))
 def test_histories_of_a_correct_store_pass(kind: str, seed: int) -> None:
-    result = KINDS[kind][2](pair(generated(kind, seed)))
+    result = KINDS[kind][2](pair_events(generated(kind, seed)))
     assert result.valid is True, result
 
 
@@ -206,12 +206,12 @@ def test_a_read_from_the_past_is_found(kind: str, seed: int) -> None:
         extra["mod_revisions"] = list(extra["mod_revisions"])
         extra["mod_revisions"][place] = 0
     events[index] = replace(event, value=value, extra=extra)
-    assert KINDS[kind][2](pair(events)).valid is False
+    assert KINDS[kind][2](pair_events(events)).valid is False
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_five_thousand_transactions_take_seconds(kind: str) -> None:
-    operations = pair(generated(kind, 1, 5_000))
+    operations = pair_events(generated(kind, 1, 5_000))
     began_s = time.process_time()
     assert KINDS[kind][2](operations).valid is True
     assert time.process_time() - began_s < 15

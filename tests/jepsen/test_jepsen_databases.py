@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from jepsen.checkers.databases import check_databases
-from jepsen.history import FAIL, INFO, OK, pair
-from tests.kit.jepsen_log import Log
+from jepsen.history import FAIL, INFO, OK, pair_events
+from tests.kit.jepsen_log import HistoryBuilder
 
 Step = tuple[str, Any, Any] | tuple[str, Any, Any, str]  # f, request, result, and type if not ok
 SMALL = 50_000
@@ -39,9 +39,9 @@ def listing(**quotas: int) -> Step:
 LIMIT: Step = ("quota", {"quota_bytes": SMALL}, "done")
 
 
-def history(*steps: Step) -> Log:
+def history(*steps: Step) -> HistoryBuilder:
     """Return a history that creates ``d``, writes 1 to it, and then performs ``steps``."""
-    log = Log()
+    log = HistoryBuilder()
     for f, request, result, *kind in (create(), swap(1, [None]), *steps):
         log.do(f, request, result, key=None if f == "list" else "d", kind=kind[0] if kind else OK)
     return log
@@ -105,7 +105,7 @@ def test_a_read_that_overlaps_a_drop_may_come_before_it() -> None:
     *before, dropping, dropped, reading, was_read = history(drop(), read([1])).events
     events = [*before, dropping, reading, dropped, was_read]
     overlapping = [replace(event, index=index) for index, event in enumerate(events)]
-    assert check_databases(pair(overlapping)).valid is True
+    assert check_databases(pair_events(overlapping)).valid is True
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -8,14 +8,14 @@ import pytest
 
 from jepsen.checkers.feed import check_feed
 from jepsen.history import FAIL, INFO, OK
-from tests.kit.jepsen_log import Log
+from tests.kit.jepsen_log import HistoryBuilder
 
 A, B, C = (["a", 1], ["b", 2]), (["a", 3],), (["b", 4],)
 
 
 def told(*feed: Any, whole: bool = True, after: str = OK) -> Any:
     """Check ``feed`` against three writes, the third of which has the outcome ``after``."""
-    log = Log()
+    log = HistoryBuilder()
     for elements, kind in ((A, OK), (B, OK), (C, after)):
         log.do("txn", [["append", *one] for one in elements], kind=kind)
     log.do("txn", [["r", "a", None]])

@@ -14,7 +14,7 @@ from jepsen.history import (
     Event,
     HistoryWriter,
     MalformedHistory,
-    pair,
+    pair_events,
     read_history,
     write_history,
 )
@@ -51,7 +51,7 @@ def test_what_was_recorded_is_read_back(tmp_path: Path) -> None:
 
 
 def test_pairing_matches_invocations_with_completions(tmp_path: Path) -> None:
-    swap, unanswered, lost = pair(write(tmp_path / "h").events)
+    swap, unanswered, lost = pair_events(write(tmp_path / "h").events)
     assert (swap.type, swap.revision, swap.node, swap.start, swap.end) == (OK, 7, "n1", 0, 2)
     assert unanswered.type == lost.type == INFO
     assert unanswered.end == lost.end == NEVER
@@ -81,7 +81,7 @@ def test_edn_has_keywords_where_jepsen_expects_them(tmp_path: Path) -> None:
 )
 def test_a_history_that_breaks_its_schema_is_refused(events: list[Event]) -> None:
     with pytest.raises(MalformedHistory):
-        pair(events)
+        pair_events(events)
 
 
 def test_a_torn_or_foreign_line_is_refused(tmp_path: Path) -> None:

@@ -6,18 +6,18 @@ from typing import Any
 
 import pytest
 
-from jepsen.checkers.isolation import transactions
+from jepsen.checkers.isolation import group_transactions
 from jepsen.checkers.list_append import check_list_append
-from jepsen.checkers.whole import check_whole
+from jepsen.checkers.whole import check_atomicity
 from jepsen.history import FAIL, INFO, OK
-from tests.kit.jepsen_log import Log
+from tests.kit.jepsen_log import HistoryBuilder
 
 
 class Programs:
     """Builds a history of interleaved programs at one isolation level."""
 
     def __init__(self, isolation: str) -> None:
-        self.log = Log()
+        self.log = HistoryBuilder()
         self._isolation = isolation
 
     def run(self, program: int, *micro: list[Any], kind: str = OK) -> None:
@@ -30,7 +30,7 @@ class Programs:
         self.log.do("txn", [["r", key, None] for key in lists], micro)
 
     def found(self) -> set[str]:
-        return check_list_append(transactions(self.log.operations)).kinds()
+        return check_list_append(group_transactions(self.log.operations)).kinds()
 
 
 @pytest.mark.parametrize(("level", "allowed"), [("DEFERRED", True), ("SERIALIZABLE", False)])
@@ -86,10 +86,13 @@ def test_reads_are_separate_transactions_if_the_write_failed_or_is_unknown(kind:
 
 
 def test_a_part_of_a_large_transaction_is_found() -> None:
-    log = Log()
+    log = HistoryBuilder()
     log.do("txn", [["r", "a", None]], [["r", "a", [1]]], marks=[[1, 1, 40, 1]])
-    assert check_whole(log.operations, rows=40).valid is True
+    assert check_atomicity(log.operations, rows=40).valid is True
     log.do("txn", [["r", "a", None]], [["r", "a", [1]]], marks=[[1, 2, 40, 2]])
     log.do("txn", [["r", "a", None]], [["r", "a", [1]]], marks=[[1, 1, 40, 2]])
     log.do("txn", [["r", "a", None]], [["r", "a", [1]]], marks=[[2, 2, 39, 2]])
-    assert check_whole(log.operations, rows=40).counts == {"torn transaction": 2, "rows lost": 1}
+    assert check_atomicity(log.operations, rows=40).counts == {
+        "torn transaction": 2,
+        "rows lost": 1,
+    }

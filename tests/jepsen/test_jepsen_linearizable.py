@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from jepsen.checkers.linearizable import check_membership, check_partitions, check_registers
-from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Operation, pair
-from jepsen.model.members import Membership
-from tests.kit.jepsen_world import Weather, registers, simulate
+from jepsen.history import FAIL, INFO, INVOKE, OK, Event, Operation, pair_events
+from jepsen.model.members import MembershipModel
+from tests.kit.jepsen_world import FaultRates, registers, simulate
 
 Line = tuple[Any, ...]
 
 
 def history(*lines: Line) -> list[Operation]:
     """Build a history from lines of (type, process, f, value), optionally with ``extra``."""
-    return pair(
+    return pair_events(
         Event(index, index, kind, process, f, "x", value, extra=extra[0] if extra else {})
         for index, (kind, process, f, value, *extra) in enumerate(lines)
     )
@@ -108,7 +108,7 @@ def test_revisions_order_operations_of_different_keys_too() -> None:
         index = len(events)
         events.append(Event(index, index, INVOKE, process, f, key, value))
         events.append(Event(index + 1, index, OK, process, f, key, value, extra=extra))
-    assert check_registers(pair(events)).kinds() == {"real-time order"}
+    assert check_registers(pair_events(events)).kinds() == {"real-time order"}
 
 
 def test_the_violation_names_the_unexplained_response() -> None:
@@ -127,8 +127,8 @@ def test_the_violation_names_the_unexplained_response() -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_histories_of_a_correct_store_pass(seed: int, revisions: bool) -> None:
     rng = random.Random(seed)
-    events = simulate(rng, registers(rng, 400, keys=4), weather=Weather(unknown=0.06))
-    operations = pair(events if revisions else map(without_revision, events))
+    events = simulate(rng, registers(rng, 400, keys=4), weather=FaultRates(unknown=0.06))
+    operations = pair_events(events if revisions else map(without_revision, events))
     result = check_registers(operations)
     assert result.valid is True, result
     assert result.operations > 300
@@ -143,7 +143,7 @@ def without_revision(event: Event) -> Event:
 def test_a_read_of_a_value_from_the_past_is_found(seed: int) -> None:
     rng = random.Random(seed)
     events = simulate(rng, registers(rng, 400, keys=4, unique=True))
-    operations = pair(events)
+    operations = pair_events(events)
     stale = make_stale(rng, operations)
     assert check_registers(stale).valid is False
 
@@ -174,16 +174,16 @@ def make_stale(rng: random.Random, operations: list[Operation]) -> list[Operatio
 
 def test_many_unknown_operations_of_one_key_do_not_explode() -> None:
     rng = random.Random(5)
-    weather = Weather(unknown=0.3)
+    weather = FaultRates(unknown=0.3)
     events = simulate(rng, registers(rng, 600, keys=1), clients=10, weather=weather)
     began_s = time.process_time()
-    assert check_registers(pair(events), time_limit_s=20).valid is True
+    assert check_registers(pair_events(events), time_limit_s=20).valid is True
     assert time.process_time() - began_s < 5
 
 
 def test_a_search_that_takes_too_long_is_unknown() -> None:
     rng = random.Random(1)
-    operations = pair(simulate(rng, registers(rng, 100)))
+    operations = pair_events(simulate(rng, registers(rng, 100)))
     result = check_registers(operations, time_limit_s=-1)
     assert result.valid == "unknown"
     assert result.undecided
@@ -264,7 +264,10 @@ def test_dropping_unobserved_members_changes_no_verdict() -> None:
         lines = changing_members(random.Random(seed), lies=seed % 2 == 1)
         operations = history(*lines)
         whole = check_partitions(
-            "whole", [("m", operations)], lambda _: Membership([("a", True)]), time_limit_s=30.0
+            "whole",
+            [("m", operations)],
+            lambda _: MembershipModel([("a", True)]),
+            time_limit_s=30.0,
         )
         verdicts.append(whole.valid)
         assert check_membership(operations).valid == whole.valid, seed

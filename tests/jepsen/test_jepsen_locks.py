@@ -6,42 +6,50 @@ from typing import Any
 
 from jepsen.checkers.locks import check_locks
 from jepsen.history import INFO
-from tests.kit.jepsen_log import Log
+from tests.kit.jepsen_log import HistoryBuilder
 
 LEASE = 9
 
 
-def kinds(log: Log) -> set[str]:
+def kinds(log: HistoryBuilder) -> set[str]:
     return check_locks(log.operations, log.events).kinds()
 
 
-def hold(log: Log, f: str, token: int, process: int, lease: int = 0, **more: Any) -> None:
+def hold(
+    log: HistoryBuilder, f: str, token: int, process: int, lease: int = 0, **more: Any
+) -> None:
     held = {"lock_key": f"l/{token}", "token": token}
     request = {"lease": lease} if f == "acquire" else {**held, "lease": lease}
     log.do(f, request, held, key="l", process=process, **more)
 
 
 def fenced(
-    log: Log, token: int, process: int, revision: int, *, lease: int = 0, succeeded: bool = True
+    log: HistoryBuilder,
+    token: int,
+    process: int,
+    revision: int,
+    *,
+    lease: int = 0,
+    succeeded: bool = True,
 ) -> None:
     value = {"lock": "l", "lock_key": f"l/{token}", "token": token, "lease": lease, "value": 1}
     log.do("fenced", value, value, key="x", process=process, revision=revision, succeeded=succeeded)
 
 
-def held(ttl_s: int = 2) -> Log:
+def held(ttl_s: int = 2) -> HistoryBuilder:
     """Return a history in which process 1 holds the lock with token 5 on a new lease."""
-    log = Log()
+    log = HistoryBuilder()
     log.do("grant", {"id": LEASE, "ttl_s": ttl_s}, {"id": LEASE, "ttl_s": ttl_s}, process=1)
     hold(log, "acquire", 5, 1, LEASE)
     return log
 
 
-def keepalive(log: Log, ttl_s: int = 2, **more: Any) -> None:
+def keepalive(log: HistoryBuilder, ttl_s: int = 2, **more: Any) -> None:
     log.do("keepalive", {"id": LEASE}, {"id": LEASE, "ttl_s": ttl_s}, process=1, **more)
 
 
 def test_a_fence_keeps_old_holders_out() -> None:
-    log = Log()
+    log = HistoryBuilder()
     hold(log, "acquire", 5, 1)
     fenced(log, 5, 1, 6)
     hold(log, "acquire", 7, 2)
@@ -55,7 +63,7 @@ def test_a_fence_keeps_old_holders_out() -> None:
 
 
 def test_a_released_lock_guards_nothing_and_a_token_has_one_owner() -> None:
-    log = Log()
+    log = HistoryBuilder()
     hold(log, "acquire", 5, 1)
     hold(log, "release", 5, 1)
     fenced(log, 5, 1, 9)
@@ -132,7 +140,7 @@ def test_an_unrenewed_lease_must_stop_guarding_writes() -> None:
 
 
 def test_unfenced_writes_out_of_order_are_counted() -> None:
-    log = Log()
+    log = HistoryBuilder()
     for token, revision in ((5, 6), (7, 8), (5, 9)):
         log.do("unfenced", {"token": token}, {}, key="u", revision=revision)
     result = check_locks(log.operations)

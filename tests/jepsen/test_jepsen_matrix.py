@@ -11,7 +11,7 @@ import pytest
 
 from jepsen import cell as cell_module
 from jepsen import matrix as matrix_module
-from jepsen.matrix import CORE, Cell, Matrix, cells
+from jepsen.matrix import CORE_PAIRS, Cell, Matrix, select_cells
 from jepsen.nemesis import all_nemeses
 from jepsen.run import CANNOT_RUN_EXIT, Options
 from jepsen.workloads import all_workloads
@@ -42,7 +42,7 @@ directory.mkdir(exist_ok=True)
 """.replace("CANNOT", str(CANNOT_RUN_EXIT))
 
 
-class Bench:
+class ScriptedMatrix:
     """A matrix whose cells run a script that reports a prescribed verdict."""
 
     def __init__(self, folder: Path) -> None:
@@ -67,24 +67,24 @@ class Bench:
 
 
 @pytest.fixture
-def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bench:
+def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptedMatrix:
     script = tmp_path / "tester.py"
     script.write_text(TESTER)
-    real = cell_module.command
+    real = cell_module.run_command
     monkeypatch.setattr(
         cell_module,
-        "command",
+        "run_command",
         lambda options, directory: [sys.executable, str(script), *real(options, directory)[4:]],
     )
     monkeypatch.setattr(matrix_module, "results_directory", lambda: tmp_path)
-    return Bench(tmp_path)
+    return ScriptedMatrix(tmp_path)
 
 
 def verdicts_of(outcomes: list[dict[str, Any]]) -> list[str]:
     return [each.get("verdict", "skipped") for each in outcomes]
 
 
-def test_outcomes_come_back_in_the_order_of_the_cells(bench: Bench) -> None:
+def test_outcomes_come_back_in_the_order_of_the_cells(bench: ScriptedMatrix) -> None:
     outcomes = bench.run({"kv": "valid", "set": "violation"})
     assert [(each["workload"], each["nemesis"]) for each in outcomes] == [
         (cell.workload, cell.nemesis) for cell in CELLS
@@ -93,7 +93,7 @@ def test_outcomes_come_back_in_the_order_of_the_cells(bench: Bench) -> None:
     assert bench.calls() == sorted(cell.name for cell in CELLS)
 
 
-def test_a_resumed_matrix_runs_no_cell_again_even_if_it_failed(bench: Bench) -> None:
+def test_a_resumed_matrix_runs_no_cell_again_even_if_it_failed(bench: ScriptedMatrix) -> None:
     bench.run({"kv": "valid", "set": "violation"})
     bench.calls()
     outcomes = bench.run({"kv": "valid", "set": "valid"})
@@ -101,7 +101,7 @@ def test_a_resumed_matrix_runs_no_cell_again_even_if_it_failed(bench: Bench) -> 
     assert bench.calls() == []
 
 
-def test_cells_that_ran_for_less_time_are_run_again(bench: Bench) -> None:
+def test_cells_that_ran_for_less_time_are_run_again(bench: ScriptedMatrix) -> None:
     bench.run({"kv": "valid", "set": "valid"})
     bench.calls()
     bench.options = Options(workload="", time_limit_s=90.0)
@@ -109,7 +109,7 @@ def test_cells_that_ran_for_less_time_are_run_again(bench: Bench) -> None:
     assert len(bench.calls()) == len(CELLS)
 
 
-def test_a_retried_cell_keeps_its_earlier_outcome(bench: Bench) -> None:
+def test_a_retried_cell_keeps_its_earlier_outcome(bench: ScriptedMatrix) -> None:
     bench.run({"kv": "valid", "set": "violation"})
     bench.calls()
     outcomes = bench.run({"kv": "valid", "set": "valid"}, again_failed=True)
@@ -121,7 +121,7 @@ def test_a_retried_cell_keeps_its_earlier_outcome(bench: Bench) -> None:
     assert verdicts_of(bench.run({}, again_failed=True)) == ["valid", "valid", "valid"]
 
 
-def test_a_stopped_matrix_leaves_no_outcome_for_running_cells(bench: Bench) -> None:
+def test_a_stopped_matrix_leaves_no_outcome_for_running_cells(bench: ScriptedMatrix) -> None:
     def stop(text: str) -> None:
         if "kv under none" in text:
             raise KeyboardInterrupt
@@ -133,14 +133,14 @@ def test_a_stopped_matrix_leaves_no_outcome_for_running_cells(bench: Bench) -> N
     assert bench.calls() == ["set.kill-all", "set.none"]
 
 
-def test_a_crashed_tester_gives_a_failed_cell_with_the_reason(bench: Bench) -> None:
+def test_a_crashed_tester_gives_a_failed_cell_with_the_reason(bench: ScriptedMatrix) -> None:
     outcomes = bench.run({"kv": "dies", "set": "valid"})
     assert verdicts_of(outcomes) == ["failed", "valid", "valid"]
     assert "out of luck" in outcomes[0]["errors"][0]
 
 
 def test_what_cannot_run_is_left_out_with_its_reason_and_tried_at_the_next_time(
-    bench: Bench,
+    bench: ScriptedMatrix,
 ) -> None:
     outcomes = bench.run({"kv": "cannot", "set": "valid"})
     assert outcomes[0]["skipped"] == "no such tool"
@@ -149,7 +149,7 @@ def test_what_cannot_run_is_left_out_with_its_reason_and_tried_at_the_next_time(
     assert bench.calls() == ["kv.none"]
 
 
-def test_a_cell_of_another_commit_is_not_counted_as_valid(bench: Bench) -> None:
+def test_a_cell_of_another_commit_is_not_counted_as_valid(bench: ScriptedMatrix) -> None:
     (bench.directory / "verdicts").write_text(json.dumps({"kv": "valid", "set": "valid"}))
     bench.directory.rename(bench.directory.with_name("dqlite-c2"))
     matrix = Matrix(bench.options, 1, True, False, bench.said.append, commit="c2")
@@ -157,6 +157,6 @@ def test_a_cell_of_another_commit_is_not_counted_as_valid(bench: Bench) -> None:
 
 
 def test_the_ten_minute_run_has_every_workload_and_every_nemesis() -> None:
-    assert {workload for workload, _ in CORE} == set(all_workloads())
-    assert {nemesis for _, nemesis in CORE} == set(all_nemeses())
-    assert not [cell for cell in cells(core=True) if cell.reason]
+    assert {workload for workload, _ in CORE_PAIRS} == set(all_workloads())
+    assert {nemesis for _, nemesis in CORE_PAIRS} == set(all_nemeses())
+    assert not [cell for cell in select_cells(core=True) if cell.reason]

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from jepsen.history import FAIL, OK, HistoryWriter, pair
-from jepsen.nodes.ledger import Ledger
+from jepsen.history import FAIL, OK, HistoryWriter, pair_events
+from jepsen.nodes.ledger import ResourceLedger
 from jepsen.noisy import memory, phases
 from jepsen.noisy.checks import NOSPACE, check_pressure, check_requests, check_servers
 from jepsen.noisy.pressure import missing_pressure
@@ -68,7 +68,7 @@ def test_only_a_write_during_an_attack_may_fail_and_only_by_nospace(
     script.mark(*mark)
     script.request(f, error)
     events = script.history.events
-    assert check_requests(pair(events), events).valid is is_allowed
+    assert check_requests(pair_events(events), events).valid is is_allowed
 
 
 def test_latency_includes_the_delay_and_excludes_nospace_refusals(script: Script) -> None:
@@ -79,7 +79,7 @@ def test_latency_includes_the_delay_and_excludes_nospace_refusals(script: Script
     for _ in range(200):
         script.request("txn", REFUSAL)
     events = script.history.events
-    overall = latencies(pair(events), events)[OVERALL]
+    overall = latencies(pair_events(events), events)[OVERALL]
     assert (overall["p99_ms"], overall["p99_ratio"], overall["nospace"]) == (50, 5, 200)
 
 
@@ -150,7 +150,7 @@ def test_the_seed_orders_the_phases_and_together_comes_last() -> None:
 
 
 def test_a_cgroup_kills_a_process_above_the_cap_and_is_removed() -> None:
-    with closing(Ledger.claim()) as ledger:
+    with closing(ResourceLedger.claim()) as ledger:
         try:
             cgroup = memory.MemoryCgroup("test", 40 * MB, ledger)
         except memory.NoCgroup as reason:
@@ -170,7 +170,7 @@ def test_cgroup_v2_is_used_only_where_the_memory_controller_is_already_enabled(
     monkeypatch.setattr(memory, "CGROUP_ROOT", tmp_path)
     monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
     monkeypatch.setattr(memory, "_has_swap", lambda: False)
-    ledger = Ledger(0, tmp_path / "ledger.json")
+    ledger = ResourceLedger(0, tmp_path / "ledger.json")
     if "memory" in controllers:
         cgroup = memory.MemoryCgroup("n1", 512 * MB, ledger)
         assert (cgroup.path / "memory.max").read_text() == "512000000"

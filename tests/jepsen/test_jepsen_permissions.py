@@ -6,44 +6,48 @@ from typing import Any
 
 import pytest
 
-from jepsen.checkers.permissions import BAD_LOGIN, DENIED, DONE, NOBODY, check_permissions
+from jepsen.checkers.permissions import BAD_LOGIN, DENIED, DONE, NO_LOGIN, check_permissions
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event
-from tests.kit.jepsen_log import Log
+from tests.kit.jepsen_log import HistoryBuilder
 
 
-def kinds(log: Log) -> set[str]:
+def kinds(log: HistoryBuilder) -> set[str]:
     result = check_permissions(log.operations)
     assert result.undecided is None
     return result.kinds()
 
 
-def permit(log: Log, may: bool, **more: Any) -> None:
+def permit(log: HistoryBuilder, may: bool, **more: Any) -> None:
     log.do("permit", {"user": "u", "range": "p/", "may": may}, **more)
 
 
-def password(log: Log, version: int | None, **more: Any) -> None:
+def password(log: HistoryBuilder, version: int | None, **more: Any) -> None:
     log.do("password", {"user": "u", "version": version}, **more)
 
 
-def login(log: Log, version: int, outcome: str) -> None:
+def login(log: HistoryBuilder, version: int, outcome: str) -> None:
     log.do("login", {"user": "u", "version": version}, {"outcome": outcome})
 
 
 def read(
-    log: Log, outcome: str, values: tuple[int, ...] = (), version: int = 1, user: str = "u"
+    log: HistoryBuilder,
+    outcome: str,
+    values: tuple[int, ...] = (),
+    version: int = 1,
+    user: str = "u",
 ) -> None:
     answer = {"outcome": outcome, "values": list(values)}
     log.do("read", {"user": user, "range": "p/", "version": version}, answer)
 
 
-def write(log: Log, value: int, outcome: str = DONE, kind: str = OK) -> None:
+def write(log: HistoryBuilder, value: int, outcome: str = DONE, kind: str = OK) -> None:
     request = {"user": "u", "range": "p/", "version": 1, "value": value}
     log.do("write", request, {"outcome": outcome} if kind == OK else None, kind=kind)
 
 
-def user() -> Log:
+def user() -> HistoryBuilder:
     """Return a history with a user that has a valid password and no rights."""
-    log = Log()
+    log = HistoryBuilder()
     password(log, 1)
     login(log, 1, DONE)
     return log
@@ -142,7 +146,7 @@ def test_a_good_login_is_not_refused_and_a_deleted_user_has_none() -> None:
 def test_requests_without_a_login_are_refused_and_root_is_always_served() -> None:
     log = user()
     request = {"token": "none", "range": "p/", "value": None}
-    log.do("intrude", request, {"outcome": NOBODY})
+    log.do("intrude", request, {"outcome": NO_LOGIN})
     assert kinds(log) == set()
     log.do("intrude", request, {"outcome": DONE, "values": []})
     read(log, DENIED, user="root")

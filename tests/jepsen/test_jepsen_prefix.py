@@ -6,10 +6,10 @@ from typing import Any
 
 from jepsen.checkers.prefix import check_prefix
 from jepsen.history import FAIL, INFO, NEMESIS, OK, Event
-from tests.kit.jepsen_log import Log
+from tests.kit.jepsen_log import HistoryBuilder
 
 
-class Stores(Log):
+class Stores(HistoryBuilder):
     """Builds a history of sets in two stores, each with its own write positions."""
 
     def add(self, key: str, element: int, order: int, kind: str = OK) -> None:

@@ -12,13 +12,13 @@ import pytest
 from jepsen.checkers.bank import check_bank
 from jepsen.checkers.leases import check_leases
 from jepsen.checkers.set_full import check_sets
-from jepsen.history import FAIL, INFO, OK, pair
-from tests.kit.jepsen_log import Log
-from tests.kit.jepsen_world import Answer, Ask, Weather, simulate
+from jepsen.history import FAIL, INFO, OK, pair_events
+from tests.kit.jepsen_log import HistoryBuilder
+from tests.kit.jepsen_world import FaultRates, SimRequest, SimResult, simulate
 
 
 def sets(*lines: tuple[Any, ...]) -> set[str]:
-    log = Log()
+    log = HistoryBuilder()
     for f, value, *kind in lines:
         log.do(
             f, *((value, value) if f == "add" else (None, value)), key="s", kind=(kind or [OK])[0]
@@ -38,7 +38,7 @@ def test_elements_of_sets_are_kept() -> None:
 
 
 def test_an_element_that_no_read_could_see_is_only_counted() -> None:
-    log = Log()
+    log = HistoryBuilder()
     log.do("read", None, [], key="s")
     log.do("add", 1, 1, key="s")
     result = check_sets(log.operations)
@@ -46,35 +46,35 @@ def test_an_element_that_no_read_could_see_is_only_counted() -> None:
     assert result.stats["never_read"] == 1
 
 
-def set_asks(rng: random.Random, count: int) -> Iterator[Ask]:
+def set_asks(rng: random.Random, count: int) -> Iterator[SimRequest]:
     elements: set[int] = set()
 
-    def add(element: int) -> Answer:
+    def add(element: int) -> SimResult:
         elements.add(element)
         return element, {}
 
     for number in range(count):
         if rng.random() < 0.7:
-            yield Ask("add", number, lambda number=number: add(number), "s")
+            yield SimRequest("add", number, lambda number=number: add(number), "s")
         else:
-            yield Ask("read", None, lambda: (sorted(elements), {}), "s")
+            yield SimRequest("read", None, lambda: (sorted(elements), {}), "s")
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_generated_set_passes_until_a_known_element_is_taken_away(seed: int) -> None:
     rng = random.Random(seed)
-    events = simulate(rng, set_asks(rng, 400), weather=Weather(unknown=0.1))
-    assert check_sets(pair(events)).valid is True
+    events = simulate(rng, set_asks(rng, 400), weather=FaultRates(unknown=0.1))
+    assert check_sets(pair_events(events)).valid is True
     reads = [place for place, e in enumerate(events) if e.type == OK and e.f == "read" and e.value]
     place = rng.choice(reads[len(reads) // 2 :])
     # Every element that an early read saw is known by now.
     element = events[reads[0]].value[0]
     events[place] = replace(events[place], value=[e for e in events[place].value if e != element])
-    assert check_sets(pair(events)).valid is False
+    assert check_sets(pair_events(events)).valid is False
 
 
 def test_money_is_neither_made_nor_lost() -> None:
-    log = Log()
+    log = HistoryBuilder()
     log.do("read", None, {"a": 5, "b": 5})
     log.do("transfer", {"from": "a", "to": "b", "amount": 3}, succeeded=True)
     log.do("read", None, {"a": 2, "b": 8})
@@ -88,23 +88,23 @@ def test_money_is_neither_made_nor_lost() -> None:
     assert check_bank([]).valid == "unknown"
 
 
-def lease(ttl_s: int = 2) -> Log:
-    log = Log()
+def lease(ttl_s: int = 2) -> HistoryBuilder:
+    log = HistoryBuilder()
     log.do("grant", {"id": "1", "ttl_s": ttl_s}, {"id": "1", "ttl_s": ttl_s})
     log.do("put", {"id": "1", "value": "v"}, key="a", revision=2)
     return log
 
 
-def keepalive(log: Log, ttl_s: int = 2, **more: Any) -> None:
+def keepalive(log: HistoryBuilder, ttl_s: int = 2, **more: Any) -> None:
     log.do("keepalive", {"id": "1"}, {"id": "1", "ttl_s": ttl_s}, **more)
 
 
-def observe(log: Log, there: bool, key: str = "a", revision: int | None = None) -> None:
+def observe(log: HistoryBuilder, there: bool, key: str = "a", revision: int | None = None) -> None:
     extra = {} if revision is None else {"revision": revision}
     log.do("observe", None, {"key": key} if there else None, key=key, **extra)
 
 
-def lease_kinds(log: Log, **options: Any) -> set[str]:
+def lease_kinds(log: HistoryBuilder, **options: Any) -> set[str]:
     return check_leases(log.operations, log.events, **options).kinds()
 
 
@@ -155,7 +155,7 @@ def test_a_lease_ends_within_a_bound() -> None:
 
 
 def test_a_fault_or_a_renewal_of_unknown_outcome_gives_the_lease_more_time() -> None:
-    for more in (Log.fault, lambda log: keepalive(log, kind=INFO)):
+    for more in (HistoryBuilder.fault, lambda log: keepalive(log, kind=INFO)):
         log = lease()
         log.now_s = 9.0
         more(log)
@@ -209,6 +209,6 @@ def test_the_keys_of_a_lease_expire_together() -> None:
 
 
 def test_a_granted_ttl_is_not_shorter_than_requested() -> None:
-    log = Log()
+    log = HistoryBuilder()
     log.do("grant", {"id": "1", "ttl_s": 5}, {"id": "1", "ttl_s": 2})
     assert lease_kinds(log) == {"granted for less"}

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from jepsen.checkers.linearizable import check_registers
-from jepsen.history import INFO, NEMESIS, OK, Event, pair
+from jepsen.history import INFO, NEMESIS, OK, Event, pair_events
 from jepsen.report import page, plots
-from jepsen.report.figures import fault_windows, latencies_ms, quantile_of
+from jepsen.report.figures import fault_stats, latencies_ms, quantile_of
 from jepsen.report.page import write_report
-from tests.kit.jepsen_world import Weather, registers, renumber, simulate
+from tests.kit.jepsen_world import FaultRates, registers, renumber, simulate
 from tests.kit.requirements import require_module
 
 SECOND_NS = 1_000_000_000
@@ -21,7 +21,7 @@ SECOND_NS = 1_000_000_000
 
 def run_with_a_violation() -> list[Event]:
     rng = random.Random(3)
-    weather = Weather(unknown=0.1)
+    weather = FaultRates(unknown=0.1)
     events = simulate(rng, registers(rng, 300, keys=3, unique=True), weather=weather)
     events = [replace(event, time_ns=event.time_ns * 100) for event in events]
     place = next(i for i, e in enumerate(events) if i > 300 and e.type == OK and e.f == "read")
@@ -57,7 +57,7 @@ def test_the_page_draws_the_operations_around_a_violation(
 ) -> None:
     monkeypatch.setattr(page, "can_plot", lambda: False)
     events = run_with_a_violation()
-    result = check_registers(pair(events))
+    result = check_registers(pair_events(events))
     assert result.valid is False
     summary = {"workload": "register", "nemesis": "<kill>", "results": [result.to_json()]}
     text = write_report(tmp_path, events, summary).read_text()
@@ -75,7 +75,7 @@ def test_the_page_draws_the_operations_around_a_violation(
 def test_plots_are_png_files(tmp_path: Path) -> None:
     require_module("matplotlib")
     events = run_with_a_violation()
-    plots.write_plots(tmp_path, events, pair(events))
+    plots.write_plots(tmp_path, events, pair_events(events))
     for name in (plots.LATENCY_FILE, plots.AVAILABILITY_FILE):
         assert (tmp_path / name).read_bytes().startswith(b"\x89PNG")
 
@@ -97,13 +97,13 @@ def test_statistics_of_a_fault() -> None:
         nemesis(8, 5.0, "stop"),
         *operation(10, 5.5, 5.75, OK),
     ]
-    (window,) = fault_windows(events, pair(events))
+    (window,) = fault_stats(events, pair_events(events))
     assert window.nemesis == "kill"
     assert window.operations == 2
     assert window.ok_share == 0.5
     assert window.longest_gap_s == 3.0
     assert window.recovery_s == 0.75
-    assert latencies_ms(pair(events))["read"]["p50"] == 500.0
+    assert latencies_ms(pair_events(events))["read"]["p50"] == 500.0
 
 
 def test_quantiles_are_values_that_occurred() -> None:

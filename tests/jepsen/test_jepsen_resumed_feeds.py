@@ -9,7 +9,7 @@ import pytest
 from jepsen.checkers.result import Result
 from jepsen.checkers.resumed_feeds import check_resumed_feeds
 from jepsen.history import FAIL, INFO, OK
-from tests.kit.jepsen_log import Log
+from tests.kit.jepsen_log import HistoryBuilder
 
 # Transaction 1 has a row in each table. Transactions 2 and 3 have one in table a.
 A1, B1, A2, A3 = [1, "a", 0], [1, "b", 1], [2, "a", 0], [3, "a", 0]
@@ -26,7 +26,7 @@ def heartbeat(position: str) -> dict[str, Any]:
 WHOLE = (part("1m", A1), part("2", B1), part("3", A2), part("4", A3), heartbeat("4"))
 
 
-class Feeds(Log):
+class Feeds(HistoryBuilder):
     """Three writes, the last of the type ``third``, and the feeds that a test adds."""
 
     def __init__(self, third: str = OK) -> None:

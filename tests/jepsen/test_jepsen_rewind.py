@@ -10,7 +10,7 @@ import pytest
 
 from jepsen.checkers.result import Result
 from jepsen.checkers.rewind import EPOCH, check_rewinds, from_ranges, to_ranges
-from jepsen.history import FAIL, INFO, INVOKE, NEMESIS, OK, Event, pair
+from jepsen.history import FAIL, INFO, INVOKE, NEMESIS, OK, Event, pair_events
 
 
 class History:
@@ -58,7 +58,7 @@ class History:
         self.do("windows", None, list(windows))
 
     def check(self) -> Result:
-        return check_rewinds(pair(self.events), self.events)
+        return check_rewinds(pair_events(self.events), self.events)
 
 
 def window(timeline: str, from_s: float, until_s: float, **more: Any) -> dict[str, Any]:

@@ -10,21 +10,21 @@ from typing import Any, cast
 import pytest
 
 from dqlite_py.pb import sql_pb2 as sql
-from jepsen.client import EtcdClient, Refused
+from jepsen.client import EtcdClient, RpcFailed
 from jepsen.workloads import sql as requests
 from jepsen.workloads.session import Aborted, Session
-from jepsen.workloads.sql import Database, Run, StatementRefused, statement
+from jepsen.workloads.sql import Run, SharedDatabase, StatementRefused, statement
 
 DONE = sql.ExecuteResponse(version=8)
 CHANGED = sql.ExecuteResponse(error=sql.StatementError(name="SQLITE_BUSY_SNAPSHOT"))
 REFUSED = sql.ExecuteResponse(error=sql.StatementError(name="SQLITE_CONSTRAINT_CHECK"))
-LOST = Refused("UNAVAILABLE", "etcdserver: request timed out")
-NO_LEADER = Refused("UNAVAILABLE", "etcdserver: no leader")
+LOST = RpcFailed("UNAVAILABLE", "etcdserver: request timed out")
+NO_LEADER = RpcFailed("UNAVAILABLE", "etcdserver: no leader")
 OPEN = sql.TransactResponse(open=True)
 COMMITTED = sql.TransactResponse(version=8)
 
 
-class Members:
+class ScriptedCluster:
     """A fake cluster, client and session that returns prescribed responses in order."""
 
     def __init__(self, *answers: Any) -> None:
@@ -37,17 +37,17 @@ class Members:
     def pick_server(self) -> None:
         return None
 
-    def client(self, _node: None) -> Members:
+    def client(self, _node: None) -> ScriptedCluster:
         return self
 
     def call(self, request: Any, _timeout_s: float) -> Any:
         self.asked.append(request)
         return next(self)
 
-    def transact(self, _timeout_s: float) -> Members:
+    def transact(self, _timeout_s: float) -> ScriptedCluster:
         return self
 
-    def __enter__(self) -> Members:
+    def __enter__(self) -> ScriptedCluster:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -71,25 +71,25 @@ def no_answer_is_thrown_away(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "DISCARDED_RESPONSE_SHARE", 0)
 
 
-def execute(members: Members, key: str) -> None:
+def execute(members: ScriptedCluster, key: str) -> None:
     session, client = cast(Session, members), cast(EtcdClient, members)
-    Database("d").execute(session, client, [statement("SELECT 1")], key=key)
+    SharedDatabase("d").execute(session, client, [statement("SELECT 1")], key=key)
 
 
-def transact(members: Members, key: str) -> None:
+def transact(members: ScriptedCluster, key: str) -> None:
     def work(run: Run) -> None:
         run("SELECT 1")
 
     session, client = cast(Session, members), cast(EtcdClient, members)
-    Database("d").transact(session, client, work, key=key)
+    SharedDatabase("d").transact(session, client, work, key=key)
 
 
 def test_only_a_request_with_an_idempotency_key_is_retried_unchanged() -> None:
-    members = Members(LOST, DONE)
+    members = ScriptedCluster(LOST, DONE)
     execute(members, "0:k")
     assert members.asked[0] == members.asked[1]
-    with pytest.raises(Refused, match="timed out"):
-        execute(Members(LOST, DONE), "")
+    with pytest.raises(RpcFailed, match="timed out"):
+        execute(ScriptedCluster(LOST, DONE), "")
 
 
 def test_a_refused_statement_decides_nothing_while_the_first_request_may_be_under_way(
@@ -97,23 +97,23 @@ def test_a_refused_statement_decides_nothing_while_the_first_request_may_be_unde
 ) -> None:
     for answers in ([REFUSED], [LOST, CHANGED]):
         with pytest.raises(StatementRefused):
-            execute(Members(*answers), "0:k")
+            execute(ScriptedCluster(*answers), "0:k")
     monkeypatch.setattr(requests, "RETRY_TIMEOUT_S", 0)
-    with pytest.raises(Refused, match="timed out"):
-        execute(Members(LOST, REFUSED), "0:k")
+    with pytest.raises(RpcFailed, match="timed out"):
+        execute(ScriptedCluster(LOST, REFUSED), "0:k")
 
 
 def test_a_definite_failure_is_not_retried() -> None:
-    with pytest.raises(Refused, match="no leader"):
-        execute(Members(NO_LEADER), "0:k")
+    with pytest.raises(RpcFailed, match="no leader"):
+        execute(ScriptedCluster(NO_LEADER), "0:k")
     for lost_at in range(2):
         with pytest.raises(Aborted, match="before its commit"):
-            transact(Members(*[OPEN] * lost_at, LOST), "")
+            transact(ScriptedCluster(*[OPEN] * lost_at, LOST), "")
 
 
 def test_a_commit_without_a_response_is_looked_up_by_its_key() -> None:
-    transact(Members(OPEN, OPEN, LOST, COMMITTED), "0:k")
+    transact(ScriptedCluster(OPEN, OPEN, LOST, COMMITTED), "0:k")
     with pytest.raises(Aborted, match="key is not known"):
-        transact(Members(OPEN, OPEN, LOST, OPEN), "0:k")
-    with pytest.raises(Refused, match="timed out"):
-        transact(Members(OPEN, OPEN, LOST), "")
+        transact(ScriptedCluster(OPEN, OPEN, LOST, OPEN), "0:k")
+    with pytest.raises(RpcFailed, match="timed out"):
+        transact(ScriptedCluster(OPEN, OPEN, LOST), "")

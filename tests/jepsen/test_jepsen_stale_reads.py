@@ -6,7 +6,7 @@ import pytest
 
 from jepsen.checkers.linearizable import check_registers
 from jepsen.checkers.set_full import check_sets
-from jepsen.history import INFO, INVOKE, OK, Event, pair
+from jepsen.history import INFO, INVOKE, OK, Event, pair_events
 
 
 def history(*lines: tuple[Any, ...]) -> list[Event]:
@@ -44,21 +44,25 @@ def test_a_stale_read_shows_the_register_as_it_was(
     value: int | None, revision: int, mod: int, kinds: set[str]
 ) -> None:
     read = ("stale", None, value, {"revision": revision, "mod_revision": mod})
-    assert check_registers(pair(history(*WRITES, read))).kinds() == kinds
+    assert check_registers(pair_events(history(*WRITES, read))).kinds() == kinds
 
 
 def test_a_stale_read_may_show_an_unknown_write_but_nothing_that_comes_later() -> None:
     read = ("stale", None, 3, {"revision": 5, "mod_revision": 5})
     unknown = ("write", 3, None, {}, INFO)
-    assert check_registers(pair(history(*WRITES, unknown, read))).kinds() == set()
-    assert check_registers(pair(history(*WRITES, read, unknown))).kinds() == {"never written"}
+    assert check_registers(pair_events(history(*WRITES, unknown, read))).kinds() == set()
+    assert check_registers(pair_events(history(*WRITES, read, unknown))).kinds() == {
+        "never written"
+    }
     known = ("write", 3, 3, {"revision": 5})
-    assert check_registers(pair(history(*WRITES, read, known))).kinds() == {"read from the future"}
+    assert check_registers(pair_events(history(*WRITES, read, known))).kinds() == {
+        "read from the future"
+    }
 
 
 def test_stale_reads_are_counted() -> None:
     old = ("stale", None, 1, {"revision": 2, "mod_revision": 2})
-    result = check_registers(pair(history(*WRITES, old)))
+    result = check_registers(pair_events(history(*WRITES, old)))
     assert result.stats["stale_serializable_reads"] == 1
 
 
@@ -67,7 +71,7 @@ def test_a_set_read_must_match_its_revision() -> None:
 
     def kinds(f: str, elements: list[int], revision: int) -> set[str]:
         read = (f, None, elements, {"revision": revision})
-        return check_sets(pair(history(*adds, read))).kinds()
+        return check_sets(pair_events(history(*adds, read))).kinds()
 
     assert kinds("stale", [1], 2) == set()
     assert kinds("stale", [1], 3) == {"wrong at its revision"}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from jepsen.checkers.staleness import check_staleness
-from jepsen.history import INFO, INVOKE, OK, Event, pair
+from jepsen.history import INFO, INVOKE, OK, Event, pair_events
 
 MS = 1_000_000
 
@@ -24,11 +24,13 @@ def append_then_read(
 
 
 def test_a_read_must_contain_writes_older_than_its_bound() -> None:
-    assert check_staleness(pair(append_then_read(501, [1]))).valid is True
-    assert check_staleness(pair(append_then_read(499, []))).valid is True
-    assert check_staleness(pair(append_then_read(501, []))).kinds() == {"too stale"}
+    assert check_staleness(pair_events(append_then_read(501, [1]))).valid is True
+    assert check_staleness(pair_events(append_then_read(499, []))).valid is True
+    assert check_staleness(pair_events(append_then_read(501, []))).kinds() == {"too stale"}
 
 
 def test_unacknowledged_writes_and_unbounded_reads_are_not_checked() -> None:
-    assert check_staleness(pair(append_then_read(501, [], outcome=INFO))).valid is True
-    assert check_staleness(pair(append_then_read(501, [], bound_ms=None))).violation_count == 0
+    assert check_staleness(pair_events(append_then_read(501, [], outcome=INFO))).valid is True
+    assert (
+        check_staleness(pair_events(append_then_read(501, [], bound_ms=None))).violation_count == 0
+    )

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from jepsen.history import FAIL, INFO, OK, HistoryWriter
-from jepsen.summary import NOT_RUN, page, read_outcomes
+from jepsen.summary import NOT_RUN, read_outcomes, summary_page
 
 SECOND_NS = 1_000_000_000
 
@@ -65,7 +65,7 @@ def outcome(folder: Path, workload: str, nemesis: str, verdict: str, **more: Any
 def test_shares_and_recovery_come_from_the_histories(tmp_path: Path) -> None:
     outcome(tmp_path, "kv", "kill-one", "valid")
     outcome(tmp_path, "set", "kill-one", "valid")
-    text = page(read_outcomes(tmp_path))
+    text = summary_page(read_outcomes(tmp_path))
     assert "| `kill-one` | 2 | 12 | 2 | 33.3 % | 66.7 % | 66.7 % | 0.50 | 0.50 | 0.50 |" in text
     assert "**2 cells** of 60 seconds, **12 operations**" in text
     assert "median 2.5, most 2.5" in text
@@ -77,7 +77,7 @@ def test_invalid_and_retried_cells_are_listed(tmp_path: Path) -> None:
     outcome(tmp_path, "kv", "slow", "valid", earlier=[{"verdict": "failed"}])
     before = {"verdict": "unknown", "undecided": ["no time"], "violations": 0}
     outcome(tmp_path, "set", "slow", "valid", checked_before=[before])
-    text = page(read_outcomes(tmp_path))
+    text = summary_page(read_outcomes(tmp_path))
     assert "| `pause` | **unknown** 6 / 3 |" in text
     assert "- kv under pause: unknown" in text
     assert "first failed, run again" in text
@@ -88,7 +88,7 @@ def test_pairs_that_did_not_run_say_why(tmp_path: Path) -> None:
     outcome(tmp_path, "kv", "none", "valid")
     outcomes = read_outcomes(tmp_path)
     assert any(each.get("skipped") == NOT_RUN for each in outcomes)
-    text = page(outcomes)
+    text = summary_page(outcomes)
     assert "`rewind` under `upgrade`: the first release archives no changes" in text
     assert "under `pause`; everything under `pause-leader`" in text
     assert "`membership` under `member`: the nemesis changes the very list" in text

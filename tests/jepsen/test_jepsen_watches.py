@@ -8,41 +8,41 @@ from typing import Any
 import pytest
 
 from jepsen.checkers.watches import check_watches
-from jepsen.history import INFO, INVOKE, OK, Event, pair
-from tests.kit.jepsen_log import Log
-from tests.kit.jepsen_world import SmallStore, Weather, renumber, simulate, whole_store
+from jepsen.history import INFO, INVOKE, OK, Event, pair_events
+from tests.kit.jepsen_log import HistoryBuilder
+from tests.kit.jepsen_world import FaultRates, ReferenceStore, renumber, simulate, whole_store
 
 Response = dict[str, Any]
 
 
-def world(seed: int, count: int = 200, unknown: float = 0.05) -> tuple[list[Event], SmallStore]:
+def world(seed: int, count: int = 200, unknown: float = 0.05) -> tuple[list[Event], ReferenceStore]:
     """Return a history of writes, and the store that produced it."""
     rng = random.Random(seed)
     asks = whole_store(rng, count)
-    events = simulate(rng, asks, weather=Weather(unknown=unknown))
+    events = simulate(rng, asks, weather=FaultRates(unknown=unknown))
     return events, store_behind(seed, count, unknown)
 
 
-def store_behind(seed: int, count: int, unknown: float) -> SmallStore:
+def store_behind(seed: int, count: int, unknown: float) -> ReferenceStore:
     """Repeat the same simulation and return its store."""
     rng = random.Random(seed)
-    made: list[SmallStore] = []
-    original = SmallStore.__init__
+    made: list[ReferenceStore] = []
+    original = ReferenceStore.__init__
 
-    def remember(store: SmallStore) -> None:
+    def remember(store: ReferenceStore) -> None:
         original(store)
         made.append(store)
 
-    SmallStore.__init__ = remember  # type: ignore[method-assign]
+    ReferenceStore.__init__ = remember  # type: ignore[method-assign]
     try:
-        simulate(rng, whole_store(rng, count), weather=Weather(unknown=unknown))
+        simulate(rng, whole_store(rng, count), weather=FaultRates(unknown=unknown))
     finally:
-        SmallStore.__init__ = original  # type: ignore[method-assign]
+        ReferenceStore.__init__ = original  # type: ignore[method-assign]
     return made[0]
 
 
 def responses(
-    store: SmallStore, start: int, end: int, key: str, range_end: str | None
+    store: ReferenceStore, start: int, end: int, key: str, range_end: str | None
 ) -> list[Response]:
     """Return the responses of a correct watch between two revisions, with progress notices."""
     found: list[Response] = [
@@ -82,7 +82,7 @@ def watch(
 
 
 def kinds(events: list[Event]) -> set[str]:
-    return check_watches(pair(events)).kinds()
+    return check_watches(pair_events(events)).kinds()
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -93,7 +93,7 @@ def test_watches_of_a_correct_store_pass(seed: int) -> None:
     events = watch(events, responses(store, middle + 1, store.revision, "k", "l"), middle + 1)
     one = responses(store, 2, store.revision, "k3", None)
     events = watch(events, one, 2, "k3", None, extra={"until": store.revision})
-    result = check_watches(pair(events))
+    result = check_watches(pair_events(events))
     assert result.valid is True, result
     assert result.stats["events"] > 100
     assert result.stats["replayed"]
@@ -244,7 +244,7 @@ def test_watchers_are_compared_with_each_other_if_the_replay_fails() -> None:
 def test_watch_events_identify_a_deletion_of_unknown_outcome() -> None:
     # Only the watch events show which deletion created which revision. In a run of `watch` under
     # `partition-leader`, the checker once took the later deletion for the earlier revision.
-    log = Log()
+    log = HistoryBuilder()
 
     def put(key: str, value: str, revision: int) -> None:
         done = {"succeeded": True, "responses": [{"prev_kv": None}]}
@@ -273,7 +273,7 @@ def test_missing_watch_events_identify_a_write_of_unknown_outcome(
     watched: tuple[str, str],
 ) -> None:
     """Of two possible deletions, the single-key one happened: no other key had an event."""
-    log = Log()
+    log = HistoryBuilder()
 
     def put(key: str, value: str, revision: int) -> dict[str, Any]:
         done = {"succeeded": True, "responses": [{"prev_kv": None}]}

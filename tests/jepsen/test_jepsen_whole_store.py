@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from jepsen.checkers.whole_store import check_store
-from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair
-from tests.kit.jepsen_world import Weather, renumber, simulate, whole_store
+from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
+from tests.kit.jepsen_world import FaultRates, renumber, simulate, whole_store
 
 
 def world(seed: int, count: int = 400, **weather: float) -> list[Event]:
     rng = random.Random(seed)
-    return simulate(rng, whole_store(rng, count), weather=Weather(**weather))
+    return simulate(rng, whole_store(rng, count), weather=FaultRates(**weather))
 
 
 def kv(key: str, value: str, mod: int, *, create: int | None = None, version: int = 1) -> Any:
@@ -50,7 +50,7 @@ class Log:
         self.add(OK, process, op, {"succeeded": True, "responses": [response]}, rev)
 
     def kinds(self) -> set[str]:
-        result = check_store(pair(self.events))
+        result = check_store(pair_events(self.events))
         assert result.undecided is None
         return result.kinds()
 
@@ -150,7 +150,7 @@ def test_a_lost_write_is_found() -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_histories_of_a_correct_store_pass(seed: int) -> None:
-    result = check_store(pair(world(seed, unknown=0.1)), time_limit_s=10)
+    result = check_store(pair_events(world(seed, unknown=0.1)), time_limit_s=10)
     assert result.valid is True, result
     assert result.stats["revisions"] > 50
 
@@ -221,19 +221,19 @@ def refused_though_it_happened(rng: random.Random, events: list[Event]) -> list[
 @pytest.mark.parametrize("seed", range(5))
 def test_every_mutation_is_found(mutation: Mutation, seed: int) -> None:
     events = world(seed, 200, unknown=0.0)
-    assert check_store(pair(events)).valid is True
+    assert check_store(pair_events(events)).valid is True
     spoilt = mutation(random.Random(seed), events)
-    assert check_store(pair(spoilt), time_limit_s=10).valid is False
+    assert check_store(pair_events(spoilt), time_limit_s=10).valid is False
 
 
 @pytest.mark.parametrize("mutation", [older_value, stale_revision, lost_key])
 @pytest.mark.parametrize("seed", range(4))
 def test_mutations_do_not_hide_behind_unknown_writes(mutation: Mutation, seed: int) -> None:
     spoilt = mutation(random.Random(seed), world(seed, 200, unknown=0.1))
-    assert check_store(pair(spoilt), time_limit_s=10).valid is not True
+    assert check_store(pair_events(spoilt), time_limit_s=10).valid is not True
 
 
 def test_five_thousand_operations_take_seconds() -> None:
     began_s = time.process_time()
-    assert check_store(pair(world(3, 5_000, unknown=0.02))).valid is True
+    assert check_store(pair_events(world(3, 5_000, unknown=0.02))).valid is True
     assert time.process_time() - began_s < 15

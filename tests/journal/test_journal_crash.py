@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.log_model import DrivenLog, random_step
+from tests.kit.log_model import ModeledLog, random_step
 
 
-def script(log: DrivenLog) -> None:
+def script(log: ModeledLog) -> None:
     """Exercise appends, new segments, oversized entries, conflicts, votes, compaction, installs."""
     log.append(1, 1, [b"first"])
     log.append(2, 1, [b"x" * 700, bytes(600)])
@@ -38,7 +38,7 @@ def script(log: DrivenLog) -> None:
 
 def changes_of_script() -> int:
     disk = SimulatedDisk(Random(0))
-    log = DrivenLog(disk)
+    log = ModeledLog(disk)
     start = disk.changes
     script(log)
     return disk.changes - start
@@ -51,7 +51,7 @@ CHANGES = changes_of_script()
 def test_a_power_cut_at_every_operation_keeps_what_was_acknowledged(seed: int) -> None:
     for cut in range(CHANGES):
         disk = SimulatedDisk(Random(1000 * seed + cut))
-        log = DrivenLog(disk)
+        log = ModeledLog(disk)
         disk.cut_power_at = disk.changes + cut
         with pytest.raises(PowerCut):
             script(log)
@@ -68,7 +68,7 @@ def test_a_power_cut_while_repairing_after_a_power_cut_loses_nothing() -> None:
     for cut in range(0, CHANGES, 2):
         for second in range(4):
             disk = SimulatedDisk(Random(cut * 10 + second))
-            log = DrivenLog(disk)
+            log = ModeledLog(disk)
             disk.cut_power_at = disk.changes + cut
             with pytest.raises(PowerCut):
                 script(log)
@@ -85,7 +85,7 @@ def test_a_power_cut_while_repairing_after_a_power_cut_loses_nothing() -> None:
 def test_random_operations_with_random_power_cuts_match_the_model(seed: int) -> None:
     random = Random(seed)
     disk = SimulatedDisk(random)
-    log = DrivenLog(disk)
+    log = ModeledLog(disk)
     torn = 0
     for _ in range(12):
         disk.cut_power_at = disk.changes + random.randrange(1, 60)
@@ -103,7 +103,7 @@ def test_the_random_runs_do_reach_torn_batches() -> None:
     torn = 0
     for seed in range(20):
         disk = SimulatedDisk(Random(seed))
-        log = DrivenLog(disk)
+        log = ModeledLog(disk)
         log.append(1, 1, [b"x" * 100])
         disk.cut_power_at = disk.changes + 1  # between the write and its sync
         with pytest.raises(PowerCut):
@@ -118,7 +118,7 @@ def test_the_random_runs_do_reach_torn_batches() -> None:
 def test_remains_of_a_torn_batch_never_mix_with_the_next_one() -> None:
     for seed in range(60):
         disk = SimulatedDisk(Random(seed))
-        log = DrivenLog(disk)
+        log = ModeledLog(disk)
         for length in (3000, 2500):
             disk.cut_power_at = disk.changes + 1
             with pytest.raises(PowerCut):
@@ -134,7 +134,7 @@ def test_a_run_is_a_function_of_its_seed() -> None:
     for _ in range(2):
         random = Random(7)
         disk = SimulatedDisk(random)
-        log = DrivenLog(disk)
+        log = ModeledLog(disk)
         disk.cut_power_at = 100
         try:
             for _ in range(100):

@@ -135,10 +135,10 @@ def test_bytes_after_a_torn_batch_are_refused(disk: SimulatedDisk) -> None:
     image, start, end = batch_of(2000)
     torn = bytearray(image)
     torn[2 * SECTOR_BYTES : 3 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
-    judge(bytes(torn), start)
+    check_tail(bytes(torn), start)
     torn[end + 700] = 1
     with pytest.raises(CorruptFile, match="unexpected bytes"):
-        judge(bytes(torn), start)
+        check_tail(bytes(torn), start)
 
 
 def write_segment(
@@ -180,7 +180,7 @@ def batch_of(length: int) -> tuple[bytes, int, int]:
     return image.ljust(8192, b"\0"), start, start + len(data)
 
 
-def judge(image: bytes, start: int) -> None:
+def check_tail(image: bytes, start: int) -> None:
     require_torn_tail("segment", image, checksum_seed(9), start, len(image.rstrip(b"\0")))
 
 
@@ -191,7 +191,7 @@ def test_a_batch_that_lost_any_of_its_sectors_is_torn(length: int) -> None:
         torn = bytearray(image)
         torn[lost * SECTOR_BYTES : (lost + 1) * SECTOR_BYTES] = bytes(SECTOR_BYTES)
         if any(torn):
-            judge(bytes(torn), start)
+            check_tail(bytes(torn), start)
 
 
 @pytest.mark.parametrize("length", [0, 300, 2000])
@@ -202,7 +202,7 @@ def test_no_single_damaged_byte_makes_a_complete_batch_look_torn(length: int) ->
         for value in {0, image[offset] ^ 1, 255 - image[offset]} - {image[offset]}:
             damaged = image[:offset] + bytes([value]) + image[offset + 1 :]
             with pytest.raises(CorruptFile) as caught:
-                judge(damaged, start)
+                check_tail(damaged, start)
             header += isinstance(caught.value, DamagedTail)
     assert header >= 24  # without its header, it is unknown whether the batch was complete
 

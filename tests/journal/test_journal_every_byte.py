@@ -11,16 +11,16 @@ import pytest
 from dqlite_py.errors import CorruptFile, Fatal
 from dqlite_py.journal import RaftStorage, manifest
 from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.log_model import DIRECTORY, LOG, SMALL, DrivenLog, Expected, payload, read_all
+from tests.kit.log_model import DIRECTORY, LOG, SMALL, ExpectedLog, ModeledLog, payload, read_all
 
 MASKS = (0x01, 0x80, 0xFF)
 EVERYTHING = pytest.param(1, marks=pytest.mark.long, id="every-byte")
 SAMPLED = pytest.param(29, id="sampled")
 
 
-def scene() -> DrivenLog:
+def scene() -> ModeledLog:
     """Return a log with votes, a replaced suffix, segments, a compaction and long zero runs."""
-    log = DrivenLog(SimulatedDisk(Random(1)))
+    log = ModeledLog(SimulatedDisk(Random(1)))
     random = Random(2)
     log.vote(1, 1)
     for index in range(1, 9):
@@ -37,9 +37,9 @@ def scene() -> DrivenLog:
     return log
 
 
-def after_install() -> DrivenLog:
+def after_install() -> ModeledLog:
     """Return a log that was restarted after a received snapshot, without its earlier segments."""
-    log = DrivenLog(SimulatedDisk(Random(3)))
+    log = ModeledLog(SimulatedDisk(Random(3)))
     log.append(1, 1, [b"old" * 50, b"older" * 60])
     log.install(40, 2)
     log.append(41, 2, [b"new" * 100, bytes(300)])
@@ -51,19 +51,19 @@ def after_install() -> DrivenLog:
 SCENES = {"grown": scene, "installed": after_install}
 
 
-def content(disk: SimulatedDisk) -> Expected:
+def content(disk: SimulatedDisk) -> ExpectedLog:
     """Recover the log on ``disk`` and return its content. Raises the errors of a server's start."""
     found = manifest.load(disk, DIRECTORY)
     if found is None:
         raise CorruptFile(path=f"{DIRECTORY}/manifest", detail="missing")
     storage = RaftStorage.open(disk, LOG, found, SMALL, create=False)
     state = storage.initial_state()[0]
-    return Expected(
-        found, read_all(storage), state.term, state.vote, state.commit, commit_least=state.commit
+    return ExpectedLog(
+        found, read_all(storage), state.term, state.vote, state.commit, durable_commit=state.commit
     )
 
 
-def try_start(disk: SimulatedDisk, path: str) -> Expected | None:
+def try_start(disk: SimulatedDisk, path: str) -> ExpectedLog | None:
     """Return the recovered content, or None if the start is refused.
 
     A refusal must name the file and change nothing.
@@ -164,7 +164,7 @@ def test_a_zeroed_sector_loses_data_only_if_it_is_the_last_one() -> None:
     assert lost == 1
 
 
-def torn(seed: int) -> tuple[SimulatedDisk, Expected, Expected]:
+def torn(seed: int) -> tuple[SimulatedDisk, ExpectedLog, ExpectedLog]:
     """Return a disk whose last batch a power cut tore, and the log without and with the batch."""
     random = Random(seed)
     log = scene()
@@ -205,7 +205,7 @@ def test_a_flipped_byte_next_to_a_torn_batch_loses_nothing_acknowledged(
                 assert found.entries in (before.entries, after.entries), (path, offset, mask)
                 assert (found.term, found.vote) == (3, 2)
                 assert found.manifest == before.manifest
-                assert found.commit >= before.commit_least
+                assert found.commit >= before.durable_commit
     assert refused
 
 
@@ -214,4 +214,4 @@ def test_the_model_matches_the_written_log() -> None:
         log = build()
         expected = log.before
         found = content(log.disk)
-        assert found == replace(expected, commit_least=found.commit)
+        assert found == replace(expected, durable_commit=found.commit)

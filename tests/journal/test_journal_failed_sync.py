@@ -20,19 +20,19 @@ from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.datadir import DataDir, MemberIdentity
 from tests.journal.test_journal_crash import CHANGES, script
 from tests.kit.disk import PowerCut, SimulatedDisk, failing_sync
-from tests.kit.log_model import DIRECTORY, DrivenLog, random_step
-from tests.kit.sim_scenes import NothingSurvives
+from tests.kit.log_model import DIRECTORY, ModeledLog, random_step
+from tests.kit.sim_scenes import LoseAllUnsynced
 
 SUMS = "/db/one.sums"
 
 
-def restart(log: DrivenLog) -> None:
+def restart(log: ModeledLog) -> None:
     """Open the data directory and the log as a server does, and compare with the model."""
     DataDir.open(log.disk, DIRECTORY).close()
     log.reopen()
 
 
-def append_and_lose_power(log: DrivenLog) -> None:
+def append_and_lose_power(log: ModeledLog) -> None:
     model = log.before
     log.append(model.last + 1, model.term + 1, [b"acknowledged"])
     log.disk.crash()
@@ -41,7 +41,7 @@ def append_and_lose_power(log: DrivenLog) -> None:
 
 def test_the_simulated_disk_drops_the_pages_of_a_failed_sync() -> None:
     for lose in (SimulatedDisk.evict, SimulatedDisk.crash):
-        disk = SimulatedDisk(NothingSurvives())
+        disk = SimulatedDisk(LoseAllUnsynced())
         file = disk.open("/file", create=True)
         disk.sync_dir("")
         file.pwrite(b"x" * 1024, 0)
@@ -60,7 +60,7 @@ def test_the_simulated_disk_drops_the_pages_of_a_failed_sync() -> None:
 def test_writes_after_a_failure_of_any_sync_survive_a_power_cut(seed: int) -> None:
     for skipped in range(CHANGES):
         disk = SimulatedDisk(Random(1000 * seed + skipped))
-        log = DrivenLog(disk)
+        log = ModeledLog(disk)
         disk.fault = failing_sync(skipped=skipped, directories=True)
         try:
             script(log)
@@ -78,7 +78,7 @@ def test_data_left_by_a_killed_process_survives_a_power_cut_in_the_next_start(se
     for cut in range(CHANGES):
         random = Random(1000 * seed + cut)
         disk = SimulatedDisk(random)
-        log = DrivenLog(disk)
+        log = ModeledLog(disk)
         disk.cut_power_at = disk.changes + cut
         with pytest.raises(PowerCut):
             script(log)
@@ -94,7 +94,7 @@ def test_data_left_by_a_killed_process_survives_a_power_cut_in_the_next_start(se
 def test_an_installation_survives_a_kill_and_a_power_cut_at_any_two_operations(seed: int) -> None:
     for first, second in product(range(14), range(16)):
         disk = SimulatedDisk(Random(f"{seed}/{first}/{second}"))
-        log = DrivenLog(disk)
+        log = ModeledLog(disk)
         log.append(1, 1, [b"first"])
         disk.cut_power_at = disk.changes + first
         with suppress(PowerCut):
@@ -111,7 +111,7 @@ def test_a_torn_tail_that_was_erased_only_in_the_page_cache_does_not_return() ->
     torn = 0
     for seed in range(30):
         disk = SimulatedDisk(Random(seed))
-        log = DrivenLog(disk)
+        log = ModeledLog(disk)
         disk.cut_power_at = disk.changes + 1  # between the write and its sync
         with pytest.raises(PowerCut):
             log.append(1, 1, [b"x" * 3000])
@@ -131,7 +131,7 @@ def run_with_faults(seed: int) -> None:
     """Interrupt random operations and starts by failed syncs, kills and power cuts."""
     random = Random(seed)
     disk = SimulatedDisk(random)
-    log = DrivenLog(disk)
+    log = ModeledLog(disk)
     for _ in range(20):
         if random.random() < 0.6:
             disk.fault = failing_sync(skipped=random.choice((0, 1, 4, 9)), directories=True)
@@ -163,7 +163,7 @@ def test_the_log_matches_the_model_under_many_failed_syncs_and_kills() -> None:
 
 @pytest.mark.parametrize("failed_file", [0, 1])
 def test_checksums_stored_after_a_failed_sync_survive_in_both_files(failed_file: int) -> None:
-    disk = SimulatedDisk(NothingSurvives())
+    disk = SimulatedDisk(LoseAllUnsynced())
     disk.mkdir("/db")
     old, new = BaseIndex(1, 1), BaseIndex(3, 3)
     sums_file, sums = ChecksumFile(disk, SUMS), array("I", range(1, 1001))
@@ -215,7 +215,7 @@ def test_the_copy_of_the_checksums_replaces_a_missing_file() -> None:
 def test_a_state_file_read_at_startup_survives_a_power_cut(
     store: Callable[[DataDir], None], skipped: int
 ) -> None:
-    disk = SimulatedDisk(NothingSurvives())
+    disk = SimulatedDisk(LoseAllUnsynced())
 
     def start() -> tuple[object, ...]:
         directory = DataDir.open(disk, DIRECTORY)

@@ -13,7 +13,7 @@ from dqlite_py.journal import AppendBatch, RaftStorage, manifest
 from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.raft import Entry, EntryKind, HardState
 from tests.kit.disk import PowerCut, SimulatedDisk, no_space
-from tests.kit.log_model import DIRECTORY, LOG, START, DrivenLog, random_step, read_all
+from tests.kit.log_model import DIRECTORY, LOG, START, ModeledLog, random_step, read_all
 
 _READING = ("pread", "read", "exists", "listdir", "size")
 _BALLAST_BYTES = 64 << 10
@@ -45,7 +45,7 @@ def _prepare(storage: RaftStorage) -> None:
 def test_a_write_that_lacks_space_has_no_effect(seed: int) -> None:
     """Other writes follow the failed one, and a power cut may come at any point of them."""
     random, disk = Random(seed), SimulatedDisk(Random(seed))
-    log = DrivenLog(disk)
+    log = ModeledLog(disk)
 
     def fault(operation: str, path: str) -> OSError | None:
         is_hit = "/raft" in path and operation not in _READING and random.random() < 0.4
@@ -72,7 +72,7 @@ def test_a_write_that_lacks_space_has_no_effect(seed: int) -> None:
         assert read_all(log.storage) == log.before.entries
 
 
-def _cut_power_in_cleanup(log: DrivenLog, random: Random) -> None:
+def _cut_power_in_cleanup(log: ModeledLog, random: Random) -> None:
     """Cut the power during the cleanup. The failed batch must then be complete or absent."""
     log.disk.cut_power_at = log.disk.changes + random.randrange(2)
     with pytest.raises(PowerCut):
@@ -82,7 +82,7 @@ def _cut_power_in_cleanup(log: DrivenLog, random: Random) -> None:
 
 
 def test_the_commit_index_of_a_failed_write_is_not_stored_without_its_entries() -> None:
-    log = DrivenLog(_disk())
+    log = ModeledLog(_disk())
     log.append(1, 1, [b"first"])
     _fill_greedily(log.disk)
     large = Entry(1, 2, EntryKind.NORMAL, Random(1).randbytes(9000))
@@ -92,7 +92,7 @@ def test_the_commit_index_of_a_failed_write_is_not_stored_without_its_entries() 
 
 
 def test_an_io_error_while_a_failed_write_is_erased_stops_the_log() -> None:
-    log = DrivenLog(_disk())
+    log = ModeledLog(_disk())
     for code in (errno.ENOSPC, errno.EIO):
         error = OSError(code, "simulated")
         log.disk.fault = lambda operation, _, e=error: e if operation == "fdatasync" else None
@@ -104,7 +104,7 @@ def test_an_io_error_while_a_failed_write_is_erased_stops_the_log() -> None:
 
 
 def test_the_log_continues_in_its_own_blocks_while_another_program_takes_all_space() -> None:
-    log = DrivenLog(_disk())
+    log = ModeledLog(_disk())
     _prepare(log.storage)
     _fill_greedily(log.disk)
     for index in range(1, 200):  # many times the size of all its files
@@ -116,7 +116,7 @@ def test_the_log_continues_in_its_own_blocks_while_another_program_takes_all_spa
 
 
 def test_the_spare_segment_survives_restarts_on_a_full_disk() -> None:
-    log = DrivenLog(_disk())
+    log = ModeledLog(_disk())
     _prepare(log.storage)
     _fill_greedily(log.disk)
     for _ in range(3):

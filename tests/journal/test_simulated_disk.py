@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from tests.kit.disk import SECTOR_BYTES, SimulatedDisk
-from tests.kit.sim_scenes import NothingSurvives
+from tests.kit.sim_scenes import LoseAllUnsynced
 
 CONTENT = b"abcdefgh" * (3 * SECTOR_BYTES // 8)
 PATH = "/d/file"
@@ -55,7 +55,7 @@ def test_a_file_removed_before_any_sync_may_reappear_with_any_content() -> None:
 @pytest.mark.parametrize("removed", [False, True])
 @pytest.mark.parametrize("named", [False, True])
 def test_the_worst_power_cut_keeps_synced_data(removed: bool, named: bool) -> None:
-    disk = disk_with(NothingSurvives())
+    disk = disk_with(LoseAllUnsynced())
     write(disk, sync=True)
     if named:
         disk.sync_dir("/d")
@@ -67,7 +67,7 @@ def test_the_worst_power_cut_keeps_synced_data(removed: bool, named: bool) -> No
 
 
 def test_the_worst_power_cut_loses_unsynced_bytes_even_if_the_name_is_durable() -> None:
-    disk = disk_with(NothingSurvives())
+    disk = disk_with(LoseAllUnsynced())
     write(disk, sync=False)
     disk.sync_dir("/d")
     disk.unlink(PATH)

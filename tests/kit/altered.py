@@ -18,7 +18,7 @@ from dqlite_py.system.disk import OsDisk
 from dqlite_py.watch.hub import WatchHub
 
 WATCHERS_BYTES = 4000  # four watchers
-GIVEN_UP_AFTER_S = 5.0
+JOIN_ABANDONED_AFTER_S = 5.0
 
 
 def altered(alteration: str, command: Sequence[str]) -> list[str]:
@@ -48,7 +48,7 @@ def _give_up_joins_soon() -> None:
     begin: Any = LearnerPromoter.__init__
 
     def impatient(self: LearnerPromoter, *arguments: Any, **more: Any) -> None:
-        begin(self, *arguments, abandoned_after_s=GIVEN_UP_AFTER_S, **more)
+        begin(self, *arguments, abandoned_after_s=JOIN_ABANDONED_AFTER_S, **more)
 
     LearnerPromoter.__init__ = impatient  # type: ignore[method-assign]
 

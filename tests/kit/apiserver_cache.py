@@ -14,36 +14,41 @@ import grpc
 import grpc.aio
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.apiserver_store import COMPACTED, Store
+from tests.kit.apiserver_store import COMPACTED, ResourceStore
 from tests.kit.etcd_client import prefix_end
 
 PAGE = 7
 RETRY_S = 0.05
 PRESENT_S = 1.0
-ASK_PROGRESS_S = 0.1
+PROGRESS_REQUEST_INTERVAL_S = 0.1
 FRESH_WAIT_S = 3.0  # then kube-apiserver responds that the resource version is too large
 COMPACT_KEY = b"compact_rev_key"
 # The exceptions of an ended stream. The last one is also raised if its call was cancelled.
-ENDED = (grpc.aio.AioRpcError, asyncio.InvalidStateError, asyncio.CancelledError)
+STREAM_END_ERRORS = (grpc.aio.AioRpcError, asyncio.InvalidStateError, asyncio.CancelledError)
 
 
-class Wrong(AssertionError):
+class WatchViolation(AssertionError):
     """The cache received a response that violates the guarantees of a watch."""
 
 
-class Expired(Exception):
+class HistoryCompacted(Exception):
     """The history that the cache needs has been compacted, so it must list again."""
 
 
-class TooLate(Exception):
+class CacheNotFresh(Exception):
     """The cache did not reach the required revision in time."""
 
 
-class Cache:
+class WatchCache:
     """The objects under one prefix, built from a list and a sequence of watch streams."""
 
     def __init__(
-        self, store: Store, prefix: bytes, *, watches_compaction: bool, absent_s: float = 0.0
+        self,
+        store: ResourceStore,
+        prefix: bytes,
+        *,
+        watches_compaction: bool,
+        absent_s: float = 0.0,
     ) -> None:
         """With ``absent_s``, the cache periodically closes its stream for that long."""
         self.store = store
@@ -72,7 +77,7 @@ class Cache:
             try:
                 while True:
                     await self._stand()
-            except Expired:
+            except HistoryCompacted:
                 self.revision = 0
 
     # --- the stream ----------------------------------------------------------------------------
@@ -99,8 +104,8 @@ class Cache:
                 await self._create(COMPACT_KEY, b"", self.revision, full=False)
             while (response := await call.read()) is not grpc.aio.EOF:
                 await self._take(response, own)
-        except ENDED:
-            leave_if_cancelled()
+        except STREAM_END_ERRORS:
+            raise_if_cancelled()
         finally:
             self._call = None
             call.cancel()
@@ -122,16 +127,16 @@ class Cache:
         if response is grpc.aio.EOF:
             raise asyncio.InvalidStateError
         if not response.created or response.events or not response.header.revision:
-            raise Wrong(f"first on the stream: {response}")
+            raise WatchViolation(f"first on the stream: {response}")
         if response.canceled:
-            raise Wrong(f"refused: {response.cancel_reason}")
+            raise WatchViolation(f"refused: {response.cancel_reason}")
         return int(response.watch_id)
 
     async def _take(self, response: Any, own: int) -> None:
         if response.canceled and response.watch_id == own:
             if not response.compact_revision > self.revision + 1:
-                raise Wrong(f"cancelled at {self.revision}: {response}")
-            raise Expired
+                raise WatchViolation(f"cancelled at {self.revision}: {response}")
+            raise HistoryCompacted
         if response.created or response.canceled:
             return  # of the watch for compactions
         if response.watch_id not in {own, -1}:
@@ -146,7 +151,7 @@ class Cache:
     async def _progress(self, response: Any) -> None:
         revision = response.header.revision
         if revision < self.revision:
-            raise Wrong(f"progress goes back from {self.revision}: {response}")
+            raise WatchViolation(f"progress goes back from {self.revision}: {response}")
         self.promised += response.watch_id == -1
         self.notified += response.watch_id != -1
         await self._reached(revision)
@@ -159,11 +164,11 @@ class Cache:
     # --- events --------------------------------------------------------------------------------
     def _apply(self, events: Any) -> None:
         if events[0].kv.mod_revision <= self.revision:
-            raise Wrong(f"at {self.revision}, after an event or progress: {events[0]}")
+            raise WatchViolation(f"at {self.revision}, after an event or progress: {events[0]}")
         last = 0
         for event in events:
             if event.kv.mod_revision < last:
-                raise Wrong(f"out of order after {last}: {event}")
+                raise WatchViolation(f"out of order after {last}: {event}")
             last = event.kv.mod_revision
             self._apply_one(event)
         self.events += len(events)
@@ -174,18 +179,20 @@ class Cache:
         is_create = not event.type and pair.create_revision == pair.mod_revision
         if is_create:
             if held is not None or event.HasField("prev_kv"):
-                raise Wrong(f"created, but there was {held}: {event}")
+                raise WatchViolation(f"created, but there was {held}: {event}")
         elif not event.HasField("prev_kv"):
-            raise Wrong(f"PrevKv=nil at {self.revision}: {event}")
+            raise WatchViolation(f"PrevKv=nil at {self.revision}: {event}")
         elif event.prev_kv != held:
-            raise Wrong(f"an event was missed: {held} is here, {event.prev_kv} was replaced")
+            raise WatchViolation(
+                f"an event was missed: {held} is here, {event.prev_kv} was replaced"
+            )
         if event.type:
             if pair.value or pair.create_revision or pair.version or pair.lease:
-                raise Wrong(f"a deletion with more than a key: {event}")
+                raise WatchViolation(f"a deletion with more than a key: {event}")
             del self.objects[pair.key]
             return
-        if held is not None and count_of(pair) != count_of(held) + 1:
-            raise Wrong(f"an update was lost: {held} became {pair}")
+        if held is not None and update_count(pair) != update_count(held) + 1:
+            raise WatchViolation(f"an update was lost: {held} became {pair}")
         self.objects[pair.key] = pair
 
     # --- consistent reads ----------------------------------------------------------------------
@@ -201,18 +208,18 @@ class Cache:
                     await self._ask_progress()
                     await self._wait(wanted)
         except TimeoutError:
-            raise TooLate(f"at {self.revision}, wanted {wanted}") from None
+            raise CacheNotFresh(f"at {self.revision}, wanted {wanted}") from None
         return self.revision, dict(self.objects)
 
     async def _ask_progress(self) -> None:
         try:
             await self._send(progress_request=rpc.WatchProgressRequest())
-        except ENDED:
-            leave_if_cancelled()  # otherwise the stream has ended, and its reader will notice
+        except STREAM_END_ERRORS:
+            raise_if_cancelled()  # otherwise the stream has ended, and its reader will notice
 
     async def _wait(self, wanted: int) -> None:
         try:
-            async with asyncio.timeout(ASK_PROGRESS_S), self._moved:
+            async with asyncio.timeout(PROGRESS_REQUEST_INTERVAL_S), self._moved:
                 await self._moved.wait_for(lambda: self.revision >= wanted)
         except TimeoutError:
             return
@@ -226,17 +233,17 @@ class Cache:
             assert error.details() == COMPACTED, error.details()
             return False
         if {pair.key: pair for pair in pairs} != objects:
-            raise Wrong(f"{self.prefix!r} differs from the store at {revision}")
+            raise WatchViolation(f"{self.prefix!r} differs from the store at {revision}")
         return True
 
 
-def leave_if_cancelled() -> None:
+def raise_if_cancelled() -> None:
     """Raise CancelledError if the current task was cancelled, and not only a gRPC call."""
     task = asyncio.current_task()
     if task is not None and task.cancelling():
         raise asyncio.CancelledError
 
 
-def count_of(pair: Any) -> int:
+def update_count(pair: Any) -> int:
     """Return the update counter stored in an object's value."""
     return int(json.loads(pair.value)["n"])

@@ -10,8 +10,14 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from tests.kit.apiserver_cache import COMPACT_KEY, Cache, TooLate, Wrong, count_of
-from tests.kit.apiserver_store import Store
+from tests.kit.apiserver_cache import (
+    COMPACT_KEY,
+    CacheNotFresh,
+    WatchCache,
+    WatchViolation,
+    update_count,
+)
+from tests.kit.apiserver_store import ResourceStore
 
 ATTEMPTS = 5
 NAMES = 15  # objects per resource
@@ -27,7 +33,7 @@ def value_of(count: int, rng: random.Random) -> bytes:
 class Controller:
     """Creates, updates and deletes objects based on a cache that may be stale."""
 
-    def __init__(self, caches: list[Cache], stores: list[Store], seed: str) -> None:
+    def __init__(self, caches: list[WatchCache], stores: list[ResourceStore], seed: str) -> None:
         self._rng = random.Random(seed)
         self._caches = caches
         self._stores = stores
@@ -51,7 +57,7 @@ class Controller:
                 }, error
                 self.unknown += 1
 
-    async def _act(self, cache: Cache, store: Store) -> None:
+    async def _act(self, cache: WatchCache, store: ResourceStore) -> None:
         rng = self._rng
         key = cache.prefix + b"default/%02d" % rng.randrange(NAMES)
         held = cache.objects.get(key)
@@ -62,39 +68,39 @@ class Controller:
         else:
             await self._update(store, held)
 
-    async def _create(self, store: Store, key: bytes) -> None:
+    async def _create(self, store: ResourceStore, key: bytes) -> None:
         rng = self._rng
         lease = 0
         if rng.random() < 0.1:
             self._lease = self._lease or await store.grant(EVENT_TTL_S)
             lease = self._lease
         value = value_of(0, rng)
-        answer = await store.create(key, value, lease)
-        if answer.succeeded:
-            self._note(answer, key, None if lease else value)
-        self.conflicts += not answer.succeeded
+        response = await store.create(key, value, lease)
+        if response.succeeded:
+            self._note(response, key, None if lease else value)
+        self.conflicts += not response.succeeded
 
-    async def _update(self, store: Store, held: Any) -> None:
+    async def _update(self, store: ResourceStore, held: Any) -> None:
         for _ in range(ATTEMPTS):
-            value = value_of(count_of(held) + 1, self._rng)
-            answer = await store.update(held.key, held.mod_revision, value)
-            if answer.succeeded:
-                self._note(answer, held.key, value)
+            value = value_of(update_count(held) + 1, self._rng)
+            response = await store.update(held.key, held.mod_revision, value)
+            if response.succeeded:
+                self._note(response, held.key, value)
                 return
             self.conflicts += 1
-            pairs = answer.responses[0].response_range.kvs
+            pairs = response.responses[0].response_range.kvs
             if not pairs:
                 return
             held = pairs[0]
 
-    async def _delete(self, store: Store, held: Any) -> None:
-        answer = await store.delete(held.key, held.mod_revision)
-        if answer.succeeded:
-            self._note(answer, held.key, None)
-        self.conflicts += not answer.succeeded
+    async def _delete(self, store: ResourceStore, held: Any) -> None:
+        response = await store.delete(held.key, held.mod_revision)
+        if response.succeeded:
+            self._note(response, held.key, None)
+        self.conflicts += not response.succeeded
 
-    def _note(self, answer: Any, key: bytes, value: bytes | None) -> None:
-        revision = answer.header.revision
+    def _note(self, response: Any, key: bytes, value: bytes | None) -> None:
+        revision = response.header.revision
         self.done += 1
         if revision > self.acknowledged.get(key, (0, None))[0]:
             self.acknowledged[key] = (revision, value)
@@ -106,7 +112,7 @@ class Compactor:
     The one that updates the compaction key compacts to its old value.
     """
 
-    def __init__(self, store: Store, interval_s: float, seed: str) -> None:
+    def __init__(self, store: ResourceStore, interval_s: float, seed: str) -> None:
         self._rng = random.Random(seed)
         self._store = store
         self._interval_s = interval_s
@@ -128,10 +134,10 @@ class Compactor:
                 }, error
 
     async def _turn(self) -> None:
-        answer = await self._store.turn_of_compaction(COMPACT_KEY, self._version, self._revision)
-        revision, self._revision = self._revision, answer.header.revision
-        if not answer.succeeded:
-            self._version = answer.responses[0].response_range.kvs[0].version
+        response = await self._store.claim_compaction(COMPACT_KEY, self._version, self._revision)
+        revision, self._revision = self._revision, response.header.revision
+        if not response.succeeded:
+            self._version = response.responses[0].response_range.kvs[0].version
             return
         self._version += 1
         self.won.append(self._version)
@@ -143,7 +149,7 @@ class Compactor:
 class Reader:
     """Makes consistent lists from the caches, and compares them with the store."""
 
-    def __init__(self, caches: list[Cache], seed: str) -> None:
+    def __init__(self, caches: list[WatchCache], seed: str) -> None:
         self._rng = random.Random(seed)
         self._caches = caches
         self.checked = self.late = 0
@@ -153,11 +159,11 @@ class Reader:
             await asyncio.sleep(self._rng.uniform(0.0, 0.1))
             try:
                 self.checked += await self._rng.choice(self._caches).check()
-            except TooLate:
+            except CacheNotFresh:
                 self.late += 1  # acceptable during an election, unlike a wrong result
 
 
-def newest(controllers: list[Controller]) -> dict[bytes, tuple[int, bytes | None]]:
+def latest_acknowledged(controllers: list[Controller]) -> dict[bytes, tuple[int, bytes | None]]:
     """Return the last acknowledged revision of each key, and the value unless it is deleted."""
     found: dict[bytes, tuple[int, bytes | None]] = {}
     for controller in controllers:
@@ -167,13 +173,13 @@ def newest(controllers: list[Controller]) -> dict[bytes, tuple[int, bytes | None
     return found
 
 
-def assert_acknowledged(cache: Cache, told: dict[bytes, tuple[int, bytes | None]]) -> None:
+def assert_acknowledged(cache: WatchCache, told: dict[bytes, tuple[int, bytes | None]]) -> None:
     """Assert that the cache is not older than any acknowledged write of its keys."""
     for key, (revision, value) in told.items():
         if not key.startswith(cache.prefix):
             continue
         held = cache.objects.get(key)
         if held is not None and held.mod_revision < revision:
-            raise Wrong(f"{key!r} is older than acknowledged at {revision}: {held}")
+            raise WatchViolation(f"{key!r} is older than acknowledged at {revision}: {held}")
         if held is not None and held.mod_revision == revision and value is not None:
             assert held.value == value

@@ -24,7 +24,7 @@ NEEDS_LEADER = (("hasleader", "true"),)
 Compare, Op = rpc.Compare, rpc.RequestOp
 
 
-class Connection:
+class FailoverConnection:
     """One connection to one member at a time; ``move`` goes to the next member."""
 
     def __init__(self, endpoints: Sequence[str], number: int) -> None:
@@ -74,10 +74,10 @@ class Connection:
         return stub(metadata=NEEDS_LEADER)
 
 
-class Store:
+class ResourceStore:
     """The etcd client of one Kubernetes resource type."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: FailoverConnection) -> None:
         self.connection = connection
 
     async def range(self, key: bytes, range_end: bytes = b"", **fields: Any) -> Any:
@@ -93,24 +93,24 @@ class Store:
 
     async def current_revision(self, prefix: bytes) -> int:
         """Return the revision that a consistent list has to reach."""
-        answer = await self.range(prefix.rstrip(b"/"), limit=1)
-        assert answer.header.revision > 0
-        return int(answer.header.revision)
+        response = await self.range(prefix.rstrip(b"/"), limit=1)
+        assert response.header.revision > 0
+        return int(response.header.revision)
 
     async def list(self, prefix: bytes, page: int, revision: int = 0) -> tuple[list[Any], int]:
         """Return the pairs under ``prefix``, read in pages at one revision, and that revision."""
         key, end = prefix, prefix_end(prefix)
         found: list[Any] = []
         while True:
-            answer = await self.range(key, end, limit=page, revision=revision)
-            revision = revision or answer.header.revision
-            assert answer.header.revision >= revision
-            assert answer.more == (answer.count > len(answer.kvs)), "more contradicts count"
-            keys = [pair.key for pair in answer.kvs]
+            response = await self.range(key, end, limit=page, revision=revision)
+            revision = revision or response.header.revision
+            assert response.header.revision >= revision
+            assert response.more == (response.count > len(response.kvs)), "more contradicts count"
+            keys = [pair.key for pair in response.kvs]
             assert keys == sorted(keys)
             assert not keys or (keys[0] >= key and keys[-1] < end)
-            found += answer.kvs
-            if not answer.more:
+            found += response.kvs
+            if not response.more:
                 return found, revision
             assert keys, "no results were found, but there were more values remaining"
             key = keys[-1] + b"\0"
@@ -135,7 +135,7 @@ class Store:
         request = rpc.TxnRequest(compare=[compare], success=[then], failure=otherwise)
         return await self.connection.call("KV", "Txn", request, rpc.TxnResponse)
 
-    async def turn_of_compaction(self, key: bytes, version: int, revision: int) -> Any:
+    async def claim_compaction(self, key: bytes, version: int, revision: int) -> Any:
         """Store ``revision`` in the compaction key if it has ``version``; otherwise get the key."""
         compare = Compare(key=key, target=Compare.VERSION, result=Compare.EQUAL, version=version)
         put = Op(request_put=rpc.PutRequest(key=key, value=b"%d" % revision))
@@ -149,8 +149,10 @@ class Store:
     async def grant(self, ttl_s: int) -> int:
         """Return the id of a new lease."""
         request = rpc.LeaseGrantRequest(TTL=ttl_s)
-        answer = await self.connection.call("Lease", "LeaseGrant", request, rpc.LeaseGrantResponse)
-        return int(answer.ID)
+        response = await self.connection.call(
+            "Lease", "LeaseGrant", request, rpc.LeaseGrantResponse
+        )
+        return int(response.ID)
 
 
 def _get(key: bytes) -> Any:

@@ -26,18 +26,18 @@ def assert_identical_files(cluster: Cluster) -> None:
     """
 
     def settled() -> list[Any]:
-        answers = [check(member.client, checkpoint=True) for member in cluster.members]
-        level = len({answer.applied_index for answer in answers}) == 1
-        whole = all(database.sha256 for answer in answers for database in answer.databases)
-        return answers if level and whole else []
+        responses = [check(member.client, checkpoint=True) for member in cluster.members]
+        level = len({response.applied_index for response in responses}) == 1
+        whole = all(database.sha256 for response in responses for database in response.databases)
+        return responses if level and whole else []
 
-    answers = eventually(settled, "every member checkpointed at one index", 20.0)
-    for member, answer in zip(cluster.members, answers, strict=True):
-        assert answer.databases, f"{member.name} names no database"
-        for database in answer.databases:
+    responses = eventually(settled, "every member checkpointed at one index", 20.0)
+    for member, response in zip(cluster.members, responses, strict=True):
+        assert response.databases, f"{member.name} names no database"
+        for database in response.databases:
             assert list(database.integrity) == ["ok"], (member.name, database)
     files = {
-        tuple((found.name, found.sha256, found.page_count) for found in answer.databases)
-        for answer in answers
+        tuple((found.name, found.sha256, found.page_count) for found in response.databases)
+        for response in responses
     }
-    assert len(files) == 1, answers
+    assert len(files) == 1, responses

@@ -153,7 +153,7 @@ class SimulatedFile:
 
     def pwrite(self, data: bytes, offset: int) -> None:
         self._enter("pwrite")
-        end = self._disk.room_for(self._inode, offset + len(data))
+        end = self._disk.max_length_for(self._inode, offset + len(data))
         if end < offset + len(data):
             if end > offset:
                 self._inode.write(data[: end - offset], offset)
@@ -258,7 +258,7 @@ class SimulatedDisk:
         """Release the space that the simulated other program has taken."""
         self.foreign_bytes, self.greed = 0, 0.0
 
-    def room_for(self, inode: _Inode, length: int) -> int:
+    def max_length_for(self, inode: _Inode, length: int) -> int:
         """Return the length to which a file can grow, at most ``length``."""
         held_bytes = _in_sectors(len(inode.current))
         if not self.capacity or length <= held_bytes:

@@ -8,10 +8,10 @@ import grpc
 
 import jepsen.client
 from dqlite_py.pb import rpc_pb2 as rpc
-from jepsen.client import CHANNEL_OPTIONS, TIMEOUT_S, Refused, Stream, prefix_end, translated
+from jepsen.client import CHANNEL_OPTIONS, TIMEOUT_S, RpcFailed, Stream, prefix_end, to_rpc_failed
 
 __all__ = [
-    "CHANNEL_OPTIONS", "TIMEOUT_S", "EtcdClient", "Refused", "Stream", "prefix_end", "translated",
+    "CHANNEL_OPTIONS", "TIMEOUT_S", "EtcdClient", "RpcFailed", "Stream", "prefix_end", "to_rpc_failed",
 ]  # fmt: skip
 
 
@@ -31,7 +31,7 @@ class EtcdClient(jepsen.client.EtcdClient):
         try:
             answer: bytes = self._channel.unary_unary(path)(request, timeout=timeout_s)
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
         return answer
 
     def get(self, key: bytes, **fields: Any) -> bytes | None:

@@ -10,18 +10,20 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.kit.processes import NeverHappened, eventually, run
-from tests.kit.products import OLDER, EtcdVersion, etcd_binary
+from tests.kit.processes import WaitTimeout, eventually, run
+from tests.kit.products import OLDER_ETCD, EtcdVersion, etcd_binary
 
 TIMEOUT_S = 20.0
 
 
-def command(endpoint: str, arguments: Sequence[str], version: EtcdVersion = OLDER) -> list[str]:
+def command(
+    endpoint: str, arguments: Sequence[str], version: EtcdVersion = OLDER_ETCD
+) -> list[str]:
     return [etcd_binary("etcdctl", version), f"--endpoints={endpoint}", *arguments]
 
 
 def etcdctl(
-    endpoint: str, *arguments: str, stdin: str = "", version: EtcdVersion = OLDER
+    endpoint: str, *arguments: str, stdin: str = "", version: EtcdVersion = OLDER_ETCD
 ) -> tuple[int, str, str]:
     """Run etcdctl to its end; return exit code, standard output and standard error."""
     done = run(command(endpoint, arguments, version), TIMEOUT_S, input=stdin)
@@ -43,7 +45,7 @@ def etcdctl_json(endpoint: str, *arguments: str) -> Any:
 class FollowedCommand:
     """A long-running etcdctl command, such as a watch, whose output the test follows."""
 
-    def __init__(self, endpoint: str, *arguments: str, version: EtcdVersion = OLDER) -> None:
+    def __init__(self, endpoint: str, *arguments: str, version: EtcdVersion = OLDER_ETCD) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="etcdctl-")
         self._path = Path(self._directory.name) / "out"
         with self._path.open("wb") as out:
@@ -81,8 +83,8 @@ class FollowedCommand:
 
         try:
             return eventually(found, f"one of {texts} in the output", timeout_s)[0]
-        except NeverHappened as error:
-            raise NeverHappened(f"{error}; {self.text()!r}") from None
+        except WaitTimeout as error:
+            raise WaitTimeout(f"{error}; {self.text()!r}") from None
 
     def lines(self, count: int, timeout_s: float = TIMEOUT_S) -> list[str]:
         """Wait for ``count`` lines of output, and return them."""

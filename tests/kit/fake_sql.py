@@ -30,7 +30,7 @@ from tests.kit.fake_sql_database import FakeDatabase
 
 TRANSACTION_MAX_S = 5.0
 THREADS = 24
-BACKUP_PIECE_BYTES = 64 * 1024
+BACKUP_CHUNK_BYTES = 64 * 1024
 
 
 @dataclass(frozen=True)
@@ -134,10 +134,10 @@ class FakeSql:
             if self.users and dict(context.invocation_metadata()).get("token") not in self.tokens:
                 context.abort(grpc.StatusCode.UNAUTHENTICATED, "etcdserver: invalid auth token")
             self._fail(name, context, done=False)
-            answer = function(request, context)
+            result = function(request, context)
             if name in {"Execute", "CreateDatabase", "DropDatabase"}:
                 self._fail(name, context, done=True)
-            return answer
+            return result
 
         return before
 
@@ -188,8 +188,8 @@ class FakeSql:
         self, request: sql_pb2.QueryRequest, context: grpc.ServicerContext
     ) -> Iterator[sql_pb2.QueryResponse]:
         self.queries.append(request)
-        for piece in self._database(request.database, context).query(request):
-            yield piece
+        for chunk in self._database(request.database, context).query(request):
+            yield chunk
             self._fail("Query", context, done=True)
 
     def _read(
@@ -297,8 +297,8 @@ class FakeSql:
         self, request: sql_pb2.BackupRequest, context: grpc.ServicerContext
     ) -> Iterator[sql_pb2.BackupResponse]:
         content = self._database(request.database, context).content()
-        for start in range(0, len(content), BACKUP_PIECE_BYTES):
-            yield sql_pb2.BackupResponse(data=content[start : start + BACKUP_PIECE_BYTES])
+        for start in range(0, len(content), BACKUP_CHUNK_BYTES):
+            yield sql_pb2.BackupResponse(data=content[start : start + BACKUP_CHUNK_BYTES])
         yield sql_pb2.BackupResponse(sha256=hashlib.sha256(content).digest())
 
     def _restore(

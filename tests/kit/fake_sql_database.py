@@ -21,7 +21,7 @@ from dqlite_py.sqlite.user.restore import UPLOAD_FILE, RestoreImage
 from dqlite_py.sqlite.user.statements import Row, StatementError, StatementRunner
 from tests.kit.scratch import scratch_files
 
-PIECE_ROWS = 50
+CHUNK_ROWS = 50
 
 
 class FakeDatabase:
@@ -64,10 +64,10 @@ class FakeDatabase:
         self._machine.on_results([outcome], self.entry, own=True)
         return outcome.response
 
-    def begin(self, asked: sql_pb2.TransactRequest.Begin | None = None) -> None:
+    def begin(self, begin_request: sql_pb2.TransactRequest.Begin | None = None) -> None:
         self._session.execute("BEGIN IMMEDIATE")
-        if asked is not None:
-            state = values.decode_write_connection_state(asked, 2 * self.entry)
+        if begin_request is not None:
+            state = values.decode_write_connection_state(begin_request, 2 * self.entry)
             StatementRunner(self._session, is_late=bool, max_result_bytes=0, state=state)
 
     @property
@@ -172,16 +172,16 @@ class FakeDatabase:
 def _rows(
     session: apsw.Connection, statement: sql_pb2.Statement, connection: sql_pb2.Connection
 ) -> list[sql_pb2.QueryResponse]:
-    pieces = [sql_pb2.QueryResponse()]
+    chunks = [sql_pb2.QueryResponse()]
 
     def take(_columns: list[tuple[str, str]], rows: list[Row]) -> None:
         for row in rows:
-            if len(pieces[-1].rows) == PIECE_ROWS:
-                pieces.append(sql_pb2.QueryResponse())
-            values.encode_row_into(pieces[-1].rows.add(), row)
+            if len(chunks[-1].rows) == CHUNK_ROWS:
+                chunks.append(sql_pb2.QueryResponse())
+            values.encode_row_into(chunks[-1].rows.add(), row)
 
     state = values.decode_connection_state(connection)
     statements = StatementRunner(session, is_late=bool, max_result_bytes=1 << 30, state=state)
     result = statements.run(statement.sql, values.decode_parameters(statement), take)
-    pieces[0].columns.extend(values.encode_columns(result.columns))
-    return pieces
+    chunks[0].columns.extend(values.encode_columns(result.columns))
+    return chunks

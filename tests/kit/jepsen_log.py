@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen.history import INFO, INVOKE, NEMESIS, OK, Event, Operation, pair
+from jepsen.history import INFO, INVOKE, NEMESIS, OK, Event, Operation, pair_events
 
 SECOND_NS = 1_000_000_000
 
 
-class Log:
+class HistoryBuilder:
     """Builds a history of sequential operations for tests of the checkers."""
 
     def __init__(self) -> None:
@@ -44,4 +44,4 @@ class Log:
 
     @property
     def operations(self) -> list[Operation]:
-        return pair(self.events)
+        return pair_events(self.events)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from jepsen.history import FAIL, OK, Event, Operation, pair, parse
+from jepsen.history import FAIL, OK, Event, Operation, pair_events, parse_history
 
 DATA = Path(__file__).resolve().parent.parent / "jepsen" / "data"
 SAMPLES = 40
@@ -21,10 +21,12 @@ Mutation = Callable[[random.Random, list[Event]], list[Event] | None]
 """Returns the mutated history, or None if the mutation does not apply to it."""
 
 
-def real(workload: str) -> list[Event]:
+def recorded_history(workload: str) -> list[Event]:
     """Return the start of a history recorded from real servers."""
     return list(
-        parse(gzip.decompress((DATA / f"{workload}.jsonl.gz").read_bytes()).decode().split("\n"))
+        parse_history(
+            gzip.decompress((DATA / f"{workload}.jsonl.gz").read_bytes()).decode().split("\n")
+        )
     )
 
 
@@ -40,10 +42,10 @@ def only_reads(operation: Operation) -> bool:
     return operation.f in READS
 
 
-def stale_answer(rng: random.Random, events: list[Event]) -> list[Event] | None:
+def stale_read(rng: random.Random, events: list[Event]) -> list[Event] | None:
     """Make a read repeat an old result although a newer one was returned in between."""
     groups: dict[str, list[Operation]] = {}
-    for each in pair(events):
+    for each in pair_events(events):
         if each.is_ok and only_reads(each) and not each.serializable:
             groups.setdefault(json.dumps([each.f, each.key, each.request]), []).append(each)
     places = []
@@ -66,12 +68,12 @@ def refused_write(rng: random.Random, events: list[Event]) -> list[Event] | None
     """Report a write as failed although other clients saw its effect."""
     shown = Counter(
         number
-        for each in pair(events)
+        for each in pair_events(events)
         if each.is_ok
         for number in set(re.findall(r"\b\d+\b", json.dumps(each.response)))
     )
     places = []
-    for each in pair(events):
+    for each in pair_events(events):
         if not each.is_ok or only_reads(each) or not each.extra.get("succeeded", True):
             continue
         value = written_value(each)
@@ -96,7 +98,7 @@ def written_value(operation: Operation) -> str | None:
 
 def lost_element(rng: random.Random, events: list[Event]) -> list[Event] | None:
     """Remove an element from a read although an earlier read returned it."""
-    reads = [each for each in pair(events) if each.f == "read" and each.is_ok]
+    reads = [each for each in pair_events(events) if each.f == "read" and each.is_ok]
     places = [
         (new, element)
         for old in reads
@@ -119,7 +121,7 @@ def revived_element(rng: random.Random, events: list[Event]) -> list[Event] | No
     last = cut.value["detail"]["last"]
     gone = [
         each
-        for each in pair(events)
+        for each in pair_events(events)
         if each.f == "add" and each.is_ok and each.end < cut.index
         if each.extra["order"] > last[each.key]
     ]
@@ -184,8 +186,10 @@ def repeated_response(rng: random.Random, events: list[Event]) -> list[Event] | 
 
 def vanished_key(rng: random.Random, events: list[Event]) -> list[Event] | None:
     """Make a leased key disappear although it is seen again later."""
-    seen = [each for each in pair(events) if each.f == "observe" and each.is_ok and each.response]
-    keys = {each.key for each in pair(events) if each.f == "put" and each.is_ok}
+    seen = [
+        each for each in pair_events(events) if each.f == "observe" and each.is_ok and each.response
+    ]
+    keys = {each.key for each in pair_events(events) if each.f == "put" and each.is_ok}
     places = [
         each
         for each in seen
@@ -198,7 +202,7 @@ def vanished_key(rng: random.Random, events: list[Event]) -> list[Event] | None:
     return changed(events, replace(completion, value=None))
 
 
-def turned_judgement(rng: random.Random, events: list[Event]) -> list[Event] | None:
+def inverted_authorization(rng: random.Random, events: list[Event]) -> list[Event] | None:
     """Invert one authorization decision."""
     turned = {"done": "denied", "denied": "done"}
     places = [
@@ -221,7 +225,7 @@ def open_fence(rng: random.Random, events: list[Event]) -> list[Event] | None:
         if event.type == OK and event.f == "release"
     }
     places = []
-    for each in pair(events):
+    for each in pair_events(events):
         if each.f == "fenced" and each.is_ok and not each.extra["succeeded"]:
             held = each.request["lock_key"], each.request["token"]
             if given_up.get(held, each.start) < each.start:

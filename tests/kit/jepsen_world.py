@@ -15,22 +15,22 @@ from typing import Any
 
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event
 
-Answer = tuple[Any, dict[str, Any]]
+SimResult = tuple[Any, dict[str, Any]]
 """The value of a completion event, and its ``extra`` fields."""
 
 
 @dataclass(frozen=True)
-class Ask:
+class SimRequest:
     """A client's request, and the function that applies it to the store."""
 
     f: str
     value: Any
-    effect: Callable[[], Answer]
+    effect: Callable[[], SimResult]
     key: str | None = None
     extra: dict[str, Any] | None = None
 
 
-class SmallStore:
+class ReferenceStore:
     """Keys with etcd's revisions, and every event that ever happened."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class SmallStore:
         self.events: list[dict[str, Any]] = []
         self._wrote = False
 
-    def txn(self, compare: list[Any], success: list[Any], failure: list[Any]) -> Answer:
+    def txn(self, compare: list[Any], success: list[Any], failure: list[Any]) -> SimResult:
         held = all(self._compare(*comparison) for comparison in compare)
         self._wrote = False
         responses = [self._run(op) for op in (success if held else failure)]
@@ -90,7 +90,7 @@ class SmallStore:
 
 
 @dataclass
-class Weather:
+class FaultRates:
     """The probabilities of lost responses and rejected requests, and the latencies."""
 
     unknown: float = 0.05
@@ -100,10 +100,12 @@ class Weather:
     late: float = 20.0
 
 
-class World:
+class ClientSimulator:
     """Runs simulated clients on virtual time. Each sends one request at a time."""
 
-    def __init__(self, rng: random.Random, asks: Iterator[Ask], clients: int, weather: Weather):
+    def __init__(
+        self, rng: random.Random, asks: Iterator[SimRequest], clients: int, weather: FaultRates
+    ):
         self.events: list[Event] = []
         self._rng = rng
         self._asks = asks
@@ -123,7 +125,7 @@ class World:
         heapq.heappush(self._agenda, (moment, next(self._counter), action))
 
     def _record(
-        self, now: float, kind: str, process: int, ask: Ask, answer: Answer | None = None
+        self, now: float, kind: str, process: int, ask: SimRequest, answer: SimResult | None = None
     ) -> None:
         value, extra = answer or (ask.value if kind == INVOKE else None, {})
         extra = {**(ask.extra or {}), **extra}
@@ -152,7 +154,7 @@ class World:
                 delay = 0 if chance < 0.4 else draw(1) * weather.late
                 self._at(acts + delay, lambda _: (ask.effect(), None)[1])
         else:
-            answer: list[Answer] = []
+            answer: list[SimResult] = []
             self._at(acts, lambda _: answer.append(ask.effect()))
             self._at(ends, lambda then: self._record(then, OK, process, ask, answer[0]))
         self._at(ends + draw(1) * weather.pause, lambda then: self._start(then, following))
@@ -160,13 +162,13 @@ class World:
 
 def simulate(
     rng: random.Random,
-    asks: Iterator[Ask],
+    asks: Iterator[SimRequest],
     *,
     clients: int = 8,
-    weather: Weather | None = None,
+    weather: FaultRates | None = None,
 ) -> list[Event]:
     """Run the requests from several clients, and return the recorded history."""
-    world = World(rng, asks, clients, weather or Weather())
+    world = ClientSimulator(rng, asks, clients, weather or FaultRates())
     world.run()
     return world.events
 
@@ -178,9 +180,9 @@ def renumber(events: list[Event]) -> list[Event]:
 
 def registers(
     rng: random.Random, count: int, *, keys: int = 5, values: int = 5, unique: bool = False
-) -> Iterator[Ask]:
+) -> Iterator[SimRequest]:
     """Reads, writes and swaps of several keys of one store."""
-    store = SmallStore()
+    store = ReferenceStore()
     fresh = iter(range(1 << 60))
 
     def value() -> int:
@@ -190,36 +192,40 @@ def registers(
         key = f"k{rng.randrange(keys)}"
         kind = rng.random()
         if kind < 0.5:
-            yield Ask("read", None, lambda key=key: read_register(store, key), key)
+            yield SimRequest("read", None, lambda key=key: read_register(store, key), key)
         elif kind < 0.8:
             new = value()
-            yield Ask("write", new, lambda key=key, new=new: write_register(store, key, new), key)
+            yield SimRequest(
+                "write", new, lambda key=key, new=new: write_register(store, key, new), key
+            )
         else:
             old, new = rng.randrange(values), value()
-            yield Ask("cas", [old, new], lambda k=key, o=old, n=new: swap(store, k, o, n), key)
+            yield SimRequest(
+                "cas", [old, new], lambda k=key, o=old, n=new: swap(store, k, o, n), key
+            )
 
 
-def read_register(store: SmallStore, key: str) -> Answer:
+def read_register(store: ReferenceStore, key: str) -> SimResult:
     row = store.rows.get(key)
     found = {"revision": store.revision, "mod_revision": row["mod_revision"] if row else 0}
     return (row["value"] if row else None), found
 
 
-def write_register(store: SmallStore, key: str, value: int) -> Answer:
+def write_register(store: ReferenceStore, key: str, value: int) -> SimResult:
     put = {"op": "put", "key": key, "value": value, "prev_kv": True}
     answer, extra = store.txn([], [put], [])
     return value, {**extra, "prev": answer["responses"][0]["prev_kv"]}
 
 
-def swap(store: SmallStore, key: str, old: int, new: int) -> Answer:
+def swap(store: ReferenceStore, key: str, old: int, new: int) -> SimResult:
     put = {"op": "put", "key": key, "value": new}
     answer, extra = store.txn([[key, "value", "=", old]], [put], [])
     return [old, new], {**extra, "succeeded": answer["succeeded"]}
 
 
-def whole_store(rng: random.Random, count: int, *, keys: int = 8) -> Iterator[Ask]:
+def whole_store(rng: random.Random, count: int, *, keys: int = 8) -> Iterator[SimRequest]:
     """Puts, ranges, deletes and guarded transactions over one store."""
-    store = SmallStore()
+    store = ReferenceStore()
     fresh = iter(range(1 << 60))
 
     def name() -> str:
@@ -241,11 +247,11 @@ def whole_store(rng: random.Random, count: int, *, keys: int = 8) -> Iterator[As
             op = {"op": "delete", "key": name(), "prev_kv": True}
         if kind < 0.7:
             effect = lambda op=op: store.txn([], [op], [])  # noqa: E731
-            yield Ask(op["op"], op, effect)
+            yield SimRequest(op["op"], op, effect)
             continue
         first, second = rng.sample([f"k{number}" for number in range(keys)], 2)
         ops = [{**put(), "key": first}, {**put(), "key": second}, get()]
         seen = store.rows.get(first, {}).get("mod_revision", 0)
         compare = [[first, "mod", rng.choice(["=", "<", ">"]), seen]]
         request = {"compare": compare, "success": ops, "failure": [get()]}
-        yield Ask("txn", request, lambda ask=request: store.txn(*ask.values()))
+        yield SimRequest("txn", request, lambda ask=request: store.txn(*ask.values()))

@@ -24,7 +24,7 @@ with suppress(ImportError):  # its first loop opens a signal pipe that stays ope
 
 OPEN_FILES = Path("/proc/self/fd")
 CLOSING_S = 10.0  # a server notices a little later that its client has gone
-EXCUSED = ("tests/client/",)
+EXEMPT_PATHS = ("tests/client/",)
 SHARED: set[tuple[str, str]] = set()
 
 
@@ -39,7 +39,7 @@ def open_files() -> set[tuple[str, str]]:
         for number in os.listdir(OPEN_FILES):
             with suppress(FileNotFoundError):  # the descriptor of the listing itself
                 found.add((number, os.readlink(OPEN_FILES / number)))
-    held = {str(one) for one in starter.HELD}
+    held = {str(one) for one in starter.HELD_DESCRIPTORS}
     return {
         (number, path)
         for number, path in found
@@ -67,7 +67,7 @@ def _left_open_by(request: pytest.FixtureRequest) -> Iterator[dict[tuple[str, st
     yield left_by
     if request.session.testsfailed > failed:
         return  # the traceback holds what the test had open
-    if request.node.nodeid.startswith(EXCUSED):
+    if request.node.nodeid.startswith(EXEMPT_PATHS):
         return
     gc.collect()
     gc.freeze()  # the survivors are imported libraries and caches: later collections skip them

@@ -11,7 +11,7 @@ import grpc
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import lock_pb2 as lock
-from tests.kit.etcd_client import CHANNEL_OPTIONS, TIMEOUT_S, translated
+from tests.kit.etcd_client import CHANNEL_OPTIONS, TIMEOUT_S, to_rpc_failed
 
 LOCK = "/v3lockpb.Lock/"
 ELECTION = "/v3electionpb.Election/"
@@ -38,7 +38,7 @@ class LockClient:
         try:
             return self._stub(path, response)(request, timeout_s, self._metadata)
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
 
     def lock(
         self, name: bytes, lease_id: int = 0, timeout_s: float = TIMEOUT_S
@@ -101,7 +101,7 @@ class LockClient:
             for told in call:
                 yield told.kv
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
         finally:
             call.cancel()
 

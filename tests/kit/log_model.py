@@ -19,7 +19,7 @@ START = LogManifest(1, 0, 0, ConfState((1,)))
 
 
 @dataclass(frozen=True)
-class Expected:
+class ExpectedLog:
     """The expected state of the log, including the highest commit index known to be durable."""
 
     manifest: LogManifest = START
@@ -27,7 +27,7 @@ class Expected:
     term: int = 0
     vote: int = 0
     commit: int = 0
-    commit_least: int = 0
+    durable_commit: int = 0
 
     @property
     def last(self) -> int:
@@ -48,7 +48,7 @@ class Expected:
         return tuple(entry for entry in self.entries if entry.index > index)
 
 
-class DrivenLog:
+class ModeledLog:
     """Applies each operation to both the log and the model.
 
     Every operation is atomic: a crash must leave the log equal to either ``before`` or ``after``.
@@ -56,12 +56,12 @@ class DrivenLog:
 
     def __init__(self, disk: SimulatedDisk) -> None:
         self.disk = disk
-        self.before = self.after = Expected()
+        self.before = self.after = ExpectedLog()
         disk.mkdir(DIRECTORY)
         manifest.store(disk, DIRECTORY, START)
         self.storage = RaftStorage.open(disk, LOG, START, SMALL)
 
-    def _do(self, after: Expected, action: Callable[[], None]) -> None:
+    def _do(self, after: ExpectedLog, action: Callable[[], None]) -> None:
         self.after = after
         action()
         self.before = after
@@ -80,7 +80,7 @@ class DrivenLog:
             entries=kept + new,
             term=term,
             vote=vote,
-            commit_least=max(model.commit, model.commit_least),
+            durable_commit=max(model.commit, model.durable_commit),
         )
         half = len(new) // 2
         batches = (AppendBatch(new[:half]), AppendBatch(new[half:], state))
@@ -93,13 +93,13 @@ class DrivenLog:
         self._do(after, lambda: self.storage.publish(self.storage.write((batch,))))
 
     def store_commit(self) -> None:
-        after = replace(self.before, commit_least=self.before.commit)
+        after = replace(self.before, durable_commit=self.before.commit)
         action = lambda: self.storage.publish(self.storage.store_commit(after.commit))  # noqa: E731
         self._do(after, action)
 
     def vote(self, term: int, vote: int) -> None:
         model = self.before
-        after = replace(model, term=term, vote=vote, commit_least=model.commit)
+        after = replace(model, term=term, vote=vote, durable_commit=model.commit)
         state = after.hard_state()
         self._do(after, lambda: self.storage.publish(self.storage.store_hard_state(state)))
 
@@ -111,7 +111,7 @@ class DrivenLog:
             model,
             manifest=new,
             entries=model.above(index),
-            commit_least=max(model.commit_least, index),
+            durable_commit=max(model.durable_commit, index),
         )
 
         def action() -> None:
@@ -125,7 +125,7 @@ class DrivenLog:
         model = self.before
         generation = model.manifest.generation + 1
         new = LogManifest(generation, index, term, ConfState((1, 2)), b"catalogue")
-        after = replace(model, manifest=new, entries=(), commit=index, commit_least=index)
+        after = replace(model, manifest=new, entries=(), commit=index, durable_commit=index)
 
         def action() -> None:
             manifest.store(self.disk, DIRECTORY, new)
@@ -138,7 +138,7 @@ class DrivenLog:
 
     def close_and_reopen(self) -> None:
         """Stop cleanly and start again; nothing may be missing, the commit index included."""
-        after = replace(self.before, commit_least=self.before.commit)
+        after = replace(self.before, durable_commit=self.before.commit)
         self._do(after, self.storage.close)
         self.reopen()
 
@@ -159,14 +159,14 @@ class DrivenLog:
             )
         votes = {(m.term, m.vote) for m in (self.before, self.after)}
         assert (hard_state.term, hard_state.vote) in votes
-        assert model.commit_least <= hard_state.commit <= self.after.commit
+        assert model.durable_commit <= hard_state.commit <= self.after.commit
         assert conf_state == model.manifest.conf_state
         self.before = self.after = replace(
             model,
             term=hard_state.term,
             vote=hard_state.vote,
             commit=hard_state.commit,
-            commit_least=hard_state.commit,
+            durable_commit=hard_state.commit,
         )
 
 
@@ -174,7 +174,7 @@ def _shape(start: LogManifest, entries: tuple[Entry, ...]) -> str:
     return f"{start.index}/{start.term} " + " ".join(f"{e.index}/{e.term}" for e in entries)
 
 
-def _shape_of(model: Expected) -> str:
+def _shape_of(model: ExpectedLog) -> str:
     return _shape(model.manifest, model.entries)
 
 
@@ -198,7 +198,7 @@ def payload(random: Random) -> bytes:
     return random.randbytes(length)
 
 
-def random_step(log: DrivenLog, random: Random) -> None:
+def random_step(log: ModeledLog, random: Random) -> None:
     """Do one random operation that a correct node could do."""
     model = log.before
     choice = random.randrange(12)

@@ -16,15 +16,15 @@ from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 
-from tests.kit.processes import NeverHappened
+from tests.kit.processes import WaitTimeout
 from tests.kit.products import READY_TEXT
-from tests.kit.slow_links import End
+from tests.kit.slow_links import LinkEnd
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 10.0
 
 
-def why_no_machines() -> str:
+def why_namespaces_unavailable() -> str:
     """Return why network namespaces cannot be created here, or "" if they can."""
     if os.geteuid() != 0 or shutil.which("ip") is None:
         return "network namespaces need root and Debian's iproute2"
@@ -85,9 +85,9 @@ class Machine:
             said = self._log.read_text(errors="replace")[-3000:]
             assert self._server is not None
             if self._server.poll() is not None and text not in self._log.read_bytes():
-                raise NeverHappened(f"ended with {self._server.returncode}:\n{said}")
+                raise WaitTimeout(f"ended with {self._server.returncode}:\n{said}")
             if time.monotonic() > deadline:
-                raise NeverHappened(f"no {text!r} within {timeout_s} s:\n{said}")
+                raise WaitTimeout(f"no {text!r} within {timeout_s} s:\n{said}")
             time.sleep(0.05)
 
     def ended(self, timeout_s: float = READY_TIMEOUT_S) -> str:
@@ -118,7 +118,7 @@ class Machines:
         self._folder = folder
         self.all: list[Machine] = []
         self.ends = [
-            End(f"{self._name}-{number}", f"10.0.0.{number}") for number in range(1, count + 1)
+            LinkEnd(f"{self._name}-{number}", f"10.0.0.{number}") for number in range(1, count + 1)
         ]
 
     def __enter__(self) -> Machines:

@@ -11,6 +11,6 @@ def peak_bytes(pid: int) -> int:
     return next(int(line.split()[1]) for line in status.splitlines() if "VmHWM" in line) << 10
 
 
-def forget_peak(pid: int) -> None:
+def reset_peak(pid: int) -> None:
     """Reset the peak resident memory of a process."""
     Path(f"/proc/{pid}/clear_refs").write_text("5", encoding="ascii")

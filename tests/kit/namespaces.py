@@ -14,12 +14,12 @@ _SET_UP = 'ip link set lo up && {steps} exec "$@"'
 
 
 @cache
-def can_be_apart() -> bool:
+def can_create_namespaces() -> bool:
     """Return whether this user may create network namespaces."""
-    return run(apart(["true"])).returncode == 0
+    return run(in_new_namespace(["true"])).returncode == 0
 
 
-def apart(
+def in_new_namespace(
     command: Sequence[str], *, ipv6: bool = True, hosts: Path | None = None, name: str = "apart"
 ) -> list[str]:
     """Wrap ``command`` so that it runs in a new network namespace with only a loopback interface.
@@ -36,7 +36,7 @@ def apart(
     return ["unshare", *_OWN_ROOT, "--net", "--mount", "--uts", *shell, *command]
 
 
-def beside(pid: int, command: Sequence[str]) -> list[str]:
+def in_namespace_of(pid: int, command: Sequence[str]) -> list[str]:
     """Wrap ``command`` so that it runs in the network namespace of the process ``pid``."""
     entered = ["--user", "--preserve-credentials"] if _OWN_ROOT else []
     return ["nsenter", f"--target={pid}", *entered, "--net", *command]

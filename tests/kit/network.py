@@ -126,7 +126,7 @@ class SimNetwork:
         self._changed.set()
         self._changed = asyncio.Event()
         for stream in list(self._streams.values()):
-            stream.carry_on()
+            stream.deliver_due()
 
 
 class SimNode:
@@ -260,7 +260,7 @@ class SimStream:
             self._timer.cancel()
             self._timer = None
 
-    def carry_on(self) -> None:
+    def deliver_due(self) -> None:
         """Deliver the bytes that are due and schedule the rest, unless the link is cut."""
         network = self._network
         if self._timer is not None:
@@ -274,7 +274,7 @@ class SimStream:
             assert self.other is not None
             self.other.arrive(data)
         if self._outgoing:
-            self._timer = network.loop.call_at(self._outgoing[0][0], self.carry_on)
+            self._timer = network.loop.call_at(self._outgoing[0][0], self.deliver_due)
         elif self._ended:
             network.forget(self)
 
@@ -297,7 +297,7 @@ class SimStream:
         self._last_due_s = max(self._last_due_s, network.loop.time() + latency_s)
         self._outgoing.append((self._last_due_s, data))
         if len(self._outgoing) == 1 and network.passes(self.owner, self.remote):
-            self._timer = network.loop.call_at(self._last_due_s, self.carry_on)
+            self._timer = network.loop.call_at(self._last_due_s, self.deliver_due)
 
     def _end(self) -> None:
         if not self._ended:

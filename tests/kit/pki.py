@@ -18,13 +18,13 @@ LOOPBACK = ("127.0.0.1", "localhost")
 
 
 @dataclass(frozen=True)
-class Pair:
+class KeyPair:
     """The files of one certificate and its key."""
 
     certificate: Path
     key: Path
 
-    def copy_to(self, other: Pair) -> None:
+    def copy_to(self, other: KeyPair) -> None:
         """Simulate a renewal: overwrite ``other`` with this pair, the key first."""
         other.key.write_bytes(self.key.read_bytes())
         other.certificate.write_bytes(self.certificate.read_bytes())
@@ -88,7 +88,7 @@ class Authority:
         past_days: float = 30,
         file: str = "",
         for_clients: bool = True,
-    ) -> Pair:
+    ) -> KeyPair:
         """Issue a certificate for server and client use.
 
         It expires in ``days``, which may be negative, and became valid ``past_days`` ago.
@@ -104,13 +104,13 @@ class Authority:
         certificate = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False).sign(
             self._key, hashes.SHA256()
         )
-        pair = Pair(self._folder / f"{file or name}.crt", self._folder / f"{file or name}.key")
+        pair = KeyPair(self._folder / f"{file or name}.crt", self._folder / f"{file or name}.key")
         pair.certificate.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
         pair.key.write_bytes(_pem(key))
         return pair
 
     def revoke(
-        self, *pairs: Pair, days: float = 10, encoding: Encoding = Encoding.PEM, file: str = ""
+        self, *pairs: KeyPair, days: float = 10, encoding: Encoding = Encoding.PEM, file: str = ""
     ) -> Path:
         """Write a revocation list, replacing the previous one.
 
@@ -160,7 +160,7 @@ def _pem(key: ec.EllipticCurvePrivateKey, password: bytes | None = None) -> byte
     )
 
 
-def encrypt_key(pair: Pair, password: bytes = b"secret") -> None:
+def encrypt_key(pair: KeyPair, password: bytes = b"secret") -> None:
     """Put a passphrase on a pair's key."""
     key = serialization.load_pem_private_key(pair.key.read_bytes(), None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)

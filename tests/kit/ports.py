@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 LOWEST_PORT = 20_000
 HIGHEST_PORT = 32_000
-LATELY: deque[int] = deque(maxlen=1000)
+RECENT_PORTS: deque[int] = deque(maxlen=1000)
 """Ports recently given to this process's servers, which may not be listening yet."""
 
 
@@ -31,7 +31,7 @@ def free_ports(lowest: int = LOWEST_PORT, highest: int = HIGHEST_PORT) -> Iterat
     candidates = list(range(lowest, lowest + share))
     random.SystemRandom().shuffle(candidates)
     for port in candidates:
-        if port in LATELY:
+        if port in RECENT_PORTS:
             continue
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -39,5 +39,5 @@ def free_ports(lowest: int = LOWEST_PORT, highest: int = HIGHEST_PORT) -> Iterat
                 probe.bind(("127.0.0.1", port))
             except OSError:
                 continue
-        LATELY.append(port)
+        RECENT_PORTS.append(port)
         yield port

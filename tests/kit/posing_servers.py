@@ -11,13 +11,13 @@ from typing import Any
 import grpc
 
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from tests.kit.pki import Pair
+from tests.kit.pki import KeyPair
 
 CLUSTER_ID = 0xC1
 
 
 @dataclass
-class Pose:
+class FakeStatus:
     """The scripted responses of one fake server. ``members`` is its member list."""
 
     member_id: int
@@ -33,7 +33,7 @@ class Pose:
     members: Sequence[rpc_pb2.Member] = ()
     files: Sequence[admin_pb2.DatedFile] = ()
     standing_learners: Sequence[int] = ()
-    certificate: Pair | None = None
+    certificate: KeyPair | None = None
     sqlite: str = "3.50.0"
     others: Sequence[admin_pb2.SeenMember] = ()
     last_log_index: int | None = None
@@ -72,7 +72,7 @@ class Pose:
         )
 
 
-def _handlers(pose: Pose) -> list[grpc.GenericRpcHandler]:
+def _handlers(pose: FakeStatus) -> list[grpc.GenericRpcHandler]:
     calls: list[tuple[str, str, Any, Any]] = [
         ("etcdserverpb.Maintenance", "Status", rpc_pb2.StatusRequest, pose.status),
         ("etcdserverpb.Cluster", "MemberList", rpc_pb2.MemberListRequest, pose.listed),
@@ -108,7 +108,7 @@ def member(
 
 
 @contextmanager
-def posing(*poses: Pose) -> Iterator[str]:
+def fake_status_servers(*poses: FakeStatus) -> Iterator[str]:
     """Run each fake server on a loopback port, and yield their endpoints.
 
     A server without its own ``members`` lists all servers that have a name.

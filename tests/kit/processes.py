@@ -21,7 +21,7 @@ import grpc
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.net.proxy import PeerProxy
 from tests.kit import starter
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.ports import free_ports
 from tests.kit.products import READY_TEXT, TOKEN, Address, Dqlite, Options, Product
 
@@ -33,7 +33,7 @@ STOP_TIMEOUT_S = 10.0
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 
-class NeverHappened(AssertionError):
+class WaitTimeout(AssertionError):
     """The condition that a test waited for did not become true before its deadline."""
 
 
@@ -46,14 +46,14 @@ def eventually(
     while time.monotonic() < deadline:
         try:
             value = condition()
-        except Refused as error:
+        except RpcFailed as error:
             last = error
         else:
             if value:
                 return value
             last = value
         time.sleep(poll_s)
-    raise NeverHappened(f"{what}: not within {timeout_s} s; last seen: {last!r}")
+    raise WaitTimeout(f"{what}: not within {timeout_s} s; last seen: {last!r}")
 
 
 class ServerProcess:
@@ -63,7 +63,7 @@ class ServerProcess:
         self.address = address
         self.name = address.name
         self.command = command
-        self.process: subprocess.Popen[bytes] | starter.Forked | None = None
+        self.process: subprocess.Popen[bytes] | starter.ForkedProcess | None = None
         self.started_s = 0.0
         self._starts = 0
         self._client: EtcdClient | None = None
@@ -120,9 +120,9 @@ class ServerProcess:
             tail = self.log()[-3000:].decode(errors="replace")
             if ended:
                 code = None if self.process is None else self.process.returncode
-                raise NeverHappened(f"{self.name} ended with {code} before {text!r}:\n{tail}")
+                raise WaitTimeout(f"{self.name} ended with {code} before {text!r}:\n{tail}")
             if time.monotonic() > deadline:
-                raise NeverHappened(f"{self.name}: no {text!r} within {timeout_s} s:\n{tail}")
+                raise WaitTimeout(f"{self.name}: no {text!r} within {timeout_s} s:\n{tail}")
             time.sleep(POLL_S / 4)
 
     def wait_exit(self, timeout_s: float = STOP_TIMEOUT_S) -> int:
@@ -160,7 +160,7 @@ class ServerProcess:
         assert self.process is not None
         self.process.send_signal(signal.SIGCONT)
 
-    def stand_still(self, seconds: float) -> None:
+    def pause_for(self, seconds: float) -> None:
         """Suspend the process for ``seconds``."""
         assert self.process is not None
         self.pause()
@@ -304,7 +304,7 @@ class Cluster:
         assert leader is not None
         return leader
 
-    def let_lead(self, member: ServerProcess) -> None:
+    def move_leader_to(self, member: ServerProcess) -> None:
         """Transfer the leadership to ``member``."""
         leader = self.wait_leader()
         if leader is not member:
@@ -312,7 +312,7 @@ class Cluster:
             leader.client.call(rpc.MoveLeaderRequest(targetID=target_id))
         eventually(lambda: self.leader() is member, f"{member.name} leads")
 
-    def wait_level(self, timeout_s: float = 30.0) -> int:
+    def wait_same_revision(self, timeout_s: float = 30.0) -> int:
         """Wait until all running members have applied the latest revision, and return it."""
 
         def level() -> int:

@@ -20,7 +20,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.cluster.ca_rotation import ROTATION_STEPS
 from dqlite_py.cluster.certificates import write_certificates
 from dqlite_py.pb import rpc_pb2
-from jepsen.client import Refused
+from jepsen.client import RpcFailed
 from tests.kit.etcd_client import EtcdClient
 from tests.kit.processes import ServerProcess, addresses
 from tests.kit.products import Address, Dqlite, Options, Product
@@ -222,7 +222,7 @@ class Load:
             try:
                 request = rpc_pb2.PutRequest(key=key, value=b"v").SerializeToString()
                 writer.raw("/etcdserverpb.KV/Put", request)
-            except Refused as error:
+            except RpcFailed as error:
                 self.errors.append(f"{machine.name}: {error}")
             else:
                 self.acknowledged.append(key)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.processes import ServerProcess, eventually
 
 KEY = b"register"
@@ -54,7 +54,7 @@ class Readers:
             floor = self._acknowledged
             try:
                 answer = client.range(KEY, timeout_s=CALL_TIMEOUT_S)
-            except Refused:
+            except RpcFailed:
                 self._stop.wait(0.01)
                 continue
             found = answer.kvs[0].mod_revision if answer.kvs else 0
@@ -62,7 +62,9 @@ class Readers:
                 self._stale.append(f"{name} answered revision {found}, {floor} was acknowledged")
             self.answered[name] += 1
 
-    def wait_answers(self, member: ServerProcess, more: int = 20, timeout_s: float = 20.0) -> None:
+    def wait_for_reads(
+        self, member: ServerProcess, more: int = 20, timeout_s: float = 20.0
+    ) -> None:
         """Wait until ``member`` has served ``more`` further reads."""
         target = self.answered[member.name] + more
         eventually(

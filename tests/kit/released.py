@@ -21,11 +21,11 @@ def runs_as(cluster: Cluster, member: ServerProcess, product: Product) -> None:
     member.command = product.command(member.address, everyone, cluster.options, TOKEN)
 
 
-def exchange(cluster: Cluster, member: ServerProcess, product: Product) -> None:
+def restart_as(cluster: Cluster, member: ServerProcess, product: Product) -> None:
     """Stop a member cleanly, start ``product`` on its data, and wait until it is ready."""
     assert member.terminate() == 0
     runs_as(cluster, member, product)
     member.start()
 
 
-TODAYS = Dqlite()
+CURRENT_SERVER = Dqlite()

@@ -19,7 +19,7 @@ PAGE_SIZES = (512, 1024, 4096, 8192, 65536)
 Job = Callable[[apsw.Connection], Any]
 
 
-class HandClock:
+class ManualClock:
     """A clock that only the test advances."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ def create(
     """Return a new database on the real file system, open for SQL."""
     path = folder / f"{name}.sqlite"
     path.write_bytes(empty_database_image(page_size, foreign_keys=keys_hold))
-    database = Database(str(path), page_size=page_size, clock=HandClock(), **options)
+    database = Database(str(path), page_size=page_size, clock=ManualClock(), **options)
     database.open_sql(readers)
     return database
 
@@ -64,7 +64,7 @@ def image(database: Database) -> bytes:
     return database.read(lambda session: session.serialize("main"))
 
 
-def travelled(batch: FrameBatch) -> FrameBatch:
+def round_tripped(batch: FrameBatch) -> FrameBatch:
     """Return the batch after a round trip through its encoding."""
     return decode(encode(batch))
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import EtcdClient, Refused
+from tests.kit.etcd_client import EtcdClient, RpcFailed
 
 KEYS = [b"a", b"a0", b"a1", b"ab", b"b", b"b\x00", b"b\xff", b"c", b"d/1", b"d/2", b"d/3", b"\xff"]
 LEASE_IDS = [7, 11, 13, 0x7FFFFFFFFFFFFFFF]
@@ -62,9 +62,9 @@ class RequestSource:
         weights = [weight for weight, _ in self._kinds]
         return self._random.choices([make for _, make in self._kinds], weights)[0]()
 
-    def learn(self, request: Request, answer: Any) -> None:
+    def learn(self, request: Request, reply: Any) -> None:
         """Record the revisions that a successful response reveals."""
-        self._revision = max(self._revision, answer.header.revision)
+        self._revision = max(self._revision, reply.header.revision)
         if request.method == "Compact":
             self._compacted = request.message.revision
 
@@ -234,22 +234,22 @@ def is_local(request: Request) -> bool:
     return request.method == "LeaseLeases"
 
 
-def ask(client: EtcdClient, request: Request) -> Any:
+def send_request(client: EtcdClient, request: Request) -> Any:
     """Send a request, and return its response or the error with which it failed."""
     try:
         if request.method == "KeepAlive":
             return client.keep_alive(request.message.ID)
         return client.call(request.message)
-    except Refused as error:
+    except RpcFailed as error:
         return error
 
 
-def comparable(request: Request, answer: Any) -> Any:
+def comparable(request: Request, reply: Any) -> Any:
     """Normalize a response for comparison: remove ids and terms, and fix unspecified orders."""
-    if isinstance(answer, Refused):
-        return (answer.code, answer.text)
-    copy = type(answer)()
-    copy.CopyFrom(answer)
+    if isinstance(reply, RpcFailed):
+        return (reply.code, reply.text)
+    copy = type(reply)()
+    copy.CopyFrom(reply)
     copy.header.cluster_id = copy.header.member_id = copy.header.raft_term = 0
     if request.method == "LeaseTimeToLive":
         copy.TTL = min(copy.TTL, 1)  # time passes, so only compare whether the lease exists
@@ -265,10 +265,10 @@ def comparable(request: Request, answer: Any) -> Any:
     return copy
 
 
-def _settle_branches(request: rpc.TxnRequest, answer: rpc.TxnResponse) -> list[Any]:
-    branch = request.success if answer.succeeded else request.failure
+def _settle_branches(request: rpc.TxnRequest, reply: rpc.TxnResponse) -> list[Any]:
+    branch = request.success if reply.succeeded else request.failure
     found: list[Any] = []
-    for operation, response in zip(branch, answer.responses, strict=False):
+    for operation, response in zip(branch, reply.responses, strict=False):
         kind = operation.WhichOneof("request")
         if kind == "request_range":
             found.append(_settled(operation.request_range, response.response_range))
@@ -285,21 +285,21 @@ SORT_FIELD: dict[int, Callable[[kv_pb2.KeyValue], Any]] = {
 }
 
 
-def _settled(request: rpc.RangeRequest, answer: rpc.RangeResponse) -> list[Any]:
+def _settled(request: rpc.RangeRequest, reply: rpc.RangeResponse) -> list[Any]:
     """Order ties canonically, in place, and return the values of the sort field.
 
     etcd's sort is unstable, so ties come in any order, and a limit may cut any of them off. In that
     case the elements with the last value are only counted.
     """
     field = SORT_FIELD.get(request.sort_target)
-    if field is None or not answer.kvs:
+    if field is None or not reply.kvs:
         return []
-    sequence = [field(kv) for kv in answer.kvs]
-    kvs = sorted(answer.kvs, key=lambda kv: kv.key)
-    if answer.more:
+    sequence = [field(kv) for kv in reply.kvs]
+    kvs = sorted(reply.kvs, key=lambda kv: kv.key)
+    if reply.more:
         kvs = [kv for kv in kvs if field(kv) != sequence[-1]]
     if request.keys_only and request.sort_target == rpc.RangeRequest.VALUE:
         sequence = []
-    del answer.kvs[:]
-    answer.kvs.extend(kvs)
+    del reply.kvs[:]
+    reply.kvs.extend(kvs)
     return sequence

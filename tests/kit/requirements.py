@@ -30,8 +30,8 @@ import pytest
 
 from jepsen.nodes.library import NoCompiler
 from jepsen.nodes.released import NotInClone
-from tests.kit.machines import why_no_machines
-from tests.kit.products import OLDER, EtcdVersion, under_test, why_not
+from tests.kit.machines import why_namespaces_unavailable
+from tests.kit.products import OLDER_ETCD, EtcdVersion, under_test, why_etcd_unavailable
 from tests.kit.slow_links import why_no_slow_links
 from tests.kit.toolchains import NotBuilt
 
@@ -92,7 +92,7 @@ def require_module(name: str) -> ModuleType:
 
 def real_etcd(version: EtcdVersion) -> Requirement:
     """Return the requirement that this version of etcd, etcdctl and etcdutl is available."""
-    return Requirement(f"etcd-{version}", lambda: why_not(version))
+    return Requirement(f"etcd-{version}", lambda: why_etcd_unavailable(version))
 
 
 def _succeeds(*command: str) -> bool:
@@ -111,11 +111,11 @@ def _why_no_user_namespaces() -> str:
     return "" if works else "this user cannot create them with util-linux's unshare"
 
 
-ETCD: Final = real_etcd(OLDER)
+ETCD: Final = real_etcd(OLDER_ETCD)
 ROOT_USER: Final = Requirement("root", lambda: "" if os.geteuid() == 0 else "run as root")
 MOUNTS: Final = Requirement("mounts", _why_no_mounts)
 USER_NAMESPACES: Final = Requirement("user-namespaces", _why_no_user_namespaces)
-NETWORK_NAMESPACES: Final = Requirement("network-namespaces", why_no_machines)
+NETWORK_NAMESPACES: Final = Requirement("network-namespaces", why_namespaces_unavailable)
 TUN_DEVICE: Final = Requirement("tun-device", why_no_slow_links)
 
 

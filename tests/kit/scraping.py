@@ -78,7 +78,7 @@ def scrape(member: ServerProcess) -> Scrape:
 
 
 @dataclass
-class Moves:
+class MetricTracker:
     """Waits for metrics to change, and records the names of those that it has checked."""
 
     names: set[str] = field(default_factory=set)

@@ -16,10 +16,10 @@ from dqlite_py.seams import Worker
 from tests.kit.loop import quick_jobs, run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 
-SCENE_LIMIT_S = 600.0
+SCENARIO_LIMIT_S = 600.0
 
 
-def play(
+def run_scenario(
     folder: Path,
     scene: Callable[[SimCluster], Awaitable[None]],
     *,
@@ -38,7 +38,7 @@ def play(
         await cluster.stop()
         return cluster
 
-    return run_virtual(main, limit_s=SCENE_LIMIT_S)
+    return run_virtual(main, limit_s=SCENARIO_LIMIT_S)
 
 
 # --- finding members ------------------------------------------------------------------------------
@@ -81,7 +81,7 @@ def isolate(cluster: SimCluster, member: SimReplica) -> None:
     cluster.network.partition([member.name], [m.name for m in others_than(cluster, member)])
 
 
-def deafen(cluster: SimCluster, member: SimReplica) -> None:
+def block_inbound(cluster: SimCluster, member: SimReplica) -> None:
     """Let ``member`` send but not receive."""
     for other in others_than(cluster, member):
         cluster.network.cut(other.name, member.name)
@@ -106,7 +106,7 @@ def slow_down(member: SimReplica, worker: str, latency_s: float) -> Callable[[],
     return undo
 
 
-class LateWorker:
+class LateResultWorker:
     """A worker whose results reach the event loop late."""
 
     def __init__(self, worker: Worker, delay_s: float) -> None:
@@ -128,7 +128,7 @@ class LateWorker:
         self._worker.close()
 
 
-class SleepyWorker(LateWorker):
+class LateStartWorker(LateResultWorker):
     """A worker whose jobs start late."""
 
     def run(self, job: Callable[[], Any]) -> asyncio.Future[Any]:
@@ -139,7 +139,7 @@ class SleepyWorker(LateWorker):
         return asyncio.ensure_future(late())
 
 
-class NothingSurvives(random.Random):
+class LoseAllUnsynced(random.Random):
     """A ``Random`` with which a simulated disk loses all unsynced data at a power cut."""
 
     def random(self) -> float:

@@ -141,7 +141,7 @@ class SimWitness:
         self.up = False
 
 
-def prepare_site(cluster: SimCluster, witness: SimWitness) -> None:
+def prepare_witness_cluster(cluster: SimCluster, witness: SimWitness) -> None:
     """Initialize the disks as those of a cluster that had the witness from the start."""
     records = [
         Member(m.number, m.name, (f"http://{m.name}:2380",), (f"http://{m.name}:2379",), False)
@@ -155,7 +155,7 @@ def prepare_site(cluster: SimCluster, witness: SimWitness) -> None:
     witness.prepare(manifest)
 
 
-class SimSite(SimCluster):
+class SimWitnessCluster(SimCluster):
     """A simulated cluster of two servers, members 1 and 2, and a founding witness, member 3."""
 
     def __init__(
@@ -163,7 +163,7 @@ class SimSite(SimCluster):
     ) -> None:
         super().__init__(*arguments, size=2, **settings)
         self.witness = SimWitness(self, 3, tail or WitnessLogLimits())
-        prepare_site(self, self.witness)
+        prepare_witness_cluster(self, self.witness)
 
     async def start(self) -> None:
         await self.witness.start()

@@ -26,11 +26,11 @@ _TUNSETIFF: Final = 0x400454CA
 _PACKETS_ONLY: Final = 0x0001 | 0x1000  # IFF_TUN without a header before each packet
 _PACKET_BYTES_MAX: Final = 65_536
 _QUEUE_PACKETS_MAX: Final = 20_000
-_PACKETS_A_TURN: Final = 64
+_PACKETS_PER_READ: Final = 64
 _READY: Final = "ready"
 
 
-class End(NamedTuple):
+class LinkEnd(NamedTuple):
     """One machine: its network namespace, and its address there."""
 
     space: str
@@ -50,7 +50,7 @@ class SlowLinks:
         seed: determines which packets are lost.
     """
 
-    def __init__(self, ends: Sequence[End], seed: int = 1) -> None:
+    def __init__(self, ends: Sequence[LinkEnd], seed: int = 1) -> None:
         words = [f"{end.space}={end.address}" for end in ends]
         self._command = [sys.executable, "-m", "tests.kit.slow_links", str(seed), *words]
 
@@ -87,7 +87,7 @@ class SlowLinks:
         self._process.communicate()
 
 
-def _tunnel(number: int, own: End, ends: Sequence[End]) -> int:
+def _tunnel(number: int, own: LinkEnd, ends: Sequence[LinkEnd]) -> int:
     """Create a TUN device in the machine ``own``, and route all other machines through it."""
     device = f"dq{os.getpid() % 1_000_000}x{number}"
     tunnel = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
@@ -107,7 +107,7 @@ def _tunnel(number: int, own: End, ends: Sequence[End]) -> int:
 class _Switch:
     """Forwards packets between TUN devices until its standard input ends."""
 
-    def __init__(self, ends: Sequence[End], seed: int) -> None:
+    def __init__(self, ends: Sequence[LinkEnd], seed: int) -> None:
         self._random = random.Random(seed)
         self._tunnels = {
             socket.inet_aton(end.address): _tunnel(number, end, ends)
@@ -119,7 +119,7 @@ class _Switch:
         self._carried = 0
 
     def _take(self, tunnel: int) -> None:
-        for _ in range(_PACKETS_A_TURN):
+        for _ in range(_PACKETS_PER_READ):
             try:
                 packet = os.read(tunnel, _PACKET_BYTES_MAX)
             except BlockingIOError:
@@ -164,4 +164,4 @@ class _Switch:
 
 
 if __name__ == "__main__":
-    _Switch([End(*word.split("=")) for word in sys.argv[2:]], int(sys.argv[1])).run()
+    _Switch([LinkEnd(*word.split("=")) for word in sys.argv[2:]], int(sys.argv[1])).run()

@@ -9,7 +9,7 @@ import grpc
 from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.etcd_client import CHANNEL_OPTIONS, TIMEOUT_S, translated
+from tests.kit.etcd_client import CHANNEL_OPTIONS, TIMEOUT_S, to_rpc_failed
 from tests.kit.sql_cluster import plain, statement
 
 SERVICE = pb.DESCRIPTOR.services_by_name["SQL"]
@@ -33,7 +33,7 @@ class SqlClient:
                 request.SerializeToString(), timeout=TIMEOUT_S, metadata=self._metadata
             )
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
         return response.FromString(answer)
 
     def stream(self, name: str, request: Any) -> Iterator[Any]:
@@ -45,7 +45,7 @@ class SqlClient:
             ):
                 yield response.FromString(answer)
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
 
     def transact(self, requests: Iterator[pb.TransactRequest]) -> Iterator[pb.TransactResponse]:
         """Run an interactive transaction with ``requests``, and yield its responses."""
@@ -57,18 +57,18 @@ class SqlClient:
         try:
             yield from call(requests, timeout=TIMEOUT_S, metadata=self._metadata)
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
 
     def execute(self, database: str, *statements: Any, **fields: Any) -> pb.ExecuteResponse:
         """Execute statements, each given as SQL text or as a tuple of text and parameters."""
-        said = [statement(s) if isinstance(s, str) else statement(s[0], s[1]) for s in statements]
-        request = pb.ExecuteRequest(database=database, statements=said, **fields)
+        parsed = [statement(s) if isinstance(s, str) else statement(s[0], s[1]) for s in statements]
+        request = pb.ExecuteRequest(database=database, statements=parsed, **fields)
         answer: pb.ExecuteResponse = self.call("Execute", request)
         return answer
 
     def query(self, database: str, sql: str, **fields: Any) -> list[Any]:
         """Return the rows of a query; fail if the statement does."""
         request = pb.QueryRequest(database=database, statement=statement(sql), **fields)
-        pieces = list(self.stream("Query", request))
-        assert not pieces[-1].HasField("error"), pieces[-1].error
-        return [plain(row) for piece in pieces for row in piece.rows]
+        chunks = list(self.stream("Query", request))
+        assert not chunks[-1].HasField("error"), chunks[-1].error
+        return [plain(row) for chunk in chunks for row in chunk.rows]

@@ -65,12 +65,12 @@ def statement(sql: str, *runs: Parameters) -> pb.Statement:
 async def execute(member: SimReplica, *statements: str | pb.Statement, **fields: Any) -> Any:
     """Run statements through ``member``; see ``SqlService.execute``."""
     assert isinstance(member, SqlReplica)
-    said = [statement(one) if isinstance(one, str) else one for one in statements]
-    request = pb.ExecuteRequest(database=NAME, statements=said, **fields)
+    parsed = [statement(one) if isinstance(one, str) else one for one in statements]
+    request = pb.ExecuteRequest(database=NAME, statements=parsed, **fields)
     return await member.sql.execute(request, None)
 
 
-class Talk:
+class SimTransaction:
     """An interactive transaction through one member."""
 
     def __init__(self, member: SimReplica) -> None:
@@ -102,21 +102,21 @@ async def query(member: SimReplica, sql: str, **fields: Any) -> tuple[list[Any],
     """Return the rows of a query on ``member``, and the version that it saw."""
     assert isinstance(member, SqlReplica)
     request = pb.QueryRequest(database=NAME, statement=statement(sql), **fields)
-    rows, head = await answer_to(member, request)
+    rows, head = await run_query_request(member, request)
     assert not head.HasField("error"), head.error
     return rows, head.version
 
 
-async def answer_to(
+async def run_query_request(
     member: SqlReplica, request: pb.QueryRequest, caller: Caller | None = None
 ) -> tuple[list[Any], pb.QueryResponse]:
     """Return the rows of a query and the first chunk of its response."""
     found = await member.sql.query(request, caller)
     try:
-        pieces = [piece async for piece in found.responses()]
+        chunks = [chunk async for chunk in found.responses()]
     finally:
         found.close()
-    return [plain(row) for piece in pieces for row in piece.rows], pieces[0]
+    return [plain(row) for chunk in chunks for row in chunk.rows], chunks[0]
 
 
 def plain(row: pb.Row) -> Any:

@@ -15,7 +15,7 @@ from dqlite_py.client import AsyncConnection, AsyncCursor
 from dqlite_py.client.blob import AsyncBlob
 
 
-class Awaited:
+class BlockingAdapter:
     """Wraps an object of the asyncio driver for use like its blocking counterpart."""
 
     def __init__(self, target: Any, run: Callable[[Any], Any]) -> None:
@@ -26,7 +26,11 @@ class Awaited:
             value = self.run(value)
         if value is self.target:
             return self
-        return Awaited(value, self.run) if isinstance(value, AsyncCursor | AsyncBlob) else value
+        return (
+            BlockingAdapter(value, self.run)
+            if isinstance(value, AsyncCursor | AsyncBlob)
+            else value
+        )
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self.target, name)
@@ -52,7 +56,7 @@ class Awaited:
         except StopAsyncIteration:
             raise StopIteration from None
 
-    def __enter__(self) -> Awaited:
+    def __enter__(self) -> BlockingAdapter:
         self.run(self.target.__aenter__())
         return self
 
@@ -84,7 +88,7 @@ class Driver:
         async def connected() -> AsyncConnection:
             return await dqlite_py.client.aconnect(self.place, **settings)
 
-        return Awaited(self._runner.run(connected()), self._runner.run)
+        return BlockingAdapter(self._runner.run(connected()), self._runner.run)
 
     def close(self) -> None:
         for connection in self._opened:
@@ -92,6 +96,6 @@ class Driver:
         self._runner.close()
 
 
-def of_file(directory: Path) -> Driver:
+def sqlite3_driver(directory: Path) -> Driver:
     """Return plain sqlite3 on a file, as the reference for the drivers' behaviour."""
     return Driver("sqlite3", str(directory / "plain.sqlite"))

@@ -25,23 +25,23 @@ from typing import IO, Final, NoReturn
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PROGRAM: Final = [sys.executable, "-m", "dqlite_py", "server"]
-MOST_BYTES: Final = 1 << 20  # of a command line and an environment
+MAX_REQUEST_BYTES: Final = 1 << 20  # of a command line and an environment
 OPEN_FILES: Final = 1024
-HELD: Final[set[int]] = set()
+HELD_DESCRIPTORS: Final[set[int]] = set()
 """Descriptors that stay open across tests: the fork server's, and one for each server."""
 # A process with one of these variables needs a fresh interpreter.
-OF_INTERPRETERS: Final = ("PYTHONPATH", "PYTHONHASHSEED", "COVERAGE", "LD_", "MALLOC")
+FRESH_INTERPRETER_VARIABLES: Final = ("PYTHONPATH", "PYTHONHASHSEED", "COVERAGE", "LD_", "MALLOC")
 
 
-class Forked:
+class ForkedProcess:
     """A forked server, with the interface of ``subprocess.Popen``."""
 
-    def __init__(self, args: Sequence[str], pid: int, told: socket.socket) -> None:
+    def __init__(self, args: Sequence[str], pid: int, exit_socket: socket.socket) -> None:
         self.args = args
         self.pid = pid
         self.returncode: int | None = None
-        self._told = told  # receives the exit code
-        HELD.add(told.fileno())
+        self._told = exit_socket  # receives the exit code
+        HELD_DESCRIPTORS.add(exit_socket.fileno())
         self._looking = threading.Lock()  # a proxy polls from its own thread
 
     def poll(self) -> int | None:
@@ -65,7 +65,7 @@ class Forked:
     def _look(self, timeout_s: float | None) -> None:
         if self.returncode is None and select.select([self._told], [], [], timeout_s)[0]:
             self.returncode = int(self._told.recv(16) or -signal.SIGKILL)
-            HELD.discard(self._told.fileno())
+            HELD_DESCRIPTORS.discard(self._told.fileno())
             self._told.close()
 
     def send_signal(self, number: int) -> None:
@@ -81,7 +81,7 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
 
-class Starter:
+class ForkServer:
     """The fork server: a process that has imported the program. It exits with its parent."""
 
     def __init__(self) -> None:
@@ -93,44 +93,44 @@ class Starter:
                 stdin=subprocess.DEVNULL,
                 cwd=ROOT,
             )
-        HELD.add(self._socket.fileno())
+        HELD_DESCRIPTORS.add(self._socket.fileno())
 
-    def start(self, command: Sequence[str], log: int) -> Forked:
+    def start(self, command: Sequence[str], log: int) -> ForkedProcess:
         """Start a server whose output goes to the file ``log``."""
-        told, theirs = socket.socketpair()
+        exit_socket, theirs = socket.socketpair()
         with theirs:
             request = json.dumps([command[len(PROGRAM) - 1 :], dict(os.environ)]).encode()
             socket.send_fds(self._socket, [request], [log, theirs.fileno()])
-        return Forked(command, int(self._socket.recv(16)), told)
+        return ForkedProcess(command, int(self._socket.recv(16)), exit_socket)
 
     def close(self) -> None:
         """Stop the fork server. Running servers continue."""
-        HELD.discard(self._socket.fileno())
+        HELD_DESCRIPTORS.discard(self._socket.fileno())
         self._socket.close()
         self._process.wait()
 
 
-def start(command: Sequence[str], log: IO[bytes]) -> subprocess.Popen[bytes] | Forked:
+def start(command: Sequence[str], log: IO[bytes]) -> subprocess.Popen[bytes] | ForkedProcess:
     """Start a process whose output goes to ``log``, by forking if possible."""
     if not _may_fork(command, os.environ):
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT)
     return _starter().start(command, log.fileno())
 
 
-STARTERS: Final[list[Starter]] = []  # one, once a test needs it
+FORK_SERVERS: Final[list[ForkServer]] = []  # one, once a test needs it
 
 
-def _starter() -> Starter:
-    if not STARTERS:
-        STARTERS.append(Starter())
-        atexit.register(STARTERS[0].close)
-    return STARTERS[0]
+def _starter() -> ForkServer:
+    if not FORK_SERVERS:
+        FORK_SERVERS.append(ForkServer())
+        atexit.register(FORK_SERVERS[0].close)
+    return FORK_SERVERS[0]
 
 
 def _may_fork(command: Sequence[str], environment: Mapping[str, str]) -> bool:
     if environment.get("KIT_STARTS") != "forked" or list(command[: len(PROGRAM)]) != PROGRAM:
         return False
-    return not any(one.startswith(OF_INTERPRETERS) for one in environment)
+    return not any(one.startswith(FRESH_INTERPRETER_VARIABLES) for one in environment)
 
 
 def _serve(requests: socket.socket) -> None:
@@ -139,19 +139,19 @@ def _serve(requests: socket.socket) -> None:
     while True:
         for ready in select.select([requests, *running], [], [])[0]:
             if ready is not requests:
-                pid, told = running.pop(ready)
+                pid, exit_socket = running.pop(ready)
                 code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
                 os.close(ready)
-                with told, suppress(OSError):
-                    told.send(str(code).encode())
+                with exit_socket, suppress(OSError):
+                    exit_socket.send(str(code).encode())
                 continue
-            request, files, _, _ = socket.recv_fds(requests, MOST_BYTES, 2)
+            request, files, _, _ = socket.recv_fds(requests, MAX_REQUEST_BYTES, 2)
             if not request:
                 return
             log, asked = files
             pid = os.fork()
             if not pid:
-                for one in (requests, *(told for _, told in running.values())):
+                for one in (requests, *(exit_socket for _, exit_socket in running.values())):
                     one.detach()
                 _become(*json.loads(request), log)
             os.close(log)

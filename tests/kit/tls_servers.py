@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 
-from tests.kit.pki import Authority, Pair
+from tests.kit.pki import Authority, KeyPair
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Address, Dqlite, Options, under_test
 
@@ -19,7 +19,7 @@ from tests.kit.products import Address, Dqlite, Options, under_test
 CLIENT_URLS = ("--listen-client-urls=", "--advertise-client-urls=")
 
 
-def under_tls(member: ServerProcess, pair: Pair, *extra: str) -> list[str]:
+def under_tls(member: ServerProcess, pair: KeyPair, *extra: str) -> list[str]:
     """Return a member's command line, changed to serve clients over TLS with this certificate."""
     plain = (
         flag.replace("http://", "https://") if flag.startswith(CLIENT_URLS) else flag
@@ -29,7 +29,7 @@ def under_tls(member: ServerProcess, pair: Pair, *extra: str) -> list[str]:
 
 
 @contextmanager
-def tls_server(folder: Path, pair: Pair, *extra: str) -> Iterator[ServerProcess]:
+def tls_server(folder: Path, pair: KeyPair, *extra: str) -> Iterator[ServerProcess]:
     """Start a single member with this certificate and ``extra`` flags, and yield it when ready."""
     with Cluster(under_test(), size=1, directory=folder) as cluster:
         (lone,) = cluster.members
@@ -58,7 +58,7 @@ def under_https(command: Sequence[str]) -> list[str]:
     ]
 
 
-def client_flags(pair: Pair, ca: Authority) -> list[str]:
+def client_flags(pair: KeyPair, ca: Authority) -> list[str]:
     """Return etcd's flags that serve clients with ``pair`` and verify them with ``ca``."""
     return [
         f"--cert-file={pair.certificate}",
@@ -68,7 +68,7 @@ def client_flags(pair: Pair, ca: Authority) -> list[str]:
     ]
 
 
-def peer_flags(pair: Pair, ca: Authority) -> list[str]:
+def peer_flags(pair: KeyPair, ca: Authority) -> list[str]:
     """Return etcd's flags that serve peers with ``pair`` and verify them with ``ca``."""
     return [
         f"--peer-cert-file={pair.certificate}",
@@ -96,7 +96,7 @@ class SecureDqlite(Dqlite):
         ]
 
 
-def credentials(ca: Authority, pair: Pair | None) -> grpc.ChannelCredentials:
+def credentials(ca: Authority, pair: KeyPair | None) -> grpc.ChannelCredentials:
     """Return grpcio credentials that trust ``ca`` and present ``pair``, if it is given."""
     shown = (None, None) if pair is None else (pair.key.read_bytes(), pair.certificate.read_bytes())
     return grpc.ssl_channel_credentials(ca.path.read_bytes(), *shown)
@@ -118,7 +118,7 @@ TIMEOUT_S = 10.0
 
 
 @asynccontextmanager
-async def echoing(context: ssl.SSLContext) -> AsyncIterator[int]:
+async def echo_server(context: ssl.SSLContext) -> AsyncIterator[int]:
     """Run a TLS echo server for the duration of the block, and yield its port."""
     writers: list[asyncio.StreamWriter] = []
 
@@ -139,7 +139,7 @@ async def echoing(context: ssl.SSLContext) -> AsyncIterator[int]:
             writer.transport.abort()
 
 
-async def ask(port: int, context: ssl.SSLContext, host: str = "127.0.0.1") -> ssl.SSLObject:
+async def echo_line(port: int, context: ssl.SSLContext, host: str = "127.0.0.1") -> ssl.SSLObject:
     """Echo a line and return the connection's SSLObject. Raises ssl.SSLError or ConnectionError."""
     async with asyncio.timeout(TIMEOUT_S):
         reader, writer = await asyncio.open_connection(

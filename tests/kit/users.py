@@ -9,7 +9,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import CHANNEL_OPTIONS, TIMEOUT_S, Refused, Stream, translated
+from tests.kit.etcd_client import CHANNEL_OPTIONS, TIMEOUT_S, RpcFailed, Stream, to_rpc_failed
 
 READ, WRITE, READWRITE = (
     auth_pb2.Permission.READ,
@@ -53,14 +53,14 @@ class UserClient:
                 request.SerializeToString(), timeout=TIMEOUT_S, metadata=tuple(metadata.items())
             )
         except grpc.RpcError as error:
-            raise translated(error) from None
+            raise to_rpc_failed(error) from None
         return response_type.FromString(answer)
 
     def outcome(self, request: Any, token: str | None = None, **metadata: str) -> Any:
         """Return a request's response or error, without the fields that differ between clusters."""
         try:
             answer = self.call(request, token, **metadata)
-        except Refused as refused:
+        except RpcFailed as refused:
             return refused.code, refused.text
         if "header" in answer.DESCRIPTOR.fields_by_name and answer.HasField("header"):
             header = answer.header
@@ -113,7 +113,7 @@ def grant(role: str, key: bytes, range_end: bytes = b"", kind: int = READWRITE) 
     return rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission(key, range_end, kind))
 
 
-def found(client: UserClient) -> str:
+def enable_auth_with_users(client: UserClient) -> str:
     """Add root and alice, who may use the prefix ``a``; enable auth; return root's token."""
     for request in (
         add_user("root", "secret"),

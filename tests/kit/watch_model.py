@@ -18,7 +18,7 @@ NO_PUT, NO_DELETE = rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELET
 
 
 @dataclass
-class Instance:
+class WatcherModel:
     """One watcher from its creation to its end."""
 
     fields: dict[str, Any]
@@ -39,7 +39,7 @@ class StreamModel:
 
     store: FakeStore
     asked: deque[dict[str, Any]] = field(default_factory=deque)
-    active: dict[int, Instance] = field(default_factory=dict)
+    active: dict[int, WatcherModel] = field(default_factory=dict)
     events: int = 0
     progress: int = 0
     _next_id: int = 0
@@ -82,7 +82,7 @@ class StreamModel:
             and inside(change.key, fields["key"], fields.get("range_end", b""))
             and (NO_DELETE if change.is_delete else NO_PUT) not in filters
         ]
-        self.active[response.watch_id] = Instance(fields, start, expected)
+        self.active[response.watch_id] = WatcherModel(fields, start, expected)
 
     def _refusal(self, fields: dict[str, Any]) -> str:
         end = fields.get("range_end", b"")

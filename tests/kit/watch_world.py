@@ -15,7 +15,7 @@ QUIET_S = 5.0  # virtual; long enough for all pending work
 EVERYTHING = (b"\x00", b"\x00")
 
 
-class World:
+class WatchHarness:
     """A hub over a fake store, and its clients."""
 
     def __init__(self, group: asyncio.TaskGroup, limits: WatchLimits) -> None:
@@ -37,11 +37,11 @@ class World:
 
 
 def watching(
-    scenario: Callable[[World], Awaitable[None]], limits: WatchLimits | None = None
+    scenario: Callable[[WatchHarness], Awaitable[None]], limits: WatchLimits | None = None
 ) -> None:
     async def main() -> None:
         async with asyncio.TaskGroup() as group:
-            world = World(group, limits or WatchLimits())
+            world = WatchHarness(group, limits or WatchLimits())
             await scenario(world)
             for task in [world.running, *world.streams]:
                 task.cancel()

@@ -10,7 +10,7 @@ from typing import Any
 from dqlite_py.http.web import WebHandler, WebRequest
 
 
-class RecordedAnswer:
+class RecordedResponse:
     """A ``WebResponse`` that records the response, and whether the handler finished."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class RecordedAnswer:
         await self.progress.wait()
 
 
-async def pieces(*data: bytes) -> AsyncIterator[bytes]:
+async def chunks_of(*data: bytes) -> AsyncIterator[bytes]:
     for piece in data:
         yield piece
 
@@ -64,13 +64,13 @@ def request(
     method: str = "POST",
     headers: Mapping[str, str] | None = None,
 ) -> WebRequest:
-    chunks = pieces(body) if isinstance(body, bytes) else body
+    chunks = chunks_of(body) if isinstance(body, bytes) else body
     path, _, query = path.partition("?")
     return WebRequest(method, path, query, dict(headers or {}), chunks)
 
 
-async def ask(handler: WebHandler, asked: WebRequest) -> RecordedAnswer:
-    answer = RecordedAnswer()
+async def call_handler(handler: WebHandler, asked: WebRequest) -> RecordedResponse:
+    answer = RecordedResponse()
     await handler(asked, answer)
     answer.whole = True
     assert answer.status

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.kit.etcd_client import EtcdClient, Refused, prefix_end
+from tests.kit.etcd_client import EtcdClient, RpcFailed, prefix_end
 from tests.kit.processes import Cluster, eventually
 
 CALL_TIMEOUT_S = 3.0
@@ -15,7 +15,7 @@ PAGE_KEYS = 5_000
 
 
 @dataclass
-class Told:
+class WriteOutcomes:
     """The outcomes of writes as the clients saw them: acknowledged, unknown or rejected."""
 
     acknowledged: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
@@ -31,7 +31,7 @@ class Writers:
 
     def __init__(self, cluster: Cluster, prefix: bytes, count: int = 8, value_bytes: int = 16):
         self.prefix = prefix
-        self.told = Told()
+        self.told = WriteOutcomes()
         self._clients = [member.client for member in cluster.members]
         self._value_bytes = value_bytes
         self._stop = threading.Event()
@@ -69,7 +69,7 @@ class Writers:
             turn += 1
             try:
                 answer = client.put(key, value, timeout_s=CALL_TIMEOUT_S)
-            except Refused as error:
+            except RpcFailed as error:
                 self._note_refusal(key, value, error)
                 # A member that is down fails at once, and a spinning client would starve the rest.
                 self._stop.wait(0.02)
@@ -77,7 +77,7 @@ class Writers:
                 with self._lock:
                     self.told.acknowledged[key] = (value, answer.header.revision)
 
-    def _note_refusal(self, key: bytes, value: bytes, error: Refused) -> None:
+    def _note_refusal(self, key: bytes, value: bytes, error: RpcFailed) -> None:
         with self._lock:
             if error.outcome_unknown:
                 self.told.unknown[key] = value
@@ -109,7 +109,9 @@ def read_all(client: EtcdClient, prefix: bytes, *, serializable: bool) -> dict[b
         start = page.kvs[-1].key + b"\0"
 
 
-def assert_kept(told: Told, prefix: bytes, clients: Sequence[EtcdClient]) -> None:
+def assert_writes_durable(
+    told: WriteOutcomes, prefix: bytes, clients: Sequence[EtcdClient]
+) -> None:
     """Assert that every member has all acknowledged writes, and none that was rejected."""
     for client in clients:
         found = read_all(client, prefix, serializable=True)
@@ -124,7 +126,7 @@ def assert_kept(told: Told, prefix: bytes, clients: Sequence[EtcdClient]) -> Non
 
 def assert_same_hash(cluster: Cluster) -> None:
     """Assert that all members have the same hash at the same revision."""
-    cluster.wait_level()
+    cluster.wait_same_revision()
     answers = [member.client.hash_kv() for member in cluster.members]
     hashes = {(answer.hash, answer.header.revision, answer.compact_revision) for answer in answers}
     assert len(hashes) == 1, hashes

@@ -22,10 +22,10 @@ from jepsen.nodes import released
 from tests.kit.pki import Authority
 from tests.kit.products import EarlierDqlite
 from tests.kit.toolchains import NotBuilt
-from tests.kubernetes.datastore import Datastore, newest_etcd, ours, real_etcd
-from tests.kubernetes.day import SHORT, STEPS, Day, Row, Size
+from tests.kubernetes.datastore import Datastore, dqlite_datastore, etcd_datastore, newest_etcd
+from tests.kubernetes.day import SHORT, STEPS, StepResult, WorkloadRun, WorkloadSize
 from tests.kubernetes.figures import EARLY, Latency
-from tests.kubernetes.plane import Plane
+from tests.kubernetes.plane import ControlPlane
 from tests.kubernetes.programs import Programs, programs
 
 BUILD_MINUTES = 180.0
@@ -34,65 +34,67 @@ SECTION = "## Beside etcd"
 
 
 @dataclass
-class Lived:
+class RunResult:
     """The results of the workload on one datastore; ``failed`` is the error that ended it."""
 
-    rows: dict[str, Row] = field(default_factory=dict)
+    rows: dict[str, StepResult] = field(default_factory=dict)
     latencies: dict[str, Latency] = field(default_factory=dict)
     errors: Counter[str] = field(default_factory=Counter)
     memory_mb: float = 0.0
     failed: str = ""
 
 
-def live(store: Datastore, found: Programs, size: Size, folder: Path) -> Lived:
+def run_workload(store: Datastore, found: Programs, size: WorkloadSize, folder: Path) -> RunResult:
     """Run the workload with a control plane on ``store``, keeping the logs in a directory."""
-    lived = Lived()
-    with store.cluster, Plane(found, store.apiserver_flags(), folder / "plane") as plane:
-        day = Day(plane, store, size, say)
-        lived.rows = day.rows
+    result = RunResult()
+    with store.cluster, ControlPlane(found, store.apiserver_flags(), folder / "plane") as plane:
+        day = WorkloadRun(plane, store, size, say)
+        result.rows = day.rows
         try:
             store.cluster.start()
-            day.live(STEPS)
-            lived.memory_mb = store.memory_mb()
+            day.run_steps(STEPS)
+            result.memory_mb = store.memory_mb()
             for number in range(len(plane.apis)):
-                plane.note_calls(number)
-            lived.latencies = plane.calls.latencies()
+                plane.collect_metrics(number)
+            result.latencies = plane.calls.latencies()
         except Exception as error:  # the run on the other datastore shows which side is at fault
-            lived.failed = f"{type(error).__name__}: {error}"
-            say(f"{store.name}: failed: {lived.failed}")
-        lived.errors = plane.errors()
-    return lived
+            result.failed = f"{type(error).__name__}: {error}"
+            say(f"{store.name}: failed: {result.failed}")
+        result.errors = plane.errors()
+    return result
 
 
 def say(text: str) -> None:
     print(f"{time.strftime('%H:%M:%S')} {text}", flush=True)
 
 
-def table(days: Mapping[str, Lived], size: Size) -> list[str]:
+def format_tables(results: Mapping[str, RunResult], size: WorkloadSize) -> list[str]:
     """Return the manual's tables of step durations and datastore call latencies."""
-    names = list(days)
+    names = list(results)
     both = " / ".join(names)
     lines = _head("", [*(f"{name}, s" for name in names), f"slowest call, s: {both}", "errors"])
     for title in STEPS:
-        rows = [lived.rows.get(title) for lived in days.values()]
+        rows = [result.rows.get(title) for result in results.values()]
         seconds = [f"{row.seconds:.1f}" if row else "-" for row in rows]
         slowest = [f"{row.slowest_s:.2f}" if row else "-" for row in rows]
         errors = [f"{len(row.errors)}" if row else "-" for row in rows]
         cells = [*seconds, " / ".join(slowest), " / ".join(errors)]
-        lines.append(_line(size.told(title), cells))
-    total = [f"{sum(row.seconds for row in lived.rows.values()):.0f}" for lived in days.values()]
+        lines.append(_line(size.format_title(title), cells))
+    total = [
+        f"{sum(row.seconds for row in result.rows.values()):.0f}" for result in results.values()
+    ]
     lines.append(_line("all", [*total, "", ""]))
     lines += ["", *_head("calls of the API servers", [f"{name}, ms (p99)" for name in names])]
-    for operation in sorted({one for lived in days.values() for one in lived.latencies}):
-        found = [lived.latencies.get(operation) for lived in days.values()]
+    for operation in sorted({one for result in results.values() for one in result.latencies}):
+        found = [result.latencies.get(operation) for result in results.values()]
         told = [f"{one.mean_ms:.1f} ({one.p99_ms:.0f})" if one else "-" for one in found]
         count = max(one.calls for one in found if one)
         lines.append(_line(f"{count:,} {operation}", told))
-    memory = [f"{lived.memory_mb:.0f} MB" for lived in days.values()]
+    memory = [f"{result.memory_mb:.0f} MB" for result in results.values()]
     return [*lines, _line("memory of a member", memory)]
 
 
-def conditions(versions: str, *, short: bool) -> str:
+def describe_conditions(versions: str, *, short: bool) -> str:
     """Return a sentence with the command, the versions and the machine of this run."""
     command = f"make kubernetes{' KUBERNETES=--short' if short else ''}"
     cores = os.cpu_count() or 1
@@ -101,7 +103,7 @@ def conditions(versions: str, *, short: bool) -> str:
     return text + (busy if os.getloadavg()[0] > cores else "")
 
 
-def write(lines: Sequence[str]) -> None:
+def write_to_manual(lines: Sequence[str]) -> None:
     """Write the tables into the manual, at the end of their section."""
     text = PAGE.read_text()
     begin = text.index(SECTION)
@@ -118,17 +120,19 @@ def _line(first: str, cells: Sequence[str]) -> str:
     return f"| {first} | {' | '.join(cells)} |"
 
 
-def verdict(days: Mapping[str, Lived]) -> int:
+def report_errors(results: Mapping[str, RunResult]) -> int:
     """Print each refused call and logged error, and return the exit code."""
-    for name, lived in days.items():
-        for title, row in lived.rows.items():
+    for name, result in results.items():
+        for title, row in result.rows.items():
             for text, count in Counter(row.errors).most_common(5):
                 print(f"{name}: {title}: {count} x {text[:300]}")
-    here = next(iter(days.values()))
-    elsewhere = [lived.errors for name, lived in days.items() if lived is not here]
+    here = next(iter(results.values()))
+    elsewhere = [result.errors for name, result in results.items() if result is not here]
     known = {EARLY}.union(*elsewhere)
     own = {kind: count for kind, count in here.errors.items() if kind not in known}
-    print(f"kinds of errors in the API servers' logs: {[len(one.errors) for one in days.values()]}")
+    print(
+        f"kinds of errors in the API servers' logs: {[len(one.errors) for one in results.values()]}"
+    )
     for kind, count in own.items() if elsewhere else ():
         print(f"logged here only: {count} x {kind}")
     return 1 if here.failed or (elsewhere and own) else 0
@@ -158,21 +162,27 @@ def main() -> int:
         return 2
     folder = Path(given.keep or tempfile.mkdtemp(prefix="dqlite-kubernetes-")).resolve()
     folder.mkdir(exist_ok=True)
-    told = conditions(f"Kubernetes {found.version}, etcd {etcd.version}", short=given.short)
+    told = describe_conditions(
+        f"Kubernetes {found.version}, etcd {etcd.version}", short=given.short
+    )
     say(told)
-    size = SHORT if given.short else Size()
-    days = {}
+    size = SHORT if given.short else WorkloadSize()
+    results = {}
     for name in ("dqlite_py", "etcd"):
         if given.on in (name, "both"):
             place = folder / name
             ca = Authority(place / "certificates")
-            store = ours(earlier, ca, place) if name == "dqlite_py" else real_etcd(etcd, ca, place)
-            days[name] = live(store, found, size, place)
-    lines = [*table(days, size), "", told]
+            store = (
+                dqlite_datastore(earlier, ca, place)
+                if name == "dqlite_py"
+                else etcd_datastore(etcd, ca, place)
+            )
+            results[name] = run_workload(store, found, size, place)
+    lines = [*format_tables(results, size), "", told]
     print("\n".join(["", *lines, ""]))
-    code = verdict(days)
+    code = report_errors(results)
     if given.write and code == 0:
-        write(lines)
+        write_to_manual(lines)
     if given.keep is None and code == 0:
         shutil.rmtree(folder)
     else:

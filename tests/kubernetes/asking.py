@@ -19,7 +19,7 @@ MERGE = "application/merge-patch+json"
 APPLY = "application/apply-patch+yaml"  # JSON is valid YAML
 
 
-class Refused(Exception):
+class ApiError(Exception):
     """The API server responded with an error, or not at all (status 0)."""
 
     def __init__(self, status: int, text: str) -> None:
@@ -27,7 +27,7 @@ class Refused(Exception):
         self.status = status
 
 
-class Api:
+class ApiClient:
     """An admin client of one API server. It is thread-safe, with one connection per thread."""
 
     def __init__(self, port: int, authority: Path, token: str) -> None:
@@ -70,11 +70,11 @@ class Api:
             content: bytes = response.read()
         except (OSError, http.client.HTTPException) as error:
             connection.close()
-            raise Refused(0, f"{method} {path}: {type(error).__name__}: {error}") from error
+            raise ApiError(0, f"{method} {path}: {type(error).__name__}: {error}") from error
         finally:
             self._own.used_s = time.monotonic()
         if response.status >= http.client.BAD_REQUEST:
-            raise Refused(response.status, f"{method} {path}: {_reason(content)}")
+            raise ApiError(response.status, f"{method} {path}: {_reason(content)}")
         return content
 
     def get(self, path: str) -> Any:
@@ -92,7 +92,7 @@ class Api:
             connection.request("GET", path, headers=self._headers(JSON))
             response = connection.getresponse()
             if response.status >= http.client.BAD_REQUEST:
-                raise Refused(response.status, f"watch {path}: {_reason(response.read())}")
+                raise ApiError(response.status, f"watch {path}: {_reason(response.read())}")
             yield (json.loads(line) for line in response)
 
     def _connect(self, timeout_s: float) -> http.client.HTTPSConnection:

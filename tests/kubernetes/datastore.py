@@ -10,15 +10,15 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.pki import Authority
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import (
-    NEWER,
-    OLDER,
+    NEWER_ETCD,
+    OLDER_ETCD,
     Address,
     Dqlite,
     Etcd,
     Options,
     Product,
     etcd_binary,
-    why_not,
+    why_etcd_unavailable,
 )
 from tests.kit.released import runs_as
 from tests.kit.tls_servers import client_flags, credentials, peer_flags, under_https
@@ -30,7 +30,7 @@ PROGRESS = "--watch-progress-notify-interval=5s"
 PROGRESS_IN_35 = "--experimental-watch-progress-notify-interval=5s"
 
 
-class Secured:
+class TlsProduct:
     """Wraps a product so that its clients and peers use mutual TLS."""
 
     def __init__(self, product: Product, ca: Authority) -> None:
@@ -53,11 +53,11 @@ class Datastore:
 
     def __init__(self, product: Product, upgraded: Product, ca: Authority, folder: Path) -> None:
         self.name = upgraded.name
-        is_35 = isinstance(product, Etcd) and product.version == OLDER
+        is_35 = isinstance(product, Etcd) and product.version == OLDER_ETCD
         progress = PROGRESS_IN_35 if is_35 else PROGRESS
-        self._upgraded = Secured(upgraded, ca)
+        self._upgraded = TlsProduct(upgraded, ca)
         self.cluster = Cluster(
-            Secured(product, ca), 3, options=Options(extra=(progress,)), directory=folder
+            TlsProduct(product, ca), 3, options=Options(extra=(progress,)), directory=folder
         )
         self._client = ca.issue("client")
         self._ca = ca
@@ -118,7 +118,7 @@ def _resident_kb(pid: int) -> int:
     return int(next(line for line in status.splitlines() if line.startswith("VmRSS")).split()[1])
 
 
-def ours(released: Product, ca: Authority, folder: Path) -> Datastore:
+def dqlite_datastore(released: Product, ca: Authority, folder: Path) -> Datastore:
     """Return a dqlite-py datastore that starts as the release and upgrades to this version."""
     return Datastore(released, Dqlite(), ca, folder)
 
@@ -126,14 +126,14 @@ def ours(released: Product, ca: Authority, folder: Path) -> Datastore:
 def newest_etcd(*, build: bool) -> Etcd:
     """Return the newest available real etcd; raise NotBuilt if there is none."""
     try:
-        etcd_binary("etcd", NEWER, build=build)
+        etcd_binary("etcd", NEWER_ETCD, build=build)
     except NotBuilt:
-        if why := why_not(OLDER):
-            raise NotBuilt(f"etcd-{OLDER}", why) from None
-        return Etcd(OLDER)
-    return Etcd(NEWER)
+        if why := why_etcd_unavailable(OLDER_ETCD):
+            raise NotBuilt(f"etcd-{OLDER_ETCD}", why) from None
+        return Etcd(OLDER_ETCD)
+    return Etcd(NEWER_ETCD)
 
 
-def real_etcd(product: Etcd, ca: Authority, folder: Path) -> Datastore:
+def etcd_datastore(product: Etcd, ca: Authority, folder: Path) -> Datastore:
     """Return an etcd datastore, whose upgrade step is just a restart."""
     return Datastore(product, product, ca, folder)

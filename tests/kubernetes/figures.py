@@ -27,7 +27,7 @@ class Latency:
     p99_ms: float
 
 
-class Calls:
+class DatastoreCallStats:
     """The datastore calls of the API servers, summed over their processes."""
 
     def __init__(self) -> None:
@@ -57,7 +57,7 @@ class Calls:
 # in which the datastore is at fault.
 EARLY = "EARLY"
 # Errors that depend on timing, with any datastore. Each key stands for all texts that match.
-CHANCES = {
+TIMING_ERRORS = {
     # A leader is killed, members are restarted, and so are API servers.
     "AWAY": re.compile(
         r"etcdserver: (request timed out(, [a-z ]+)?|leader changed|no leader)|\bserver stopped"
@@ -69,26 +69,26 @@ CHANCES = {
     "CONFLICT": re.compile(r"the object has been modified"),
     EARLY: re.compile(r'namespaces \\"kube-system\\" not found'),
 }
-OF_ONE_CASE = (
+VARIABLE_PARTS = (
     (re.compile(r"0x[0-9a-f]+|\b[0-9a-f]{8,}(-[0-9a-f]+)*\b"), "ID"),
     (re.compile(r"\d+(\.\d+)?(µs|ms|s|m)?"), "N"),
     (re.compile(r"\s+"), " "),
 )
-SAID = re.compile(r"^[EF]\d{4} \S+ +\d+ ([^:\]]+):\d+\] (.*)$")
+ERROR_LINE = re.compile(r"^[EF]\d{4} \S+ +\d+ ([^:\]]+):\d+\] (.*)$")
 
 
-def kinds(log: Iterable[str]) -> Counter[str]:
+def count_error_kinds(log: Iterable[str]) -> Counter[str]:
     """Count the errors in an API server's log by kind, ignoring ids, numbers and times."""
     found: Counter[str] = Counter()
     for line in log:
-        if said := SAID.match(line):
+        if said := ERROR_LINE.match(line):
             found[_kind(said[1], said[2])] += 1
         elif line.startswith(("panic:", "fatal error:")):
             found[line.strip()[:300]] += 1
     return found
 
 
-def unseen(audit: Iterable[str]) -> int:
+def count_stale_reads(audit: Iterable[str]) -> int:
     """Return how many reads did not find the namespace kube-system after it was created.
 
     ``audit`` has one audit event per line, from API servers on one machine. The namespace is never
@@ -109,9 +109,9 @@ def unseen(audit: Iterable[str]) -> int:
 
 
 def _kind(source: str, text: str) -> str:
-    for word, chance in CHANCES.items():
+    for word, chance in TIMING_ERRORS.items():
         if chance.search(text):
             return word
-    for pattern, word in OF_ONE_CASE:
+    for pattern, word in VARIABLE_PARTS:
         text = pattern.sub(word, text)
     return f"{source}: {text[:300]}"

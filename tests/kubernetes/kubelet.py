@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from tests.kubernetes.asking import MERGE, Api, Refused
+from tests.kubernetes.asking import MERGE, ApiClient, ApiError
 
 RENEW_S = 10.0  # as kubelets do
 RETRY_S = 1.0
@@ -28,12 +28,12 @@ def now() -> str:
     return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
-def renew(api: Api, node: str) -> None:
+def renew(api: ApiClient, node: str) -> None:
     """Renew a node's lease, creating it if necessary."""
     spec = {"holderIdentity": node, "leaseDurationSeconds": 40, "renewTime": now()}
     try:
         api.call("PATCH", f"{LEASES}/{node}", {"spec": spec}, MERGE)
-    except Refused as error:
+    except ApiError as error:
         if error.status != 404:
             raise
         api.create(LEASES, {"metadata": {"name": node}, "spec": spec})
@@ -45,7 +45,7 @@ def is_ready(one: dict[str, Any]) -> bool:
     return any(said["type"] == "Ready" and said["status"] == "True" for said in conditions)
 
 
-def speak_up(api: Api, node: dict[str, Any]) -> None:
+def mark_ready(api: ApiClient, node: dict[str, Any]) -> None:
     """Mark a node as ready again if the controllers have marked it as not ready."""
     if not is_ready(node):
         ready = {"type": "Ready", "status": "True", "reason": "KubeletReady"}
@@ -53,20 +53,20 @@ def speak_up(api: Api, node: dict[str, Any]) -> None:
         api.call("PATCH", path, {"status": {"conditions": [ready]}}, MERGE)
 
 
-def renew_all(api: Api) -> None:
+def renew_all(api: ApiClient) -> None:
     """Renew the leases of all nodes periodically, forever."""
     while True:
         began_s = time.monotonic()
         try:
             for node in api.get("/api/v1/nodes")["items"]:
                 renew(api, node["metadata"]["name"])
-                speak_up(api, node)
-        except Refused as error:
+                mark_ready(api, node)
+        except ApiError as error:
             print(error, file=sys.stderr, flush=True)
         time.sleep(max(RETRY_S, began_s + RENEW_S - time.monotonic()))
 
 
-def attend(api: Api, pod: dict[str, Any]) -> None:
+def sync_pod(api: ApiClient, pod: dict[str, Any]) -> None:
     """Complete a pod's deletion, or report the pod as running."""
     head = pod["metadata"]
     path = f"/api/v1/namespaces/{head['namespace']}/pods/{head['name']}"
@@ -79,14 +79,14 @@ def attend(api: Api, pod: dict[str, Any]) -> None:
             conditions = [{"type": kind, "status": "True"} for kind in kinds]
             status = {"phase": "Running", "conditions": conditions, "startTime": now()[:19] + "Z"}
             api.call("PATCH", f"{path}/status", {"status": status}, MERGE)
-    except Refused as error:
+    except ApiError as error:
         if error.status not in (404, 409):  # the pod is gone, or another one has its name
             print(error, file=sys.stderr, flush=True)
 
 
 def main() -> None:
     port, authority, token = sys.argv[1:]
-    api = Api(int(port), Path(authority), Path(token).read_text().split(",")[0])
+    api = ApiClient(int(port), Path(authority), Path(token).read_text().split(",")[0])
     threading.Thread(target=renew_all, args=(api,), daemon=True).start()
     with ThreadPoolExecutor(THREADS) as pool:
         while True:
@@ -94,9 +94,9 @@ def main() -> None:
                 with api.watch(ON_NODES, WATCH_S) as events:
                     for event in events:
                         if event["type"] in ("ADDED", "MODIFIED"):
-                            pool.submit(attend, api, event["object"])
+                            pool.submit(sync_pod, api, event["object"])
             # The API server is stopping or restarting.
-            except (Refused, OSError, ValueError) as error:
+            except (ApiError, OSError, ValueError) as error:
                 print(error, file=sys.stderr, flush=True)
             time.sleep(RETRY_S)
 

@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from tests.kit.pki import Authority
 from tests.kit.ports import free_ports
-from tests.kit.processes import REPOSITORY, NeverHappened, eventually
-from tests.kubernetes.asking import Api, Refused
-from tests.kubernetes.figures import Calls, kinds, unseen
+from tests.kit.processes import REPOSITORY, WaitTimeout, eventually
+from tests.kubernetes.asking import ApiClient, ApiError
+from tests.kubernetes.figures import DatastoreCallStats, count_error_kinds, count_stale_reads
 from tests.kubernetes.programs import Programs
 
 READY_TIMEOUT_S = 180.0
@@ -32,14 +32,14 @@ EVENT_TTL_S = 60
 STOP_TIMEOUT_S = 15.0  # an API server would wait a minute for open watches
 PORTS = (15_000, 20_000)  # separate from the members' ports, which are not bound yet
 ADVERTISED = "192.0.2."  # a range reserved for documentation; loopback is not accepted
-REVIVALS = 9
+MAX_RESTARTS = 9
 AUDIT = "audit-{}.log"
 # Controllers exit when their API server is down for longer, and then wait for their own lease.
-PATIENT = ("--leader-elect-lease-duration=30s", "--leader-elect-renew-deadline=25s")
-BUSY = ("--kube-api-qps=500", "--kube-api-burst=1000")
+LONG_LEASE_FLAGS = ("--leader-elect-lease-duration=30s", "--leader-elect-renew-deadline=25s")
+HIGH_QPS_FLAGS = ("--kube-api-qps=500", "--kube-api-burst=1000")
 
 
-class Process:
+class ComponentProcess:
     """One control plane process, whose log is appended to across restarts."""
 
     def __init__(self, name: str, command: Sequence[str], folder: Path) -> None:
@@ -60,17 +60,17 @@ class Process:
                 stderr=output,
             )
 
-    def require(self) -> None:
+    def require_running(self) -> None:
         """Raise NeverHappened, with the end of the log, if the process has exited."""
         if self._running is not None and self._running.poll() is not None:
             tail = self.log.read_text(errors="replace")[-2000:]
-            raise NeverHappened(f"{self.name} ended with {self._running.returncode}:\n{tail}")
+            raise WaitTimeout(f"{self.name} ended with {self._running.returncode}:\n{tail}")
 
-    def revive(self) -> None:
+    def restart_if_exited(self) -> None:
         """Restart the process if it has exited, as a service manager does, up to a limit."""
         if self._running is not None and self._running.poll() is not None:
-            if self._revivals == REVIVALS:
-                self.require()
+            if self._revivals == MAX_RESTARTS:
+                self.require_running()
             self._revivals += 1
             self.start()
 
@@ -90,7 +90,7 @@ class Process:
             self._running = None
 
 
-class Plane:
+class ControlPlane:
     """Up to two API servers, and the components that use the first. A context manager."""
 
     def __init__(self, programs: Programs, store: Sequence[str], folder: Path) -> None:
@@ -102,17 +102,17 @@ class Plane:
         self._token = secrets.token_hex()
         ports = free_ports(*PORTS)
         self._write_files()
-        self.apis: list[Api] = []
-        self.apiservers: list[Process] = []
+        self.apis: list[ApiClient] = []
+        self.apiservers: list[ComponentProcess] = []
         for number in (1, 2):
             port = next(ports)
-            self.apis.append(Api(port, self._ca.path, self._token))
+            self.apis.append(ApiClient(port, self._ca.path, self._token))
             command = self._apiserver(number, port, store)
-            self.apiservers.append(Process(f"kube-apiserver-{number}", command, folder))
+            self.apiservers.append(ComponentProcess(f"kube-apiserver-{number}", command, folder))
         self.workers = self._workers()
-        self.calls = Calls()
+        self.calls = DatastoreCallStats()
 
-    def __enter__(self) -> Plane:
+    def __enter__(self) -> ControlPlane:
         return self
 
     def __exit__(
@@ -193,7 +193,7 @@ class Plane:
             *second,
         ]
 
-    def _workers(self) -> list[Process]:
+    def _workers(self) -> list[ComponentProcess]:
         """Return the controller manager, scheduler and kubelet of the first API server."""
         config = {
             "apiVersion": "v1",
@@ -217,52 +217,60 @@ class Plane:
         own = {"kube-controller-manager": ["--service-account-private-key-file=accounts.key"]}
         for name in ("kube-controller-manager", "kube-scheduler"):
             silent = "--secure-port=0"  # they need no HTTPS endpoint
-            flags = [f"--kubeconfig={path}", *BUSY, *PATIENT, silent, *own.get(name, ())]
+            flags = [
+                f"--kubeconfig={path}",
+                *HIGH_QPS_FLAGS,
+                *LONG_LEASE_FLAGS,
+                silent,
+                *own.get(name, ()),
+            ]
             command = [str(self._programs.folder / name), *flags]
-            found.append(Process(name, command, self._folder))
+            found.append(ComponentProcess(name, command, self._folder))
         kubelet = [sys.executable, "-m", "tests.kubernetes.kubelet", str(self.apis[0].port)]
         kubelet += [str(self._ca.path), "tokens.csv"]
         path_of_it = f"PYTHONPATH={REPOSITORY}"
-        found.append(Process("kubelet", ["/usr/bin/env", path_of_it, *kubelet], self._folder))
+        found.append(
+            ComponentProcess("kubelet", ["/usr/bin/env", path_of_it, *kubelet], self._folder)
+        )
         return found
 
     def start(self) -> None:
         """Start the first API server and its components, and wait until they work."""
-        self.serve(0)
+        self.start_api_server(0)
         for worker in self.workers:
             worker.start()
         account = "/api/v1/namespaces/default/serviceaccounts/default"
-        self.until(lambda: self.apis[0].get(account), "the default service account")
+        self.wait_until(lambda: self.apis[0].get(account), "the default service account")
 
-    def serve(self, number: int) -> None:
+    def start_api_server(self, number: int) -> None:
         """Start an API server, and wait until it is ready."""
         self.apiservers[number].start()
 
         ready = f"API server {number + 1} is ready"
-        self.until(lambda: self.apis[number].text("GET", "/readyz") == b"ok", ready)
+        self.wait_until(lambda: self.apis[number].text("GET", "/readyz") == b"ok", ready)
 
-    def until(self, condition: object, what: str, timeout_s: float = READY_TIMEOUT_S) -> None:
+    def wait_until(self, condition: object, what: str, timeout_s: float = READY_TIMEOUT_S) -> None:
         """Wait until ``condition`` holds; a failed API call counts as false."""
         assert callable(condition)
 
         def holds() -> bool:
             for process in self.apiservers:
-                process.require()
+                process.require_running()
             for process in self.workers:
-                process.revive()
+                process.restart_if_exited()
             try:
                 return bool(condition())
-            except Refused:
+            except ApiError:
                 return False
 
         eventually(holds, what, timeout_s, poll_s=0.2)
 
-    def end(self, number: int) -> None:
+    def stop_api_server(self, number: int) -> None:
         """Collect an API server's metrics, then stop it gracefully."""
-        self.note_calls(number)
+        self.collect_metrics(number)
         self.apiservers[number].stop()
 
-    def note_calls(self, number: int) -> None:
+    def collect_metrics(self, number: int) -> None:
         """Add an API server's datastore metrics. Call this once per process, when it is idle."""
         self.calls.add(self.apis[number].text("GET", "/metrics").decode())
 
@@ -271,9 +279,9 @@ class Plane:
         found: Counter[str] = Counter()
         for process in self.apiservers:
             if process.log.exists():
-                found += kinds(process.log.read_text(errors="replace").splitlines())
+                found += count_error_kinds(process.log.read_text(errors="replace").splitlines())
         audit = sorted(self._folder.glob(AUDIT.format("*")))
-        found["kube-system is not found after it was made"] = unseen(
+        found["kube-system is not found after it was made"] = count_stale_reads(
             line for path in audit for line in path.read_text().splitlines()
         )
         return +found

@@ -19,7 +19,7 @@ from google.protobuf import text_format
 from google.protobuf.message_factory import GetMessageClass
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.kit.etcd_client import CHANNEL_OPTIONS, Stream, translated
+from tests.kit.etcd_client import CHANNEL_OPTIONS, Stream, to_rpc_failed
 
 FILE = Path(__file__).parent / "calls.jsonl"
 TIMEOUT_S = 60.0
@@ -28,7 +28,7 @@ SERVICES = rpc.DESCRIPTOR.services_by_name
 
 
 @dataclass
-class Call:
+class RecordedCall:
     """One recorded call: its method (such as KV/Txn), request, and response or error.
 
     A streamed response is merged into one message, because servers may split it differently.
@@ -36,23 +36,23 @@ class Call:
 
     method: str
     request: Any
-    answer: Any = None
+    response: Any = None
     error: str = ""
 
     def line(self) -> str:
         """Return the call as a line of ``calls.jsonl``."""
-        answer = None if self.answer is None else _text(self.answer)
+        answer = None if self.response is None else _text(self.response)
         return json.dumps([self.method, _text(self.request), answer, self.error])
 
 
-def read() -> list[Call]:
+def read_recorded_calls() -> list[RecordedCall]:
     """Return the calls recorded in ``calls.jsonl``."""
     found = []
     for line in FILE.read_text().splitlines():
         method, request, answer, error = json.loads(line)
         asks, answers = types(method)
         told = None if answer is None else text_format.Parse(answer, answers())
-        found.append(Call(method, text_format.Parse(request, asks()), told, error))
+        found.append(RecordedCall(method, text_format.Parse(request, asks()), told, error))
     return found
 
 
@@ -69,7 +69,7 @@ def _text(message: Any) -> str:
     return text_format.MessageToString(message, as_one_line=True)
 
 
-class Again:
+class Replayer:
     """Replays recorded calls on a server, translating revisions and lease ids."""
 
     def __init__(self, address: str) -> None:
@@ -78,21 +78,21 @@ class Again:
         self._here = [1]
         self._granted: dict[int, int] = {}  # recorded lease id -> grant number
         self._ids: dict[int, int] = {}  # this server's lease id -> grant number
-        self._watches: list[tuple[Call, Stream]] = []
+        self._watches: list[tuple[RecordedCall, Stream]] = []
 
-    def ask(self, calls: Sequence[Call]) -> list[Call]:
+    def replay(self, calls: Sequence[RecordedCall]) -> list[RecordedCall]:
         """Return the calls with this server's responses, and with leases as grant numbers."""
         with self._channel, ExitStack() as watching:
             found = [self._one(call, watching) for call in calls]
             # A watch from the next revision gets no progress notification until that revision
             # exists.
-            joined(self._stub("KV/Put")(iter([rpc.PutRequest(key=b"end")]), timeout=TIMEOUT_S))
+            merge_parts(self._stub("KV/Put")(iter([rpc.PutRequest(key=b"end")]), timeout=TIMEOUT_S))
             for call, stream in self._watches:
-                call.answer = self._clean(_events(stream))
+                call.response = self._clean(_events(stream))
         return found
 
-    def _one(self, call: Call, watching: ExitStack) -> Call:
-        made = Call(call.method, _copy(call.request))
+    def _one(self, call: RecordedCall, watching: ExitStack) -> RecordedCall:
+        made = RecordedCall(call.method, _copy(call.request))
         self._translate(made.request)
         asked = _copy(made.request)
         ids = {number: one for one, number in self._ids.items()}
@@ -107,14 +107,14 @@ class Again:
             return made
         try:
             parts = self._stub(call.method)(iter([asked]), timeout=TIMEOUT_S)
-            made.answer = joined(parts)
+            made.response = merge_parts(parts)
         except grpc.RpcError as error:
-            refused = translated(error)
+            refused = to_rpc_failed(error)
             made.error = f"{refused.code}: {refused.text}"
             return made
-        if call.answer is not None:
-            self._learn(made.answer, call.answer)
-        self._clean(made.answer)
+        if call.response is not None:
+            self._learn(made.response, call.response)
+        self._clean(made.response)
         return made
 
     def _stub(self, method: str) -> Any:
@@ -163,7 +163,7 @@ class Again:
         return answer
 
 
-def joined(parts: Iterable[Any]) -> Any:
+def merge_parts(parts: Iterable[Any]) -> Any:
     """Merge the parts of a streamed response into one message."""
     first, *others = parts
     for part in others:

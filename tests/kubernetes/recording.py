@@ -27,33 +27,33 @@ from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kubernetes.__main__ import say
 from tests.kubernetes.asking import MERGE
-from tests.kubernetes.datastore import newest_etcd, real_etcd
+from tests.kubernetes.datastore import etcd_datastore, newest_etcd
 from tests.kubernetes.day import (
     DEFAULT,
     STEPS,
-    Day,
-    Size,
+    WorkloadRun,
+    WorkloadSize,
+    add_api_server,
     config_map,
-    doubled,
-    killed,
-    replaced,
-    restarted,
-    spread,
-    upgraded,
+    kill_leader,
+    replace_member,
+    restart_api_servers,
+    run_parallel,
+    upgrade_datastore,
 )
-from tests.kubernetes.plane import Plane
+from tests.kubernetes.plane import ControlPlane
 from tests.kubernetes.programs import programs
-from tests.kubernetes.recorded import FILE, WATCH, Again, Call, joined, types
+from tests.kubernetes.recorded import FILE, WATCH, RecordedCall, Replayer, merge_parts, types
 
-TINY = Size(2, 4, 4, 2, 16, 3, 1, 20, 2, 4, page=7)
-LEFT_OUT = (upgraded, doubled, restarted, killed, replaced)
+TINY = WorkloadSize(2, 4, 4, 2, 16, 3, 1, 20, 2, 4, page=7)
+LEFT_OUT = (upgrade_datastore, add_api_server, restart_api_servers, kill_leader, replace_member)
 ANY_PINGS = ("grpc.http2.max_ping_strikes", 0)  # an API server pings twice a minute
 COMPACT = "--etcd-compaction-interval=30s"
 CHANGES = 40
 RECORDED = ("KV", "Lease", "Watch")  # Status describes a server, not its data
 PER_KIND = 2  # calls selected, each with the history of its key
 UNDER_A_PREFIX = 2  # keys selected for a range read or watch
-TOLD = 3  # writes per key for a watch: create, update, delete
+WRITES_PER_WATCHED_KEY = 3  # writes per key for a watch: create, update, delete
 VALUE_BYTES = 24  # values are truncated, since their content is irrelevant
 LEASE_S = 3600  # no lease may expire during a replay on a busy machine
 
@@ -64,7 +64,7 @@ class Recorder(grpc.GenericRpcHandler):  # type: ignore[type-arg]
     def __init__(self, target: ServerProcess) -> None:
         self._target = target
         self._channel: Any = None
-        self.calls: list[Call] = []  # in the order of their responses
+        self.calls: list[RecordedCall] = []  # in the order of their responses
 
     def service(self, details: grpc.HandlerCallDetails) -> Any:
         method = details.method.removeprefix("/etcdserverpb.")
@@ -101,13 +101,13 @@ class Recorder(grpc.GenericRpcHandler):  # type: ignore[type-arg]
     def _note_watch(self, sent: bytes) -> None:
         request = rpc.WatchRequest.FromString(sent)
         if request.HasField("create_request"):
-            self.calls.append(Call(WATCH, request.create_request))
+            self.calls.append(RecordedCall(WATCH, request.create_request))
 
     def _note(self, method: str, sent: Sequence[bytes], got: Sequence[bytes]) -> None:
         if method.split("/")[0] in RECORDED and method != WATCH and sent:
             ask, answer = types(method)
-            told = joined(answer.FromString(one) for one in got) if got else None
-            self.calls.append(Call(method, ask.FromString(sent[0]), told))
+            told = merge_parts(answer.FromString(one) for one in got) if got else None
+            self.calls.append(RecordedCall(method, ask.FromString(sent[0]), told))
 
 
 @contextmanager
@@ -135,33 +135,35 @@ def recording(target: ServerProcess) -> Iterator[tuple[str, Recorder]]:
 
 
 # --- extra steps for the recording ----------------------------------------------------------------
-def contended(day: Day) -> None:
+def patch_concurrently(day: WorkloadRun) -> None:
     """Patch one object concurrently, so that most transactions fail their comparison."""
     path = f"{DEFAULT}/configmaps"
     day.call("POST", path, config_map("contended"))
-    spread(lambda number: day.call("PATCH", f"{path}/contended", _entry(number), MERGE), CHANGES)
+    run_parallel(
+        lambda number: day.call("PATCH", f"{path}/contended", _entry(number), MERGE), CHANGES
+    )
 
 
 def _entry(number: int) -> dict[str, object]:
     return {"data": {f"k{number}": "v"}}
 
 
-def looked_back(day: Day) -> None:
+def list_at_old_revision(day: WorkloadRun) -> None:
     """List at a revision from before the API server's start, which is not in its cache."""
     path = f"{DEFAULT}/configmaps"
     former = day.api.get(path)["metadata"]["resourceVersion"]
     day.call("POST", path, config_map("later"))
-    day.plane.end(0)
-    day.plane.serve(0)
+    day.plane.stop_api_server(0)
+    day.plane.start_api_server(0)
     exactly = f"{path}?limit=2&resourceVersion={former}&resourceVersionMatch=Exact"
     page = day.api.get(exactly)
     day.api.get(f"{path}?limit=2&continue={page['metadata']['continue']}")
 
 
 # --- selecting representative calls ---------------------------------------------------------------
-def kind(call: Call) -> Hashable:
+def kind(call: RecordedCall) -> Hashable:
     """Return a signature that is equal for calls that differ only in keys, values and numbers."""
-    answer, told = call.answer, None
+    answer, told = call.response, None
     if answer is not None:
         found = getattr(answer, "range_response", answer)
         told = tuple(bool(getattr(found, name, None)) for name in ("succeeded", "more", "kvs"))
@@ -181,14 +183,14 @@ def _shape(message: Any) -> Hashable:
     return tuple(found)
 
 
-def reduced(calls: Sequence[Call]) -> list[Call]:
+def select_calls(calls: Sequence[RecordedCall]) -> list[RecordedCall]:
     """Return a few calls of each kind, and all earlier writes to their keys."""
     seen: Counter[Hashable] = Counter()
     wanted: set[int] = set()
     writes: dict[bytes, list[int]] = {}
-    granted = {call.answer.ID: at for at, call in enumerate(calls) if _grants(call)}
+    granted = {call.response.ID: at for at, call in enumerate(calls) if _grants(call)}
     for at, call in enumerate(calls):
-        if isinstance(call.request, rpc.TxnRequest) and call.answer and call.answer.succeeded:
+        if isinstance(call.request, rpc.TxnRequest) and call.response and call.response.succeeded:
             writes.setdefault(call.request.compare[0].key, []).append(at)
     for at, call in enumerate(calls):
         what = kind(call)
@@ -198,7 +200,9 @@ def reduced(calls: Sequence[Call]) -> list[Call]:
             for key in _keys(call.request, writes):
                 # A watch needs the writes that follow it; other calls need the earlier ones.
                 before = [one for one in writes[key] if one <= at]
-                wanted.update(writes[key][:TOLD] if call.method == WATCH else before)
+                wanted.update(
+                    writes[key][:WRITES_PER_WATCHED_KEY] if call.method == WATCH else before
+                )
     for at in sorted(wanted):
         if isinstance(calls[at].request, rpc.TxnRequest):
             for op in calls[at].request.success:
@@ -207,8 +211,8 @@ def reduced(calls: Sequence[Call]) -> list[Call]:
     return [_shortened(calls[at]) for at in sorted(wanted)]
 
 
-def _grants(call: Call) -> bool:
-    return isinstance(call.request, rpc.LeaseGrantRequest) and call.answer is not None
+def _grants(call: RecordedCall) -> bool:
+    return isinstance(call.request, rpc.LeaseGrantRequest) and call.response is not None
 
 
 def _keys(request: Any, written: dict[bytes, list[int]]) -> list[bytes]:
@@ -223,7 +227,7 @@ def _keys(request: Any, written: dict[bytes, list[int]]) -> list[bytes]:
     return within[:UNDER_A_PREFIX]
 
 
-def _shortened(call: Call) -> Call:
+def _shortened(call: RecordedCall) -> RecordedCall:
     if isinstance(call.request, rpc.LeaseGrantRequest):
         call.request.TTL = LEASE_S
     if isinstance(call.request, rpc.TxnRequest):
@@ -237,19 +241,22 @@ def main() -> None:
     found = programs(0, say)
     etcd = newest_etcd(build=True)
     steps = {title: step for title, step in STEPS.items() if step not in LEFT_OUT}
-    steps |= {"one object changed from all sides": contended, "looked back": looked_back}
+    steps |= {
+        "one object changed from all sides": patch_concurrently,
+        "looked back": list_at_old_revision,
+    }
     with tempfile.TemporaryDirectory() as name:
         scratch = Path(name)
-        store = real_etcd(etcd, Authority(scratch / "certificates"), scratch)
+        store = etcd_datastore(etcd, Authority(scratch / "certificates"), scratch)
         with store.cluster:
             store.cluster.start()
             with recording(store.cluster.members[0]) as (address, recorder):
                 flags = [f"--etcd-servers=http://{address}", COMPACT]
-                with Plane(found, flags, scratch / "plane") as plane:
-                    Day(plane, store, TINY, say).live(steps)
+                with ControlPlane(found, flags, scratch / "plane") as plane:
+                    WorkloadRun(plane, store, TINY, say).run_steps(steps)
     with Cluster(etcd, 1) as alone:
         alone.start()
-        calls = Again(alone.endpoints[0]).ask(reduced(recorder.calls))
+        calls = Replayer(alone.endpoints[0]).replay(select_calls(recorder.calls))
     FILE.write_text("".join(f"{call.line()}\n" for call in calls))
     say(f"{len(calls)} of {len(recorder.calls)} calls are in {FILE.name}")
 

@@ -6,7 +6,12 @@ import json
 
 import pytest
 
-from tests.kubernetes.figures import Calls, Latency, kinds, unseen
+from tests.kubernetes.figures import (
+    DatastoreCallStats,
+    Latency,
+    count_error_kinds,
+    count_stale_reads,
+)
 
 LOG = """\
 I1223 19:25:43.201822   28877 controller.go:176] quota evaluator worker shutdown
@@ -26,11 +31,11 @@ etcd_request_duration_seconds_count{group="",operation="get",resource="pods"} 10
 
 
 def test_errors_that_differ_in_numbers_or_outage_texts_are_one_kind() -> None:
-    assert sorted(kinds(LOG.splitlines()).values()) == [1, 2, 2]
+    assert sorted(count_error_kinds(LOG.splitlines()).values()) == [1, 2, 2]
 
 
 def test_calls_of_several_processes_are_added_up() -> None:
-    calls = Calls()
+    calls = DatastoreCallStats()
     calls.add(METRICS)
     calls.add(METRICS.replace("pods", "secrets").replace("} 98", "} 100"))
     assert calls.latencies() == {"get": Latency(200, 2.0, 5.0)}
@@ -51,5 +56,5 @@ def _audited(verb: str, code: int, asked: int, answered: int) -> str:
 def test_only_a_read_that_starts_after_the_write_counts_as_stale(asked: int, missed: int) -> None:
     made = _audited("create", 201, 20, 30)
     found = _audited("get", 200, 50, 60)
-    assert unseen([_audited("get", 404, asked, 40), made, found]) == missed
-    assert unseen([_audited("get", 404, asked, 40)]) == 0
+    assert count_stale_reads([_audited("get", 404, asked, 40), made, found]) == missed
+    assert count_stale_reads([_audited("get", 404, asked, 40)]) == 0

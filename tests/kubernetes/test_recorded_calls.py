@@ -6,15 +6,15 @@ import pytest
 
 from tests.kit.processes import Cluster
 from tests.kit.products import under_test
-from tests.kubernetes.recorded import Again, read
+from tests.kubernetes.recorded import Replayer, read_recorded_calls
 
 
 @pytest.mark.process
 def test_replayed_calls_get_etcds_responses() -> None:
-    recorded = read()
+    recorded = read_recorded_calls()
     assert {call.method for call in recorded} >= {"KV/Txn", "KV/Range", "Watch/Watch"}
     with Cluster(under_test(), 1) as cluster:
         cluster.start()
-        answered = Again(cluster.endpoints[0]).ask(recorded)
+        answered = Replayer(cluster.endpoints[0]).replay(recorded)
     for here, etcd in zip(answered, recorded, strict=True):
         assert here.line() == etcd.line()

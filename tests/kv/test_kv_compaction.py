@@ -167,7 +167,7 @@ def test_the_index_scan_deletes_the_same_rows_as_cursor_steps(
         revision = etcd.machine.revision - rng.randrange(2)
         twin.compact_fully(revision)
         first = len(etcd.replica.written)
-        run_virtual(partial(compact_by_itself, etcd, revision))
+        run_virtual(partial(run_compactor, etcd, revision))
         kinds = {one.kind for one in etcd.replica.written[first:]}
         looked_for.add((keys, KvCommandKind.COMPACT_ROWS in kinds))
         assert etcd.stored_revisions() == twin.stored_revisions()
@@ -186,7 +186,7 @@ def test_a_new_leader_deletes_the_rows_that_an_index_scan_left(seed: int) -> Non
         revision = etcd.machine.revision - rng.randrange(3)
         twin.compact_fully(revision)
         etcd.compact(revision)
-        found = asyncio.run(rows_found(etcd, revision))
+        found = asyncio.run(superseded_batches(etcd, revision))
         for ids in found[: rng.randrange(len(found) + 1)]:
             rows = CompactRowsRequest(revision, ids, is_final=False)
             etcd.replica.write_batch([KvCommand(KvCommandKind.COMPACT_ROWS, rows)])
@@ -196,7 +196,9 @@ def test_a_new_leader_deletes_the_rows_that_an_index_scan_left(seed: int) -> Non
         assert etcd.stored_revisions() == twin.stored_revisions()
 
 
-async def rows_found(etcd: SingleEtcd, revision: int, pages: int = 3) -> list[Sequence[int]]:
+async def superseded_batches(
+    etcd: SingleEtcd, revision: int, pages: int = 3
+) -> list[Sequence[int]]:
     reader = CommittedReader(etcd.replica, etcd.machine)
     return [
         ids async for ids in superseded.superseded_row_batches(reader, revision, pages, 1 << 20)
@@ -219,7 +221,7 @@ def test_rows_of_one_step_share_their_pages(tmp_path: Path, hot: int, most_steps
     revision = etcd.machine.revision
     etcd.compact(revision)
     pages = []
-    for ids in asyncio.run(rows_found(etcd, revision, pages=40)):
+    for ids in asyncio.run(superseded_batches(etcd, revision, pages=40)):
         before = wal.stat().st_size
         rows = CompactRowsRequest(revision, ids, is_final=False)
         etcd.replica.write_batch([KvCommand(KvCommandKind.COMPACT_ROWS, rows)])
@@ -231,7 +233,7 @@ def test_rows_of_one_step_share_their_pages(tmp_path: Path, hot: int, most_steps
     assert len(pages) < most_steps, "the first: 50 of neighbours by id alone"
 
 
-async def compact_by_itself(etcd: SingleEtcd, revision: int) -> None:
+async def run_compactor(etcd: SingleEtcd, revision: int) -> None:
     async with asyncio.TaskGroup() as group:
         running = group.create_task(Compactor(etcd.replica, etcd.machine).run())
         await etcd.kv.compact(rpc.CompactionRequest(revision=revision, physical=True))
@@ -249,24 +251,24 @@ def test_rows_are_deleted_even_if_the_index_scan_fails(
         raise error
 
     monkeypatch.setattr(*look, fail)
-    run_virtual(partial(compact_by_itself, etcd, 6))
+    run_virtual(partial(run_compactor, etcd, 6))
     assert len(etcd.stored_revisions()) == 2
 
 
 def test_the_index_is_scanned_only_if_many_rows_have_changed() -> None:
     etcd = SingleEtcd()
-    put = partial(compaction_of, etcd)
+    put = partial(put_and_compact, etcd)
     assert put([b"a%d" % key for key in range(100)]) is False  # nothing has changed since
     assert put([b"a0", b"a1"], compacts=False) is False
     assert put([b"a%d" % key for key in range(100)], compacts=False) is True
 
 
-def compaction_of(etcd: SingleEtcd, keys: list[bytes], *, compacts: bool = True) -> bool:
+def put_and_compact(etcd: SingleEtcd, keys: list[bytes], *, compacts: bool = True) -> bool:
     """Put some keys and compact; return whether the next compaction would scan the index."""
     for key in keys:
         run_virtual(partial(etcd.kv.put, rpc.PutRequest(key=key, value=b"x")))
     if compacts:
-        run_virtual(partial(compact_by_itself, etcd, len(keys) + 1))
+        run_virtual(partial(run_compactor, etcd, len(keys) + 1))
     return compaction.is_index_scan_cheaper(etcd.replica.session)
 
 
@@ -275,7 +277,7 @@ def test_long_values_are_deleted_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch
     etcd = SingleEtcd()
     for _ in range(10):
         etcd.put(b"k", bytes(500))
-    run_virtual(partial(compact_by_itself, etcd, etcd.machine.revision))
+    run_virtual(partial(run_compactor, etcd, etcd.machine.revision))
     rows = [
         one.request.row_ids
         for one in etcd.replica.written
@@ -477,7 +479,7 @@ def test_a_delete_and_a_put_in_the_compact_revision_both_remain_watchable() -> N
 MINUTE_S, HOUR_S = 60.0, 3600.0
 
 
-class Ticking:
+class GrowingStore:
     """A store that gains one revision every ``step_s``, with an auto-compactor."""
 
     def __init__(self, policy: Callable[[float], CompactionPolicy], step_s: float = 60.0) -> None:
@@ -543,14 +545,14 @@ def test_the_revision_is_sampled_ten_times_per_period_or_hour(
 
 
 def test_a_period_of_minutes_is_compacted_each_period() -> None:
-    world = Ticking(periodic(10 * MINUTE_S))
+    world = GrowingStore(periodic(10 * MINUTE_S))
     world.run(45 * MINUTE_S)
     # A put each minute. The oldest sample, once there are enough, is eleven minutes old (etcd).
     assert world.seen == [(600.0, 1), (1200.0, 10), (1800.0, 20), (2400.0, 30)]
 
 
 def test_a_period_of_hours_waits_one_full_period_and_then_compacts_hourly() -> None:
-    world = Ticking(periodic(3 * HOUR_S), step_s=10 * MINUTE_S)
+    world = GrowingStore(periodic(3 * HOUR_S), step_s=10 * MINUTE_S)
     world.run(6.5 * HOUR_S)
     hours = [now_s / HOUR_S for now_s, _ in world.seen]
     assert hours == [3.0, 4.0, 5.0, 6.0]
@@ -559,19 +561,19 @@ def test_a_period_of_hours_waits_one_full_period_and_then_compacts_hourly() -> N
 
 
 def test_an_idle_store_is_not_compacted_again() -> None:
-    world = Ticking(periodic(10 * MINUTE_S), step_s=HOUR_S * 10)
+    world = GrowingStore(periodic(10 * MINUTE_S), step_s=HOUR_S * 10)
     world.run(HOUR_S * 8)
     assert [revision for _, revision in world.seen] == [1, 2]
 
 
 def test_the_newest_revisions_are_kept() -> None:
-    world = Ticking(revisions(4), step_s=MINUTE_S)
+    world = GrowingStore(revisions(4), step_s=MINUTE_S)
     world.run(21 * MINUTE_S)
     assert world.seen == [(300.0, 2), (600.0, 7), (900.0, 12), (1200.0, 17)]
 
 
 def test_a_follower_samples_revisions_and_compacts_once_it_leads() -> None:
-    world = Ticking(periodic(10 * MINUTE_S))
+    world = GrowingStore(periodic(10 * MINUTE_S))
     etcd = world.etcd
 
     def lead_late(now_s: float) -> None:
@@ -589,7 +591,7 @@ def test_a_follower_samples_revisions_and_compacts_once_it_leads() -> None:
 
 
 def test_a_failed_compaction_is_retried_after_the_next_interval() -> None:
-    world = Ticking(periodic(10 * MINUTE_S))
+    world = GrowingStore(periodic(10 * MINUTE_S))
     replica = world.etcd.replica
 
     def fail_for_a_while(now_s: float) -> None:
@@ -612,7 +614,7 @@ def test_a_failed_compaction_is_retried_after_the_next_interval() -> None:
 
 
 def test_a_compaction_by_a_client_counts_for_the_policy() -> None:
-    world = Ticking(revisions(2), step_s=MINUTE_S)
+    world = GrowingStore(revisions(2), step_s=MINUTE_S)
 
     def faster(now_s: float) -> None:
         if now_s == 4.5 * MINUTE_S:

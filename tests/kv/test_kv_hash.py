@@ -305,7 +305,7 @@ def test_failing_to_store_the_hash_does_not_block_compaction(
 FIRST, SECOND, THIRD = 0xA1, 0xB2, 0xC3
 
 
-class Trio:
+class ThreeStores:
     """Three connected stores with identical content, of which the first is the leader."""
 
     def __init__(self, interval_s: float = 0.0) -> None:
@@ -351,7 +351,7 @@ class Trio:
 
 
 def test_equal_members_raise_no_alarm() -> None:
-    trio = Trio()
+    trio = ThreeStores()
     trio.fill()
     assert trio.compare() == 0
     assert trio.alarms == frozenset()
@@ -359,7 +359,7 @@ def test_equal_members_raise_no_alarm() -> None:
 
 @pytest.mark.parametrize("damaged", [SECOND, THIRD])
 def test_a_changed_value_raises_the_alarm_for_its_member(damaged: int) -> None:
-    trio = Trio()
+    trio = ThreeStores()
     trio.fill()
     trio.damage(damaged)
     assert trio.compare() == damaged
@@ -371,7 +371,7 @@ def test_a_changed_value_raises_the_alarm_for_its_member(damaged: int) -> None:
 
 
 def test_a_lagging_or_unreachable_member_is_skipped() -> None:
-    trio = Trio()
+    trio = ThreeStores()
     trio.fill()
     trio.damage(SECOND)
     trio.unreachable.add(SECOND)
@@ -380,7 +380,7 @@ def test_a_lagging_or_unreachable_member_is_skipped() -> None:
 
 
 def test_a_member_that_has_compacted_less_cannot_be_compared() -> None:
-    trio = Trio()
+    trio = ThreeStores()
     trio.fill()
     trio.damage(SECOND)
     trio.stores[FIRST].compact(4)
@@ -390,21 +390,21 @@ def test_a_member_that_has_compacted_less_cannot_be_compared() -> None:
 
 
 def test_a_follower_ahead_of_its_leader_raises_the_alarm() -> None:
-    trio = Trio()
+    trio = ThreeStores()
     trio.fill()
     trio.stores[THIRD].put(b"out of nowhere")
     assert trio.compare() == THIRD
 
 
 def test_a_follower_that_has_compacted_more_than_its_leader_raises_the_alarm() -> None:
-    trio = Trio()
+    trio = ThreeStores()
     trio.fill()
     trio.stores[THIRD].compact(4)
     assert trio.compare() == THIRD
 
 
 def test_members_are_compared_periodically_and_only_by_the_leader() -> None:
-    trio = Trio(interval_s=60.0)
+    trio = ThreeStores(interval_s=60.0)
     trio.fill()
     trio.damage(THIRD)
     replica = trio.stores[FIRST].replica
@@ -423,7 +423,7 @@ def test_members_are_compared_periodically_and_only_by_the_leader() -> None:
 
 
 def test_a_failed_comparison_is_retried() -> None:
-    trio = Trio(interval_s=60.0)
+    trio = ThreeStores(interval_s=60.0)
     trio.fill()
     trio.damage(THIRD)
     replica = trio.stores[FIRST].replica
@@ -442,14 +442,14 @@ def test_a_failed_comparison_is_retried() -> None:
 
 
 def test_without_an_interval_nothing_runs() -> None:
-    run_virtual(Trio().checks[FIRST].run)  # returns immediately
+    run_virtual(ThreeStores().checks[FIRST].run)  # returns immediately
 
 
 @pytest.mark.parametrize(("damaged", "differs"), [(FIRST, True), (SECOND, True), (None, False)])
 def test_a_starting_member_compares_itself_with_its_peers(
     damaged: int | None, differs: bool
 ) -> None:
-    trio = Trio()
+    trio = ThreeStores()
     trio.fill()
     if damaged is not None:
         trio.damage(damaged)
@@ -458,7 +458,7 @@ def test_a_starting_member_compares_itself_with_its_peers(
 
 
 def test_a_starting_member_waits_briefly_for_its_peers() -> None:
-    trio = Trio()
+    trio = ThreeStores()
     trio.fill()
     trio.damage(SECOND)
     trio.unreachable |= {SECOND, THIRD}
@@ -475,7 +475,7 @@ def test_a_starting_member_waits_briefly_for_its_peers() -> None:
 def test_a_comparison_is_scheduled_as_a_separate_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    trio = Trio()
+    trio = ThreeStores()
     askers = []
     for etcd in trio.stores.values():
         etcd.put(b"k")

@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.kv import store
-from dqlite_py.kv.commands import KvCommand, KvCommandKind, is_quick
+from dqlite_py.kv.commands import KvCommand, KvCommandKind, is_quick_command
 from dqlite_py.kv.store import UNBOUNDED_ID, KeyRow, LatestRowCache
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd
@@ -89,11 +89,13 @@ def test_kubernetes_writes_are_quick_and_unbounded_commands_are_not() -> None:
     def txn(**fields: list[rpc.RequestOp] | list[rpc.Compare]) -> KvCommand:
         return KvCommand(KvCommandKind.TXN, rpc.TxnRequest(**fields))  # type: ignore[arg-type]
 
-    assert is_quick(KvCommand(KvCommandKind.PUT, rpc.PutRequest()))
-    assert is_quick(txn(compare=[compare], success=[put], failure=[get]))
-    assert not is_quick(txn(compare=[interval], success=[put]))
+    assert is_quick_command(KvCommand(KvCommandKind.PUT, rpc.PutRequest()))
+    assert is_quick_command(txn(compare=[compare], success=[put], failure=[get]))
+    assert not is_quick_command(txn(compare=[interval], success=[put]))
     for operation in (listing, deleting, nested):
-        assert not is_quick(txn(success=[operation]))
-        assert not is_quick(txn(failure=[operation]))
-    assert not is_quick(txn(success=[put] * 17))
-    assert not is_quick(KvCommand(KvCommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k")))
+        assert not is_quick_command(txn(success=[operation]))
+        assert not is_quick_command(txn(failure=[operation]))
+    assert not is_quick_command(txn(success=[put] * 17))
+    assert not is_quick_command(
+        KvCommand(KvCommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k"))
+    )

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.process
 VALUES = 70
 VALUE_BYTES = 100_000  # in total, more than the server buffers for one response
 # A small receive window.
-TAKES_LITTLE = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 65536))
+SMALL_WINDOW_OPTIONS = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 65536))
 
 
 def test_a_streaming_range_completes_although_its_revision_is_compacted() -> None:
@@ -31,7 +31,7 @@ def test_a_streaming_range_completes_although_its_revision_is_compacted() -> Non
         page = server.client.prefix(b"k/", timeout_s=60.0, limit=VALUES - 10)
         assert (page.count, page.more, len(page.kvs)) == (VALUES, True, VALUES - 10)
         assert list(page.kvs) == list(found.kvs)[: VALUES - 10]
-        with grpc.insecure_channel(server.address.client, options=TAKES_LITTLE) as channel:
+        with grpc.insecure_channel(server.address.client, options=SMALL_WINDOW_OPTIONS) as channel:
             stream = channel.unary_stream(
                 "/etcdserverpb.KV/RangeStream",
                 request_serializer=rpc.RangeRequest.SerializeToString,
@@ -63,13 +63,13 @@ def test_all_members_keep_the_hash_of_a_compact_revision() -> None:
         for number in range(40):
             client.put(b"k%d" % (number % 7), b"%d" % number)
         client.delete(b"k3")
-        revision = cluster.wait_level()
+        revision = cluster.wait_same_revision()
         client.put(b"later", b"")
         before = client.hash_kv(revision)
         client.compact(revision)
 
         def answers() -> set[tuple[int, int, int]]:
-            cluster.wait_level()
+            cluster.wait_same_revision()
             found = [member.client.hash_kv(revision) for member in cluster.members]
             return {(one.hash, one.compact_revision, one.hash_revision) for one in found}
 

@@ -17,7 +17,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd
 
 
-class Counted:
+class TransactionCounter:
     """Counts the transactions of a store's point reads, and can make some of them fail."""
 
     def __init__(self, etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,14 +39,14 @@ def etcd() -> SingleEtcd:
 
 
 @pytest.fixture
-def counted(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> Counted:
+def counted(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> TransactionCounter:
     etcd.put(b"a", b"1")
     etcd.put(b"b", b"2")
     monkeypatch.setattr(committed_reader, "BATCH_TIME_SLICE_S", 60.0)  # however busy the machine is
-    return Counted(etcd, monkeypatch)
+    return TransactionCounter(etcd, monkeypatch)
 
 
-def ask(etcd: SingleEtcd, key: bytes, **fields: Any) -> Promise[rpc.RangeResponse]:
+def start_read(etcd: SingleEtcd, key: bytes, **fields: Any) -> Promise[rpc.RangeResponse]:
     answer = etcd.kv.range(rpc.RangeRequest(key=key, serializable=True, **fields))
     assert isinstance(answer, Promise)
     return answer
@@ -57,10 +57,10 @@ def values(responses: list[rpc.RangeResponse]) -> list[list[bytes]]:
 
 
 def test_reads_of_one_loop_iteration_share_one_transaction(
-    etcd: SingleEtcd, counted: Counted
+    etcd: SingleEtcd, counted: TransactionCounter
 ) -> None:
     async def main() -> list[rpc.RangeResponse]:
-        answers = [ask(etcd, key) for key in (b"a", b"b", b"absent", b"a")]
+        answers = [start_read(etcd, key) for key in (b"a", b"b", b"absent", b"a")]
         return [await answer for answer in answers]
 
     assert values(asyncio.run(main())) == [[b"1"], [b"2"], [], [b"1"]]
@@ -68,17 +68,17 @@ def test_reads_of_one_loop_iteration_share_one_transaction(
 
 
 def test_a_single_read_runs_inline_until_reads_become_concurrent(
-    etcd: SingleEtcd, counted: Counted
+    etcd: SingleEtcd, counted: TransactionCounter
 ) -> None:
     async def main() -> None:
-        await ask(etcd, b"a")
+        await start_read(etcd, b"a")
         for _ in range(2):
-            assert ask(etcd, b"a").done()
+            assert start_read(etcd, b"a").done()
             await asyncio.sleep(0)
-        first, *others = [ask(etcd, b"b") for _ in range(3)]
+        first, *others = [start_read(etcd, b"b") for _ in range(3)]
         assert [first.done(), *(one.done() for one in others)] == [True, False, False]
         assert values([await one for one in others]) == [[b"2"], [b"2"]]
-        last = ask(etcd, b"a")
+        last = start_read(etcd, b"a")
         assert not last.done(), "others may come with it again"
         await last
 
@@ -87,10 +87,10 @@ def test_a_single_read_runs_inline_until_reads_become_concurrent(
 
 
 def test_a_linearizable_read_begins_when_the_entry_that_it_waited_for_is_applied(
-    etcd: SingleEtcd, counted: Counted, monkeypatch: pytest.MonkeyPatch
+    etcd: SingleEtcd, counted: TransactionCounter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        await ask(etcd, b"a")  # a single read, so the next may run inline
+        await start_read(etcd, b"a")  # a single read, so the next may run inline
         passed: Promise[None] = Promise()
         monkeypatch.setattr(etcd.replica, "read_barrier", lambda: passed)
         answer = etcd.kv.range(rpc.RangeRequest(key=b"a"))
@@ -102,9 +102,11 @@ def test_a_linearizable_read_begins_when_the_entry_that_it_waited_for_is_applied
     asyncio.run(main())
 
 
-def test_many_reads_do_not_monopolize_the_event_loop(etcd: SingleEtcd, counted: Counted) -> None:
+def test_many_reads_do_not_monopolize_the_event_loop(
+    etcd: SingleEtcd, counted: TransactionCounter
+) -> None:
     async def main() -> None:
-        answers = [ask(etcd, b"a") for _ in range(2 * MAX_READS_PER_BATCH + 1)]
+        answers = [start_read(etcd, b"a") for _ in range(2 * MAX_READS_PER_BATCH + 1)]
         turns = 0
         while not answers[-1].done():
             await asyncio.sleep(0)
@@ -118,7 +120,7 @@ def test_many_reads_do_not_monopolize_the_event_loop(etcd: SingleEtcd, counted: 
 
 @pytest.mark.parametrize("few", [0, 4])
 def test_slow_reads_yield_the_event_loop(
-    etcd: SingleEtcd, counted: Counted, monkeypatch: pytest.MonkeyPatch, few: int
+    etcd: SingleEtcd, counted: TransactionCounter, monkeypatch: pytest.MonkeyPatch, few: int
 ) -> None:
     monkeypatch.setattr(
         committed_reader, "BATCH_TIME_SLICE_S", -1.0
@@ -126,7 +128,7 @@ def test_slow_reads_yield_the_event_loop(
     monkeypatch.setattr(committed_reader, "SLOW_BATCH_MAX_READS", few)
 
     async def main() -> list[rpc.RangeResponse]:
-        answers = [ask(etcd, key) for key in (b"a", b"b", b"a")]
+        answers = [start_read(etcd, key) for key in (b"a", b"b", b"a")]
         while not answers[0].done():
             await asyncio.sleep(0)
         assert [one.done() and one.needs_retry for one in answers] == [False, few > 0, few > 0]
@@ -136,24 +138,30 @@ def test_slow_reads_yield_the_event_loop(
 
 
 def test_reads_of_a_slow_client_do_not_run_on_the_event_loop(
-    etcd: SingleEtcd, counted: Counted
+    etcd: SingleEtcd, counted: TransactionCounter
 ) -> None:
     async def main() -> None:
         client = ClientState()
         CURRENT_CLIENT.set(client)
-        early = ask(etcd, b"a")
+        early = start_read(etcd, b"a")
         client.reads_paused = True
         CURRENT_CLIENT.set(ClientState())
-        other = ask(etcd, b"b")
+        other = start_read(etcd, b"b")
         assert values([await other]) == [[b"2"]]
         assert early.needs_retry
 
     asyncio.run(main())
 
 
-def test_a_refused_read_does_not_affect_its_batch(etcd: SingleEtcd, counted: Counted) -> None:
+def test_a_refused_read_does_not_affect_its_batch(
+    etcd: SingleEtcd, counted: TransactionCounter
+) -> None:
     async def main() -> None:
-        good, bad, other = ask(etcd, b"a"), ask(etcd, b"a", revision=99), ask(etcd, b"b")
+        good, bad, other = (
+            start_read(etcd, b"a"),
+            start_read(etcd, b"a", revision=99),
+            start_read(etcd, b"b"),
+        )
         with pytest.raises(errors.FutureRevision):
             await bad
         assert values([await good, await other]) == [[b"1"], [b"2"]]
@@ -162,9 +170,9 @@ def test_a_refused_read_does_not_affect_its_batch(etcd: SingleEtcd, counted: Cou
     assert counted.begun == 1
 
 
-def test_a_cancelled_read_is_skipped(etcd: SingleEtcd, counted: Counted) -> None:
+def test_a_cancelled_read_is_skipped(etcd: SingleEtcd, counted: TransactionCounter) -> None:
     async def main() -> None:
-        gone, stays = ask(etcd, b"a"), ask(etcd, b"b")
+        gone, stays = start_read(etcd, b"a"), start_read(etcd, b"b")
         gone.cancel()
         assert values([await stays]) == [[b"2"]]
         assert gone.cancelled()
@@ -172,9 +180,9 @@ def test_a_cancelled_read_is_skipped(etcd: SingleEtcd, counted: Counted) -> None
     asyncio.run(main())
 
 
-def test_interrupted_reads_are_retried(etcd: SingleEtcd, counted: Counted) -> None:
+def test_interrupted_reads_are_retried(etcd: SingleEtcd, counted: TransactionCounter) -> None:
     async def main() -> list[rpc.RangeResponse]:
-        answers = [ask(etcd, b"a"), ask(etcd, b"b")]
+        answers = [start_read(etcd, b"a"), start_read(etcd, b"b")]
         while not answers[0].done():
             await asyncio.sleep(0)
         assert all(answer.needs_retry for answer in answers)
@@ -184,9 +192,11 @@ def test_interrupted_reads_are_retried(etcd: SingleEtcd, counted: Counted) -> No
     assert values(asyncio.run(main())) == [[b"1"], [b"2"]]
 
 
-def test_a_database_error_fails_the_whole_batch(etcd: SingleEtcd, counted: Counted) -> None:
+def test_a_database_error_fails_the_whole_batch(
+    etcd: SingleEtcd, counted: TransactionCounter
+) -> None:
     async def main() -> None:
-        for answer in [ask(etcd, b"a"), ask(etcd, b"b")]:
+        for answer in [start_read(etcd, b"a"), start_read(etcd, b"b")]:
             with pytest.raises(errors.NoLeader):
                 await answer
 
@@ -196,10 +206,10 @@ def test_a_database_error_fails_the_whole_batch(etcd: SingleEtcd, counted: Count
 
 
 def test_a_read_sees_the_revision_committed_when_it_runs(
-    etcd: SingleEtcd, counted: Counted
+    etcd: SingleEtcd, counted: TransactionCounter
 ) -> None:
     async def main() -> rpc.RangeResponse:
-        answer = ask(etcd, b"a")
+        answer = start_read(etcd, b"a")
         await etcd.kv.put(rpc.PutRequest(key=b"a", value=b"new"))
         return await answer
 
@@ -208,10 +218,10 @@ def test_a_read_sees_the_revision_committed_when_it_runs(
 
 
 def test_queued_reads_are_authorized_if_authentication_was_enabled_meanwhile(
-    etcd: SingleEtcd, counted: Counted, monkeypatch: pytest.MonkeyPatch
+    etcd: SingleEtcd, counted: TransactionCounter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        answer = ask(etcd, b"a")
+        answer = start_read(etcd, b"a")
         monkeypatch.setattr(etcd.machine.auth, "is_auth_disabled", False)
         while not answer.done():
             await asyncio.sleep(0)
@@ -223,7 +233,7 @@ def test_queued_reads_are_authorized_if_authentication_was_enabled_meanwhile(
 
 @pytest.mark.parametrize("range_end", [b"", b"z"])
 def test_a_range_is_linearizable_by_default(
-    etcd: SingleEtcd, counted: Counted, range_end: bytes
+    etcd: SingleEtcd, counted: TransactionCounter, range_end: bytes
 ) -> None:
     etcd.range(b"a", range_end, serializable=True)
     before = etcd.replica.barriers

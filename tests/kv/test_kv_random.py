@@ -22,7 +22,7 @@ from tests.kit.single_replica import SingleReplica
 REQUESTS = 600
 
 
-class Pair:
+class ServiceAndModel:
     """The service and the model, which get the same requests."""
 
     def __init__(self, seed: int) -> None:
@@ -50,12 +50,14 @@ class Pair:
         if request.method not in self.methods:
             return
         ask, oracle = self.methods[request.method]
-        found = await ask_service(ask, request)
+        found = await call_service(ask, request)
         if is_malformed(request.message):
             assert isinstance(found, errors.RequestRefused)
             return
-        expected = ask_model(oracle, request)
-        assert shown(request, found) == shown(request, expected), str(request)
+        expected = call_model(oracle, request)
+        assert comparable_result(request, found) == comparable_result(request, expected), str(
+            request
+        )
         if not isinstance(found, errors.DqliteError):
             self.source.learn(request, found)
 
@@ -71,14 +73,14 @@ class Pair:
             assert leases.keys_of_lease(session, lease) == model.lease_keys(lease)
 
 
-async def ask_service(ask: Callable[[Any], Awaitable[Any]], request: Request) -> Any:
+async def call_service(ask: Callable[[Any], Awaitable[Any]], request: Request) -> Any:
     try:
         return await ask(request.message)
     except errors.RequestRefused as refusal:
         return refusal
 
 
-def ask_model(oracle: Callable[[Any], Any], request: Request) -> Any:
+def call_model(oracle: Callable[[Any], Any], request: Request) -> Any:
     try:
         return oracle(request.message)
     except errors.RequestRefused as refusal:
@@ -100,7 +102,7 @@ def is_malformed(message: Any) -> bool:
     return False
 
 
-def shown(request: Request, answer: Any) -> Any:
+def comparable_result(request: Request, answer: Any) -> Any:
     if isinstance(answer, errors.DqliteError):
         return type(answer)
     return comparable(request, answer)
@@ -109,7 +111,7 @@ def shown(request: Request, answer: Any) -> Any:
 @pytest.mark.parametrize("seed", range(6))
 def test_responses_and_history_match_the_model(seed: int) -> None:
     async def run() -> None:
-        pair = Pair(seed)
+        pair = ServiceAndModel(seed)
         async with asyncio.TaskGroup() as group:
             compacting = group.create_task(pair.compactor.run())
             for _ in range(REQUESTS):

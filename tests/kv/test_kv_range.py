@@ -268,7 +268,7 @@ def test_more_changes_than_fit_in_a_revision_are_refused_atomically(
 
 
 # --- RangeStream ----------------------------------------------------------------------------------
-def pieces_of(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) -> list[Any]:
+def stream_chunks(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) -> list[Any]:
     """Return the chunks of a RangeStream, calling ``between`` after each."""
     told: list[Any] = []
 
@@ -281,7 +281,7 @@ def pieces_of(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) 
     return told
 
 
-def joined(pieces: list[Any]) -> rpc.RangeResponse:
+def merge_chunks(pieces: list[Any]) -> rpc.RangeResponse:
     whole = rpc.RangeResponse()
     for piece in pieces:
         whole.MergeFrom(piece)
@@ -334,7 +334,7 @@ def test_merged_chunks_equal_the_range_response(
 ) -> None:
     etcd = filled(monkeypatch, rows)
     request = rpc.RangeRequest(**fields)
-    assert joined(pieces_of(etcd, request)) == etcd.range(**fields)
+    assert merge_chunks(stream_chunks(etcd, request)) == etcd.range(**fields)
 
 
 def test_random_stores_and_requests(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -356,13 +356,13 @@ def test_random_stores_and_requests(monkeypatch: pytest.MonkeyPatch) -> None:
             "revision": rng.randrange(etcd.kv.revision + 1),
             "keys_only": rng.random() < 0.2,
         }
-        pieces = pieces_of(etcd, rpc.RangeRequest(**fields))
-        assert joined(pieces) == etcd.range(**fields), f"seed {seed}"
+        pieces = stream_chunks(etcd, rpc.RangeRequest(**fields))
+        assert merge_chunks(pieces) == etcd.range(**fields), f"seed {seed}"
 
 
 def test_a_chunk_ends_with_the_row_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 100, size_bytes=200)
-    pieces = pieces_of(etcd, rpc.RangeRequest(key=b"k/", range_end=b"k0"))
+    pieces = stream_chunks(etcd, rpc.RangeRequest(key=b"k/", range_end=b"k0"))
     # After the first chunk, the rest is read in smaller parts, two at a time.
     assert [len(piece.kvs) for piece in pieces] == [3, 1, 1, 2, 2]
 
@@ -376,9 +376,9 @@ def test_writes_between_chunks_are_not_visible(monkeypatch: pytest.MonkeyPatch) 
         await etcd.kv.put(rpc.PutRequest(key=b"k/99", value=b"later"))
         await etcd.kv.delete_range(rpc.DeleteRangeRequest(key=b"k/8"))
 
-    pieces = pieces_of(etcd, rpc.RangeRequest(key=b"k/", range_end=b"k0"), write)
+    pieces = stream_chunks(etcd, rpc.RangeRequest(key=b"k/", range_end=b"k0"), write)
     assert len(pieces) > 2
-    assert joined(pieces) == before
+    assert merge_chunks(pieces) == before
 
 
 def test_compaction_of_its_revision_ends_a_stream(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -417,11 +417,13 @@ def test_unsupported_stream_options_are_refused(
 ) -> None:
     etcd = SingleEtcd()
     with pytest.raises(error):
-        pieces_of(etcd, rpc.RangeRequest(**fields))
+        stream_chunks(etcd, rpc.RangeRequest(**fields))
 
 
 # --- large responses that are read on demand ------------------------------------------------------
-def taken(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) -> rpc.RangeResponse:
+def consume_response(
+    etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None
+) -> rpc.RangeResponse:
     """Consume and return a range response, calling ``between`` after each lazy chunk."""
 
     async def take() -> bytes:
@@ -450,7 +452,7 @@ def test_a_lazy_response_equals_the_buffered_one(
     etcd = filled(monkeypatch, 2)
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", held)
     monkeypatch.setattr(ranges, "ROWS_PER_MEASUREMENT", 2)
-    assert taken(etcd, rpc.RangeRequest(**fields)) == etcd.range(**fields)
+    assert consume_response(etcd, rpc.RangeRequest(**fields)) == etcd.range(**fields)
 
 
 def test_the_length_of_a_lazy_response_is_known_in_advance(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -466,7 +468,7 @@ def test_the_length_of_a_lazy_response_is_known_in_advance(monkeypatch: pytest.M
         key = b"k" * rng.choice([1, 120, 130]) + b"%d" % (number % 60)
         etcd.put(key, rng.randbytes(rng.choice(sizes)), lease=lease)
     for more in ({}, {"keys_only": True}, {"limit": 20}, {"revision": 50}):
-        assert taken(etcd, Range(**ALL, **more)) == etcd.range(**ALL, **more)
+        assert consume_response(etcd, Range(**ALL, **more)) == etcd.range(**ALL, **more)
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -488,13 +490,13 @@ def test_a_repeated_range_is_measured_from_its_changes(
     change(60)
     requests = [{"key": b"1", "range_end": end, "keys_only": seed == 1} for end in (b"3", b"\0")]
     for fields in requests:
-        assert taken(etcd, Range(**fields)) == etcd.range(**fields)
+        assert consume_response(etcd, Range(**fields)) == etcd.range(**fields)
     monkeypatch.delattr(ranges, "measure_next_rows")
     for _ in range(5):
         change(rng.randrange(12))
         for fields in requests:
             fields["revision"] = etcd.kv.revision - rng.randrange(20)
-            assert taken(etcd, Range(**fields)) == etcd.range(**fields)
+            assert consume_response(etcd, Range(**fields)) == etcd.range(**fields)
 
 
 def test_a_lazy_response_is_at_one_revision(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -506,7 +508,7 @@ def test_a_lazy_response_is_at_one_revision(monkeypatch: pytest.MonkeyPatch) -> 
         await etcd.kv.put(rpc.PutRequest(key=b"k/9", value=b"later"))
         await etcd.kv.delete_range(rpc.DeleteRangeRequest(key=b"k/8"))
 
-    assert taken(etcd, Range(**ALL), write) == before
+    assert consume_response(etcd, Range(**ALL), write) == before
 
 
 @pytest.mark.parametrize("rows_go", [False, True])
@@ -526,9 +528,9 @@ def test_a_lazy_response_continues_until_compaction_deletes_its_rows(
 
     if rows_go:
         with pytest.raises(errors.Compacted):
-            taken(etcd, Range(**ALL), write)
+            consume_response(etcd, Range(**ALL), write)
     else:
-        assert taken(etcd, Range(**ALL), write) == before
+        assert consume_response(etcd, Range(**ALL), write) == before
 
 
 def test_a_range_compacted_before_it_is_sent_is_read_again(
@@ -541,9 +543,9 @@ def test_a_range_compacted_before_it_is_sent_is_read_again(
         raise errors.Compacted
 
     monkeypatch.setattr(ranges, "measure_next_rows", overtaken)
-    assert taken(etcd, Range(**ALL)) == etcd.range(**ALL)
+    assert consume_response(etcd, Range(**ALL)) == etcd.range(**ALL)
     with pytest.raises(errors.Compacted):
-        taken(etcd, Range(**ALL, revision=etcd.kv.revision))
+        consume_response(etcd, Range(**ALL, revision=etcd.kv.revision))
 
 
 # --- counting -------------------------------------------------------------------------------------
@@ -571,7 +573,7 @@ def test_an_adjusted_cached_count_equals_a_fresh_count(
             session = etcd.replica.session
             bound = store.row_id_bound(revision or etcd.kv.revision)
             counted = store.count_keys(session, asked.key, asked.range_end, bound)
-            assert taken(etcd, asked).count == counted
+            assert consume_response(etcd, asked).count == counted
 
 
 def test_ranges_with_long_keys_are_not_cached(etcd: SingleEtcd) -> None:
@@ -579,7 +581,9 @@ def test_ranges_with_long_keys_are_not_cached(etcd: SingleEtcd) -> None:
     try:
         for number in range(50):
             end = b"c%d" % number + bytes(1_000_000)
-            assert taken(etcd, Range(key=b"a", range_end=end, count_only=True)).count == 3
+            assert (
+                consume_response(etcd, Range(key=b"a", range_end=end, count_only=True)).count == 3
+            )
         assert tracemalloc.get_traced_memory()[0] < 10_000_000
     finally:
         tracemalloc.stop()
@@ -622,7 +626,7 @@ def test_a_paginated_list_is_counted_once(monkeypatch: pytest.MonkeyPatch, held:
     monkeypatch.setattr(store, "count_keys", noted)
     start, left, more = b"p/", 20, True
     while more:
-        page = taken(etcd, Range(key=start, range_end=b"p0", limit=6, revision=21))
+        page = consume_response(etcd, Range(key=start, range_end=b"p0", limit=6, revision=21))
         assert page.count == left
         start, left, more = page.kvs[-1].key + b"\0", left - len(page.kvs), page.more
     assert (left, len(counted)) == (0, 1)
@@ -642,5 +646,5 @@ def test_an_obviously_large_range_is_not_read_twice(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(ranges, "_scan", noted)
     request = rpc.RangeRequest(key=b"k/", range_end=b"k0")
-    assert len(taken(etcd, request).kvs) == 9
+    assert len(consume_response(etcd, request).kvs) == 9
     assert read == [2, 9]  # the first two as a sample, then all while they are sent

@@ -16,7 +16,7 @@ from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import SingleEtcd
 
 
-class Kept(SingleEtcd):
+class MaintainedStore(SingleEtcd):
     """A store with its maintenance service."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ CANCEL = rpc.DowngradeRequest.CANCEL
 
 # --- defragmentation ------------------------------------------------------------------------------
 def test_free_pages_are_released_in_steps_without_losing_data() -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     etcd.fill_and_empty(600)
     before, digest = etcd.replica.status(), etcd.hash().hash
     assert before.db_size_bytes > 600 * 3000
@@ -63,7 +63,7 @@ def test_free_pages_are_released_in_steps_without_losing_data() -> None:
 
 
 def test_requests_run_between_the_steps() -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     etcd.fill_and_empty(600)
 
     async def main() -> list[KvCommandKind]:
@@ -84,7 +84,7 @@ def test_requests_run_between_the_steps() -> None:
 
 
 def test_nothing_is_written_without_free_pages() -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     etcd.put(b"k")
     before = len(etcd.replica.written)
     run_virtual(etcd.upkeep.defragment)
@@ -92,7 +92,7 @@ def test_nothing_is_written_without_free_pages() -> None:
 
 
 def test_cancelling_the_call_stops_defragmentation() -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     etcd.fill_and_empty(600)
 
     async def main() -> None:
@@ -109,7 +109,7 @@ def test_cancelling_the_call_stops_defragmentation() -> None:
 
 
 def test_a_failed_step_ends_defragmentation_with_its_error() -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     etcd.fill_and_empty(600)
     etcd.replica.fail_writes = errors.NoLeader()
     with pytest.raises(errors.NoLeader):
@@ -119,7 +119,7 @@ def test_a_failed_step_ends_defragmentation_with_its_error() -> None:
 # --- downgrades -----------------------------------------------------------------------------------
 @pytest.mark.parametrize("version", ["3.5", "3.5.0", "3.5.21", "3.5.0-rc.1", "3.5.0+build"])
 def test_a_downgrade_by_one_minor_version_is_allowed(version: str) -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     for action in (VALIDATE, ENABLE):
         assert etcd.downgrade(action, version).version == "3.6"
     assert etcd.upkeep.downgrade_target == "3.5.0"
@@ -143,14 +143,14 @@ def test_a_downgrade_by_one_minor_version_is_allowed(version: str) -> None:
 def test_other_versions_are_refused(
     action: int, version: str, error: type[errors.DqliteError]
 ) -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     with pytest.raises(error):
         etcd.downgrade(action, version)
     assert etcd.upkeep.downgrade_target == ""
 
 
 def test_a_downgrade_is_in_progress_until_it_is_cancelled() -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     etcd.downgrade(ENABLE, "3.5.0")
     for action in (VALIDATE, ENABLE):
         with pytest.raises(errors.DowngradeInProgress):
@@ -162,7 +162,7 @@ def test_a_downgrade_is_in_progress_until_it_is_cancelled() -> None:
 
 
 def test_only_one_of_two_concurrent_downgrades_starts() -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     command = KvCommand(
         KvCommandKind.DOWNGRADE, rpc.DowngradeRequest(action=ENABLE, version="3.5.0")
     )
@@ -173,7 +173,7 @@ def test_only_one_of_two_concurrent_downgrades_starts() -> None:
 
 
 def test_a_downgrade_is_known_after_a_restart() -> None:
-    etcd = Kept()
+    etcd = MaintainedStore()
     etcd.downgrade(ENABLE, "3.5.0")
     machine = EtcdStateMachine()
     machine.reload_state(etcd.replica.session)
@@ -185,12 +185,12 @@ def test_a_downgrade_is_known_after_a_restart() -> None:
 
 def test_an_unknown_action_is_refused() -> None:
     with pytest.raises(errors.UnknownAction):
-        Kept().downgrade(9)
+        MaintainedStore().downgrade(9)
 
 
 # --- hash -----------------------------------------------------------------------------------------
 def test_the_database_hash_matches_for_equal_stores_and_covers_every_table() -> None:
-    one, other = Kept(), Kept()
+    one, other = MaintainedStore(), MaintainedStore()
     for etcd in (one, other):
         etcd.put(b"k", b"v")
     assert one.digest() == other.digest()
@@ -211,7 +211,7 @@ def test_the_database_hash_matches_for_equal_stores_and_covers_every_table() -> 
 @pytest.mark.parametrize("alarm", [-1, 17, 300])
 def test_an_unknown_alarm_type_is_not_activated(alarm: int) -> None:
     # A real etcd exits for an unknown alarm type.
-    one = Kept()
+    one = MaintainedStore()
     request = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=5)
     request.alarm = alarm  # type: ignore[assignment]
     assert not asyncio.run(one.kv.alarm(request)).alarms

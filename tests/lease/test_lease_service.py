@@ -18,19 +18,19 @@ from tests.kit.loop import run_virtual
 from tests.kit.single_replica import SingleReplica
 
 
-class Leases:
+class LeaseFixture:
     """A lease service, with a short method for each call."""
 
     def __init__(self) -> None:
         self.machine = EtcdStateMachine()
         self.replica = SingleReplica(self.machine)
-        self.stood_s = 0.0  # how far the clock has advanced while the process was stalled
+        self.stalled_s = 0.0  # how far the clock has advanced while the process was stalled
         loop = asyncio.get_running_loop()
         self.service = LeaseService(
             self.replica,
             LeaseStore(self.replica, self.machine),
             random.Random(1),
-            lambda: loop.time() + self.stood_s,
+            lambda: loop.time() + self.stalled_s,
             election_timeout_s=1.0,
         )
 
@@ -61,11 +61,11 @@ class Leases:
         return [c.request.ID for c in self.replica.written if c.kind is KvCommandKind.LEASE_EXPIRE]
 
 
-def running(test: Callable[[Leases], Awaitable[None]]) -> Callable[[], None]:
+def running(test: Callable[[LeaseFixture], Awaitable[None]]) -> Callable[[], None]:
     """Run an async test with the service's tasks alive, on virtual time."""
 
     async def main() -> None:
-        leases = Leases()
+        leases = LeaseFixture()
         async with asyncio.TaskGroup() as group:
             task = group.create_task(leases.service.run())
             await asyncio.sleep(0.01)
@@ -80,19 +80,19 @@ def running(test: Callable[[Leases], Awaitable[None]]) -> Callable[[], None]:
 
 
 @running
-async def test_a_ttl_below_the_minimum_is_raised(leases: Leases) -> None:
+async def test_a_ttl_below_the_minimum_is_raised(leases: LeaseFixture) -> None:
     assert [(await leases.grant(ttl)).TTL for ttl in (0, 1, -5, 2, 3)] == [2, 2, 2, 2, 3]
 
 
 @running
-async def test_an_excessive_ttl_is_refused_before_the_id_is_checked(leases: Leases) -> None:
+async def test_an_excessive_ttl_is_refused_before_the_id_is_checked(leases: LeaseFixture) -> None:
     await leases.grant(9_000_000_000, 1)
     with pytest.raises(errors.LeaseTtlTooLarge):
         await leases.grant(9_000_000_001, 1)
 
 
 @running
-async def test_the_server_picks_a_positive_id_or_takes_the_clients(leases: Leases) -> None:
+async def test_the_server_picks_a_positive_id_or_takes_the_clients(leases: LeaseFixture) -> None:
     picked = [(await leases.grant(5)).ID for _ in range(5)]
     assert len(set(picked)) == 5
     assert all(0 < lease < 1 << 63 for lease in picked)
@@ -103,7 +103,7 @@ async def test_the_server_picks_a_positive_id_or_takes_the_clients(leases: Lease
 
 
 @running
-async def test_the_leader_lists_leases_by_remaining_ttl(leases: Leases) -> None:
+async def test_the_leader_lists_leases_by_remaining_ttl(leases: LeaseFixture) -> None:
     for lease, ttl_s in ((1, 30), (2, 10), (3, 20)):
         await leases.grant(ttl_s, lease)
     assert await leases.known() == [2, 3, 1]
@@ -112,7 +112,7 @@ async def test_the_leader_lists_leases_by_remaining_ttl(leases: Leases) -> None:
 
 
 @running
-async def test_granting_and_revoking_an_empty_lease_make_no_revision(leases: Leases) -> None:
+async def test_granting_and_revoking_an_empty_lease_make_no_revision(leases: LeaseFixture) -> None:
     assert (await leases.grant(5, 1)).header.revision == 1
     assert (await leases.revoke(1)).header.revision == 1
     with pytest.raises(errors.LeaseNotFound):
@@ -120,7 +120,7 @@ async def test_granting_and_revoking_an_empty_lease_make_no_revision(leases: Lea
 
 
 @running
-async def test_revoking_deletes_all_keys_in_one_revision_in_key_order(leases: Leases) -> None:
+async def test_revoking_deletes_all_keys_in_one_revision_in_key_order(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     for key in (b"c", b"a", b"b"):
         await leases.put(key, 1)
@@ -132,7 +132,7 @@ async def test_revoking_deletes_all_keys_in_one_revision_in_key_order(leases: Le
 
 
 @running
-async def test_time_to_live(leases: Leases) -> None:
+async def test_time_to_live(leases: LeaseFixture) -> None:
     await leases.grant(10, 1)
     await leases.put(b"k", 1)
     await asyncio.sleep(3.5)
@@ -145,7 +145,7 @@ async def test_time_to_live(leases: Leases) -> None:
 
 
 @running
-async def test_keep_alive_renews_the_lease(leases: Leases) -> None:
+async def test_keep_alive_renews_the_lease(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     for _ in range(10):
         await asyncio.sleep(4)
@@ -155,12 +155,12 @@ async def test_keep_alive_renews_the_lease(leases: Leases) -> None:
 
 
 @running
-async def test_keep_alive_of_an_unknown_lease_returns_ttl_zero(leases: Leases) -> None:
+async def test_keep_alive_of_an_unknown_lease_returns_ttl_zero(leases: LeaseFixture) -> None:
     assert await leases.keep_alive(9) == 0
 
 
 @running
-async def test_an_unrenewed_lease_expires_with_its_keys_and_not_early(leases: Leases) -> None:
+async def test_an_unrenewed_lease_expires_with_its_keys_and_not_early(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     await leases.put(b"k", 1)
     await asyncio.sleep(4.9)
@@ -172,7 +172,7 @@ async def test_an_unrenewed_lease_expires_with_its_keys_and_not_early(leases: Le
 
 
 @running
-async def test_leases_that_expire_together_are_revoked_in_one_scan(leases: Leases) -> None:
+async def test_leases_that_expire_together_are_revoked_in_one_scan(leases: LeaseFixture) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("dqlite_py.lease.service.MAX_QUEUED_REVOKES", 2)
         for lease in range(1, 10):
@@ -183,9 +183,9 @@ async def test_leases_that_expire_together_are_revoked_in_one_scan(leases: Lease
 
 
 @running
-async def test_a_stall_of_the_leader_does_not_count_against_leases(leases: Leases) -> None:
+async def test_a_stall_of_the_leader_does_not_count_against_leases(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
-    leases.stood_s = 30.0
+    leases.stalled_s = 30.0
     await asyncio.sleep(4.9)
     assert await leases.known() == [1]
     await asyncio.sleep(1.0)
@@ -193,12 +193,12 @@ async def test_a_stall_of_the_leader_does_not_count_against_leases(leases: Lease
 
 
 @running
-async def test_a_stall_during_revocations_does_not_count_either(leases: Leases) -> None:
+async def test_a_stall_during_revocations_does_not_count_either(leases: LeaseFixture) -> None:
     await leases.grant(2, 1)
     await leases.grant(5, 2)
 
     async def stand_still() -> None:
-        leases.stood_s = 30.0
+        leases.stalled_s = 30.0
 
     leases.replica.read_barrier = stand_still  # type: ignore[method-assign]
     await asyncio.sleep(4.9)
@@ -208,7 +208,9 @@ async def test_a_stall_during_revocations_does_not_count_either(leases: Leases) 
 
 
 @running
-async def test_once_expired_a_keepalive_waits_for_the_revoke_and_gets_zero(leases: Leases) -> None:
+async def test_once_expired_a_keepalive_waits_for_the_revoke_and_gets_zero(
+    leases: LeaseFixture,
+) -> None:
     await leases.grant(5, 1)
     leases.replica.fail_writes = errors.RequestTimeout()
     await asyncio.sleep(5.2)
@@ -221,7 +223,7 @@ async def test_once_expired_a_keepalive_waits_for_the_revoke_and_gets_zero(lease
 
 
 @running
-async def test_a_new_leader_grants_full_ttl_and_an_election_timeout(leases: Leases) -> None:
+async def test_a_new_leader_grants_full_ttl_and_an_election_timeout(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     await asyncio.sleep(4)
     leases.replica.lose_leadership()
@@ -237,7 +239,9 @@ async def test_a_new_leader_grants_full_ttl_and_an_election_timeout(leases: Leas
 
 
 @running
-async def test_a_keepalive_waiting_for_a_revoke_retries_on_the_next_leader(leases: Leases) -> None:
+async def test_a_keepalive_waiting_for_a_revoke_retries_on_the_next_leader(
+    leases: LeaseFixture,
+) -> None:
     await leases.grant(5, 1)
     leases.replica.fail_writes = errors.RequestTimeout()
     await asyncio.sleep(5.2)
@@ -251,7 +255,7 @@ async def test_a_keepalive_waiting_for_a_revoke_retries_on_the_next_leader(lease
 
 
 @running
-async def test_without_any_leader_a_keepalive_times_out(leases: Leases) -> None:
+async def test_without_any_leader_a_keepalive_times_out(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     leases.replica.lose_leadership()
     with pytest.raises(errors.RequestTimeout):
@@ -259,7 +263,9 @@ async def test_without_any_leader_a_keepalive_times_out(leases: Leases) -> None:
 
 
 @running
-async def test_a_leader_that_cannot_confirm_its_leadership_revokes_nothing(leases: Leases) -> None:
+async def test_a_leader_that_cannot_confirm_its_leadership_revokes_nothing(
+    leases: LeaseFixture,
+) -> None:
     await leases.grant(5, 1)
     leases.replica.fail_barriers = errors.RequestTimeout()
     await asyncio.sleep(30)
@@ -270,7 +276,9 @@ async def test_a_leader_that_cannot_confirm_its_leadership_revokes_nothing(lease
 
 
 @running
-async def test_an_expiry_queued_under_an_earlier_leadership_does_nothing(leases: Leases) -> None:
+async def test_an_expiry_queued_under_an_earlier_leadership_does_nothing(
+    leases: LeaseFixture,
+) -> None:
     """The command may wait out an election and run when the lease has been renewed elsewhere."""
     await leases.grant(5, 1)
     await asyncio.sleep(4.9)
@@ -293,7 +301,7 @@ async def test_an_expiry_queued_under_an_earlier_leadership_does_nothing(leases:
 
 
 @running
-async def test_an_expiry_is_never_forwarded(leases: Leases) -> None:
+async def test_an_expiry_is_never_forwarded(leases: LeaseFixture) -> None:
     command = KvCommand(KvCommandKind.LEASE_EXPIRE, rpc.LeaseRevokeRequest(ID=1), lambda: True)
     with pytest.raises(errors.LeaderChanged):
         leases.machine.encode_command(command)
@@ -301,7 +309,7 @@ async def test_an_expiry_is_never_forwarded(leases: Leases) -> None:
 
 @running
 async def test_more_changes_than_fit_in_entry_metadata_are_read_from_the_table(
-    leases: Leases,
+    leases: LeaseFixture,
 ) -> None:
     grants = [
         KvCommand(KvCommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=5))
@@ -315,7 +323,7 @@ async def test_more_changes_than_fit_in_entry_metadata_are_read_from_the_table(
 
 
 @running
-async def test_the_keepalive_header_is_taken_before_the_renewal(leases: Leases) -> None:
+async def test_the_keepalive_header_is_taken_before_the_renewal(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     await leases.put(b"k", 1)
     response = await leases.service.keep_alive(rpc.LeaseKeepAliveRequest(ID=1))

@@ -21,27 +21,27 @@ from tests.kit.loop import run_virtual
 ROUND_S = 1.0
 
 
-class Leader:
+class FakeLeader:
     """A fake leader that responds after one second and renews leases for 9 s.
 
     Leases from 101 to 999 do not exist. Lease 100 and those from 1000 on wait for their revocation.
     """
 
     def __init__(self) -> None:
-        self.rounds: list[tuple[int, ...]] = []
+        self.batches: list[tuple[int, ...]] = []
         self.failure: errors.DqliteError | None = None
-        self.asked_alone = 0
+        self.individual_calls = 0
 
-    async def ask(self, payload: bytes) -> bytes:
+    async def renew_batch(self, payload: bytes) -> bytes:
         asked = decode_int64s(payload)
-        self.rounds.append(asked)
+        self.batches.append(asked)
         await asyncio.sleep(ROUND_S)
         if self.failure is not None:
             raise self.failure
         return encode_int64s([self._renewed(lease) for lease in asked])
 
-    async def ask_alone(self, lease: int) -> int:
-        self.asked_alone += 1
+    async def renew_one(self, lease: int) -> int:
+        self.individual_calls += 1
         await asyncio.sleep(10 * ROUND_S)
         return 8 if lease < 100 else 0
 
@@ -52,10 +52,10 @@ class Leader:
         return 0 if lease > 100 else 9
 
 
-def play(scene: Callable[[RenewalBatcher, Leader], Awaitable[None]]) -> None:
+def run_scenario(scene: Callable[[RenewalBatcher, FakeLeader], Awaitable[None]]) -> None:
     async def main() -> None:
-        leader = Leader()
-        renewals = RenewalBatcher(leader.ask, leader.ask_alone)
+        leader = FakeLeader()
+        renewals = RenewalBatcher(leader.renew_batch, leader.renew_one)
         async with asyncio.TaskGroup() as group:
             running = group.create_task(renewals.run())
             await scene(renewals, leader)
@@ -65,19 +65,19 @@ def play(scene: Callable[[RenewalBatcher, Leader], Awaitable[None]]) -> None:
 
 
 def test_renewals_during_a_batch_share_the_next_one_without_duplicates() -> None:
-    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
+    async def scene(renewals: RenewalBatcher, leader: FakeLeader) -> None:
         for lease in range(MAX_BATCHES_IN_FLIGHT):
             renewals.renew(lease)
             await asyncio.sleep(0.01)
         later = [renewals.renew(lease) for lease in [50, 101, 50, 51]]
         assert [await renewed for renewed in later] == [9, 0, 9, 9]
-        assert leader.rounds == [(0,), (1,), (2,), (3,), (50, 101, 51)]
+        assert leader.batches == [(0,), (1,), (2,), (3,), (50, 101, 51)]
 
-    play(scene)
+    run_scenario(scene)
 
 
 def test_a_failed_batch_fails_all_its_renewals_but_not_the_next_batch() -> None:
-    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
+    async def scene(renewals: RenewalBatcher, leader: FakeLeader) -> None:
         leader.failure = errors.RequestTimeout()
         for renewed in [renewals.renew(lease) for lease in (1, 2)]:
             with pytest.raises(errors.RequestTimeout):
@@ -85,11 +85,11 @@ def test_a_failed_batch_fails_all_its_renewals_but_not_the_next_batch() -> None:
         leader.failure = None
         assert await renewals.renew(1) == 9
 
-    play(scene)
+    run_scenario(scene)
 
 
 def test_thousands_of_retried_expired_leases_do_not_block_other_renewals() -> None:
-    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
+    async def scene(renewals: RenewalBatcher, leader: FakeLeader) -> None:
         expired = range(1000, 1000 + 2 * MAX_SINGLE_RENEWALS_IN_FLIGHT)
         asked = []
         for _ in range(2 * MAX_BATCHES_IN_FLIGHT):
@@ -98,26 +98,26 @@ def test_thousands_of_retried_expired_leases_do_not_block_other_renewals() -> No
         async with asyncio.timeout(2 * ROUND_S):
             assert await renewals.renew(1) == 9
         assert {await renewed for renewed in asked} == {0}
-        assert leader.asked_alone <= MAX_BATCHES_IN_FLIGHT * len(expired)
+        assert leader.individual_calls <= MAX_BATCHES_IN_FLIGHT * len(expired)
 
-    play(scene)
+    run_scenario(scene)
 
 
 def test_a_lease_that_is_being_revoked_does_not_block_other_renewals() -> None:
-    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
+    async def scene(renewals: RenewalBatcher, leader: FakeLeader) -> None:
         expired, kept = renewals.renew(100), renewals.renew(1)
         assert await kept == 9
         assert [await renewals.renew(lease) for lease in range(2, 2 + MAX_BATCHES_IN_FLIGHT)]
         assert not expired.done()
         assert await expired == 0
-        assert leader.rounds[0] == (100, 1)
+        assert leader.batches[0] == (100, 1)
 
-    play(scene)
+    run_scenario(scene)
 
 
 def test_a_leader_without_batch_support_gets_individual_renewals() -> None:
-    async def scene(renewals: RenewalBatcher, leader: Leader) -> None:
+    async def scene(renewals: RenewalBatcher, leader: FakeLeader) -> None:
         leader.failure = errors.PeerFailed(detail="unknown call")
         assert [await renewed for renewed in [renewals.renew(1), renewals.renew(2)]] == [8, 8]
 
-    play(scene)
+    run_scenario(scene)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, Typist
+from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, PageRunner
 from tests.kit.machines import Machines
 from tests.kit.requirements import require_module, requires
 
@@ -18,6 +18,6 @@ def test_the_examples_of_the_libraries_page_run(tmp_path: Path) -> None:
         require_module(library)
     requires(*PAGE_REQUIREMENTS)
     with Machines(3, tmp_path) as machines:
-        typist = Typist(machines)
-        typist.found()
-        typist.follow(DOCS / "libraries.md")
+        typist = PageRunner(machines)
+        typist.start_cluster()
+        typist.run_page(DOCS / "libraries.md")

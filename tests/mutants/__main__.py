@@ -29,10 +29,10 @@ class Progress:
         self._started_s = time.monotonic()
         self._live = sys.stderr.isatty()
 
-    def told(self, verdict: Verdict) -> None:
+    def report(self, verdict: Verdict) -> None:
         """Show one more verdict."""
         self._done += 1
-        outcome = verdict.killer if verdict.killed else f"SURVIVES {verdict.trouble}".strip()
+        outcome = verdict.killer if verdict.killed else f"SURVIVES {verdict.run_problem}".strip()
         line = f"{verdict.mutant.name}: {outcome} ({verdict.seconds:.1f} s)"
         if not self._live:
             print(f"[{self._done}/{self._total}] {line}", file=sys.stderr, flush=True)
@@ -48,7 +48,7 @@ class Progress:
         print(f"\r\x1b[K{text}", end=end, file=sys.stderr, flush=True)
 
 
-def chosen(only: list[str]) -> list[Mutant]:
+def select_mutants(only: list[str]) -> list[Mutant]:
     """Return the mutants whose name contains one of ``only``; all if it is empty."""
     return [m for m in CATALOGUE if not only or any(word in m.name for word in only)]
 
@@ -62,7 +62,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=2, help="mutants at a time (2)")
     parser.add_argument("--places", action="store_true", help="only say what is out of date")
     options = parser.parse_args()
-    mutants = chosen(options.only)
+    mutants = select_mutants(options.only)
     if not mutants:
         print("no mutant has such a name", file=sys.stderr)
         return 2
@@ -72,13 +72,13 @@ def main() -> int:
         return 1 if out_of_date else 0
     started_s = time.monotonic()
     with gate(ROOT, options.jobs) as opened:
-        verdicts = opened.judge_all(mutants, Progress(len(mutants)).told)
+        verdicts = opened.run_all(mutants, Progress(len(mutants)).report)
     survivors = [verdict for verdict in verdicts if not verdict.killed]
     took_s = time.monotonic() - started_s
     killed = len(verdicts) - len(survivors)
     print(f"{killed} of {len(verdicts)} mutants killed in {took_s:.0f} s")
     for verdict in survivors:
-        print(f"survives: {verdict.mutant.name} {verdict.trouble}".rstrip())
+        print(f"survives: {verdict.mutant.name} {verdict.run_problem}".rstrip())
     return 1 if survivors else 0
 
 

@@ -13,7 +13,7 @@ from tests.mutants.mutant import SOURCES, Mutant, NotApplicable, Sources
 _TEST: Final = re.compile(r"^(?:async )?def (test_\w+)\(", re.MULTILINE)
 
 
-class Tests:
+class IndexOfTests:
     """An index from the name of each test function or test module to its pytest node IDs."""
 
     def __init__(self, tree: Path) -> None:
@@ -40,7 +40,7 @@ def disagreements(
 
     Also yield one for each invariant that a DESIGN.md lists and ``invariants`` lacks.
     """
-    sources, tests = Sources(tree), Tests(tree)
+    sources, tests = Sources(tree), IndexOfTests(tree)
     for mutant in mutants:
         try:
             sources.broken_by(mutant)

@@ -30,8 +30,8 @@ MUTANTS: Final = (
     Mutant(
         name="last-stamp-is-trimmed-away",
         within="CommitStamper.with_stamp_state",
-        old="StampState(self._committed_us, self.all_members_support)",
-        new="StampState(0, self.all_members_support)",
+        old="StampState(self._committed_us, self.all_members_read_stamps)",
+        new="StampState(0, self.all_members_read_stamps)",
         slip="the log is expected to contain the last stamp",
         breaks=(
             'invariant "monotonic commit time": a new leader continues from the last committed '

@@ -41,7 +41,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="space-lends-deletions-allowance",
-        within="SqlIntent.before_statement",
+        within="SqlWriteIntent.before_statement",
         old="self._has_added |= self._may_add",
         new="",
         slip="the running statement seems to be the one that writes",
@@ -61,7 +61,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="space-never-refuses-sql",
-        within="WriteBudget.spend_space",
+        within="WriteBudget.check_free_space",
         old="shortage is None",
         new="True",
         slip="the overflow file seems to notice a full disk in time",

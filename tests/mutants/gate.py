@@ -21,8 +21,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from tests.mutants.agreement import Tests
-from tests.mutants.mutant import SOURCES, Breakage, Mutant, Sources
+from tests.mutants.agreement import IndexOfTests
+from tests.mutants.mutant import SOURCES, Mutant, MutatedFile, Sources
 
 TEST_TIMEOUT_S: Final = 120  # per test, because a mutant can make a test hang
 RUN_TIMEOUT_S: Final = 900
@@ -37,25 +37,25 @@ class Verdict:
     mutant: Mutant
     killer: str | None
     seconds: float
-    trouble: str = ""
+    run_problem: str = ""
 
     @property
     def killed(self) -> bool:
         """Whether a test failed with the mutant and passes without it."""
-        return self.killer is not None and not self.trouble
+        return self.killer is not None and not self.run_problem
 
 
-class Tree:
+class ProjectCopy:
     """A copy of the project to which mutants are applied."""
 
     def __init__(self, root: Path, path: Path) -> None:
         shutil.copytree(root, path, ignore=_NOT_COPIED)
         self.path = path
         self.sources = Sources(path)
-        self.tests = Tests(path)
+        self.tests = IndexOfTests(path)
 
     @contextmanager
-    def broken_by(self, mutant: Mutant) -> Iterator[Breakage]:
+    def broken_by(self, mutant: Mutant) -> Iterator[MutatedFile]:
         """Apply ``mutant`` for the duration of the block. Raises NotApplicable."""
         breakage = self.sources.broken_by(mutant)
         path = self.path / SOURCES / breakage.file
@@ -104,18 +104,18 @@ class Tree:
         return [], (run.stdout + run.stderr)[-400:]
 
 
-class Gate:
+class MutationGate:
     """Tests mutants in parallel, on several copies of the tree."""
 
     def __init__(self, root: Path, scratch: Path, jobs: int) -> None:
-        self._trees: queue.SimpleQueue[Tree] = queue.SimpleQueue()
+        self._trees: queue.SimpleQueue[ProjectCopy] = queue.SimpleQueue()
         for number in range(jobs):
-            self._trees.put(Tree(root, scratch / f"tree-{number}"))
-        self._sound = Tree(root, scratch / "sound")
+            self._trees.put(ProjectCopy(root, scratch / f"tree-{number}"))
+        self._sound = ProjectCopy(root, scratch / "sound")
         self._jobs = jobs
 
-    def judge_all(
-        self, mutants: Iterable[Mutant], told: Callable[[Verdict], None]
+    def run_all(
+        self, mutants: Iterable[Mutant], on_verdict: Callable[[Verdict], None]
     ) -> list[Verdict]:
         """Test every mutant, and return the verdicts in the given order.
 
@@ -125,32 +125,34 @@ class Gate:
         ordered = list(mutants)
         found = {}
         with ThreadPoolExecutor(self._jobs) as pool:
-            for future in as_completed([pool.submit(self._judge, one) for one in ordered]):
+            for future in as_completed([pool.submit(self._run_mutant, one) for one in ordered]):
                 verdict = future.result()
                 found[verdict.mutant.name] = verdict
-                told(verdict)
+                on_verdict(verdict)
         verdicts = [found[mutant.name] for mutant in ordered]
         killers = sorted({verdict.killer for verdict in verdicts if verdict.killer is not None})
         unsound = self._sound.failures(killers) if killers else set()
         return [
-            replace(verdict, trouble=f"{verdict.killer} fails without the breakage too")
+            replace(verdict, run_problem=f"{verdict.killer} fails without the breakage too")
             if verdict.killer in unsound
             else verdict
             for verdict in verdicts
         ]
 
-    def _judge(self, mutant: Mutant) -> Verdict:
+    def _run_mutant(self, mutant: Mutant) -> Verdict:
         tree = self._trees.get()
         started_s = time.monotonic()
         try:
             with tree.broken_by(mutant) as breakage:
-                killer, trouble = self._hunt(tree, tree.tests.named(mutant.likely), breakage.suites)
+                killer, trouble = self._find_killer(
+                    tree, tree.tests.named(mutant.likely), breakage.suites
+                )
         finally:
             self._trees.put(tree)
         return Verdict(mutant, killer, time.monotonic() - started_s, trouble)
 
-    def _hunt(
-        self, tree: Tree, likely: Sequence[str], suites: Sequence[str]
+    def _find_killer(
+        self, tree: ProjectCopy, likely: Sequence[str], suites: Sequence[str]
     ) -> tuple[str | None, str]:
         """Run the likely tests first, then one suite after another."""
         if likely:
@@ -169,7 +171,7 @@ class Gate:
 
 
 @contextmanager
-def gate(root: Path, jobs: int) -> Iterator[Gate]:
+def gate(root: Path, jobs: int) -> Iterator[MutationGate]:
     """Open a gate on copies of ``root`` in a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="mutants-") as scratch:
-        yield Gate(root, Path(scratch), jobs)
+        yield MutationGate(root, Path(scratch), jobs)

@@ -44,7 +44,7 @@ class Mutant:
 
 
 @dataclass(frozen=True, slots=True)
-class Breakage:
+class MutatedFile:
     """A mutated source file: its path relative to the package directory, and its full text."""
 
     file: str
@@ -71,9 +71,9 @@ class Sources:
                 for name in names:
                     self._files_by_name.setdefault(name, []).append(file)
 
-    def broken_by(self, mutant: Mutant) -> Breakage:
+    def broken_by(self, mutant: Mutant) -> MutatedFile:
         """Return the source file with the mutant applied. Raises NotApplicable."""
-        replacing = _Replacing(mutant.old, mutant.new)
+        replacing = _Replacer(mutant.old, mutant.new)
         found: dict[str, ast.AST] = {}
         for file in self._files_by_name.get(mutant.within.rpartition(".")[2], ()):
             definitions = list(self._definitions(file))
@@ -88,7 +88,7 @@ class Sources:
                 f"{mutant.name}: {replacing.places} places to change in {mutant.within}"
             )
         ((file, module),) = found.items()
-        return Breakage(file, ast.unparse(ast.fix_missing_locations(module)) + "\n")
+        return MutatedFile(file, ast.unparse(ast.fix_missing_locations(module)) + "\n")
 
     def _definitions(self, file: str) -> Iterator[tuple[str, ast.AST]]:
         """Yield the module and each definition in it, with its fully qualified name."""
@@ -112,7 +112,7 @@ def _named(node: ast.AST, name: str) -> Iterator[tuple[str, ast.AST]]:
                 yield from list(_named(child, name))[1:]
 
 
-class _Replacing(ast.NodeTransformer):
+class _Replacer(ast.NodeTransformer):
     """Replaces every occurrence of ``old`` with ``new``, and counts the occurrences."""
 
     def __init__(self, old: str, new: str) -> None:

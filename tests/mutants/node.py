@@ -170,7 +170,9 @@ MUTANTS: Final = (
             'invariant "manifest before trim": the manifest is durable before the log is trimmed'
         ),
         chosen_from="design",
-        likely=("test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted",),
+        likely=(
+            "test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted",
+        ),
     ),
     Mutant(
         name="log-restarted-before-the-manifest",
@@ -304,7 +306,9 @@ MUTANTS: Final = (
             "that it saw"
         ),
         chosen_from="design",
-        likely=("test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch",),
+        likely=(
+            "test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch",
+        ),
     ),
     Mutant(
         name="lost-proposal-answered-as-refused",

@@ -30,7 +30,7 @@ MUTANTS: Final = (
     Mutant(
         name="cached-programs-keep-their-limits",
         within="ConnectionLimits.begin",
-        old="not self._schema or touched.schema_token == self._schema_token",
+        old="not self._schema or table_access.schema_token == self._schema_token",
         new="True",
         slip="SQLite recompiles a stale statement by itself",
         breaks="a statement's limits follow the views that it uses now",

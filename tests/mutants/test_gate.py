@@ -42,12 +42,12 @@ def test_a_mutant_is_killed_only_by_a_test_that_passes_without_it(project: Path)
     mutants = [mutant("number * 3"), mutant("number ** 2")]
     told: list[Verdict] = []
     with gate(project, jobs=1) as opened:
-        noticed, unnoticed = opened.judge_all(mutants, told.append)
+        noticed, unnoticed = opened.run_all(mutants, told.append)
     assert noticed.killed
     assert noticed.killer == "tests/raft/test_sums.py::test_four"
     assert not unnoticed.killed
     assert unnoticed.killer == "tests/raft/test_sums.py::test_that_fails_anyway"
-    assert unnoticed.trouble.endswith("fails without the breakage too")
+    assert unnoticed.run_problem.endswith("fails without the breakage too")
     assert [verdict.mutant for verdict in told] == mutants
     assert (project / "dqlite_py/raft/sums.py").read_text() == CODE
 

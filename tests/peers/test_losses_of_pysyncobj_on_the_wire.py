@@ -32,7 +32,7 @@ from tests.kit.members import (
 from tests.kit.network import SimNetwork
 from tests.kit.ports import free_ports
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import assert_identical, get, leader_of, play, put
+from tests.kit.sim_scenes import assert_identical, get, leader_of, put, run_scenario
 
 PIECE_BYTES = 64 << 10
 SIZES = [pieces * PIECE_BYTES + offset for pieces in (1, 2, 3) for offset in range(-160, 24, 4)]
@@ -161,4 +161,4 @@ def test_p10_values_near_64_kib_reach_every_member(tmp_path: Path) -> None:
                 value = random.Random(size_bytes).randbytes(size_bytes)
                 assert await get(member, b"%d" % size_bytes) == value
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -332,7 +332,7 @@ def test_a_newer_connection_replaces_the_older_whose_bytes_no_longer_count() -> 
                 new.transport.send(heartbeat(1, 2, 67))
                 await until(lambda: two.handler.messages)
                 for stream in old_streams:
-                    stream.carry_on()
+                    stream.deliver_due()
                 await asyncio.sleep(0.01)
                 assert [message.commit for message in two.handler.messages] == [67]
                 assert two.transport.counters.connections_replaced == 1

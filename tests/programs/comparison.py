@@ -8,9 +8,9 @@ from contextlib import ExitStack, closing
 from random import Random
 
 import dqlite_py
-from tests.changes.replica_of_feed import apply
+from tests.changes.replica_of_feed import apply_changes
 from tests.programs.contents import TABLES, assert_same, contents, typed
-from tests.programs.generator import COMMIT, ROLLBACK, WORDS, Generator, Step, perform
+from tests.programs.generator import COMMIT, ROLLBACK, WORDS, Step, StepGenerator, run_step
 
 TIMEOUT_S = 60
 LAST_CHANGE = "CREATE TABLE the_end(a)"
@@ -18,7 +18,7 @@ RESULT_BYTES = 15 << 20  # nearly the limit on a result inside a transaction (do
 REPLAYED_BYTES = 3 << 20  # the driver may be unable to replay a larger transaction
 
 
-class Client:
+class ComparedClient:
     """A connection to the cluster, a matching one to the model, and a generator of their steps."""
 
     def __init__(self, stack, url, path, random):
@@ -29,7 +29,7 @@ class Client:
             closing(sqlite3.connect(path, isolation_level=level, cached_statements=0))
         )
         self.model.execute("PRAGMA synchronous = OFF")
-        self.generator = Generator(random, self.model)
+        self.generator = StepGenerator(random, self.model)
         self.versions = self.data_versions()
         self.others_were_active = False
 
@@ -56,11 +56,12 @@ class Comparison:
             self._switch_the_feed_on(admin)
             feed = self._stack.enter_context(closing(admin.changes()))
             self._clients = [
-                Client(self._stack, self._url(""), self._path, self._random) for _ in range(2)
+                ComparedClient(self._stack, self._url(""), self._path, self._random)
+                for _ in range(2)
             ]
             try:
                 while len(self._history) < length:
-                    self._take_turn(self._random.choice(self._clients))
+                    self._run_client_steps(self._random.choice(self._clients))
                 self._check_copies(admin, feed)
             except Exception as error:
                 error.add_note("\n".join([f"seed {self._seed}, last steps:", *self._history[-80:]]))
@@ -83,7 +84,7 @@ class Comparison:
         connection = dqlite_py.connect(url, autocommit=True, timeout=TIMEOUT_S)
         return self._stack.enter_context(closing(connection))
 
-    def _take_turn(self, client):
+    def _run_client_steps(self, client):
         # With a stale schema or statement, sqlite3 begins a transaction before it finds an error.
         client.model.execute("SELECT 1 FROM sqlite_schema").fetchall()
         for _ in range(self._random.randrange(1, 20)):
@@ -103,7 +104,7 @@ class Comparison:
         self._history.append(f"client {self._clients.index(client)}: {step!r}")
         for other in self._clients:
             other.others_were_active |= other is not client
-        found, expected = perform(client.real, step), perform(client.model, step)
+        found, expected = run_step(client.real, step), run_step(client.model, step)
         large_bytes = sum(map(int, re.findall(r"(?:str|bytes)\\?', (\d+)", repr(expected))))
         is_over_limit = client.model.in_transaction and large_bytes > RESULT_BYTES
         if found != expected and not (is_over_limit and found[0] == "DataError"):
@@ -125,7 +126,7 @@ class Comparison:
             leader.restart()
         else:
             self._history.append("the leadership moves")
-            cluster.let_lead(self._random.choice(others))
+            cluster.move_leader_to(self._random.choice(others))
         for client in self._clients:
             client.others_were_active = True  # a new leader may write, and a commit may be retried
 
@@ -164,7 +165,7 @@ class Comparison:
     def _check_feed(self, feed, model):
         with closing(sqlite3.connect(":memory:", isolation_level=None)) as copy:
             for event in feed:
-                apply(copy, event.changes)
+                apply_changes(copy, event.changes)
                 if any(change.get("sql") == LAST_CHANGE for change in event.changes):
                     break
             assert_same(_ordinary_rows(copy), _ordinary_rows(model), "copy from the feed")

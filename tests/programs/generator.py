@@ -52,7 +52,7 @@ class Step(NamedTuple):
         return f"{self.sql:.200} {self.parameters!r:.120}"
 
 
-def perform(connection, step):
+def run_step(connection, step):
     """Run a step on a blocking connection, and return everything that a program can observe."""
     try:
         if step.sql in {COMMIT, ROLLBACK}:
@@ -80,15 +80,15 @@ def program(seed, length, *, isolation_level="DEFERRED", large_bytes=400_000):
     steps = []
     model = sqlite3.connect(":memory:", isolation_level=isolation_level, cached_statements=0)
     with closing(model):
-        generator = Generator(Random(seed), model, large_bytes)
+        generator = StepGenerator(Random(seed), model, large_bytes)
         while len(steps) < length:
             for step in generator.steps():
-                perform(model, step)
+                run_step(model, step)
                 steps.append(step)
     return steps
 
 
-class Generator:
+class StepGenerator:
     """Chooses steps that suit the current state of ``model``, on which the caller runs them."""
 
     def __init__(self, random, model, large_bytes=400_000):

@@ -147,5 +147,5 @@ def test_a_transaction_with_a_failed_statement_is_replayed_on_a_new_leader(clust
         with pytest.raises(dqlite_py.OperationalError, match="already exists"):
             connection.execute("CREATE VIEW v AS SELECT 1")  # from the leader's statement cache
         leader = cluster.wait_leader()
-        cluster.let_lead(next(member for member in cluster.members if member is not leader))
+        cluster.move_leader_to(next(member for member in cluster.members if member is not leader))
         assert connection.execute("SELECT * FROM v").fetchall() == [(1,)]

@@ -24,7 +24,7 @@ from tests.kit.replica_env import partial_env
 TURNS = 3  # event loop iterations until a response is written, at most
 
 
-class Core:
+class FakeCore:
     """A fake Raft core with one committed entry, and ``unwritten`` entries not yet on disk."""
 
     role, term, commit, has_unsent_commit = Role.LEADER, 1, 1, False
@@ -65,7 +65,7 @@ def test_outputs_are_deferred_after_responses_unless_the_log_needs_a_write(
     unwritten: int, turns: int
 ) -> None:
     async def main() -> None:
-        core: Any = Core(unwritten)
+        core: Any = FakeCore(unwritten)
         given: list[int] = [1]  # responses that are still to be sent
         around: Any = SimpleNamespace(
             fail=pytest.fail,
@@ -104,7 +104,7 @@ def test_queued_entries_are_written_as_soon_as_the_previous_write_ends() -> None
             check_role=lambda: None,
             apply_own_proposals=lambda _term, _index: len(writes) == 1 and writes[0].done(),
         )
-        driver = drive(Core(0, first, second), around, SimpleNamespace(run=run))
+        driver = drive(FakeCore(0, first, second), around, SimpleNamespace(run=run))
         driver.step(Message(MessageKind.APP_RESP))
         driver.process_outputs()
         driver.step(Message(MessageKind.APP_RESP))

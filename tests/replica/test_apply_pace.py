@@ -32,7 +32,7 @@ def committed(index: int) -> Message:
     return Message(MessageKind.STORAGE_APPLY, entries=(Entry(1, index),))
 
 
-class Held:
+class RecordingBatcher:
     """An ``ApplyBatcher`` that records the indexes of the entries that it submits."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Held:
 
 def test_entries_are_held_briefly_while_more_are_expected() -> None:
     async def main() -> None:
-        held = Held()
+        held = RecordingBatcher()
         held.pace.add([committed(1)], more_expected=True)
         held.pace.add([committed(2)], more_expected=True)
         await asyncio.sleep(DELAY_S * 0.9)
@@ -60,7 +60,7 @@ def test_entries_are_held_briefly_while_more_are_expected() -> None:
 
 def test_the_last_entry_flushes_the_held_ones_in_order() -> None:
     async def main() -> None:
-        held = Held()
+        held = RecordingBatcher()
         held.pace.add([committed(1)], more_expected=True)
         held.pace.add([committed(2)], more_expected=False)
         assert held.handed == [1, 2]
@@ -70,7 +70,7 @@ def test_the_last_entry_flushes_the_held_ones_in_order() -> None:
 
 def test_a_waiter_for_the_applied_index_flushes_held_entries() -> None:
     async def main() -> None:
-        held = Held()
+        held = RecordingBatcher()
         held.pace.add([committed(1)], more_expected=True)
         held.applied.call_when_applied(2, lambda: None)
         assert held.handed == [1]
@@ -82,7 +82,7 @@ def test_a_waiter_for_the_applied_index_flushes_held_entries() -> None:
 
 def test_a_stopped_batcher_applies_nothing() -> None:
     async def main() -> None:
-        held = Held()
+        held = RecordingBatcher()
         held.pace.add([committed(1)], more_expected=True)
         held.pace.stop()
         await asyncio.sleep(DELAY_S * 2)
@@ -91,7 +91,7 @@ def test_a_stopped_batcher_applies_nothing() -> None:
     run_virtual(main)
 
 
-class Core:
+class FakeCore:
     """A fake Raft core that returns the given Ready values in order."""
 
     def __init__(self, role: Role, last_index: int, *ready: Ready) -> None:
@@ -129,7 +129,7 @@ def test_only_a_follower_that_expects_more_entries_delays_applying(
         apply = Message(MessageKind.STORAGE_APPLY, to=LOCAL_APPLY_THREAD, entries=(entry,))
         more = Ready(None, None, (), (Entry(1, last_index),), None, (), (), must_sync=True)
         then = Ready(None, None, (), (), None, (entry,), (apply,), must_sync=False)
-        core: Any = Core(role, last_index, more, then)
+        core: Any = FakeCore(role, last_index, more, then)
         storage: Any = SimpleNamespace(
             initial_state=lambda: (HardState(), None), first_index=lambda: 1, last_index=lambda: 0
         )

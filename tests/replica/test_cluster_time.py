@@ -21,7 +21,7 @@ from dqlite_py.replica.consensus.cluster_time import (
 from tests.kit.loop import SimClock
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import isolate, leader_of, others_than, play
+from tests.kit.sim_scenes import isolate, leader_of, others_than, run_scenario
 
 EPOCH_S = 1_700_000_000.0  # the true time when a virtual loop starts
 NEXT_PING_S = 1.5
@@ -78,7 +78,7 @@ def test_a_jump_of_one_clock_is_outvoted_at_once(tmp_path: Path, jump_s: float) 
                 assert member.replica.cluster_time().clock_steps == 0
             await asyncio.sleep(0.1)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_jump_of_the_majority_is_one_step_on_every_member(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_a_jump_of_the_majority_is_one_step_on_every_member(tmp_path: Path) -> N
                 assert error_of(member) == pytest.approx(jump_s, abs=0.01)
                 assert member.replica.cluster_time().clock_steps == steps
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_clocks_that_all_disagree_are_named(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_clocks_that_all_disagree_are_named(tmp_path: Path) -> None:
         await asyncio.sleep(NEXT_PING_S)
         assert error_of(second) == pytest.approx(0.4, abs=0.01)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_old_readings_expire_on_a_partitioned_member(tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ def test_old_readings_expire_on_a_partitioned_member(tmp_path: Path) -> None:
         await cluster.wait_for(lambda: member.replica.cluster_time().is_reliable, "readings")
         assert abs(error_of(member)) < 0.01
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("pause_s", [3.0, 60.0])
@@ -142,7 +142,7 @@ def test_pongs_that_waited_during_a_pause_do_not_set_the_time_back(
         assert abs(error_of(member)) < 0.1
         assert member.replica.cluster_time().clock_steps == 0
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_lone_voter_trusts_its_own_clock_and_a_learner_has_no_vote(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_a_lone_voter_trusts_its_own_clock_and_a_learner_has_no_vote(tmp_path: P
         assert error_of(voter) == pytest.approx(-50.0)
         assert voter.replica.cluster_time().clock_steps == 1
 
-    play(tmp_path, scene, size=1)
+    run_scenario(tmp_path, scene, size=1)
 
 
 def test_voters_of_an_older_version_do_not_count(tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_voters_of_an_older_version_do_not_count(tmp_path: Path) -> None:
         await asyncio.sleep(10.0)
         assert abs(error_of(first)) < 0.01
 
-    play(tmp_path, scene, kind=VersionedCluster)
+    run_scenario(tmp_path, scene, kind=VersionedCluster)
 
 
 def test_a_slow_pong_keeps_the_precise_bounds_unless_it_contradicts_them() -> None:

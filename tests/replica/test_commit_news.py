@@ -11,7 +11,7 @@ from pathlib import Path
 from dqlite_py.replica.consensus.commit_pacing import CommitNotifier
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenes import get, leader_of, others_than, play, put
+from tests.kit.sim_scenes import get, leader_of, others_than, put, run_scenario
 
 DELAY_S = 0.005
 LONG_S = 1.0
@@ -110,7 +110,7 @@ def test_requests_through_a_follower_do_not_wait_for_the_delay(tmp_path: Path) -
                 await put(leader_of(cluster), b"other")
                 assert await get(follower, b"other") == b"x"
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))
 
 
 def test_a_follower_read_does_not_wait_for_a_commit_that_it_has_not_acknowledged(
@@ -132,4 +132,4 @@ def test_a_follower_read_does_not_wait_for_a_commit_that_it_has_not_acknowledged
                 slowest_s = max(slowest_s, loop.time() - began_s)
         assert slowest_s < SMALL_LIMITS.tick_interval_s / 2
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))

@@ -21,9 +21,9 @@ from tests.kit.sim_scenes import (
     isolate,
     leader_of,
     others_than,
-    play,
     put,
     put_many,
+    run_scenario,
     settle_follower,
     slow_down,
 )
@@ -134,7 +134,7 @@ def test_a_new_cluster_has_reliable_stamps_from_its_first_entry(tmp_path: Path, 
         assert set(map(type, stamps := stamps_in(leader_of(cluster)))) == {CommitStamp}
         assert all(stamp and stamp.is_reliable and not stamp.follows_clock_step for stamp in stamps)
 
-    play(tmp_path, scene, size=size)
+    run_scenario(tmp_path, scene, size=size)
 
 
 def test_stamps_wait_for_a_clock_that_went_back_a_little_across_leaders(tmp_path: Path) -> None:
@@ -146,7 +146,7 @@ def test_stamps_wait_for_a_clock_that_went_back_a_little_across_leaders(tmp_path
         assert true_s() - 0.9 < before.unix_s
         assert (await stamped_write(cluster)).unix_s >= before.unix_s
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_first_stamp_after_a_step_is_marked_in_both_directions(tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ def test_the_first_stamp_after_a_step_is_marked_in_both_directions(tmp_path: Pat
         await move_leader(cluster)
         assert await write(cluster) == current()  # the step has been marked already
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_new_leader_marks_a_step_that_no_committed_entry_has_marked(tmp_path: Path) -> None:
@@ -175,7 +175,7 @@ def test_a_new_leader_marks_a_step_that_no_committed_entry_has_marked(tmp_path: 
         await move_leader(cluster, first)
         assert await write(cluster) == current(100.0, is_stepped=True)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_unreliable_stamp_repeats_the_last_time(tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ def test_an_unreliable_stamp_repeats_the_last_time(tmp_path: Path) -> None:
         await set_all_clocks(cluster, 0.0)
         assert await write(cluster) == current()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_last_stamp_survives_a_restart_with_an_empty_log(tmp_path: Path) -> None:
@@ -203,7 +203,7 @@ def test_the_last_stamp_survives_a_restart_with_an_empty_log(tmp_path: Path) -> 
         await member.start()  # with the correct time
         assert await write(cluster) == current(is_stepped=True)
 
-    play(tmp_path, scene, size=1, limits=WITHOUT_TAIL)
+    run_scenario(tmp_path, scene, size=1, limits=WITHOUT_TAIL)
 
 
 def test_a_leader_that_has_only_a_snapshot_continues_from_the_last_stamp(tmp_path: Path) -> None:
@@ -219,7 +219,7 @@ def test_a_leader_that_has_only_a_snapshot_continues_from_the_last_stamp(tmp_pat
         assert stamps_in(joiner) == []
         assert await write(cluster) == current(is_stepped=True)
 
-    play(tmp_path, scene, size=1)
+    run_scenario(tmp_path, scene, size=1)
 
 
 # --- when entries are stamped ---------------------------------------------------------------------
@@ -232,7 +232,7 @@ def test_stamps_begin_when_the_downgrade_window_has_passed(tmp_path: Path) -> No
         await asyncio.sleep(10)
         assert await write(cluster) == current()
 
-    play(tmp_path, scene, limits=WITH_WINDOW, kind=StartsMixed)
+    run_scenario(tmp_path, scene, limits=WITH_WINDOW, kind=StartsMixed)
 
 
 def test_an_older_joiner_sees_no_stamp_and_starts_a_new_downgrade_window(tmp_path: Path) -> None:
@@ -249,7 +249,7 @@ def test_an_older_joiner_sees_no_stamp_and_starts_a_new_downgrade_window(tmp_pat
         await asyncio.sleep(10)
         assert await write(cluster) == current()
 
-    play(tmp_path, scene, size=1, limits=WITH_WINDOW)
+    run_scenario(tmp_path, scene, size=1, limits=WITH_WINDOW)
 
 
 def test_no_entry_after_the_addition_of_an_unknown_member_is_stamped(tmp_path: Path) -> None:
@@ -270,7 +270,7 @@ def test_no_entry_after_the_addition_of_an_unknown_member_is_stamped(tmp_path: P
         await asyncio.sleep(0.5)
         assert await write(cluster) == current()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("is_trimmed", [False, True])
@@ -287,7 +287,7 @@ def test_stamps_continue_after_a_restart_while_a_member_stays_down(
             await member.start()
         assert await write(cluster) == current()
 
-    play(tmp_path, scene, limits=WITHOUT_TAIL)
+    run_scenario(tmp_path, scene, limits=WITHOUT_TAIL)
 
 
 # --- random faults --------------------------------------------------------------------------------
@@ -323,7 +323,7 @@ async def _write_under_faults(cluster: SimCluster, rounds: int) -> None:
 )
 def test_stamps_stay_true_while_a_minority_of_the_clocks_jumps(tmp_path: Path, seed: int) -> None:
     size = 3 if seed % 2 else 5
-    play(tmp_path, lambda cluster: _write_under_faults(cluster, 30), seed=seed, size=size)
+    run_scenario(tmp_path, lambda cluster: _write_under_faults(cluster, 30), seed=seed, size=size)
 
 
 # --- reading the log ------------------------------------------------------------------------------
@@ -348,7 +348,7 @@ def test_only_an_explicit_hold_retains_the_log_even_across_a_restart(
         with pytest.raises(LogCompacted):
             member.replica.applied_entries_after(29, 1)
 
-    play(tmp_path, scene, size=1)
+    run_scenario(tmp_path, scene, size=1)
 
 
 def test_a_flush_waits_for_an_acknowledged_write_that_the_local_disk_lacks(tmp_path: Path) -> None:
@@ -364,4 +364,4 @@ def test_a_flush_waits_for_an_acknowledged_write_that_the_local_disk_lacks(tmp_p
             before + 1
         ]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -17,7 +17,7 @@ from jepsen.nodes import released
 from jepsen.nodes.released import FIRST, SECOND
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import leader_of, play, put_many, settle_follower
+from tests.kit.sim_scenes import leader_of, put_many, run_scenario, settle_follower
 
 LINEAGE = 0xFEDC_BA98_7654_3210, 1 << 40
 MEMBERS = tuple(Member(number, f"n{number}", ("http://peer",), (), False) for number in (1, 2))
@@ -83,4 +83,4 @@ def test_the_lineage_reaches_a_joiner_and_survives_trims_and_restarts(tmp_path: 
             await member.start()
             assert member.replica.branch_origin == LINEAGE
 
-    play(tmp_path, scene, size=1, kind=BranchedCluster)
+    run_scenario(tmp_path, scene, size=1, kind=BranchedCluster)

@@ -18,7 +18,7 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 LIMITS = ReplicaLimits(max_inline_log_write_bytes=1000, max_inline_log_write_s=0.002)
 
 
-class Site:
+class FakeLog:
     """A fake log whose writes take ``write_s``, and a worker that records where each one ran."""
 
     def __init__(self) -> None:
@@ -59,20 +59,20 @@ PROVED = [10] * 50  # enough fast writes for the disk to count as fast
 
 
 def test_writes_run_on_the_thread_until_the_disk_has_proved_fast() -> None:
-    asked = Site().writes(*PROVED)
+    asked = FakeLog().writes(*PROVED)
     proving = asked.count("thread")
     assert 20 < proving < 50
     assert asked == ["thread"] * proving + ["spot"] * (50 - proving)
 
 
 def test_large_writes_never_run_inline() -> None:
-    site = Site()
+    site = FakeLog()
     site.writes(*PROVED)
     assert site.writes(1000, 1001, 1000) == ["spot", "thread", "spot"]
 
 
 def test_an_occasional_slow_write_changes_nothing() -> None:
-    site = Site()
+    site = FakeLog()
     site.writes(*PROVED)
     for _ in range(5):
         site.write_s = 0.010
@@ -82,7 +82,7 @@ def test_an_occasional_slow_write_changes_nothing() -> None:
 
 
 def test_one_very_slow_write_sends_the_next_ones_to_the_thread() -> None:
-    site = Site()
+    site = FakeLog()
     site.writes(*PROVED)
     site.write_s = 0.5
     assert site.writes(10) == ["spot"]
@@ -93,14 +93,14 @@ def test_one_very_slow_write_sends_the_next_ones_to_the_thread() -> None:
 
 
 def test_a_disk_that_becomes_slow_soon_stops_blocking_the_event_loop() -> None:
-    site = Site()
+    site = FakeLog()
     site.writes(*PROVED)
     site.write_s = 0.005
     assert site.writes(*[10] * 50).count("spot") < 10
 
 
 def test_an_error_reaches_the_caller() -> None:
-    site = Site()
+    site = FakeLog()
     site.error = DiskFailed(path="log", detail="gone")
     with pytest.raises(DiskFailed):
         site.writes(10)

@@ -17,16 +17,16 @@ from dqlite_py.errors import DiskFailed, OutcomeUnknown, RequestRefused
 from dqlite_py.raft import Message, MessageKind, Role
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import (
-    NothingSurvives,
+    LoseAllUnsynced,
     assert_identical,
     get,
     isolate,
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     settle_follower,
     slow_down,
 )
@@ -140,7 +140,7 @@ def test_p1_an_incoming_snapshot_does_not_commit_an_old_leaders_conflicting_tail
         await assert_identical(cluster)
         assert await get(old, b"lost") is None
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_p2_duplicate_rejections_and_old_appends_do_not_truncate_the_log(tmp_path: Path) -> None:
@@ -187,7 +187,7 @@ def test_p2_duplicate_rejections_and_old_appends_do_not_truncate_the_log(tmp_pat
             assert await get(away, b"w%d" % number) == bytes(40_000)
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 async def acknowledgements(
@@ -249,7 +249,7 @@ def test_p3_an_acknowledgement_of_an_earlier_term_commits_nothing(tmp_path: Path
             assert await get(member, b"w") is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, size=5)
+    run_scenario(tmp_path, scene, size=5)
 
 
 def test_p7_bytes_of_an_old_connection_are_not_handled_after_a_new_one(tmp_path: Path) -> None:
@@ -271,7 +271,7 @@ def test_p7_bytes_of_an_old_connection_are_not_handled_after_a_new_one(tmp_path:
         ]
         held = record_received(follower, MessageKind.APP)
         for end in ends:
-            end._rng = NothingSurvives()  # closing it loses no data in flight
+            end._rng = LoseAllUnsynced()  # closing it loses no data in flight
             end.hold()
         await put(leader, b"b")  # commits with the third member; this one's append is stuck
         assert not [m for m in held if m.entries]
@@ -289,14 +289,14 @@ def test_p7_bytes_of_an_old_connection_are_not_handled_after_a_new_one(tmp_path:
         last = follower.last_index
         handled = len(held)
         for end in ends:
-            end.carry_on()
+            end.deliver_due()
         for _ in range(50):
             await asyncio.sleep(0.001)
             assert follower.last_index == last
         assert not [m for m in held[handled:] if m.entries]
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_p8_a_partitioned_leader_returns_no_stale_value(tmp_path: Path) -> None:
@@ -327,7 +327,7 @@ def test_p8_a_partitioned_leader_returns_no_stale_value(tmp_path: Path) -> None:
         await cluster.settle()
         assert await get(old, b"k") == b"v2"
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def fail_to_switch(member: SimReplica) -> list[str]:
@@ -389,4 +389,4 @@ def test_p11_a_failed_snapshot_does_not_acknowledge_an_old_tail(tmp_path: Path) 
         assert await get(third, b"w") == b"x"
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -12,16 +12,16 @@ from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.raft import Message, MessageKind, Role
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import (
-    NothingSurvives,
+    LoseAllUnsynced,
     assert_identical,
     get,
     isolate,
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     settle_follower,
 )
 
@@ -30,7 +30,7 @@ ACKNOWLEDGED = 12
 
 async def lose_power(member: SimReplica) -> None:
     """Crash so that only what was synced is left."""
-    member.disk._random = NothingSurvives()
+    member.disk._random = LoseAllUnsynced()
     await member.crash()
     member.disk._random = random.Random(member.number)
 
@@ -66,7 +66,7 @@ def compact_with_cut(folder: Path, number: int | None) -> list[str]:
             assert await get(away, b"w%d" % each) == random.Random(each).randbytes(8000)
         await assert_identical(cluster)
 
-    play(folder, scene)
+    run_scenario(folder, scene)
     return done
 
 
@@ -143,7 +143,7 @@ def test_p5_a_vote_survives_a_power_cut_so_a_term_has_one_leader(tmp_path: Path)
         assert voter.raw.vote == elected.number
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_p5_acknowledged_writes_survive_power_loss_of_all_members(tmp_path: Path) -> None:
@@ -169,7 +169,7 @@ def test_p5_acknowledged_writes_survive_power_loss_of_all_members(tmp_path: Path
         assert isinstance(await outcome_of(put(leader, b"alone")), OutcomeUnknown)
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("compacted", [False, True])
@@ -202,4 +202,4 @@ def test_p9_a_restart_of_all_without_any_snapshot_keeps_everything(
         await put(leader, b"new")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

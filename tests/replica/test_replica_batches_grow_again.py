@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenes import leader_of, play, put
+from tests.kit.sim_scenes import leader_of, put, run_scenario
 
 LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=1 << 20)
 
@@ -28,4 +28,4 @@ def test_requests_share_entries_again_after_a_batch_was_too_large(tmp_path: Path
             await entries_of(range(200))
         assert await entries_of(range(200)) <= 2 * usual
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)

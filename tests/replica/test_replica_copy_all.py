@@ -15,10 +15,10 @@ from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
 from dqlite_py.replica.core.entries import TransactionPartEntry, decode
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put, settle_follower
+from tests.kit.sim_scenes import isolate, leader_of, others_than, put, run_scenario, settle_follower
 from tests.kit.sql_cluster import NAME, SqlCluster, execute
 from tests.replica.test_replica_parts import LIMITS as PARTS
-from tests.replica.test_replica_parts import filled, update_begun
+from tests.replica.test_replica_parts import fill_database, update_begun
 
 
 def copies_of(member: SimReplica) -> list[str]:
@@ -64,7 +64,7 @@ def test_all_databases_are_copied_at_one_index(tmp_path: Path, leads: bool) -> N
         while copies_of(member):
             await asyncio.sleep(0.01)
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
 def test_open_copies_are_limited_and_leave_no_files(tmp_path: Path) -> None:
@@ -87,12 +87,12 @@ def test_open_copies_are_limited_and_leave_no_files(tmp_path: Path) -> None:
         assert copies_of(leader) == []
         (await leader.replica.copy_all()).close()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_copy_during_a_multi_part_transaction_records_its_first_part(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         writing, follower = await update_begun(cluster, leader, parts=1)
         isolate(cluster, follower)  # the remaining parts arrive after the copy
         copy = await follower.replica.copy_all()
@@ -112,7 +112,7 @@ def test_a_copy_during_a_multi_part_transaction_records_its_first_part(tmp_path:
         copy.close()
         await asyncio.sleep(0.1)
 
-    play(tmp_path, scene, limits=PARTS)
+    run_scenario(tmp_path, scene, limits=PARTS)
 
 
 @pytest.mark.parametrize(("code", "told"), [(errno.ENOSPC, CopyRefused), (errno.EIO, DiskFailed)])
@@ -134,7 +134,7 @@ def test_a_full_disk_refuses_the_copy_and_a_failing_disk_stops_the_member(
         await asyncio.sleep(0.1)
         assert (leader.stopped_by is None) == (told is CopyRefused)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_unreadable_copy_raises_disk_failed(tmp_path: Path) -> None:
@@ -150,4 +150,4 @@ def test_an_unreadable_copy_raises_disk_failed(tmp_path: Path) -> None:
         leader.disk.fault = None
         copy.close()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -15,18 +15,18 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put_many,
+    run_scenario,
     settle_follower,
     slow_down,
 )
-from tests.replica.test_replica_databases import hosted_by, made, rows, write
+from tests.replica.test_replica_databases import create_database, hosted_by, rows, write
 
 
 @pytest.mark.parametrize("name", ["app-1.2", "my.app", "a-1.sqlite"])
 def test_a_database_with_a_dot_in_its_name_survives_a_restart(tmp_path: Path, name: str) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster, name)
+        leader = await create_database(cluster, name)
         await write(leader, name, "INSERT INTO t(b) VALUES('x')")
         await put_many(leader, "k", 200)
         await cluster.settle()
@@ -41,13 +41,13 @@ def test_a_database_with_a_dot_in_its_name_survives_a_restart(tmp_path: Path, na
         for member in cluster.members:
             assert not [path for path in member.disk.files() if name in path]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
 def test_no_write_follows_a_drop_whose_caller_has_gone(tmp_path: Path, cancelled: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         undo = [slow_down(other, "raft-log", 9.0) for other in others_than(cluster, leader)]
         await asyncio.sleep(0.1)
         dropping = asyncio.ensure_future(outcome_of(leader.replica.databases.drop("app")))
@@ -69,14 +69,14 @@ def test_no_write_follows_a_drop_whose_caller_has_gone(tmp_path: Path, cancelled
         assert isinstance(await writing, Exception)
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_copy_during_a_drop_is_complete_or_refused(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         member = others_than(cluster, leader)[0]
         await write(leader, "app", "INSERT INTO t(b) VALUES('old')")
         await settle_follower(cluster, member)
@@ -107,18 +107,18 @@ def test_a_copy_during_a_drop_is_complete_or_refused(
             assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
             assert connection.execute("SELECT count(*) FROM t").fetchall() == [(21,)]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_member_may_be_stopped_while_it_closes_a_dropped_database(tmp_path: Path) -> None:
     """Regression test: the database was closed twice, which caused a segmentation fault."""
 
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         assert await rows(leader, "app") == []
         slow_down(leader, "app-writer", 0.5)
         await leader.replica.databases.drop("app")
         await asyncio.sleep(0.1)
         assert leader.dropped
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

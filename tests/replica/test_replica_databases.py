@@ -25,9 +25,9 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     settle_follower,
     slow_down,
 )
@@ -50,7 +50,7 @@ def hosted_by(member: SimReplica, name: str) -> HostedDatabase:
     return hosted
 
 
-async def made(cluster: SimCluster, name: str = "app") -> SimReplica:
+async def create_database(cluster: SimCluster, name: str = "app") -> SimReplica:
     """Create a database with one table; return the leader."""
     leader = leader_of(cluster)
     await leader.replica.databases.create(name)
@@ -74,7 +74,7 @@ def test_a_database_created_through_a_follower_is_readable_on_all_members(tmp_pa
             assert await get(member, b"k") == b"x"
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_invalid_and_duplicate_names_are_refused(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ def test_invalid_and_duplicate_names_are_refused(tmp_path: Path) -> None:
             with pytest.raises(DatabaseNotFound):
                 await first.read(name, lambda session: None)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_number_of_databases_is_limited(tmp_path: Path) -> None:
@@ -107,12 +107,12 @@ def test_the_number_of_databases_is_limited(tmp_path: Path) -> None:
         assert found[:2] == [None, None]
         assert all(isinstance(one, TooManyDatabases) for one in found[2:])
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, max_databases=2))
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, max_databases=2))
 
 
 def test_a_drop_deletes_the_files_and_frees_the_name(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         await write(leader, "app", "INSERT INTO t(b) VALUES(randomblob(20000))")
         await put_many(leader, "k", 70)  # a checkpoint moves its pages into the file
         old = hosted_by(leader, "app").record.file_name
@@ -121,7 +121,7 @@ def test_a_drop_deletes_the_files_and_frees_the_name(tmp_path: Path) -> None:
         await writing
         with pytest.raises(DatabaseNotFound):
             await write(leader, "app", "SELECT 1")
-        await made(cluster)  # a new, empty database with the same name
+        await create_database(cluster)  # a new, empty database with the same name
         assert await rows(leader, "app") == []
 
         def sizes() -> list[int]:
@@ -136,13 +136,13 @@ def test_a_drop_deletes_the_files_and_frees_the_name(tmp_path: Path) -> None:
             assert not [path for path in member.disk.files() if old in path]
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_members_recover_from_crashes_around_a_drop(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         away, other = others_than(cluster, leader)
         await put_many(leader, "k", seed * 13)
         dropping = asyncio.ensure_future(leader.replica.databases.drop("app"))
@@ -152,7 +152,7 @@ def test_members_recover_from_crashes_around_a_drop(tmp_path: Path, seed: int) -
         await other.crash()
         await other.start()
         await put_many(leader, "l", seed * 13)
-        await made(cluster)
+        await create_database(cluster)
         await away.start()
         await assert_identical(cluster)
         for member in cluster.members:
@@ -161,12 +161,12 @@ def test_members_recover_from_crashes_around_a_drop(tmp_path: Path, seed: int) -
         await assert_identical(cluster)
         assert await rows(leader_of(cluster), "app") == []
 
-    play(tmp_path, scene, seed=seed)
+    run_scenario(tmp_path, scene, seed=seed)
 
 
 def test_what_an_isolated_leader_executed_is_rolled_back_in_each_database(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        old = await made(cluster)
+        old = await create_database(cluster)
         await old.replica.databases.create("idle")
         await cluster.settle()
         isolate(cluster, old)
@@ -185,12 +185,12 @@ def test_what_an_isolated_leader_executed_is_rolled_back_in_each_database(tmp_pa
         await assert_identical(cluster)
         assert await rows(old, "app") == ["kept"]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_failed_speculation_affects_only_its_own_database(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         await put(leader, b"before")
         app, primary = hosted_by(leader, "app"), hosted_by(leader, "etcd")
         leader.leadership.roll_back_speculation(app)
@@ -203,18 +203,18 @@ def test_a_failed_speculation_affects_only_its_own_database(tmp_path: Path) -> N
         assert primary.rollback_count == 0
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_snapshot_contains_every_database(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         behind = others_than(cluster, leader)[0]
-        await made(cluster, "old")
+        await create_database(cluster, "old")
         await settle_follower(cluster, behind)
         await behind.crash()
         await leader.replica.databases.drop("old")
-        await made(cluster)
+        await create_database(cluster)
         await write(leader, "app", "INSERT INTO t(b) VALUES('x')")
         await put_many(leader, "k", 200)
         await behind.start()
@@ -223,12 +223,12 @@ def test_a_snapshot_contains_every_database(tmp_path: Path) -> None:
         assert await rows(behind, "app") == ["x"]
         assert [status.name for status in behind.replica.databases.list_databases()] == ["app"]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_quota_change_survives_restarts_and_snapshots(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         behind, other = others_than(cluster, leader)
         await settle_follower(cluster, behind)
         await behind.crash()
@@ -247,12 +247,12 @@ def test_a_quota_change_survives_restarts_and_snapshots(tmp_path: Path) -> None:
         with pytest.raises(DatabaseNotFound):
             await leader.replica.databases.set_quota("etcd", 1)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_idle_database_has_no_connections_and_does_not_retain_the_log(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         follower = others_than(cluster, leader)[0]
         await settle_follower(cluster, follower)
         assert hosted_by(follower, "app").db.is_dormant  # injecting pages needs no connection
@@ -266,12 +266,12 @@ def test_an_idle_database_has_no_connections_and_does_not_retain_the_log(tmp_pat
         await cluster.settle()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_long_write_does_not_block_other_databases(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         loop = asyncio.get_running_loop()
         slow_down(leader, "app-writer", 3.0)
         long = "INSERT INTO t(b) VALUES(1)" + " " * 100  # too long to run inline
@@ -287,12 +287,12 @@ def test_a_long_write_does_not_block_other_databases(tmp_path: Path) -> None:
         await writing
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_version_of_a_read_is_never_ahead_of_what_it_saw(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         app = hosted_by(leader, "app")
         seen: list[tuple[int, int]] = []
 
@@ -311,4 +311,4 @@ def test_the_version_of_a_read_is_never_ahead_of_what_it_saw(tmp_path: Path) -> 
             await asyncio.gather(*reading)
         assert all(found >= counts[version] for version, found in seen)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

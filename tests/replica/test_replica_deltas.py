@@ -22,12 +22,12 @@ from tests.kit.sim_scenes import (
     get,
     leader_of,
     others_than,
-    play,
     put,
     put_many,
+    run_scenario,
     settle_follower,
 )
-from tests.replica.test_replica_healing import damage, healed
+from tests.replica.test_replica_healing import damage, wait_until_repaired
 
 WAITING = replace(SMALL_LIMITS, downgrade_window_s=60.0)
 
@@ -79,7 +79,7 @@ def test_the_entry_of_a_put_is_about_as_large_as_its_data(tmp_path: Path) -> Non
         assert sorted(found)[len(found) // 2] < 600
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_deltas_start_only_after_all_members_upgrade_and_the_downgrade_window_ends(
@@ -107,7 +107,7 @@ def test_deltas_start_only_after_all_members_upgrade_and_the_downgrade_window_en
         assert deltas_in(leader)
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=WAITING, kind=MixedCluster)
+    run_scenario(tmp_path, scene, limits=WAITING, kind=MixedCluster)
 
 
 def test_an_older_joiner_gets_full_pages_even_after_its_upgrade(
@@ -134,7 +134,7 @@ def test_an_older_joiner_gets_full_pages_even_after_its_upgrade(
         await settle_follower(cluster, joiner)
         assert not deltas_in(joiner)  # the upgrade may still be rolled back
 
-    play(tmp_path, scene, size=1)
+    run_scenario(tmp_path, scene, size=1)
 
 
 @pytest.mark.parametrize("cut", range(1, 12, 2))
@@ -164,7 +164,7 @@ def test_a_torn_checkpoint_preserves_the_base_pages_of_deltas(tmp_path: Path, cu
         assert await get(leader_of(cluster), b"b19")
         await assert_identical(cluster)
 
-    play(tmp_path, scene, size=1)
+    run_scenario(tmp_path, scene, size=1)
 
 
 def test_a_follower_with_a_damaged_base_page_repairs_its_file(tmp_path: Path) -> None:
@@ -178,9 +178,11 @@ def test_a_follower_with_a_damaged_base_page_repairs_its_file(tmp_path: Path) ->
         for page in range(2, 40):
             damage(victim, page=page)
         await put_many(leader_of(cluster), "k", 60, 900)
-        await cluster.wait_for(lambda: healed(victim), "the damaged file to be replaced")
+        await cluster.wait_for(
+            lambda: wait_until_repaired(victim), "the damaged file to be replaced"
+        )
         await put(leader_of(cluster), b"after", b"1")
         assert victim.stopped_by is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -12,7 +12,7 @@ from dqlite_py.errors import DiskFailed, LeaderChanged
 from dqlite_py.sqlite.user import statements as direct
 from dqlite_py.sqlite.user.statements import DirectQueryResult, run_direct_query
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play
+from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, run_scenario
 
 LIMITS = replace(SMALL_LIMITS, max_caller_thread_readers=1)
 
@@ -33,7 +33,7 @@ async def write(member: SimReplica, statement: str) -> Any:
     return await member.replica.databases.submit("app", statement, len(statement))
 
 
-async def made(cluster: SimCluster) -> SimReplica:
+async def create_database(cluster: SimCluster) -> SimReplica:
     """Create a database with one row; return the leader."""
     leader = leader_of(cluster)
     await leader.replica.databases.create("app")
@@ -44,7 +44,7 @@ async def made(cluster: SimCluster) -> SimReplica:
 
 def test_speculation_is_never_seen(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        old = await made(cluster)
+        old = await create_database(cluster)
         app = old.database("app")
         assert app is not None
         assert seen(old) == ["old"]
@@ -63,12 +63,12 @@ def test_speculation_is_never_seen(tmp_path: Path) -> None:
         assert isinstance(await writing, LeaderChanged)
         assert seen(old) == ["old"]
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_a_read_that_overlaps_a_rollback_is_discarded(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         app = leader.database("app")
         assert app is not None
 
@@ -78,26 +78,26 @@ def test_a_read_that_overlaps_a_rollback_is_discarded(tmp_path: Path) -> None:
 
         assert app.read_on_caller_thread(query) is None
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_followers_serve_reads_once_their_connections_are_open(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         follower = others_than(cluster, leader)[0]
         await cluster.settle()
         assert seen(follower) is None
         await follower.replica.databases.read("app", lambda session: None)
         assert seen(follower) == ["old"]
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_invalid_and_large_queries_fall_back_to_the_general_path(
     tmp_path: Path, monkeypatch: Any
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         for wrong in (
             "SELEC",
             "SELECT 1; SELECT 2",
@@ -124,12 +124,12 @@ def test_invalid_and_large_queries_fall_back_to_the_general_path(
         primary = leader.replica.databases.read_on_caller_thread("etcd", lambda session: 1)
         assert primary is None, "its tables hold passwords"
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_a_disk_error_during_a_read_stops_the_replica(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
 
         def query(session: Any) -> int:
             raise DiskFailed(path="app", detail="unreadable")
@@ -137,4 +137,4 @@ def test_a_disk_error_during_a_read_stops_the_replica(tmp_path: Path) -> None:
         assert leader.replica.databases.read_on_caller_thread("app", query) is None
         await cluster.wait_for(lambda: leader.parts.tasks._error, "the replica knows")
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)

@@ -14,9 +14,9 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     settle_follower,
 )
 
@@ -37,7 +37,7 @@ def test_a_restart_deletes_the_stage(tmp_path: Path) -> None:
         await leader.start()
         assert not _copies(leader, "/staging/")
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_snapshot_that_is_never_installed_is_deleted(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_a_snapshot_that_is_never_installed_is_deleted(tmp_path: Path) -> None:
         await put_many(leader, "l", 130)
         assert not _copies(follower, "/db/2/")
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_copy_does_not_use_the_space_reserved_for_the_log(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_a_copy_does_not_use_the_space_reserved_for_the_log(tmp_path: Path) -> N
         await cluster.wait_for(lambda: leader.snapshots._stage, "a stage")
         (await leader.replica.copy_primary()).close()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_leader_without_space_for_a_stage_transfers_leadership(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_a_leader_without_space_for_a_stage_transfers_leadership(tmp_path: Path)
         assert not leader.replica.is_leader
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_cluster_without_space_for_a_stage_keeps_serving(tmp_path: Path) -> None:
@@ -109,4 +109,4 @@ def test_a_cluster_without_space_for_a_stage_keeps_serving(tmp_path: Path) -> No
         assert not stopped
         await put(leader_of(cluster), b"still")
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -33,7 +33,7 @@ def test_the_election_timeout_must_cover_two_round_trips(
     assert recommended_election_timeout_ms(round_trip_s, 1.0) == wanted_ms
 
 
-class Around:
+class FakeTransport:
     """A fake transport with the given RTT samples for each peer. All peers start connected."""
 
     def __init__(self, trips_s: dict[int, list[float]]) -> None:
@@ -62,7 +62,7 @@ class LeapingClock:
 
 
 def distances(
-    around: Around, limits: ReplicaLimits, told: list[tuple[str, str]]
+    around: FakeTransport, limits: ReplicaLimits, told: list[tuple[str, str]]
 ) -> tuple[PeerLatencyMonitor, RawNode]:
     def warn(_event: str, facts: dict[str, Any]) -> None:
         told.append((facts["peer"], facts["remedy"]))
@@ -89,7 +89,7 @@ def distances(
 def test_the_election_timeout_follows_the_rtt_of_the_nearest_quorum(
     trips_s: dict[int, float], away: set[int], ticks: int, quick: bool
 ) -> None:
-    around = Around({one: [trip_s] * 10 for one, trip_s in trips_s.items()})
+    around = FakeTransport({one: [trip_s] * 10 for one, trip_s in trips_s.items()})
     around.away = away
     measured, core = distances(around, ReplicaLimits(), [])
     measured.adapt_if_due()
@@ -99,7 +99,7 @@ def test_the_election_timeout_follows_the_rtt_of_the_nearest_quorum(
 
 def test_a_configured_timeout_is_not_adapted_and_one_warning_is_logged() -> None:
     told: list[tuple[str, str]] = []
-    around = Around({2: [5.0] * 9 + [0.2], 3: [0.7] * 9})
+    around = FakeTransport({2: [5.0] * 9 + [0.2], 3: [0.7] * 9})
     measured, core = distances(around, ReplicaLimits(max_election_ticks=10), told)
     for _ in range(3):
         measured.adapt_if_due()

@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.errors import DatabaseNotFound, NotLeader
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import assert_identical, isolate, leader_of, outcome_of, play
+from tests.kit.sim_scenes import assert_identical, isolate, leader_of, outcome_of, run_scenario
 from tests.replica.test_replica_databases import MAKE, rows, write
 
 
@@ -37,7 +37,7 @@ def test_no_write_follows_a_cancelled_drop(tmp_path: Path, interactive: bool) ->
         assert isinstance(found, DatabaseNotFound | NotLeader), found
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_uncommitted_drop_does_not_block_later_writes(tmp_path: Path) -> None:
@@ -63,4 +63,4 @@ def test_an_uncommitted_drop_does_not_block_later_writes(tmp_path: Path) -> None
         assert await rows(old, "app") == ["new", "old"]
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -17,7 +17,7 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import leader_of, others_than, play, put, put_many
+from tests.kit.sim_scenes import leader_of, others_than, put, put_many, run_scenario
 
 
 async def content(copy: DatabaseCopy) -> bytes:
@@ -67,7 +67,7 @@ def test_a_copy_under_writes_is_what_was_committed_at_its_index(
         copy.close()
         await gone(member)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_stalled_client_blocks_neither_writes_nor_checkpoints(
@@ -84,7 +84,7 @@ def test_a_stalled_client_blocks_neither_writes_nor_checkpoints(
         assert leader.hosted[0].base_index > copy.index
         copy.close()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_number_of_open_copies_is_limited(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_the_number_of_open_copies_is_limited(tmp_path: Path) -> None:
         while len(copies_of(member)) > count:
             await asyncio.sleep(0.01)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_cancelled_copy_leaves_no_file(tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ def test_a_cancelled_copy_leaves_no_file(tmp_path: Path) -> None:
         for copy in [await leader.replica.copy_primary() for _ in range(MAX_OPEN_COPIES)]:
             copy.close()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_copies_left_by_a_crash_are_deleted_at_the_next_start(tmp_path: Path) -> None:
@@ -137,7 +137,7 @@ def test_copies_left_by_a_crash_are_deleted_at_the_next_start(tmp_path: Path) ->
         assert copies_of(member) == []
         await member.replica.wait_ready()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_full_disk_refuses_the_copy_without_stopping_the_member(
@@ -162,4 +162,4 @@ def test_a_full_disk_refuses_the_copy_without_stopping_the_member(
         monkeypatch.undo()
         (await leader.replica.copy_primary()).close()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -16,9 +16,9 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     slow_down,
 )
 from tests.simulation.sizes import TIGHT_LIMITS
@@ -67,7 +67,7 @@ def test_an_append_repeated_after_a_failed_write_is_not_acknowledged(tmp_path: P
         await follower.start()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_snapshot_that_overtakes_the_replay_ends_the_replay(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_a_snapshot_that_overtakes_the_replay_ends_the_replay(tmp_path: Path) ->
         assert behind.stopped_by is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_interval_entries=1000))
+    run_scenario(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_interval_entries=1000))
 
 
 def test_a_create_whose_entry_is_replaced_by_a_snapshot_has_an_unknown_outcome(
@@ -116,4 +116,4 @@ def test_a_create_whose_entry_is_replaced_by_a_snapshot_has_an_unknown_outcome(
         assert old.stopped_by is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=TIGHT_LIMITS)
+    run_scenario(tmp_path, scene, limits=TIGHT_LIMITS)

@@ -19,11 +19,11 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
 )
-from tests.kit.sim_witness import SimSite
+from tests.kit.sim_witness import SimWitnessCluster
 from tests.simulation.churn import MAKE, READING
 from tests.simulation.full_disks import CAPACITY_BYTES, ReservingCluster
 
@@ -93,7 +93,7 @@ def test_reads_deletes_restarts_and_drops_work_with_all_disks_full(
         await asyncio.sleep(5.0)
         await assert_identical(cluster)
 
-    play(tmp_path, scene, kind=ReservingCluster)
+    run_scenario(tmp_path, scene, kind=ReservingCluster)
 
 
 def test_the_log_of_a_dropped_database_is_freed_when_space_is_short(tmp_path: Path) -> None:
@@ -111,7 +111,7 @@ def test_the_log_of_a_dropped_database_is_freed_when_space_is_short(tmp_path: Pa
         assert not [path for path in files if "/app" in path]
 
     limits = replace(SMALL_LIMITS, catch_up_entries=1000)
-    play(tmp_path, scene, kind=ReservingCluster, limits=limits)
+    run_scenario(tmp_path, scene, kind=ReservingCluster, limits=limits)
 
 
 def test_followers_reach_a_drop_although_no_checkpoint_frees_their_memory(tmp_path: Path) -> None:
@@ -132,7 +132,7 @@ def test_followers_reach_a_drop_although_no_checkpoint_frees_their_memory(tmp_pa
         )
         await put(leader_of(cluster), b"after")
 
-    play(tmp_path, scene, kind=ReservingCluster, limits=_LITTLE_MEMORY)
+    run_scenario(tmp_path, scene, kind=ReservingCluster, limits=_LITTLE_MEMORY)
 
 
 def test_a_follower_without_checkpoints_bounds_its_memory(tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ def test_a_follower_without_checkpoints_bounds_its_memory(tmp_path: Path) -> Non
         full.disk.fault = None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, kind=ReservingCluster, limits=_LITTLE_MEMORY)
+    run_scenario(tmp_path, scene, kind=ReservingCluster, limits=_LITTLE_MEMORY)
 
 
 def test_a_leader_that_cannot_append_transfers_leadership_and_keeps_serving(tmp_path: Path) -> None:
@@ -169,7 +169,7 @@ def test_a_leader_that_cannot_append_transfers_leadership_and_keeps_serving(tmp_
         _assert_all_run(cluster)
         await assert_identical(cluster)
 
-    play(tmp_path, scene, kind=ReservingCluster)
+    run_scenario(tmp_path, scene, kind=ReservingCluster)
 
 
 def test_a_leader_without_space_for_a_new_database_transfers_leadership(tmp_path: Path) -> None:
@@ -182,7 +182,7 @@ def test_a_leader_without_space_for_a_new_database_transfers_leadership(tmp_path
         full.disk.fault = None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, kind=ReservingCluster)
+    run_scenario(tmp_path, scene, kind=ReservingCluster)
 
 
 def test_nothing_is_acknowledged_while_a_majority_cannot_append(tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ def test_nothing_is_acknowledged_while_a_majority_cannot_append(tmp_path: Path) 
         _assert_all_run(cluster)
         await assert_identical(cluster)
 
-    play(tmp_path, scene, kind=ReservingCluster)
+    run_scenario(tmp_path, scene, kind=ReservingCluster)
 
 
 def test_the_log_is_not_retained_for_a_member_without_space_for_a_snapshot(tmp_path: Path) -> None:
@@ -219,7 +219,7 @@ def test_the_log_is_not_retained_for_a_member_without_space_for_a_snapshot(tmp_p
         _assert_all_run(cluster)
         await assert_identical(cluster)
 
-    play(tmp_path, scene, kind=ReservingCluster)
+    run_scenario(tmp_path, scene, kind=ReservingCluster)
 
 
 def test_a_copy_whose_checkpoint_lacks_space_is_refused(tmp_path: Path) -> None:
@@ -233,7 +233,7 @@ def test_a_copy_whose_checkpoint_lacks_space_is_refused(tmp_path: Path) -> None:
         (await leader.replica.copy_all()).close()
         _assert_all_run(cluster)
 
-    play(tmp_path, scene, size=1, kind=ReservingCluster)
+    run_scenario(tmp_path, scene, size=1, kind=ReservingCluster)
 
 
 @pytest.mark.parametrize(("operation", "path_part"), [("fdatasync", ".undo"), ("sync_dir", "/db/")])
@@ -281,7 +281,7 @@ def test_a_power_cut_in_the_checkpoint_after_one_that_lacked_space_loses_nothing
         checkpoint_interval_entries=1000,
         wal_soft_limit_bytes=1 << 20,
     )
-    play(tmp_path, scene, seed=seed, size=1, kind=ReservingCluster, limits=limits)
+    run_scenario(tmp_path, scene, seed=seed, size=1, kind=ReservingCluster, limits=limits)
 
 
 def test_a_witness_with_a_full_disk_votes_and_stores_entries(tmp_path: Path) -> None:
@@ -298,10 +298,10 @@ def test_a_witness_with_a_full_disk_votes_and_stores_entries(tmp_path: Path) -> 
         await put(leader, b"needs the witness")
         assert witness.stopped_by is None
 
-    def site_of(seed: int, folder: Path, _size: int, limits: Any) -> SimSite:
-        return SimSite(seed, folder, limits=limits)
+    def site_of(seed: int, folder: Path, _size: int, limits: Any) -> SimWitnessCluster:
+        return SimWitnessCluster(seed, folder, limits=limits)
 
-    play(tmp_path, scene, kind=site_of)  # type: ignore[arg-type]
+    run_scenario(tmp_path, scene, kind=site_of)  # type: ignore[arg-type]
 
 
 # --- a failure at every operation ---------------------------------------------------------------
@@ -389,7 +389,7 @@ def _fail_at(folder: Path, size: int, first: int, count: int) -> int:
 
     folder.mkdir()
     limits = replace(_IN_PARTS, catch_up_entries=0, page_size=4096)
-    play(folder, scene, size=size, kind=_WithoutReserve, limits=limits)
+    run_scenario(folder, scene, size=size, kind=_WithoutReserve, limits=limits)
     return shortage.operations
 
 
@@ -435,4 +435,4 @@ def test_any_operation_of_a_repair_may_lack_space(tmp_path: Path, step: int) -> 
             _assert_all_run(cluster)
         assert 20 < shortage.operations <= first  # the last attempt was past the end of a repair
 
-    play(tmp_path, scene, kind=_WithoutReserve)
+    run_scenario(tmp_path, scene, kind=_WithoutReserve)

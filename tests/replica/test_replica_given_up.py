@@ -18,12 +18,12 @@ from tests.kit.sim_scenes import (
     isolate,
     others_than,
     outcome_of,
-    play,
     put,
+    run_scenario,
     settle_follower,
     slow_down,
 )
-from tests.replica.test_replica_databases import made, rows, write
+from tests.replica.test_replica_databases import create_database, rows, write
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -37,7 +37,7 @@ def test_a_cancelled_copy_writes_no_page_beyond_the_durable_commit_index(
     """
 
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         member = others_than(cluster, leader)[0]
         await write(leader, "app", "CREATE TABLE u(a INTEGER PRIMARY KEY, b, c)")
         for _ in range(40):
@@ -75,7 +75,9 @@ def test_a_cancelled_copy_writes_no_page_beyond_the_durable_commit_index(
         assert len(found) == 1, found  # all rows have changed together
         await assert_identical(cluster)
 
-    play(tmp_path, scene, seed=seed, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000))
+    run_scenario(
+        tmp_path, scene, seed=seed, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000)
+    )
 
 
 def test_a_cancelled_commit_write_may_start_a_new_segment(
@@ -97,7 +99,9 @@ def test_a_cancelled_commit_write_may_start_a_new_segment(
         for index in range(storage.first_index(), storage.last_index() + 1):
             storage.entries(index, index + 1, 1)
 
-    play(tmp_path, scene, size=1, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=10_000))
+    run_scenario(
+        tmp_path, scene, size=1, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=10_000)
+    )
 
 
 @pytest.mark.parametrize("after_s", [0.15, 0.35, 0.55, 0.75, 0.95])
@@ -128,4 +132,4 @@ def test_the_next_trim_completes_a_cancelled_one(tmp_path: Path, after_s: float)
         wal_hard_limit_bytes=64 << 20,
         catch_up_entries=0,
     )
-    play(tmp_path, scene, size=1, limits=limits)
+    run_scenario(tmp_path, scene, size=1, limits=limits)

@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.errors import DqliteError, RequestTimeout
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import leader_of, others_than, play, put, put_many
+from tests.kit.sim_scenes import leader_of, others_than, put, put_many, run_scenario
 
 ELECTION_S = SMALL_LIMITS.election_timeout_s
 
@@ -30,7 +30,7 @@ def test_a_newly_promoted_voter_can_become_the_leader(tmp_path: Path, seed: int)
         await leader.replica.transfer_leadership(joiner.number)
         assert cluster.leader is joiner or joiner.raw.leader_id == joiner.number
 
-    play(tmp_path, scene, seed=seed)
+    run_scenario(tmp_path, scene, seed=seed)
 
 
 def test_a_transfer_to_a_dead_member_blocks_writes_for_one_election_timeout(tmp_path: Path) -> None:
@@ -55,7 +55,7 @@ def test_a_transfer_to_a_dead_member_blocks_writes_for_one_election_timeout(tmp_
             await moving
         assert cluster.leader is leader
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("dead", [0, 1])
@@ -77,4 +77,4 @@ def test_an_untargeted_transfer_skips_dead_members(tmp_path: Path, dead: int) ->
             await leader.replica.transfer_leadership(0)
         assert leader.raw.leader_id == followers[0].number
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

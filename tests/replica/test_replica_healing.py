@@ -26,12 +26,12 @@ from tests.kit.sim_scenes import (
     get,
     leader_of,
     others_than,
-    play,
     put,
     put_many,
+    run_scenario,
     slow_down,
 )
-from tests.replica.test_replica_databases import made, rows, write
+from tests.replica.test_replica_databases import create_database, rows, write
 
 QUIET = SMALL_LIMITS
 # The log keeps the entries that created the databases.
@@ -58,11 +58,11 @@ def damage(member: SimReplica, name: str = "etcd", page: int = 0) -> int:
     return page
 
 
-def healed(member: SimReplica) -> int:
+def wait_until_repaired(member: SimReplica) -> int:
     return member.parts.counters.repaired_databases
 
 
-async def filled(cluster: SimCluster) -> SimReplica:
+async def fill_database(cluster: SimCluster) -> SimReplica:
     leader = leader_of(cluster)
     await put_many(leader, "k", 60, 900)
     await cluster.settle()
@@ -76,11 +76,13 @@ def test_the_scrubber_finds_a_damaged_page_and_the_file_is_repaired(
     tmp_path: Any, leads: bool
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         victim = leader if leads else others_than(cluster, leader)[0]
         damage(victim)
         await victim.parts.scrubber.scrub_all()
-        await cluster.wait_for(lambda: healed(victim), "the damaged file to be replaced")
+        await cluster.wait_for(
+            lambda: wait_until_repaired(victim), "the damaged file to be replaced"
+        )
         assert victim.stopped_by is None
         assert (leader_of(cluster) is victim) is False
         await put(leader_of(cluster), b"after", b"1")
@@ -90,7 +92,7 @@ def test_the_scrubber_finds_a_damaged_page_and_the_file_is_repaired(
         assert [name.partition("-")[2] for name in kept] == ["etcd.sqlite"]
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 @pytest.mark.parametrize(
@@ -112,15 +114,15 @@ def test_rows_that_violate_application_constraints_are_not_damage(
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
-        await made(cluster)
+        await create_database(cluster)
         for statement in statements:
             await write(member, "app", statement)
         for _ in range(5):  # pages that no checkpoint has written have no checksums yet
             await member.parts.scrubber.scrub_all()
         assert member.stopped_by is None
-        assert healed(member) == 0
+        assert wait_until_repaired(member) == 0
 
-    play(tmp_path, scene, limits=QUIET, size=1)
+    run_scenario(tmp_path, scene, limits=QUIET, size=1)
 
 
 def test_a_broken_btree_is_damage_regardless_of_the_rows(tmp_path: Path) -> None:
@@ -138,12 +140,12 @@ def test_a_broken_btree_is_damage_regardless_of_the_rows(tmp_path: Path) -> None
 
 def test_writes_continue_during_a_repair_and_none_is_lost(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         victim = others_than(cluster, leader)[0]
         damage(victim)
         found = asyncio.create_task(victim.parts.scrubber.scrub_all())
         count = 0
-        while not healed(victim):
+        while not wait_until_repaired(victim):
             await put(leader, b"during-%d" % count, b"x" * 3000)
             count += 1
             assert count < 5000
@@ -152,12 +154,12 @@ def test_writes_continue_during_a_repair_and_none_is_lost(tmp_path: Any) -> None
             assert await get(victim, b"during-%d" % number) == b"x" * 3000
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_a_read_of_a_damaged_page_waits_for_the_repair(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         await write(leader, "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
         await cluster.settle()
         for member in cluster.members:
@@ -169,30 +171,32 @@ def test_a_read_of_a_damaged_page_waits_for_the_repair(tmp_path: Any) -> None:
         await cluster.settle()
         victim = cluster.members[1]
         assert await rows(victim, "app") == await rows(cluster.members[0], "app")
-        assert healed(victim) == 1
+        assert wait_until_repaired(victim) == 1
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_a_damaged_first_page_is_repaired_at_start(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         await leader.crash()
         damage(leader, page=1)
         await leader.start()
-        await cluster.wait_for(lambda: healed(leader), "the damaged file to be replaced")
+        await cluster.wait_for(
+            lambda: wait_until_repaired(leader), "the damaged file to be replaced"
+        )
         await cluster.settle()
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_damage_is_detected_after_the_checksum_file_was_damaged(
     tmp_path: Any,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        victim = others_than(cluster, await filled(cluster))[0]
+        victim = others_than(cluster, await fill_database(cluster))[0]
         await victim.replica.checkpoint()
         sums = file_of(victim, "etcd").removesuffix(".sqlite") + ".sums"
         await victim.crash()
@@ -204,10 +208,12 @@ def test_damage_is_detected_after_the_checksum_file_was_damaged(
         await victim.start()
         await cluster.settle()
         await victim.parts.scrubber.scrub_all()
-        await cluster.wait_for(lambda: healed(victim), "the damaged file to be replaced")
+        await cluster.wait_for(
+            lambda: wait_until_repaired(victim), "the damaged file to be replaced"
+        )
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
@@ -217,7 +223,7 @@ def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(
     """The result is like a torn checkpoint, or the damaged file, which is detected again."""
 
     async def scene(cluster: SimCluster) -> None:
-        victim = others_than(cluster, await filled(cluster))[0]
+        victim = others_than(cluster, await fill_database(cluster))[0]
         operations = 0
         while True:
             operations += 1
@@ -233,11 +239,13 @@ def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(
                 return fresh
 
             victim.parts.databases.replace_damaged_file = cut  # type: ignore[method-assign]
-            before = healed(victim)
+            before = wait_until_repaired(victim)
             damage(victim, page=5)
             await victim.parts.scrubber.scrub_all()
             await cluster.wait_for(
-                lambda before=before: victim.stopped_by is not None or healed(victim) > before,
+                lambda before=before: (
+                    victim.stopped_by is not None or wait_until_repaired(victim) > before
+                ),
                 "the end of the exchange",
             )
             if victim.stopped_by is None:
@@ -254,14 +262,16 @@ def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(
         assert operations > 10
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=limits)
+    run_scenario(tmp_path, scene, limits=limits)
 
 
 @pytest.mark.parametrize("of", ["etcd", "all", "app"])
 def test_a_copy_that_meets_damage_waits_for_the_repair(tmp_path: Any, of: str) -> None:
     async def scene(cluster: SimCluster) -> None:
-        await write(await made(cluster), "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
-        victim = others_than(cluster, await filled(cluster))[0]
+        await write(
+            await create_database(cluster), "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))"
+        )
+        victim = others_than(cluster, await fill_database(cluster))[0]
         damage(victim, "app" if of == "app" else "etcd")
         makes: dict[str, Callable[[], Awaitable[Any]]] = {
             "etcd": victim.replica.copy_primary,
@@ -269,16 +279,16 @@ def test_a_copy_that_meets_damage_waits_for_the_repair(tmp_path: Any, of: str) -
             "app": partial(victim.replica.databases.copy, "app"),
         }
         copy = await makes[of]()
-        assert healed(victim) == 1
+        assert wait_until_repaired(victim) == 1
         copy.close()
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_a_copy_reports_the_damage_if_no_repair_happens(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        victim, *others = others_than(cluster, await filled(cluster))
+        victim, *others = others_than(cluster, await fill_database(cluster))
         page = damage(victim)
         for member in [*others, leader_of(cluster)]:
             member.disk.free = 0  # so that they refuse to make a copy
@@ -287,12 +297,12 @@ def test_a_copy_reports_the_damage_if_no_repair_happens(tmp_path: Any) -> None:
         assert caught.value.page == page
         assert victim.stopped_by is None
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_a_member_that_regains_leadership_during_a_repair_transfers_it_again(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        victim, other = others_than(cluster, await filled(cluster))
+        victim, other = others_than(cluster, await fill_database(cluster))
         arrives = asyncio.Event()
         fetch = victim.parts.repairer._fetch
 
@@ -307,19 +317,19 @@ def test_a_member_that_regains_leadership_during_a_repair_transfers_it_again(tmp
             await leader_of(cluster).replica.transfer_leadership(victim.number)
             await put(other, b"after", b"1")
             assert leader_of(cluster) is not victim
-        assert not healed(victim)
+        assert not wait_until_repaired(victim)
         arrives.set()
-        await cluster.wait_for(lambda: healed(victim), "another file")
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_a_source_that_was_damaged_is_retried(tmp_path: Any) -> None:
     """Both other members report damage, but never in the same round."""
 
     async def scene(cluster: SimCluster) -> None:
-        victim, *others = others_than(cluster, await filled(cluster))
+        victim, *others = others_than(cluster, await fill_database(cluster))
         others.append(leader_of(cluster))
         worn, busy = SnapshotDamaged(detail="page 5"), CopyRefused()
         answers = dict(
@@ -335,18 +345,20 @@ def test_a_source_that_was_damaged_is_retried(tmp_path: Any) -> None:
         victim.parts.repairer._fetch = asked  # type: ignore[method-assign]
         damage(victim)
         await victim.parts.scrubber.scrub_all()
-        await cluster.wait_for(lambda: healed(victim) or victim.stopped_by, "another file")
+        await cluster.wait_for(
+            lambda: wait_until_repaired(victim) or victim.stopped_by, "another file"
+        )
         assert victim.stopped_by is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_a_snapshot_detects_damage_on_the_leader(tmp_path: Any) -> None:
     """The leader does not send the damaged page. Another member takes over and sends its own."""
 
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         behind = others_than(cluster, leader)[0]
         await behind.crash()
         await put_many(leader, "more", 80, 900)
@@ -355,15 +367,15 @@ def test_a_snapshot_detects_damage_on_the_leader(tmp_path: Any) -> None:
         damage(leader)
         await behind.start()
         await cluster.wait_for(lambda: behind.snapshots_received, "a snapshot", 120.0)
-        await cluster.wait_for(lambda: healed(leader), "another file")
+        await cluster.wait_for(lambda: wait_until_repaired(leader), "another file")
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_a_write_that_meets_damage_is_executed_by_the_next_leader(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         await leader.crash()
         damage(leader, page=3)
         await leader.start()
@@ -372,10 +384,10 @@ def test_a_write_that_meets_damage_is_executed_by_the_next_leader(tmp_path: Any)
             await put(leader, b"k%d" % number, b"new")
         for number in range(60):
             assert await get(leader, b"k%d" % number) == b"new"
-        assert healed(leader) == 1
+        assert wait_until_repaired(leader) == 1
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
@@ -384,7 +396,7 @@ def test_a_missing_or_invalid_file_is_repaired(
     tmp_path: Any, offset: int | None, limits: ReplicaLimits
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        victim = others_than(cluster, await filled(cluster))[0]
+        victim = others_than(cluster, await fill_database(cluster))[0]
         await victim.crash()
         path = file_of(victim, "etcd")
         if offset is None:
@@ -392,12 +404,12 @@ def test_a_missing_or_invalid_file_is_repaired(
         else:
             victim.disk.flip(path, offset, 0xFF)  # the page size
         await victim.start()
-        await cluster.wait_for(lambda: healed(victim), "another file")
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
         await put(leader_of(cluster), b"after", b"1")
         assert await get(victim, b"after") == b"1"
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=limits)
+    run_scenario(tmp_path, scene, limits=limits)
 
 
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
@@ -407,7 +419,7 @@ def test_a_damaged_file_is_tolerated_if_the_log_drops_its_database(
     tmp_path: Any, offset: int | None, limits: ReplicaLimits, size: int
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         await write(leader, "app", "INSERT INTO t VALUES(1, 2)")
         if size > 1:
             await put_many(leader, "k", 40, 10)  # more than the short log retains
@@ -435,13 +447,13 @@ def test_a_damaged_file_is_tolerated_if_the_log_drops_its_database(
         await cluster.wait_for(lambda: cluster.leader, "a leader")
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=limits, size=size)
+    run_scenario(tmp_path, scene, limits=limits, size=size)
 
 
 def test_a_single_server_with_damage_stops_with_a_remedy(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
-        await filled(cluster)
+        await fill_database(cluster)
         damage(member)
         await member.parts.scrubber.scrub_all()
         await asyncio.wait_for(member.stopped.wait(), 5)
@@ -449,7 +461,7 @@ def test_a_single_server_with_damage_stops_with_a_remedy(tmp_path: Any) -> None:
         assert "snapshot" in str(member.stopped_by)
         await member.crash()
 
-    play(tmp_path, scene, limits=QUIET, size=1)
+    run_scenario(tmp_path, scene, limits=QUIET, size=1)
 
 
 def test_a_single_server_with_a_lost_file_stops_although_its_log_has_the_creation(
@@ -457,7 +469,7 @@ def test_a_single_server_with_a_lost_file_stops_although_its_log_has_the_creatio
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
-        await filled(cluster)
+        await fill_database(cluster)
         await member.crash()
         member.disk.unlink(file_of(member, "etcd"))
         await member.start()
@@ -466,12 +478,12 @@ def test_a_single_server_with_a_lost_file_stops_although_its_log_has_the_creatio
         assert "snapshot" in str(member.stopped_by)
         await member.crash()
 
-    play(tmp_path, scene, limits=LONG_LOG, size=1)
+    run_scenario(tmp_path, scene, limits=LONG_LOG, size=1)
 
 
 def test_a_member_stops_with_a_remedy_if_all_copies_are_damaged(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         for number, member in enumerate(cluster.members):
             damage(member, page=5 + number)
         await leader.parts.scrubber.scrub_all()
@@ -482,7 +494,7 @@ def test_a_member_stops_with_a_remedy_if_all_copies_are_damaged(tmp_path: Any) -
         for member in cluster.members:
             await member.crash()
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_a_joiner_is_not_a_source_for_a_repair(tmp_path: Any) -> None:
@@ -490,7 +502,7 @@ def test_a_joiner_is_not_a_source_for_a_repair(tmp_path: Any) -> None:
 
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
-        await filled(cluster)
+        await fill_database(cluster)
         damage(member)
         joiner = await join(cluster, member)
         ended = await cluster.wait_for(lambda: member.stopped_by, "the end")
@@ -498,15 +510,15 @@ def test_a_joiner_is_not_a_source_for_a_repair(tmp_path: Any) -> None:
         await member.crash()
         await joiner.crash()
 
-    play(tmp_path, scene, limits=QUIET, size=1)
+    run_scenario(tmp_path, scene, limits=QUIET, size=1)
 
 
 def test_a_member_without_space_requests_no_copy(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        victim = others_than(cluster, await filled(cluster))[0]
+        victim = others_than(cluster, await fill_database(cluster))[0]
         damage(victim)
         await victim.parts.scrubber.scrub_all()
-        await cluster.wait_for(lambda: healed(victim), "another file")
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
         folder = f"{victim.path}/damaged"
         assert len(victim.disk.listdir(folder)) == 1
         victim.disk.free, free_bytes = 0, victim.disk.free
@@ -518,19 +530,19 @@ def test_a_member_without_space_requests_no_copy(tmp_path: Any) -> None:
         await cluster.wait_for(lambda: not victim.disk.listdir(folder), "room to be made")
         await asyncio.sleep(30)
         assert not any(one.disk.exists(f"{one.path}/export") for one in cluster.members)
-        assert healed(victim) == 1
+        assert wait_until_repaired(victim) == 1
         victim.disk.free = free_bytes
-        await cluster.wait_for(lambda: healed(victim) == 2, "another file")
+        await cluster.wait_for(lambda: wait_until_repaired(victim) == 2, "another file")
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_writes_during_a_long_repair_do_not_accumulate_in_memory(tmp_path: Any) -> None:
     """A file that SQLite cannot open cannot be checkpointed."""
 
     async def scene(cluster: SimCluster) -> None:
-        victim = others_than(cluster, await filled(cluster))[0]
+        victim = others_than(cluster, await fill_database(cluster))[0]
         leader_of(cluster).replica.retain_log_after(0)  # so that no snapshot replaces the file
         await victim.crash()
         damage(victim, page=1)
@@ -545,10 +557,10 @@ def test_writes_during_a_long_repair_do_not_accumulate_in_memory(tmp_path: Any) 
             )
         assert victim.parts.databases.wal_bytes < QUIET.wal_hard_limit_bytes / 2
         victim.disk.free = free_bytes
-        await cluster.wait_for(lambda: healed(victim), "another file")
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_new_checksums_of_a_large_file_are_stored_during_the_scrub(
@@ -557,7 +569,7 @@ def test_new_checksums_of_a_large_file_are_stored_during_the_scrub(
     monkeypatch.setattr(hosted_database, "MAX_UNSAVED_CHECKSUMS", 8)
 
     async def scene(cluster: SimCluster) -> None:
-        member = others_than(cluster, await filled(cluster))[0]
+        member = others_than(cluster, await fill_database(cluster))[0]
         await member.crash()
         path = file_of(member, "etcd").removesuffix(".sqlite") + ".sums"
         member.disk.unlink(path)  # the first release wrote no checksums
@@ -574,27 +586,27 @@ def test_new_checksums_of_a_large_file_are_stored_during_the_scrub(
         assert len(known) >= 32
         await cluster.settle()
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_two_damaged_members_are_repaired_from_the_third(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        await filled(cluster)
+        await fill_database(cluster)
         victims = cluster.members[:2]
         for number, member in enumerate(victims):
             damage(member, page=5 + number)
         for member in victims:
             await member.parts.scrubber.scrub_all()
-        await cluster.wait_for(lambda: all(map(healed, victims)), "other files")
+        await cluster.wait_for(lambda: all(map(wait_until_repaired, victims)), "other files")
         await put(leader_of(cluster), b"after", b"1")
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_dropping_a_database_deletes_its_partial_download(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         await write(leader, "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
         await cluster.settle()
         for member in cluster.members:
@@ -610,12 +622,12 @@ def test_dropping_a_database_deletes_its_partial_download(tmp_path: Any) -> None
         await leader_of(cluster).replica.databases.drop("app")
         await cluster.wait_for(lambda: not victim.disk.listdir(folder), "the copy to go")
 
-    play(tmp_path, scene, limits=QUIET)
+    run_scenario(tmp_path, scene, limits=QUIET)
 
 
 def test_a_slow_leader_does_not_count_as_damaged(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         (victim,) = others_than(cluster, leader)
         assert victim.first_index > 1
         as_usual = slow_down(leader, "files", 20.0)  # every chunk times out
@@ -623,9 +635,11 @@ def test_a_slow_leader_does_not_count_as_damaged(tmp_path: Any) -> None:
         await victim.parts.scrubber.scrub_all()
         await asyncio.sleep(120.0)
         assert victim.stopped_by is None
-        assert not healed(victim)
+        assert not wait_until_repaired(victim)
         as_usual()
-        await cluster.wait_for(lambda: healed(victim), "the damaged file to be replaced", 300.0)
+        await cluster.wait_for(
+            lambda: wait_until_repaired(victim), "the damaged file to be replaced", 300.0
+        )
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=QUIET, size=2)
+    run_scenario(tmp_path, scene, limits=QUIET, size=2)

@@ -8,14 +8,14 @@ from pathlib import Path
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import assert_identical, others_than, put_many, settle_follower
 from tests.replica.test_replica_databases import write
-from tests.replica.test_replica_healing import damage, healed
+from tests.replica.test_replica_healing import damage, wait_until_repaired
 from tests.replica.test_replica_parts import (
     LIMITS,
-    begun,
     deafen_after_snapshot,
-    filled,
+    fill_database,
     kinds,
     parts_files,
+    pending_part_count,
     play,
     update_begun,
 )
@@ -23,13 +23,13 @@ from tests.replica.test_replica_parts import (
 
 def test_a_file_is_repaired_between_two_parts(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         for member in cluster.members:
             await member.replica.checkpoint()
         writing, victim = await update_begun(cluster, leader)
         damage(victim, "app")
         await victim.parts.scrubber.scrub_all()
-        await cluster.wait_for(lambda: healed(victim), "another file")
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
         await writing
         await cluster.settle()
         assert await kinds(victim) == ["new"]
@@ -40,7 +40,7 @@ def test_a_file_is_repaired_between_two_parts(tmp_path: Path) -> None:
 
 def test_a_file_is_repaired_after_the_first_parts_came_with_a_snapshot(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         behind, other = others_than(cluster, leader)
         await behind.crash()
         await put_many(leader, "k", 10)
@@ -52,7 +52,7 @@ def test_a_file_is_repaired_after_the_first_parts_came_with_a_snapshot(tmp_path:
         writing.cancel()
         await behind.start()
         deafen_after_snapshot(cluster, behind)
-        await cluster.wait_for(lambda: begun(behind), "the snapshot to be installed")
+        await cluster.wait_for(lambda: pending_part_count(behind), "the snapshot to be installed")
         await other.crash()
         assert parts_files(behind)
         (path,) = [
@@ -65,7 +65,7 @@ def test_a_file_is_repaired_after_the_first_parts_came_with_a_snapshot(tmp_path:
         cluster.network.heal()
         await other.start()
         await leader.start()
-        await cluster.wait_for(lambda: healed(behind), "another file")
+        await cluster.wait_for(lambda: wait_until_repaired(behind), "another file")
         await cluster.settle()
         assert cluster.leader is not None
         await write(cluster.leader, "app", "INSERT INTO t(b) VALUES('more')")

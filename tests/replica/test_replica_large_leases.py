@@ -18,9 +18,9 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.lease.service import LeaseService
 from dqlite_py.pb import rpc_pb2
-from tests.auth.test_auth_simulation import FOUNDING
+from tests.auth.test_auth_simulation import SETUP_REQUESTS
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import assert_identical, leader_of, outcome_of, play, put
+from tests.kit.sim_scenes import assert_identical, leader_of, outcome_of, put, run_scenario
 from tests.replica.test_replica_rules_load import lease_service, put_of
 
 ATTACHED, TTL_S, LEASE = 300, 5, 7
@@ -90,7 +90,7 @@ def play_with_leases(
             await scene(cluster, leader, service)
         await assert_identical(cluster)
 
-    play(folder, whole, limits=LIMITS)
+    run_scenario(folder, whole, limits=LIMITS)
 
 
 def test_a_large_lease_expires_a_few_keys_at_a_time(tmp_path: Path) -> None:
@@ -115,7 +115,7 @@ def test_a_large_lease_expires_with_authentication_enabled(tmp_path: Path) -> No
         async with running(service):
             await fill(leader, service)
             users = AuthCommandWriter(leader.replica, leader.machine)
-            for request in FOUNDING:
+            for request in SETUP_REQUESTS:
                 await users.change(request, None)
             assert await leader.replica.read_committed(partial(leases.lease_has_keys, lease=LEASE))
             await asyncio.sleep(2 * TTL_S)
@@ -124,7 +124,7 @@ def test_a_large_lease_expires_with_authentication_enabled(tmp_path: Path) -> No
                 partial(leases.lease_has_keys, lease=LEASE)
             )
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_a_new_lease_with_the_same_id_is_not_expired(tmp_path: Path) -> None:
@@ -186,7 +186,7 @@ def test_a_new_leader_does_not_renew_a_partly_expired_lease(tmp_path: Path) -> N
             assert (await services[new.name].keep_alive(renewal)).TTL == 0
             assert not await keys(new)
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_a_partly_expired_lease_is_not_renewed_after_a_rollback(tmp_path: Path) -> None:

@@ -13,9 +13,9 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     slow_down,
 )
 
@@ -38,7 +38,7 @@ def test_requests_do_not_wait_for_the_leaders_stalled_disk(tmp_path: Path) -> No
         as_before()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_acknowledged_writes_survive_a_crash_of_the_stalled_leader(tmp_path: Path) -> None:
@@ -53,7 +53,7 @@ def test_acknowledged_writes_survive_a_crash_of_the_stalled_leader(tmp_path: Pat
         assert await get(leader, b"k19") is not None
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_checkpoint_waits_until_the_local_log_has_its_entries(
@@ -74,7 +74,7 @@ def test_a_checkpoint_waits_until_the_local_log_has_its_entries(
         await leader.start()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_long_stall_transfers_leadership_and_keeps_memory_bounded(
@@ -93,7 +93,7 @@ def test_a_long_stall_transfers_leadership_and_keeps_memory_bounded(
         as_before()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_catalog_change_blocked_by_the_stall_is_applied_by_another_leader(
@@ -111,7 +111,7 @@ def test_a_catalog_change_blocked_by_the_stall_is_applied_by_another_leader(
         as_before()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_waiters_for_the_log_fail_when_the_driver_stops(tmp_path: Path) -> None:
@@ -126,4 +126,4 @@ def test_waiters_for_the_log_fail_when_the_driver_stops(tmp_path: Path) -> None:
         assert isinstance(await waiting, ServerStopped)
         assert isinstance(await outcome_of(leader.driver.wait_durable(index)), ServerStopped)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

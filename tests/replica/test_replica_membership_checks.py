@@ -154,7 +154,7 @@ def test_a_repeated_removal_records_the_id_once() -> None:
 
 
 @dataclass
-class Core:
+class FakeCore:
     """The part of the Raft core that ``MembershipChanger`` uses."""
 
     has_pending_conf_change: bool = False
@@ -170,7 +170,9 @@ class Core:
         self.proposed.append(change)
 
 
-def membership(core: Core, there: Catalog, reachable: Callable[[int], bool]) -> MembershipChanger:
+def membership(
+    core: FakeCore, there: Catalog, reachable: Callable[[int], bool]
+) -> MembershipChanger:
     around: Any = SimpleNamespace(
         is_serving=True,
         schedule_outputs=lambda: None,
@@ -194,45 +196,45 @@ WITH_LEARNER = catalog(*STARTED, LEARNER)
 @pytest.mark.parametrize(
     ("act", "core", "there", "reachable", "error"),
     [
-        (lambda m: m.promote(7), Core(), WITH_LEARNER, everyone, MemberNotFound),
-        (lambda m: m.promote(3), Core(), WITH_LEARNER, everyone, MemberNotLearner),
-        (lambda m: m.promote(4), Core(), WITH_LEARNER, everyone, LearnerNotReady),
-        (lambda m: m.promote(4), Core(progress=SILENT), WITH_LEARNER, everyone, LearnerNotReady),
-        (lambda m: m.promote(4), Core(progress=BEHIND), WITH_LEARNER, everyone, LearnerNotReady),
-        (lambda m: m.promote(4), Core(progress=READY), WITH_LEARNER, everyone, RequestTimeout),
-        (lambda m: m.promote(4), Core(progress=READY), WITH_LEARNER, lambda each: each == 4,
+        (lambda m: m.promote(7), FakeCore(), WITH_LEARNER, everyone, MemberNotFound),
+        (lambda m: m.promote(3), FakeCore(), WITH_LEARNER, everyone, MemberNotLearner),
+        (lambda m: m.promote(4), FakeCore(), WITH_LEARNER, everyone, LearnerNotReady),
+        (lambda m: m.promote(4), FakeCore(progress=SILENT), WITH_LEARNER, everyone, LearnerNotReady),
+        (lambda m: m.promote(4), FakeCore(progress=BEHIND), WITH_LEARNER, everyone, LearnerNotReady),
+        (lambda m: m.promote(4), FakeCore(progress=READY), WITH_LEARNER, everyone, RequestTimeout),
+        (lambda m: m.promote(4), FakeCore(progress=READY), WITH_LEARNER, lambda each: each == 4,
          UnhealthyCluster),
-        (lambda m: m.promote(4), Core(progress=READY), catalog(member(1), UNSTARTED, LEARNER),
+        (lambda m: m.promote(4), FakeCore(progress=READY), catalog(member(1), UNSTARTED, LEARNER),
          everyone, RequestTimeout),
-        (lambda m: m.promote(4), Core(progress=READY),
+        (lambda m: m.promote(4), FakeCore(progress=READY),
          catalog(member(1), UNSTARTED, member(8, name=""), LEARNER), everyone,
          MemberNotEnoughStarted),
-        (lambda m: m.remove(3), Core(progress=TWO_SILENT), catalog(*STARTED), everyone,
+        (lambda m: m.remove(3), FakeCore(progress=TWO_SILENT), catalog(*STARTED), everyone,
          UnhealthyCluster),
-        (lambda m: m.remove(2), Core(progress=TWO_SILENT), catalog(*STARTED), everyone,
+        (lambda m: m.remove(2), FakeCore(progress=TWO_SILENT), catalog(*STARTED), everyone,
          RequestTimeout),
-        (lambda m: m.update(7, lambda r: r), Core(), WITH_LEARNER, everyone, MemberNotFound),
+        (lambda m: m.update(7, lambda r: r), FakeCore(), WITH_LEARNER, everyone, MemberNotFound),
         (
             lambda m: m.update(3, lambda r: replace(r, peer_urls=("http://1:1",))),
-            Core(),
+            FakeCore(),
             WITH_LEARNER,
             everyone,
             PeerUrlExists,
         ),
-        (lambda m: m.remove(1), Core(), catalog(*STARTED), everyone, UnhealthyCluster),
-        (lambda m: m.add(member(5), ""), Core(), catalog(*STARTED), lambda _: False,
+        (lambda m: m.remove(1), FakeCore(), catalog(*STARTED), everyone, UnhealthyCluster),
+        (lambda m: m.add(member(5), ""), FakeCore(), catalog(*STARTED), lambda _: False,
          UnhealthyCluster),
-        (lambda m: m.remove(3), Core(has_pending_conf_change=True, progress=ALL_HEARD),
+        (lambda m: m.remove(3), FakeCore(has_pending_conf_change=True, progress=ALL_HEARD),
          catalog(*STARTED), everyone, ConfChangeInProgress),
-        (lambda m: m.remove(3), Core(drops=True, progress=ALL_HEARD), catalog(*STARTED), everyone,
+        (lambda m: m.remove(3), FakeCore(drops=True, progress=ALL_HEARD), catalog(*STARTED), everyone,
          NotLeader),
-        (lambda m: m.remove(3), Core(progress=ALL_HEARD), catalog(*STARTED), everyone,
+        (lambda m: m.remove(3), FakeCore(progress=ALL_HEARD), catalog(*STARTED), everyone,
          RequestTimeout),
     ],
 )  # fmt: skip
 def test_a_change_is_refused_before_it_is_proposed_or_its_outcome_is_unknown(
     act: Callable[[MembershipChanger], Any],
-    core: Core,
+    core: FakeCore,
     there: Catalog,
     reachable: Callable[[int], bool],
     error: type[DqliteError],

@@ -27,14 +27,14 @@ from tests.kit.disk import SimulatedDisk
 from tests.kit.loop import SimClock
 from tests.kit.sim_cluster import SMALL_STORAGE, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
-    NothingSurvives,
+    LoseAllUnsynced,
     assert_identical,
     isolate,
     leader_of,
     others_than,
-    play,
     put,
     put_many,
+    run_scenario,
     slow_down,
     version_of,
 )
@@ -70,7 +70,7 @@ def test_injection_is_skipped_only_for_the_exact_term_and_index(tmp_path: Path) 
         finally:
             hosted.speculation.clear()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_incomplete_checkpoint_moves_neither_the_base_nor_the_log(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_an_incomplete_checkpoint_moves_neither_the_base_nor_the_log(tmp_path: P
         assert leader.first_index > kept[1]
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_slow_installation_is_not_acknowledged_early(tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ def test_a_slow_installation_is_not_acknowledged_early(tmp_path: Path) -> None:
         assert acknowledged
         assert acknowledged[0] < behind.first_index - 1
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_frames_applied_during_a_copy_are_not_in_the_copy(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ def test_frames_applied_during_a_copy_are_not_in_the_copy(tmp_path: Path) -> Non
         undo()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch(
@@ -168,7 +168,7 @@ def test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_b
         assert writing.done()
         assert not any([(await each).succeeded for each in comparing])
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_batch_has_its_number_before_readers_can_see_it(tmp_path: Path) -> None:
@@ -186,7 +186,7 @@ def test_a_batch_has_its_number_before_readers_can_see_it(tmp_path: Path) -> Non
         await put(leader, b"k")
         assert numbers == [before + 1]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_read_waits_until_a_round_started_after_it_is_applied() -> None:
@@ -231,7 +231,7 @@ def test_nothing_is_committed_before_the_followers_disks_have_it(tmp_path: Path)
         assert not writing.done()
         await writing
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_vote_in_an_already_known_term_survives_a_power_cut(tmp_path: Path) -> None:
@@ -259,7 +259,7 @@ def test_a_vote_in_an_already_known_term_survives_a_power_cut(tmp_path: Path) ->
         storage.close()
         assert (hard_state.term, hard_state.vote) == (asked.term, candidate.number)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_new_database_survives_a_power_cut(tmp_path: Path) -> None:
@@ -268,13 +268,13 @@ def test_a_new_database_survives_a_power_cut(tmp_path: Path) -> None:
         await put(leader, b"k")  # the database exists but was never checkpointed
         for member in cluster.members:
             await cluster.wait_for(lambda m=member: m.primary is not None, "it has that")
-            member.disk._random = NothingSurvives()
+            member.disk._random = LoseAllUnsynced()
             await member.crash()
             member.disk._random = random.Random(1)
         await assert_identical(cluster)
         assert await version_of(leader_of(cluster), b"k") == 1
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_snapshot_that_cannot_be_installed_is_never_acknowledged(tmp_path: Path) -> None:
@@ -297,7 +297,7 @@ def test_a_snapshot_that_cannot_be_installed_is_never_acknowledged(tmp_path: Pat
         behind.disk.fault = None
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_primary_database_is_created_once_despite_reentrant_role_checks(
@@ -316,4 +316,4 @@ def test_the_primary_database_is_created_once_despite_reentrant_role_checks(
         await put(leader_of(cluster), b"k")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

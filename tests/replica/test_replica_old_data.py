@@ -26,9 +26,9 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     settle_follower,
 )
 
@@ -72,7 +72,7 @@ def test_a_member_with_older_data_stops_with_a_remedy(tmp_path: Path) -> None:
         await put(leader, b"after")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 async def _lose_what_one_member_knows(cluster: SimCluster, restarts: int = 0) -> SimReplica:
@@ -136,7 +136,7 @@ def test_a_member_with_entries_that_the_majority_lost_stops(tmp_path: Path, writ
         await put(leader, b"after")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_returning_member_with_later_terms_does_not_take_over(tmp_path: Path) -> None:
@@ -152,7 +152,7 @@ def test_a_returning_member_with_later_terms_does_not_take_over(tmp_path: Path) 
         assert leader_of(cluster) is leader
         assert await get(leader, b"k") == b"new"
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_member_with_long_lost_entries_gets_a_snapshot_and_never_serves_them(
@@ -171,7 +171,7 @@ def test_a_member_with_long_lost_entries_gets_a_snapshot_and_never_serves_them(
         assert await get(knows, b"known0") is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_restored_majority_catches_up_from_the_member_with_all_entries(tmp_path: Path) -> None:
@@ -192,7 +192,7 @@ def test_a_restored_majority_catches_up_from_the_member_with_all_entries(tmp_pat
         await assert_identical(cluster)
         assert await get(others[0], b"k29") is not None
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def _put_back_in_part(member: SimReplica, old: SimulatedDisk, folder: str) -> None:
@@ -227,7 +227,7 @@ def test_older_database_files_are_replayed_or_refused(tmp_path: Path, trimmed: b
         await put(leader, b"after")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_data_out_of_step_is_fatal_and_older_members_can_decode_it() -> None:

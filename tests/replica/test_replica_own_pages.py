@@ -13,8 +13,8 @@ from tests.kit.sim_scenes import (
     assert_identical,
     leader_of,
     others_than,
-    play,
     put_many,
+    run_scenario,
     slow_down,
 )
 
@@ -66,7 +66,7 @@ def test_a_member_that_was_down_for_long_receives_only_changed_pages(
         assert (sent_bytes < primary.db.size_bytes / 2) is knows
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_transfer_resumes_if_the_digests_are_resent_during_the_search(tmp_path: Path) -> None:
@@ -98,4 +98,4 @@ def test_a_transfer_resumes_if_the_digests_are_resent_during_the_search(tmp_path
         as_before()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

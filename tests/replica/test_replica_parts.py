@@ -20,9 +20,9 @@ from dqlite_py.replica.core.entries import TransactionPartEntry, decode
 from dqlite_py.replica.storage.database_set import write_file_durably
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
-    LateWorker,
+    LateResultWorker,
     assert_identical,
-    deafen,
+    block_inbound,
     get,
     isolate,
     leader_of,
@@ -32,8 +32,8 @@ from tests.kit.sim_scenes import (
     put_many,
     settle_follower,
 )
-from tests.kit.sim_scenes import play as play_scene
-from tests.replica.test_replica_databases import hosted_by, made, rows, write
+from tests.kit.sim_scenes import run_scenario as play_scene
+from tests.replica.test_replica_databases import create_database, hosted_by, rows, write
 
 KIB = 1 << 10
 LIMITS = replace(
@@ -56,9 +56,9 @@ def play(folder: Path, scene: Callable[[SimCluster], Awaitable[None]], **fields:
     play_scene(folder, scene, **{"limits": LIMITS, **fields})
 
 
-async def filled(cluster: SimCluster) -> SimReplica:
+async def fill_database(cluster: SimCluster) -> SimReplica:
     """Create a database whose rows all start with "old" on every member; return the leader."""
-    leader = await made(cluster)
+    leader = await create_database(cluster)
     await write(leader, "app", FILL)
     await cluster.settle()
     await asyncio.sleep(11)  # wait until the log is no longer retained for a snapshot
@@ -76,7 +76,7 @@ def parts_in(member: SimReplica) -> list[TransactionPartEntry]:
     return [content for content in contents if isinstance(content, TransactionPartEntry)]
 
 
-def begun(member: SimReplica) -> int:
+def pending_part_count(member: SimReplica) -> int:
     """Return how many parts of an incomplete transaction the member has applied."""
     hosted = member.database("app")
     return len(hosted.partial_indexes or ()) if hosted is not None else 0
@@ -87,7 +87,7 @@ def deafen_after_snapshot(cluster: SimCluster, member: SimReplica) -> None:
     taking = member.parts.snapshot_receiver.take_for_install
 
     def take(message: Message) -> IncomingSnapshot:
-        deafen(cluster, member)
+        block_inbound(cluster, member)
         return taking(message)
 
     member.parts.snapshot_receiver.take_for_install = take  # type: ignore[method-assign]
@@ -103,7 +103,9 @@ async def update_begun(
 ) -> tuple[asyncio.Task[Any], SimReplica]:
     """Start rewriting all rows; return the task and a follower that has applied some parts."""
     writing = asyncio.create_task(outcome_of(write(leader, "app", UPDATE)))
-    while not (found := [m for m in others_than(cluster, leader) if begun(m) >= parts]):
+    while not (
+        found := [m for m in others_than(cluster, leader) if pending_part_count(m) >= parts]
+    ):
         assert not writing.done()
         await asyncio.sleep(0.00002)
     return writing, found[0]
@@ -111,7 +113,7 @@ async def update_begun(
 
 def test_a_multi_part_transaction_is_atomic_on_every_member(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         seen = set()
 
         async def watch(member: SimReplica) -> None:
@@ -136,7 +138,7 @@ def test_a_multi_part_transaction_is_atomic_on_every_member(tmp_path: Path) -> N
 
 def test_the_log_is_retained_from_the_first_part_until_the_checkpoint(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         for member in cluster.members:
             await member.replica.checkpoint()
         before = leader.last_index
@@ -153,10 +155,10 @@ def test_the_log_is_retained_from_the_first_part_until_the_checkpoint(tmp_path: 
 
 def test_writes_do_not_wait_for_the_checkpoint_of_a_large_transaction(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         await write(leader, "app", UPDATE)
         app, stands_still_s = hosted_by(leader, "app"), 30.0
-        app.checkpoint_worker = LateWorker(app.checkpoint_worker, stands_still_s)
+        app.checkpoint_worker = LateResultWorker(app.checkpoint_worker, stands_still_s)
         checkpointing = asyncio.ensure_future(leader.replica.checkpoint())
         async with asyncio.timeout(stands_still_s / 10):
             for number in range(5):
@@ -177,7 +179,7 @@ def test_consecutive_large_transactions_keep_the_wal_bounded(
     monkeypatch.setattr("dqlite_py.vfs.frames._MAX_MOVED_FRAMES", 50)
 
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         app = hosted_by(leader, "app").db
         for _ in range(10):
             await write(leader, "app", UPDATE)
@@ -190,7 +192,7 @@ def test_consecutive_large_transactions_keep_the_wal_bounded(
 
 def test_a_snapshot_replaces_parts_that_were_already_injected(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         writing, follower = await update_begun(cluster, leader)
         isolate(cluster, follower)
         await writing
@@ -209,7 +211,7 @@ def test_a_snapshot_replaces_parts_that_were_already_injected(tmp_path: Path) ->
 
 def test_a_transaction_without_its_last_part_has_no_effect(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         writing, follower = await update_begun(cluster, leader)
         isolate(cluster, leader)
         assert isinstance(await writing, NotLeader)  # so it may be retried on another member
@@ -217,7 +219,7 @@ def test_a_transaction_without_its_last_part_has_no_effect(tmp_path: Path) -> No
             lambda: cluster.leader if cluster.leader is not leader else None, "another leader"
         )
         assert await kinds(new) == ["old"]
-        assert begun(follower) == 0
+        assert pending_part_count(follower) == 0
         await write(new, "app", "INSERT INTO t(b) VALUES('more')")
         await assert_identical(cluster)
         for member in cluster.members:
@@ -228,7 +230,7 @@ def test_a_transaction_without_its_last_part_has_no_effect(tmp_path: Path) -> No
 
 def test_the_next_leader_commits_a_transaction_whose_parts_it_has(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         writing = asyncio.create_task(outcome_of(write(leader, "app", UPDATE)))
         while not (speculation := hosted_by(leader, "app").speculation):
             await asyncio.sleep(0.00002)
@@ -246,7 +248,7 @@ def test_the_next_leader_commits_a_transaction_whose_parts_it_has(tmp_path: Path
 
 def test_a_member_that_restarts_between_parts_replays_them(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         writing, follower = await update_begun(cluster, leader)
         await follower.driver.make_commit_durable(follower.replica.applied_index)
         await follower.crash()
@@ -265,7 +267,7 @@ def test_a_member_that_restarts_between_parts_replays_them(tmp_path: Path) -> No
 
 def test_a_checkpoint_between_the_parts_keeps_them_in_the_log(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         writing, follower = await update_begun(cluster, leader)
         isolate(cluster, follower)
         await follower.replica.checkpoint()
@@ -287,7 +289,7 @@ def test_a_transaction_is_rolled_back_if_its_commit_waits_for_a_snapshot(tmp_pat
     """The client gets an error that means "no effect", and may retry."""
 
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         behind, *others = others_than(cluster, leader)
         await behind.crash()
         await put_many(leader, "k", 10)
@@ -298,7 +300,7 @@ def test_a_transaction_is_rolled_back_if_its_commit_waits_for_a_snapshot(tmp_pat
         writing, _ = await update_begun(cluster, leader)
         for member in others[:2]:  # now a quorum needs the member that is behind
             await member.crash()
-        assert begun(leader) or begun(others[2])
+        assert pending_part_count(leader) or pending_part_count(others[2])
         await behind.start()
         await cluster.wait_for(lambda: behind.snapshots_received, "the snapshot")
         assert isinstance(await writing, NotLeader)
@@ -323,7 +325,7 @@ def test_a_snapshot_between_parts_includes_the_earlier_ones(tmp_path: Path, whol
     """
 
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         behind, other = others_than(cluster, leader)
         await behind.crash()
         await put_many(leader, "k", 10)
@@ -337,7 +339,7 @@ def test_a_snapshot_between_parts_includes_the_earlier_ones(tmp_path: Path, whol
             await asyncio.sleep(0.00002)
         await leader.crash()
         writing.cancel()
-        assert begun(other)
+        assert pending_part_count(other)
         await behind.start()
         deafen_after_snapshot(cluster, behind)
         await cluster.wait_for(lambda: behind.snapshots_received, "the snapshot")
@@ -369,7 +371,7 @@ def test_a_snapshot_between_parts_includes_the_earlier_ones(tmp_path: Path, whol
 
 def test_the_log_may_start_inside_a_checkpointed_transaction(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         await write(leader, "app", UPDATE)
         await cluster.settle()
         member = others_than(cluster, leader)[0]
@@ -387,7 +389,7 @@ def test_the_log_may_start_inside_a_checkpointed_transaction(tmp_path: Path) -> 
 
 def test_other_requests_proceed_while_parts_replicate(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         writing, follower = await update_begun(cluster, leader)
         putting = asyncio.create_task(put(leader, b"k"))
         assert await get(follower, b"other") is None  # linearizable, from a state between two parts
@@ -403,7 +405,7 @@ def test_other_requests_proceed_while_parts_replicate(tmp_path: Path) -> None:
 
 def test_only_a_few_parts_are_in_flight(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         writing = asyncio.create_task(write(leader, "app", UPDATE))
         ahead = []
         while not writing.done():
@@ -420,7 +422,7 @@ def test_a_power_cut_leaves_a_leader_with_some_parts_or_all(tmp_path: Path) -> N
 
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
-        await filled(cluster)
+        await fill_database(cluster)
         found = []
         for wait_s in (0.0005, 0.001, 0.002, 0.004, 0.05):
             await write(member, "app", "UPDATE t SET b = 'old' || substr(b, 4)")
@@ -443,7 +445,7 @@ def test_a_power_cut_leaves_a_leader_with_some_parts_or_all(tmp_path: Path) -> N
 
 def test_a_transaction_beyond_the_size_limit_is_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await filled(cluster)
+        leader = await fill_database(cluster)
         with pytest.raises(RequestTooLarge):
             await write(leader, "app", "UPDATE t SET b = randomblob(10000)")
         assert await kinds(leader) == ["old"]
@@ -474,7 +476,7 @@ class MixedCluster(SimCluster):
 
 def test_nothing_is_written_in_parts_before_all_members_can_read_it(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         with pytest.raises(RequestTooLarge):
             await write(leader, "app", FILL)
         assert not parts_in(leader)

@@ -12,8 +12,8 @@ import pytest
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import JoiningReplica, peer_url
-from tests.kit.sim_scenes import assert_identical, others_than, play, put_many
-from tests.replica.test_replica_databases import made, write
+from tests.kit.sim_scenes import assert_identical, others_than, put_many, run_scenario
+from tests.replica.test_replica_databases import create_database, write
 from tests.simulation.sizes import TIGHT_LIMITS
 
 LAST = 300  # disk operations in a join
@@ -49,12 +49,12 @@ async def survive(member: SimReplica, cut: int) -> None:
 
 def play_cut(folder: Path, cut: int) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         behind = others_than(cluster, leader)[0]
         await cluster.settle()
         await behind.crash()
         await leader.replica.databases.drop("app")
-        await made(cluster, "next-1.5")
+        await create_database(cluster, "next-1.5")
         await write(leader, "next-1.5", "INSERT INTO t(b) VALUES(randomblob(5000))")
         await put_many(leader, "k", 60)
         record = await leader.replica.add_member(
@@ -68,7 +68,7 @@ def play_cut(folder: Path, cut: int) -> None:
         await assert_identical(cluster)
 
     limits = TIGHT_LIMITS if cut % 2 else replace(SMALL_LIMITS, catch_up_entries=3)
-    play(folder, scene, seed=cut, limits=limits)
+    run_scenario(folder, scene, seed=cut, limits=limits)
 
 
 @pytest.mark.parametrize("cut", range(1, LAST, 60))

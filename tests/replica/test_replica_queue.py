@@ -29,7 +29,7 @@ from tests.kit.replica_env import partial_env
 LIMITS = replace(ReplicaLimits(), max_queue_commands=2, max_queue_bytes=100, max_batch_bytes=10)
 
 
-class Writer:
+class FakeWriter:
     """A fake writer thread: each batch changes nothing, or fails with ``error``."""
 
     def __init__(self) -> None:
@@ -50,11 +50,11 @@ class Writer:
     run_inline_if_idle = run
 
 
-class World:
+class PipelineHarness:
     """A leader's pipeline with a fake database and a fake replica that record calls."""
 
     def __init__(self) -> None:
-        self.writer = Writer()
+        self.writer = FakeWriter()
         self.failures: list[BaseException] = []
         self.now_s = 0.0
         self.room: bool | Exception = True
@@ -108,9 +108,9 @@ class World:
         self.pipeline.pause_batches()
 
 
-def run(course: Callable[[World], Any]) -> None:
+def run(course: Callable[[PipelineHarness], Any]) -> None:
     async def main() -> None:
-        world = World()
+        world = PipelineHarness()
         await world.lead()
         await course(world)
 
@@ -118,7 +118,7 @@ def run(course: Callable[[World], Any]) -> None:
 
 
 def test_full_queue_refuses_by_count_and_by_bytes() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         with pytest.raises(TooManyRequests):
             world.pipeline.submit("a", 101)
         answers = [world.pipeline.submit("a", 1), world.pipeline.submit("b", 1)]
@@ -131,7 +131,7 @@ def test_full_queue_refuses_by_count_and_by_bytes() -> None:
 
 
 def test_a_command_past_its_deadline_fails_without_running() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         old = world.pipeline.submit("old", 60)
         world.now_s = LIMITS.request_timeout_s / 2
         young = world.pipeline.submit("young", 40)
@@ -147,7 +147,7 @@ def test_a_command_past_its_deadline_fails_without_running() -> None:
 
 
 def test_batch_ends_before_the_command_that_would_make_it_too_large() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         answers = [world.pipeline.submit("a", 6), world.pipeline.submit("b", 6)]
         world.pipeline.resume_batches()
         assert [await answer for answer in answers] == ["a", "b"]
@@ -157,7 +157,7 @@ def test_batch_ends_before_the_command_that_would_make_it_too_large() -> None:
 
 
 def test_commands_of_one_loop_iteration_share_a_batch_unless_the_load_was_serial() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         world.pipeline.resume_batches()
         for came in (1, 2):
             world.pipeline._batch_delay.record_commit(resolved=came, queued=0)
@@ -169,9 +169,11 @@ def test_commands_of_one_loop_iteration_share_a_batch_unless_the_load_was_serial
 
 
 def test_maintenance_steps_run_alone_and_alternate_with_other_commands() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         submit, order = world.pipeline.submit, list[str]()
-        answers = [submit(name, 1, is_step=True) for name in ("first step", "second step")]
+        answers = [
+            submit(name, 1, is_maintenance_step=True) for name in ("first step", "second step")
+        ]
         answers += [submit(name, 1) for name in ("a", "b")]
         for answer in answers:
             answer.add_done_callback(lambda done: order.append(done.result()))
@@ -186,8 +188,11 @@ def test_maintenance_steps_run_alone_and_alternate_with_other_commands() -> None
 
 
 def test_a_cancelled_step_blocks_no_command() -> None:
-    async def course(world: World) -> None:
-        step, answer = world.pipeline.submit("step", 1, is_step=True), world.pipeline.submit("a", 1)
+    async def course(world: PipelineHarness) -> None:
+        step, answer = (
+            world.pipeline.submit("step", 1, is_maintenance_step=True),
+            world.pipeline.submit("a", 1),
+        )
         step.cancel()
         world.pipeline.resume_batches()
         assert await answer == "a"
@@ -197,10 +202,10 @@ def test_a_cancelled_step_blocks_no_command() -> None:
 
 
 def test_only_steps_wait_for_a_large_pending_checkpoint() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         world.pipeline.resume_batches()
         world.database.wal_bytes = LIMITS.max_maintenance_wal_bytes
-        step = world.pipeline.submit("step", 1, is_step=True)
+        step = world.pipeline.submit("step", 1, is_maintenance_step=True)
         assert await world.pipeline.submit("a", 1) == "a"
         await asyncio.sleep(1)
         assert not step.done()
@@ -213,13 +218,13 @@ def test_only_steps_wait_for_a_large_pending_checkpoint() -> None:
 
 
 def test_a_step_does_not_wait_for_cancelled_commands() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         submit = world.pipeline.submit
-        first = submit("first step", 1, is_step=True)
+        first = submit("first step", 1, is_maintenance_step=True)
         world.pipeline.resume_batches()
         assert await first == "first step"
         world.pipeline.pause_batches()
-        gone, second = submit("gone", 1), submit("second step", 1, is_step=True)
+        gone, second = submit("gone", 1), submit("second step", 1, is_maintenance_step=True)
         gone.cancel()
         await asyncio.sleep(0.1)  # until nothing else would start a batch
         world.pipeline.resume_batches()
@@ -230,7 +235,7 @@ def test_a_step_does_not_wait_for_cancelled_commands() -> None:
 
 
 def test_a_cancelled_command_does_not_run() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         gone = world.pipeline.submit("gone", 1)
         gone.cancel()
         world.pipeline.resume_batches()
@@ -242,7 +247,7 @@ def test_a_cancelled_command_does_not_run() -> None:
 
 
 def test_command_too_large_for_an_entry_is_refused_alone() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         world.writer.error = BatchTooLarge()
         large = world.pipeline.submit("large", 1)
         world.pipeline.resume_batches()
@@ -257,7 +262,7 @@ def test_command_too_large_for_an_entry_is_refused_alone() -> None:
 
 @pytest.mark.parametrize("stopped", [False, True])
 def test_an_error_in_a_batch_stops_the_replica_even_after_leadership_is_lost(stopped: bool) -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         error = InvariantBroken(detail="the file contradicts itself")
         world.writer.error, world.writer.held = error, asyncio.Event()
         world.pipeline.submit("a", 1).add_done_callback(lambda done: done.exception())
@@ -273,7 +278,7 @@ def test_an_error_in_a_batch_stops_the_replica_even_after_leadership_is_lost(sto
 
 
 def test_an_error_while_starting_a_batch_stops_the_replica() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         error = InvariantBroken(detail="no room to ask for")
         world.room = error
         world.pipeline.submit("a", 1)
@@ -284,7 +289,7 @@ def test_an_error_while_starting_a_batch_stops_the_replica() -> None:
 
 
 def test_a_cancelled_drain_does_not_affect_other_waiters() -> None:
-    async def course(world: World) -> None:
+    async def course(world: PipelineHarness) -> None:
         world.writer.held = asyncio.Event()
         answer = world.pipeline.submit("a", 1)
         world.pipeline.resume_batches()

@@ -46,7 +46,7 @@ class Client:
     """A stand-in for a client connection."""
 
 
-class Scene:
+class SchedulerHarness:
     def __init__(self, threads: int = 2) -> None:
         self.workers = [TimedWorker() for _ in range(threads)]
         self.turns = ReadScheduler(self.workers)
@@ -84,7 +84,7 @@ async def begun(tasks: list[asyncio.Task[Any]]) -> None:
 
 def test_a_flood_of_long_reads_delays_another_client_by_one_of_them_at_most() -> None:
     async def main() -> None:
-        scene, flooder, other = Scene(), Client(), Client()
+        scene, flooder, other = SchedulerHarness(), Client(), Client()
         flood = scene.flood(flooder, 100, BIG_S)
         await begun(flood)
         await scene.ask(other, "other", SMALL_S)
@@ -103,7 +103,7 @@ def test_a_flood_of_long_reads_delays_another_client_by_one_of_them_at_most() ->
 @pytest.mark.parametrize("cost_s", [0.02, 0.005])
 def test_two_clients_get_equal_time_regardless_of_the_cost_of_their_reads(cost_s: float) -> None:
     async def main() -> None:
-        scene, one, two = Scene(threads=1), Client(), Client()
+        scene, one, two = SchedulerHarness(threads=1), Client(), Client()
         dear = scene.flood(one, 200, cost_s)
         cheap = [scene.ask(two, "cheap", SMALL_S) for _ in range(2_000)]
         await asyncio.wait([*dear[100:101], *cheap[1_900:1_901]], return_when="FIRST_COMPLETED")
@@ -119,7 +119,7 @@ def test_two_clients_get_equal_time_regardless_of_the_cost_of_their_reads(cost_s
 
 def test_many_clients_are_served_round_robin() -> None:
     async def main() -> None:
-        scene = Scene(threads=1)
+        scene = SchedulerHarness(threads=1)
         clients = [Client() for _ in range(5)]
         tasks = [one for client in clients for one in scene.flood(client, 10, SMALL_S)]
         await asyncio.gather(*tasks)
@@ -131,7 +131,7 @@ def test_many_clients_are_served_round_robin() -> None:
 
 def test_an_idle_client_accumulates_no_credit() -> None:
     async def main() -> None:
-        scene, steady, late = Scene(threads=1), Client(), Client()
+        scene, steady, late = SchedulerHarness(threads=1), Client(), Client()
         flood = scene.flood(steady, 1_000, SMALL_S)
         await asyncio.wait(flood[500:501])
         burst = [scene.ask(late, "burst", SMALL_S) for _ in range(100)]
@@ -145,7 +145,7 @@ def test_an_idle_client_accumulates_no_credit() -> None:
 
 def test_long_reads_leave_one_thread_free_unless_there_is_only_one() -> None:
     async def main(threads: int, at_once: int) -> None:
-        scene, client = Scene(threads), Client()
+        scene, client = SchedulerHarness(threads), Client()
         await scene.ask(client, "first", BIG_S)
         flood = scene.flood(client, 10, BIG_S)
         before_s = asyncio.get_running_loop().time()
@@ -159,7 +159,7 @@ def test_long_reads_leave_one_thread_free_unless_there_is_only_one() -> None:
 
 def test_a_read_cancelled_while_waiting_never_starts() -> None:
     async def main() -> None:
-        scene, client = Scene(threads=1), Client()
+        scene, client = SchedulerHarness(threads=1), Client()
         first = scene.ask(client, "first", SMALL_S)
         waiting = [scene.ask(client, "never", SMALL_S) for _ in range(20)]
         await begun(waiting)
@@ -176,7 +176,7 @@ def test_a_read_cancelled_while_waiting_never_starts() -> None:
 
 def test_a_read_cancelled_while_running_is_interrupted() -> None:
     async def main() -> None:
-        scene, client = Scene(threads=1), Client()
+        scene, client = SchedulerHarness(threads=1), Client()
         running = scene.ask(client, "running", BIG_S)
         await begun([running])
         assert [one.cancelled for one in scene.stops] == [False]
@@ -195,7 +195,7 @@ def test_the_longest_queue_loses_reads_when_too_many_wait(
     monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
 
     async def main() -> None:
-        scene, flooder, other = Scene(threads=1), Client(), Client()
+        scene, flooder, other = SchedulerHarness(threads=1), Client(), Client()
         flood = scene.flood(flooder, 12, SMALL_S)
         await begun(flood)
         assert [one.done() for one in flood] == [False] * 11 + [True]
@@ -212,7 +212,7 @@ def test_the_longest_queue_loses_reads_when_too_many_wait(
 
 def test_a_client_with_unsent_responses_is_skipped_until_it_catches_up() -> None:
     async def main() -> None:
-        scene, slow, other = Scene(threads=1), client_context.ClientState(), Client()
+        scene, slow, other = SchedulerHarness(threads=1), client_context.ClientState(), Client()
         first = scene.ask(slow, "first", SMALL_S)
         held_back = scene.flood(slow, 5, SMALL_S)
         await begun(held_back)
@@ -236,7 +236,7 @@ def test_held_back_reads_count_against_the_limit_and_fail_on_close(
     monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
 
     async def main() -> None:
-        scene, slow, other = Scene(threads=1), client_context.ClientState(), Client()
+        scene, slow, other = SchedulerHarness(threads=1), client_context.ClientState(), Client()
         slow.reads_paused = True
         held_back = scene.flood(slow, 10, SMALL_S)
         await begun(held_back)
@@ -252,7 +252,7 @@ def test_held_back_reads_count_against_the_limit_and_fail_on_close(
 
 def test_closing_fails_the_reads_that_have_not_started() -> None:
     async def main() -> None:
-        scene, client = Scene(threads=1), Client()
+        scene, client = SchedulerHarness(threads=1), Client()
         reads = scene.flood(client, 3, SMALL_S)
         await begun(reads)
         scene.turns.close()

@@ -14,7 +14,7 @@ from dqlite_py.raft import Message, MessageKind
 from dqlite_py.replica.core.read_index import ReadBarrier
 from tests.kit.loop import SimClock, run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenes import leader_of, others_than, play, put, put_many
+from tests.kit.sim_scenes import leader_of, others_than, put, put_many, run_scenario
 
 
 def test_a_snapshot_and_the_next_append_may_arrive_in_one_loop_iteration(tmp_path: Path) -> None:
@@ -57,7 +57,7 @@ def test_a_snapshot_and_the_next_append_may_arrive_in_one_loop_iteration(tmp_pat
         )
         assert follower.stopped_by is None
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_error_in_a_callback_stops_the_replica(tmp_path: Path) -> None:
@@ -76,7 +76,7 @@ def test_an_error_in_a_callback_stops_the_replica(tmp_path: Path) -> None:
         assert isinstance(leader.stopped_by, CorruptFile)
         await leader.crash()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_writes_resume_after_the_hard_limit(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_writes_resume_after_the_hard_limit(tmp_path: Path) -> None:
         assert slowest_s < 1.0
 
     limits = replace(SMALL_LIMITS, wal_soft_limit_bytes=64 << 10, wal_hard_limit_bytes=64 << 10)
-    play(tmp_path, scene, limits=limits)
+    run_scenario(tmp_path, scene, limits=limits)
 
 
 def _barrier(

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenes import play
-from tests.replica.test_replica_databases import made, rows, write
+from tests.kit.sim_scenes import run_scenario
+from tests.replica.test_replica_databases import create_database, rows, write
 
 LIMITS = replace(SMALL_LIMITS, max_entry_frames_bytes=1 << 20, max_transaction_frames_bytes=1 << 20)
 LARGE = "INSERT INTO t(b) VALUES(zeroblob(700000))"
@@ -16,7 +16,7 @@ LARGE = "INSERT INTO t(b) VALUES(zeroblob(700000))"
 
 def test_reads_do_not_wait_for_a_retry_that_is_queued_behind_a_transaction(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         databases, loop = leader.replica.databases, asyncio.get_running_loop()
         first = await databases.begin_transaction("app", 5.0)
         writing = [asyncio.ensure_future(write(leader, "app", LARGE)) for _ in range(2)]
@@ -32,12 +32,12 @@ def test_reads_do_not_wait_for_a_retry_that_is_queued_behind_a_transaction(tmp_p
         await asyncio.gather(*writing)
         assert await rows(leader, "app", "SELECT count(*) FROM t") == [2]
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_reads_do_not_wait_for_a_cancelled_retry(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         databases = leader.replica.databases
         first = await databases.begin_transaction("app", 5.0)
         writing = [asyncio.ensure_future(write(leader, "app", LARGE)) for _ in range(2)]
@@ -52,4 +52,4 @@ def test_reads_do_not_wait_for_a_cancelled_retry(tmp_path: Path) -> None:
         async with asyncio.timeout(5.0):
             assert await rows(leader, "app", "SELECT count(*) FROM t") == [0]
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)

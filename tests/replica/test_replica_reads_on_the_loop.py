@@ -10,14 +10,14 @@ import pytest
 
 from dqlite_py.errors import DiskFailed, LeaderChanged
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play
+from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, run_scenario
 
 
 async def write(member: SimReplica, statement: str) -> Any:
     return await member.replica.databases.submit("app", statement, len(statement))
 
 
-async def made(cluster: SimCluster) -> SimReplica:
+async def create_database(cluster: SimCluster) -> SimReplica:
     """Create a database with one row; return the leader."""
     leader = leader_of(cluster)
     await leader.replica.databases.create("app")
@@ -32,7 +32,7 @@ def texts(session: Any) -> list[str]:
 
 def test_speculation_is_never_seen_on_the_loop(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        old = await made(cluster)
+        old = await create_database(cluster)
         databases, app = old.replica.databases, old.database("app")
         assert app is not None
         assert databases.read_inline("app", texts) == (["old"], databases.last_write_index("app"))
@@ -47,12 +47,12 @@ def test_speculation_is_never_seen_on_the_loop(tmp_path: Path) -> None:
         assert isinstance(await writing, LeaderChanged)
         assert databases.read_inline("app", texts) == (["old"], app.last_write_index)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_last_write_index_advances_on_the_leader_and_on_followers(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         follower = others_than(cluster, leader)[0].replica.databases
         await cluster.settle()
         assert follower.read_inline("app", texts) is None, "its connections are not open"
@@ -70,22 +70,22 @@ def test_the_last_write_index_advances_on_the_leader_and_on_followers(tmp_path: 
             follower.last_write_index("app"),
         )
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_only_user_databases_are_read_inline(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        databases = (await made(cluster)).replica.databases
+        databases = (await create_database(cluster)).replica.databases
         assert databases.read_inline("etcd", lambda session: 1) is None
         assert databases.read_inline("none", lambda session: 1) is None
         assert databases.last_write_index("none") == -1
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_disk_error_during_an_inline_read_stops_the_replica(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
 
         def query(session: Any) -> int:
             raise DiskFailed(path="app", detail="unreadable")
@@ -94,4 +94,4 @@ def test_a_disk_error_during_an_inline_read_stops_the_replica(tmp_path: Path) ->
             leader.replica.databases.read_inline("app", query)
         await cluster.wait_for(lambda: leader.parts.tasks._error, "the replica knows")
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

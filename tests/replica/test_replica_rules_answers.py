@@ -14,15 +14,15 @@ from dqlite_py.raft import Message, MessageKind
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     assert_identical,
-    deafen,
+    block_inbound,
     get,
     isolate,
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     rows_seen_by_sqlite,
+    run_scenario,
     slow_down,
 )
 
@@ -79,7 +79,7 @@ def test_a_deposed_leader_does_not_fail_a_compare_from_its_stale_state(
         assert await get(new, b"k") == b"newest"
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_unchanged_write_waits_for_a_round_begun_after_it_arrived(tmp_path: Path) -> None:
@@ -98,14 +98,14 @@ def test_an_unchanged_write_waits_for_a_round_begun_after_it_arrived(tmp_path: P
         assert await put_if_value(leader, b"k", b"other", b"new") is False
         assert len(begun) == 1
         assert begun[0] >= arrived_s
-        deafen(cluster, leader)  # it gets no heartbeat responses, so nothing is confirmed
+        block_inbound(cluster, leader)  # it gets no heartbeat responses, so nothing is confirmed
         comparing = asyncio.create_task(outcome_of(put_if_value(leader, b"k", b"other", b"new")))
         await asyncio.sleep(0.5)
         assert not comparing.done()
         cluster.network.heal()
         assert await comparing is False
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 class SlowLogs(SimCluster):
@@ -122,7 +122,7 @@ def test_a_leader_serves_once_the_tables_of_its_machine_are_committed(tmp_path: 
         leader = leader_of(cluster)
         assert leader.machine.has_schema
 
-    play(tmp_path, scene, kind=SlowLogs)
+    run_scenario(tmp_path, scene, kind=SlowLogs)
 
 
 def test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on(
@@ -152,7 +152,7 @@ def test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on(
         assert await get(new, b"k") == b"newest"
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_committed_read_never_returns_data_that_is_rolled_back(tmp_path: Path) -> None:
@@ -179,7 +179,7 @@ def test_a_committed_read_never_returns_data_that_is_rolled_back(tmp_path: Path)
         assert [lease for lease, _ in await old.replica.read_committed(leases.load_leases)] == [1]
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_committed_read_returns_once_its_data_is_committed(tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ def test_a_committed_read_returns_once_its_data_is_committed(tmp_path: Path) -> 
         await granting
         assert [lease for lease, _ in await reading] == [2]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_serializable_read_neither_waits_nor_shows_speculation(tmp_path: Path) -> None:
@@ -215,7 +215,7 @@ def test_a_serializable_read_neither_waits_nor_shows_speculation(tmp_path: Path)
         assert found.header.revision == old.kv.revision == before
         assert isinstance(await writing, LeaderChanged)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_follower_reads_its_own_forwarded_write_even_serializably(tmp_path: Path) -> None:
@@ -228,7 +228,7 @@ def test_a_follower_reads_its_own_forwarded_write_even_serializably(tmp_path: Pa
             await put(follower, b"k", value)
             assert await get(follower, b"k", serializable=True) == value
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_linearizable_read_on_a_partitioned_leader_returns_the_current_value(
@@ -246,4 +246,4 @@ def test_a_linearizable_read_on_a_partitioned_leader_returns_the_current_value(
         cluster.network.heal()
         assert await reading == b"new"
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

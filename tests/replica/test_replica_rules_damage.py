@@ -18,9 +18,9 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     settle_follower,
 )
 
@@ -116,7 +116,7 @@ def test_a_member_refuses_damaged_files_with_one_line_that_names_them(
         assert "\n" not in str(refused.value)
         assert {name: member.disk.files()[name] for name in before} == before
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_failing_disk_stops_the_member_and_the_cluster_continues(tmp_path: Path) -> None:
@@ -140,4 +140,4 @@ def test_a_failing_disk_stops_the_member_and_the_cluster_continues(tmp_path: Pat
         for member in cluster.members:
             assert await get(member, b"k", serializable=True) == b"again"
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

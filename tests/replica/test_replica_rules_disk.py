@@ -22,19 +22,19 @@ from dqlite_py.sqlite.database import Database
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.sim_cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
-    LateWorker,
-    NothingSurvives,
-    SleepyWorker,
+    LateResultWorker,
+    LateStartWorker,
+    LoseAllUnsynced,
     assert_identical,
     get,
     isolate,
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
     rows_seen_by_sqlite,
+    run_scenario,
     settle_follower,
 )
 
@@ -98,7 +98,7 @@ def test_replay_ends_at_the_durable_commit_index_and_sql_waits_for_it(
     no_checkpoints = replace(
         SMALL_LIMITS, checkpoint_interval_entries=10**6, wal_soft_limit_bytes=1 << 40
     )
-    play(tmp_path, scene, limits=no_checkpoints)
+    run_scenario(tmp_path, scene, limits=no_checkpoints)
 
 
 def test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_writes(
@@ -110,7 +110,7 @@ def test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_write
         await put_many(leader, "k", 5)
         await settle_follower(cluster, member)
         covered = member.hosted[0].last_write_index
-        member.disk._random = NothingSurvives()
+        member.disk._random = LoseAllUnsynced()
 
         def fault(operation: str, path: str) -> OSError | None:
             if operation == "pwrite" and path.endswith(".sqlite"):
@@ -126,7 +126,7 @@ def test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_write
         await member.start()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("entries", [3, 60])  # the database's creation is in the log, or trimmed
@@ -147,7 +147,7 @@ def test_a_commit_index_below_a_base_refuses_to_start(tmp_path: Path, entries: i
         assert "below the base 1000 of database etcd" in str(refused)
         assert "\n" not in str(refused)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted(
@@ -157,7 +157,7 @@ def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_de
         leader = leader_of(cluster)
         changes = leader.parts.state_changes
         changes._env = replace(
-            changes._env, file_worker=SleepyWorker(changes._env.file_worker, 0.1)
+            changes._env, file_worker=LateStartWorker(changes._env.file_worker, 0.1)
         )
         trace = leader.disk.trace
         removal = f"unlink {leader.path}/raft/"
@@ -183,7 +183,7 @@ def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_de
         latest = [len(trace) - 1 - trace[::-1].index(step) for step in steps]
         assert latest == sorted(latest)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("leads", [True, False])
@@ -195,7 +195,7 @@ def test_the_base_is_sampled_when_the_checkpoint_starts(tmp_path: Path, leads: b
         await settle_follower(cluster, member)
         hosted = member.hosted[0]
         sampled = member.replica.applied_index
-        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 0.5)
+        hosted.checkpoint_worker = LateResultWorker(hosted.checkpoint_worker, 0.5)
         checkpointing = asyncio.create_task(member.replica.checkpoint())
         await asyncio.sleep(0.1)
         await put_many(leader, "meanwhile", 5)  # admitted, because the base is already fixed
@@ -210,7 +210,7 @@ def test_the_base_is_sampled_when_the_checkpoint_starts(tmp_path: Path, leads: b
         await member.start()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_idle_database_does_not_pin_the_log(tmp_path: Path) -> None:
@@ -224,7 +224,7 @@ def test_an_idle_database_does_not_pin_the_log(tmp_path: Path) -> None:
         assert leader.hosted[0].base_index == applied
         assert leader.first_index == applied - cluster.limits.catch_up_entries + 1
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_log_starts_with_the_members_and_databases_of_that_index(tmp_path: Path) -> None:
@@ -251,7 +251,7 @@ def test_the_log_starts_with_the_members_and_databases_of_that_index(tmp_path: P
         await assert_identical(cluster)
         assert [m.name for m in member.replica.members()] == ["n1", "early", "late"]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_power_cut_at_any_operation_of_a_checkpoint_loses_nothing(tmp_path: Path) -> None:
@@ -277,7 +277,7 @@ def test_a_power_cut_at_any_operation_of_a_checkpoint_loses_nothing(tmp_path: Pa
             assert check.problems == [], number
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 async def checkpoint_with_cut(

@@ -15,17 +15,17 @@ from tests.kit.loop import SimWorker
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import (
     assert_identical,
-    deafen,
+    block_inbound,
     frames_entry,
     get,
     isolate,
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
     rows_seen_by_sqlite,
+    run_scenario,
     slow_down,
     version_of,
 )
@@ -60,7 +60,7 @@ def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(
         await put(heir, b"after")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("forged", [{"term": 1 << 40}, {"previous_index": 3}])
@@ -88,7 +88,7 @@ def test_members_stop_rather_than_apply_frames_of_another_prefix(
             assert f"entry {applied + 1} of etcd" in str(error)
         assert all(m.replica.applied_index <= applied for m in cluster.members)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_proposal_for_an_earlier_term_is_refused(tmp_path: Path) -> None:
@@ -98,7 +98,7 @@ def test_a_proposal_for_an_earlier_term_is_refused(tmp_path: Path) -> None:
         assert leader.driver.propose(leader.replica.term - 1, b"") is None
         assert leader.last_index == before
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_proposals_are_neither_forwarded_nor_accepted_from_peers(tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_proposals_are_neither_forwarded_nor_accepted_from_peers(tmp_path: Path)
         leader.peers.on_message(forwarded)
         assert leader.last_index == before
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_dropped_proposal_is_rolled_back_and_its_write_is_retried_once(
@@ -140,7 +140,7 @@ def test_a_dropped_proposal_is_rolled_back_and_its_write_is_retried_once(
         await away.start()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_what_an_isolated_leader_executed_is_rolled_back(tmp_path: Path) -> None:
@@ -163,7 +163,7 @@ def test_what_an_isolated_leader_executed_is_rolled_back(tmp_path: Path) -> None
             assert await get(member, b"k", serializable=True) == b"x"
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_old_leaders_own_entry_is_injected_after_its_rollback(tmp_path: Path) -> None:
@@ -172,7 +172,7 @@ def test_an_old_leaders_own_entry_is_injected_after_its_rollback(tmp_path: Path)
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await put(old, b"before")
-        deafen(cluster, old)  # the entry is sent, but no acknowledgement returns
+        block_inbound(cluster, old)  # the entry is sent, but no acknowledgement returns
         writing = asyncio.create_task(outcome_of(put(old, b"k")))
         assert isinstance(await writing, LeaderChanged)
         hosted = old.primary
@@ -190,7 +190,7 @@ def test_an_old_leaders_own_entry_is_injected_after_its_rollback(tmp_path: Path)
         await put_many(old, "more", 3)
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_write_not_yet_proposed_is_executed_by_the_next_leader_once(tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ def test_a_write_not_yet_proposed_is_executed_by_the_next_leader_once(tmp_path: 
         assert await version_of(heir, b"k") == 1
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_deposed_leader_refuses_writes_that_it_did_not_propose(tmp_path: Path) -> None:
@@ -228,4 +228,4 @@ def test_a_deposed_leader_refuses_writes_that_it_did_not_propose(tmp_path: Path)
         await writing
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -20,16 +20,16 @@ from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import SqlConnection
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
-    LateWorker,
+    LateResultWorker,
     assert_identical,
     get,
     isolate,
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     rows_seen_by_sqlite,
+    run_scenario,
 )
 
 KIB = 1 << 10
@@ -70,20 +70,20 @@ def test_constant_load_does_not_grow_the_virtual_wal(tmp_path: Path, leads: bool
         watched = leader if leads else others_than(cluster, leader)[0]
         hosted = watched.hosted[0]
         # Writes continue meanwhile. Each checkpoint is delayed twice: for its pages and its base.
-        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 0.0025)
+        hosted.checkpoint_worker = LateResultWorker(hosted.checkpoint_worker, 0.0025)
         largest = await load(cluster, 150, watched)
         assert watched.checkpoints > 3
         assert largest < 3 * BY_BYTES.wal_soft_limit_bytes
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=BY_BYTES)
+    run_scenario(tmp_path, scene, limits=BY_BYTES)
 
 
 def test_new_batches_are_admitted_while_a_checkpoint_copies(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         hosted = leader.hosted[0]
-        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 1.0)
+        hosted.checkpoint_worker = LateResultWorker(hosted.checkpoint_worker, 1.0)
         await put(leader, b"k")
         checkpointing = asyncio.create_task(leader.replica.checkpoint())
         await asyncio.sleep(0.1)
@@ -91,7 +91,7 @@ def test_new_batches_are_admitted_while_a_checkpoint_copies(tmp_path: Path) -> N
         assert not checkpointing.done()
         await checkpointing
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_checkpoint_frees_its_pages_and_keeps_newer_ones(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_a_checkpoint_frees_its_pages_and_keeps_newer_ones(tmp_path: Path) -> No
         hosted = leader.hosted[0]
         await load(cluster, 20, leader)
         copied_bytes = leader.wal_bytes
-        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 1.0)
+        hosted.checkpoint_worker = LateResultWorker(hosted.checkpoint_worker, 1.0)
         checkpointing = asyncio.create_task(leader.replica.checkpoint())
         await asyncio.sleep(0.01)
         await load(cluster, 10, leader)  # admitted immediately
@@ -110,7 +110,7 @@ def test_a_checkpoint_frees_its_pages_and_keeps_newer_ones(tmp_path: Path) -> No
         await assert_identical(cluster)
 
     limit_bytes = BY_BYTES.wal_hard_limit_bytes
-    play(tmp_path, scene, limits=replace(BY_BYTES, wal_soft_limit_bytes=limit_bytes))
+    run_scenario(tmp_path, scene, limits=replace(BY_BYTES, wal_soft_limit_bytes=limit_bytes))
 
 
 def test_writes_continue_after_a_cancelled_checkpoint(tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ def test_writes_continue_after_a_cancelled_checkpoint(tmp_path: Path) -> None:
         await load(cluster, 20, leader)
         hosted = leader.hosted[0]
         as_before = hosted.checkpoint_worker
-        hosted.checkpoint_worker = LateWorker(as_before, 1.0)
+        hosted.checkpoint_worker = LateResultWorker(as_before, 1.0)
         await give_up(asyncio.create_task(leader.replica.checkpoint()), 0.1)
         hosted.checkpoint_worker = as_before
         async with asyncio.timeout(60.0):
@@ -129,7 +129,7 @@ def test_writes_continue_after_a_cancelled_checkpoint(tmp_path: Path) -> None:
         await assert_identical(cluster)
 
     limit_bytes = BY_BYTES.wal_hard_limit_bytes
-    play(tmp_path, scene, limits=replace(BY_BYTES, wal_soft_limit_bytes=limit_bytes))
+    run_scenario(tmp_path, scene, limits=replace(BY_BYTES, wal_soft_limit_bytes=limit_bytes))
 
 
 def test_the_wal_is_freed_although_the_writer_was_busy_at_the_previous_checkpoint(
@@ -139,13 +139,13 @@ def test_the_wal_is_freed_although_the_writer_was_busy_at_the_previous_checkpoin
         leader = leader_of(cluster)
         hosted = leader.hosted[0]
         as_before = hosted.writer
-        for hosted.writer in (LateWorker(as_before, 1.0), as_before):
+        for hosted.writer in (LateResultWorker(as_before, 1.0), as_before):
             await put(leader, b"k")
             await leader.replica.checkpoint()
             await asyncio.sleep(2.0)
         assert leader.wal_bytes == 0
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_pages_left_by_a_checkpoint_exceed_the_hard_limit_only_slightly(tmp_path: Path) -> None:
@@ -153,7 +153,7 @@ def test_pages_left_by_a_checkpoint_exceed_the_hard_limit_only_slightly(tmp_path
         leader = leader_of(cluster)
         watched = others_than(cluster, leader)[0]
         hosted = watched.hosted[0]
-        hosted.checkpoint_worker = LateWorker(hosted.checkpoint_worker, 1.0)
+        hosted.checkpoint_worker = LateResultWorker(hosted.checkpoint_worker, 1.0)
         largest = 0
         for _ in range(600):
             largest = max(largest, await load(cluster, 1, watched))
@@ -162,7 +162,7 @@ def test_pages_left_by_a_checkpoint_exceed_the_hard_limit_only_slightly(tmp_path
         assert largest < BY_BYTES.wal_hard_limit_bytes + left_bytes
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(BY_BYTES, max_applying_bytes=64 * KIB))
+    run_scenario(tmp_path, scene, limits=replace(BY_BYTES, max_applying_bytes=64 * KIB))
 
 
 @pytest.mark.parametrize("leads", [True, False])
@@ -172,7 +172,7 @@ def test_at_the_hard_limit_writes_wait_for_the_checkpoint(tmp_path: Path, leads:
         watched = leader if leads else others_than(cluster, leader)[0]
         hosted = watched.hosted[0]
         inner = hosted.checkpoint_worker
-        hosted.checkpoint_worker = LateWorker(inner, 3.0)
+        hosted.checkpoint_worker = LateResultWorker(inner, 3.0)
         loading = asyncio.create_task(load(cluster, 150, watched))
         await cluster.wait_for(lambda: not watched.has_room, "the hard limit")
         full_bytes = watched.wal_bytes
@@ -184,7 +184,7 @@ def test_at_the_hard_limit_writes_wait_for_the_checkpoint(tmp_path: Path, leads:
         await loading
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=BY_BYTES)
+    run_scenario(tmp_path, scene, limits=BY_BYTES)
 
 
 # --- failures inside a batch ----------------------------------------------------------------------
@@ -223,7 +223,7 @@ def test_a_refused_request_leaves_no_gap_in_the_revisions_of_its_batch(tmp_path:
         assert await get(leader, b"t") is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def ending_transactions(execute: Callable[..., Any]) -> Callable[..., Any]:
@@ -254,7 +254,7 @@ def test_a_request_that_aborts_the_transaction_fails_alone(tmp_path: Path) -> No
         assert await get(leader, b"culprit") is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_batch_too_large_for_an_entry_is_split_and_a_lone_request_refused(
@@ -275,7 +275,7 @@ def test_a_batch_too_large_for_an_entry_is_split_and_a_lone_request_refused(
         assert await get(leader, b"huge") is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, max_entry_frames_bytes=64 * KIB))
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, max_entry_frames_bytes=64 * KIB))
 
 
 def lease_service(cluster: SimCluster, member: SimReplica) -> LeaseService:
@@ -310,7 +310,7 @@ def test_revisions_continue_from_the_tables_after_a_rollback(tmp_path: Path) -> 
         assert (await put(old, b"k")).header.revision == revision + 1
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_new_leader_gives_leases_their_full_ttl_and_an_election_timeout(tmp_path: Path) -> None:
@@ -338,4 +338,4 @@ def test_a_new_leader_gives_leases_their_full_ttl_and_an_election_timeout(tmp_pa
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -26,13 +26,13 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
 )
 
 
-async def promoted(cluster: SimCluster, joiner: SimReplica) -> None:
+async def promote_when_caught_up(cluster: SimCluster, joiner: SimReplica) -> None:
     """Wait until the learner has caught up and make it a voter."""
     leader = leader_of(cluster)
     await cluster.wait_for(
@@ -47,7 +47,7 @@ def test_a_joiner_with_an_empty_disk_gets_a_snapshot_and_becomes_a_voter(tmp_pat
         leader = leader_of(cluster)
         await put_many(leader, "k", 10)
         joiner = await join(cluster, others_than(cluster, leader)[0])
-        await promoted(cluster, joiner)
+        await promote_when_caught_up(cluster, joiner)
         assert joiner.snapshots_received == 1
         await cluster.wait_for(lambda: not joiner.replica.is_learner, "it knows that it votes")
         assert leader.raw.conf_state.voters == tuple(sorted(m.number for m in cluster.members))
@@ -59,14 +59,14 @@ def test_a_joiner_with_an_empty_disk_gets_a_snapshot_and_becomes_a_voter(tmp_pat
         await asyncio.sleep(5.0)
         assert cluster.leader is None
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_removed_leader_steps_down_and_the_cluster_continues(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         joiner = await join(cluster, old)
-        await promoted(cluster, joiner)
+        await promote_when_caught_up(cluster, joiner)
         await put(old, b"k")
         through = others_than(cluster, old)[0]
         removing = asyncio.create_task(outcome_of(through.replica.remove_member(old.number)))
@@ -83,7 +83,7 @@ def test_a_removed_leader_steps_down_and_the_cluster_continues(tmp_path: Path) -
         assert await get(joiner, b"k") == b"x"
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_removed_follower_learns_of_its_removal_and_cannot_return(tmp_path: Path) -> None:
@@ -103,7 +103,7 @@ def test_a_removed_follower_learns_of_its_removal_and_cannot_return(tmp_path: Pa
         await put(leader, b"k")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_concurrent_changes_are_validated_one_after_another(tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_concurrent_changes_are_validated_one_after_another(tmp_path: Path) -> N
         assert sum(isinstance(one, Member) for one in found) == 1
         assert sum(isinstance(one, TooManyLearners) for one in found) == 2
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_entry_of_a_change_carries_the_member_record_and_the_token_id(tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ def test_the_entry_of_a_change_carries_the_member_record_and_the_token_id(tmp_pa
             assert record in member.replica.members()
             assert record.id in member.raw.conf_state.learners
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_unreachable_learner_is_not_promoted(tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ def test_an_unreachable_learner_is_not_promoted(tmp_path: Path) -> None:
         with pytest.raises(LearnerNotReady):
             await leader.replica.promote_member(record.id)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_change_has_an_unknown_outcome_when_leadership_is_lost(tmp_path: Path) -> None:
@@ -166,7 +166,7 @@ def test_a_change_has_an_unknown_outcome_when_leadership_is_lost(tmp_path: Path)
         await cluster.settle()
         assert all(len(member.replica.members()) == 3 for member in cluster.members)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_minority_can_neither_change_members_nor_read(tmp_path: Path) -> None:
@@ -180,4 +180,4 @@ def test_a_minority_can_neither_change_members_nor_read(tmp_path: Path) -> None:
         assert isinstance(await outcome_of(get(leader, b"k")), Exception)
         assert isinstance(await outcome_of(leader.replica.transfer_leadership(0)), Exception)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

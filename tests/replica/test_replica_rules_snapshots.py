@@ -25,9 +25,9 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     slow_down,
 )
 
@@ -80,7 +80,7 @@ def test_a_lagging_member_gets_a_snapshot_and_then_the_log(tmp_path: Path) -> No
         assert await get(behind, b"later2", serializable=True) is not None
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_no_snapshot_is_taken_before_the_log_has_been_replayed(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_no_snapshot_is_taken_before_the_log_has_been_replayed(tmp_path: Path) -
         await cluster.wait_for(lambda: snapshots._stage, "a stage")
         assert snapshots.snapshot_for(2).index >= committed
 
-    play(tmp_path, scene, size=1)
+    run_scenario(tmp_path, scene, size=1)
 
 
 def test_the_databases_are_open_when_the_wait_for_the_replay_ends(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_the_databases_are_open_when_the_wait_for_the_replay_ends(tmp_path: Path
         await member.parts.state_changes.wait_for_replay()
         assert all(hosted.is_sql_open for hosted in member.hosted)
 
-    play(tmp_path, scene, size=1)
+    run_scenario(tmp_path, scene, size=1)
 
 
 def test_a_joiner_gets_no_snapshot_from_before_it_was_added(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_a_joiner_gets_no_snapshot_from_before_it_was_added(tmp_path: Path) -> N
         assert joiner.first_index - 1 > staged
         assert joiner.number in joiner.raw.conf_state.learners
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_member_that_installed_a_snapshot_can_lead(tmp_path: Path) -> None:
@@ -145,7 +145,7 @@ def test_a_member_that_installed_a_snapshot_can_lead(tmp_path: Path) -> None:
         assert answer.header.revision == revision + 1
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_snapshot_is_taken_sent_and_installed_under_constant_writes(tmp_path: Path) -> None:
@@ -172,7 +172,7 @@ def test_a_snapshot_is_taken_sent_and_installed_under_constant_writes(tmp_path: 
         await assert_identical(cluster)
         assert behind.snapshots_received == 1
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_log_is_not_trimmed_beyond_a_snapshot_in_transfer(tmp_path: Path) -> None:
@@ -195,7 +195,7 @@ def test_the_log_is_not_trimmed_beyond_a_snapshot_in_transfer(tmp_path: Path) ->
         assert leader.snapshots.sent_count == behind.snapshots_received == 1
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_interrupted_transfer_resumes_at_its_offset(tmp_path: Path) -> None:
@@ -221,7 +221,7 @@ def test_an_interrupted_transfer_resumes_at_its_offset(tmp_path: Path) -> None:
         assert sum(written) == len(behind.disk.files()[file])  # nothing was sent twice
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_snapshot_is_made_although_a_write_waits_for_its_receiver(tmp_path: Path) -> None:
@@ -242,7 +242,7 @@ def test_a_snapshot_is_made_although_a_write_waits_for_its_receiver(tmp_path: Pa
         await put(leader, b"later")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_slow_write_is_not_rolled_back_unless_a_snapshot_is_needed(tmp_path: Path) -> None:
@@ -262,7 +262,7 @@ def test_a_slow_write_is_not_rolled_back_unless_a_snapshot_is_needed(tmp_path: P
         assert leader_of(cluster) is leader
         assert await get(leader, b"k") == b"x"
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_chunk_damaged_in_the_stage_is_refused(tmp_path: Path) -> None:
@@ -287,7 +287,7 @@ def test_a_chunk_damaged_in_the_stage_is_refused(tmp_path: Path) -> None:
         assert behind.snapshots_received == 1
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def install_with_cut(folder: Path, number: int | None) -> SimReplica:
@@ -329,7 +329,7 @@ def install_with_cut(folder: Path, number: int | None) -> SimReplica:
         assert len(behind.disk.listdir(f"{behind.path}/db")) == 1
         await assert_identical(cluster)
 
-    play(folder, scene)
+    run_scenario(folder, scene)
     return members[0]
 
 
@@ -365,4 +365,4 @@ def test_a_snapshot_is_acknowledged_only_when_it_is_installed(tmp_path: Path) ->
         assert acknowledged
         assert acknowledged[0] < behind.first_index - 1
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -15,14 +15,14 @@ from dqlite_py.errors import Compacted, DqliteError
 from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import assert_identical, play, put
+from tests.kit.sim_scenes import assert_identical, put, run_scenario
 
 ROUNDS = 4
 PATIENCE_S = 60.0  # longer than any request takes on a running member
 ALL = {"key": b"\0", "range_end": b"\0"}
 
 
-class Course:
+class ShrinkingScenario:
     """The client requests and the faults of one seeded run."""
 
     def __init__(self, cluster: SimCluster) -> None:
@@ -99,7 +99,7 @@ class Course:
 @pytest.mark.parametrize("seed", range(5))
 def test_shrinking_under_faults_keeps_members_identical(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:
-        course = Course(cluster)
+        course = ShrinkingScenario(cluster)
         trouble = asyncio.ensure_future(course.trouble())
         for number in range(ROUNDS):
             await course.fill(number)
@@ -117,4 +117,4 @@ def test_shrinking_under_faults_keeps_members_identical(tmp_path: Path, seed: in
         assert course.shrunk
         assert course.troubles
 
-    play(tmp_path, scene, seed=seed)
+    run_scenario(tmp_path, scene, seed=seed)

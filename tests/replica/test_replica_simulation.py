@@ -18,7 +18,7 @@ from tests.kit.sim_cluster import SimCluster, SimReplica
 
 
 @dataclass
-class Course:
+class RunResults:
     """The results and event counts of one run."""
 
     acknowledged: dict[bytes, bytes] = field(default_factory=dict)
@@ -30,7 +30,7 @@ class Course:
     partitions: int = 0
 
 
-async def _write(cluster: SimCluster, course: Course, client: int, until_s: float) -> None:
+async def _write(cluster: SimCluster, course: RunResults, client: int, until_s: float) -> None:
     """Put new keys, each once, through random members."""
     rng = random.Random(f"{cluster.seed}/client/{client}")
     loop = asyncio.get_running_loop()
@@ -53,7 +53,7 @@ async def _write(cluster: SimCluster, course: Course, client: int, until_s: floa
         await asyncio.sleep(rng.uniform(0, 0.02))
 
 
-async def _count(cluster: SimCluster, course: Course, until_s: float) -> None:
+async def _count(cluster: SimCluster, course: RunResults, until_s: float) -> None:
     """Increment a counter, and check that reads on random members are never stale."""
     rng = random.Random(f"{cluster.seed}/counter")
     loop = asyncio.get_running_loop()
@@ -79,7 +79,7 @@ async def _count(cluster: SimCluster, course: Course, until_s: float) -> None:
         await asyncio.sleep(rng.uniform(0, 0.05))
 
 
-async def _nemesis(cluster: SimCluster, course: Course, until_s: float) -> None:
+async def _nemesis(cluster: SimCluster, course: RunResults, until_s: float) -> None:
     rng = random.Random(f"{cluster.seed}/nemesis")
     loop = asyncio.get_running_loop()
     while loop.time() < until_s:
@@ -112,7 +112,7 @@ async def _nemesis(cluster: SimCluster, course: Course, until_s: float) -> None:
 
 
 async def _crash_and_restart(
-    cluster: SimCluster, course: Course, victim: SimReplica, rng: random.Random
+    cluster: SimCluster, course: RunResults, victim: SimReplica, rng: random.Random
 ) -> None:
     if not victim.up:
         return
@@ -123,7 +123,7 @@ async def _crash_and_restart(
 
 
 async def _tear_checkpoint(
-    cluster: SimCluster, course: Course, victim: SimReplica, rng: random.Random
+    cluster: SimCluster, course: RunResults, victim: SimReplica, rng: random.Random
 ) -> None:
     """Cut the power after some pages of a checkpoint have been written."""
     if not victim.up or victim.primary is None:
@@ -149,9 +149,9 @@ async def _tear_checkpoint(
     await _crash_and_restart(cluster, course, victim, rng)
 
 
-async def _run(seed: int, folder: Path, duration_s: float) -> tuple[Course, list[str]]:
+async def _run(seed: int, folder: Path, duration_s: float) -> tuple[RunResults, list[str]]:
     cluster = SimCluster(seed, folder)
-    course = Course()
+    course = RunResults()
     await cluster.start()
     await cluster.wait_for(lambda: cluster.leader, "a first leader")
     until_s = asyncio.get_running_loop().time() + duration_s
@@ -166,7 +166,7 @@ async def _run(seed: int, folder: Path, duration_s: float) -> tuple[Course, list
     return course, cluster.events
 
 
-async def _verify(cluster: SimCluster, course: Course) -> None:
+async def _verify(cluster: SimCluster, course: RunResults) -> None:
     hashes = []
     images = []
     for member in cluster.members:
@@ -183,7 +183,7 @@ async def _verify(cluster: SimCluster, course: Course) -> None:
     assert len(set(images)) == 1, images
 
 
-def simulate(seed: int, folder: Path, duration_s: float) -> tuple[Course, list[str]]:
+def simulate(seed: int, folder: Path, duration_s: float) -> tuple[RunResults, list[str]]:
     folder.mkdir()
     return run_virtual(lambda: _run(seed, folder, duration_s), limit_s=duration_s * 4 + 300)
 

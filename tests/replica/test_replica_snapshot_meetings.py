@@ -17,13 +17,13 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     settle_follower,
     slow_down,
 )
-from tests.replica.test_replica_databases import made, write
+from tests.replica.test_replica_databases import create_database, write
 from tests.simulation.sizes import TIGHT_LIMITS
 
 
@@ -32,7 +32,7 @@ def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(
     tmp_path: Path, asks_for: str
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         behind = others_than(cluster, leader)[0]
         await put_many(leader, "k", 60)
         await cluster.settle()
@@ -63,7 +63,7 @@ def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(
         assert behind.stopped_by is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_interval_entries=1000))
+    run_scenario(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_interval_entries=1000))
 
 
 @pytest.mark.parametrize("after", range(0, 24, 3))
@@ -71,7 +71,7 @@ def test_a_drop_during_a_checkpoint_keeps_the_log_that_the_file_needs(
     tmp_path: Path, after: int
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         member = others_than(cluster, leader)[0]
         await settle_follower(cluster, member)
         await member.replica.checkpoint()
@@ -95,7 +95,7 @@ def test_a_drop_during_a_checkpoint_keeps_the_log_that_the_file_needs(
         assert member.stopped_by is None
         await assert_identical(cluster)
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, catch_up_entries=10))
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, catch_up_entries=10))
 
 
 def test_two_leaders_may_offer_snapshots_at_once(tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ def test_two_leaders_may_offer_snapshots_at_once(tmp_path: Path) -> None:
         assert first.stopped_by is None, found
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_integrity_check_waits_for_the_replay(tmp_path: Path) -> None:
@@ -140,4 +140,4 @@ def test_the_integrity_check_waits_for_the_replay(tmp_path: Path) -> None:
         (found,) = await behind.replica.check_databases()
         assert found.problems == []
 
-    play(tmp_path, scene, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000))
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000))

@@ -8,7 +8,14 @@ from pathlib import Path
 
 from dqlite_py.errors import CorruptFile
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import assert_identical, get, leader_of, others_than, play, put_many
+from tests.kit.sim_scenes import (
+    assert_identical,
+    get,
+    leader_of,
+    others_than,
+    put_many,
+    run_scenario,
+)
 
 Damage = Callable[[str, int], None]
 
@@ -60,7 +67,7 @@ def test_a_flipped_byte_in_the_stage_makes_the_sender_stage_again(tmp_path: Path
         assert await get(behind, b"k59", serializable=True) is not None
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_truncated_stage_stops_the_sender_with_its_path(tmp_path: Path) -> None:
@@ -74,4 +81,4 @@ def test_a_truncated_stage_stops_the_sender_with_its_path(tmp_path: Path) -> Non
         assert damaged[0] in str(leader.stopped_by)
         assert behind.snapshots_received == 0
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

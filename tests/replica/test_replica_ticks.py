@@ -14,7 +14,7 @@ from dqlite_py.seams import delay_to_next_multiple
 from tests.kit.loop import SimClock, run_virtual
 
 
-class Told:
+class FakeDriver:
     """A fake driver that records ticks and calls to process its outputs."""
 
     on_heartbeat: Callable[[], None] | None = None
@@ -33,7 +33,7 @@ class Told:
 
 def test_a_follower_ticks_with_heartbeats_and_on_schedule_without_them() -> None:
     async def scene() -> None:
-        driver, late = Told(), []
+        driver, late = FakeDriver(), []
         clock: Any = SimClock(asyncio.get_running_loop())
         ticks = RaftTicker(driver, clock, 0.1, OwnedTasks(), late.append)  # type: ignore[arg-type]
         running = asyncio.ensure_future(ticks.run())
@@ -59,7 +59,7 @@ def test_a_follower_ticks_with_heartbeats_and_on_schedule_without_them() -> None
 
 def test_a_leader_ticks_aligned_with_other_timers() -> None:
     async def scene() -> None:
-        driver = Told()
+        driver = FakeDriver()
         clock: Any = SimClock(asyncio.get_running_loop())
         ticks = RaftTicker(driver, clock, 0.1, OwnedTasks(), lambda _: None)  # type: ignore[arg-type]
         await asyncio.sleep(1 - clock.now_s() % 1 + 0.04)

@@ -20,10 +20,10 @@ from dqlite_py.replica.network.peer_events import (
 from dqlite_py.replica.network.reachability import PeerView
 from tests.kit.replica_env import partial_env
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put
+from tests.kit.sim_scenes import isolate, leader_of, others_than, put, run_scenario
 
 
-async def says(cluster: SimCluster, member: SimReplica, *words: str) -> None:
+async def wait_for_reason(cluster: SimCluster, member: SimReplica, *words: str) -> None:
     """Wait until the member's reason for not being ready contains these words."""
 
     def told() -> bool:
@@ -37,16 +37,16 @@ def test_a_member_names_the_peers_that_it_waits_for(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower, other = others_than(cluster, leader)
-        await says(cluster, follower, f"{leader.name} (", "has not answered yet")
+        await wait_for_reason(cluster, follower, f"{leader.name} (", "has not answered yet")
         await leader.crash()
-        await says(cluster, follower, f"{leader.name} (", "can not be reached")
+        await wait_for_reason(cluster, follower, f"{leader.name} (", "can not be reached")
         isolate(cluster, follower)
         words = "a majority of 3 voters is needed", f"{leader.name} (", f"{other.name} ("
-        await says(cluster, follower, *words, f"{other.name}=URL")
+        await wait_for_reason(cluster, follower, *words, f"{other.name}=URL")
         cluster.network.heal()
         await leader.start()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_a_member_knows_the_versions_of_its_peers(tmp_path: Path) -> None:
         assert versions.keys() == ids
         assert len(set(versions.values())) == 1
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_member_exposes_its_statistics(tmp_path: Path) -> None:
@@ -114,7 +114,7 @@ def test_a_member_exposes_its_statistics(tmp_path: Path) -> None:
         ) == (0, 0, 0)
         assert figures.peer_counters().keys() == figures.connected_peers() == others
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_rejections_are_logged_once_per_burst_in_bounded_memory() -> None:

@@ -17,9 +17,9 @@ from tests.kit.sim_scenes import (
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
     slow_down,
 )
 from tests.replica.test_replica_databases import MAKE, rows, write
@@ -60,7 +60,7 @@ def test_other_writes_run_before_or_after_a_transaction_but_never_during_it(tmp_
             await run(transaction, "SELECT 1")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_overdue_transaction_ends_only_if_another_writer_waits(tmp_path: Path) -> None:
@@ -84,7 +84,7 @@ def test_an_overdue_transaction_ends_only_if_another_writer_waits(tmp_path: Path
         assert await rows(leader, "app") == ["waited"]
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_transactions_and_batches_alternate(tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_transactions_and_batches_alternate(tmp_path: Path) -> None:
         assert order == ["command", "a", "b"]
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_cancelling_a_transaction_as_it_gets_the_lock_releases_the_lock(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ def test_cancelling_a_transaction_as_it_gets_the_lock_releases_the_lock(tmp_path
             _, first = await begin(cluster)
         first.roll_back()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_transaction_is_lost_with_the_leadership(tmp_path: Path) -> None:
@@ -160,7 +160,7 @@ def test_a_transaction_is_lost_with_the_leadership(tmp_path: Path) -> None:
         await assert_identical(cluster)
         assert await rows(old, "app") == ["kept"]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_checkpoints_and_snapshots_do_not_wait_for_a_transaction(tmp_path: Path) -> None:
@@ -180,7 +180,7 @@ def test_checkpoints_and_snapshots_do_not_wait_for_a_transaction(tmp_path: Path)
         await write(leader, "app", "DELETE FROM t WHERE a > 1")
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_commit_does_not_wait_for_a_checkpoint(tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ def test_commit_does_not_wait_for_a_checkpoint(tmp_path: Path) -> None:
         await assert_identical(cluster)
         assert await rows(leader, "app") == ["x"]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_an_error_that_ends_a_transaction_releases_the_lock_immediately(tmp_path: Path) -> None:
@@ -213,4 +213,4 @@ def test_an_error_that_ends_a_transaction_releases_the_lock_immediately(tmp_path
         assert transaction.has_ended
         assert await write(leader, "app", "SELECT count(*) FROM t") == [(0,)]
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

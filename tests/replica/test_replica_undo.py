@@ -17,14 +17,14 @@ from dqlite_py.errors import DiskFailed, Fatal, NoSoundCopy
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
-    NothingSurvives,
+    LoseAllUnsynced,
     assert_identical,
     get,
     leader_of,
-    play,
     put_many,
+    run_scenario,
 )
-from tests.replica.test_replica_databases import made, rows, write
+from tests.replica.test_replica_databases import create_database, rows, write
 from tests.replica.test_replica_deltas import deltas_in, with_deltas
 from tests.replica.test_replica_healing import damage
 
@@ -80,7 +80,7 @@ def test_restored_pages_keep_their_checksums_after_a_second_power_cut(
         await leader.start()
         await is_whole(cluster)
 
-    play(tmp_path, scene, seed=seed, size=1, limits=PATIENT)
+    run_scenario(tmp_path, scene, seed=seed, size=1, limits=PATIENT)
 
 
 @pytest.mark.parametrize("cut", range(1, 12, 3))
@@ -115,7 +115,7 @@ def test_cancelling_while_the_base_is_written_keeps_the_next_undo_file_valid(
         await leader.start()
         await is_whole(cluster)
 
-    play(tmp_path, scene, size=1)
+    run_scenario(tmp_path, scene, size=1)
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "fdatasync"])
@@ -141,7 +141,7 @@ def test_a_disk_error_while_restoring_undo_pages_names_the_file(
         await leader.start()
         await is_whole(cluster)
 
-    play(tmp_path, scene, size=1, limits=PATIENT)
+    run_scenario(tmp_path, scene, size=1, limits=PATIENT)
 
 
 def test_a_full_disk_does_not_prevent_restoring_undo_pages(tmp_path: Path) -> None:
@@ -167,7 +167,7 @@ def test_a_full_disk_does_not_prevent_restoring_undo_pages(tmp_path: Path) -> No
         await leader.start()
         await is_whole(cluster)
 
-    play(tmp_path, scene, size=1, limits=PATIENT)
+    run_scenario(tmp_path, scene, size=1, limits=PATIENT)
 
 
 def test_a_base_renamed_by_a_killed_server_is_synced_before_the_log_is_trimmed(
@@ -189,12 +189,14 @@ def test_a_base_renamed_by_a_killed_server_is_synced_before_the_log_is_trimmed(
         await leader.start()
         await cluster.wait_for(lambda: cluster.leader, "a leader")
         await leader.replica.checkpoint()
-        leader.disk._random = NothingSurvives()
+        leader.disk._random = LoseAllUnsynced()
         await leader.crash()
         await leader.start()
         await is_whole(cluster)
 
-    play(tmp_path, scene, size=1, limits=replace(PATIENT, catch_up_entries=0, catch_up_bytes=0))
+    run_scenario(
+        tmp_path, scene, size=1, limits=replace(PATIENT, catch_up_entries=0, catch_up_bytes=0)
+    )
 
 
 @pytest.mark.parametrize("is_cured", [True, False])
@@ -202,7 +204,7 @@ def test_a_single_server_tolerates_a_damaged_page_that_its_log_overwrites(
     tmp_path: Path, is_cured: bool
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         await write(leader, "app", "INSERT INTO t VALUES(1, 'first')")
         await with_deltas(cluster)
         await leader.replica.checkpoint()
@@ -228,4 +230,4 @@ def test_a_single_server_tolerates_a_damaged_page_that_its_log_overwrites(
             assert isinstance(ended, NoSoundCopy)
             await leader.crash()
 
-    play(tmp_path, scene, size=1, limits=PATIENT)
+    run_scenario(tmp_path, scene, size=1, limits=PATIENT)

@@ -18,8 +18,8 @@ from tests.kit.sim_scenes import (
     assert_identical,
     leader_of,
     others_than,
-    play,
     put_many,
+    run_scenario,
     settle_follower,
 )
 from tests.replica import test_replica_parts as parts
@@ -48,7 +48,7 @@ def test_damage_found_while_a_snapshot_is_installed_stops_the_member(tmp_path: P
         assert isinstance(error, DamagedPage)
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_failed_sync_of_a_received_snapshot_stops_the_member(
@@ -68,14 +68,14 @@ def test_a_failed_sync_of_a_received_snapshot_stops_the_member(
         await behind.crash()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_damaged_parts_of_a_transaction_that_came_with_a_snapshot_are_refused(
     tmp_path: Path,
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
-        leader = await parts.filled(cluster)
+        leader = await parts.fill_database(cluster)
         behind, other = others_than(cluster, leader)
         await behind.crash()
         await put_many(leader, "k", 10)
@@ -95,7 +95,9 @@ def test_damaged_parts_of_a_transaction_that_came_with_a_snapshot_are_refused(
         with pytest.raises(CorruptFile, match=r"\+parts"):
             await behind.start()
 
-    play(tmp_path, scene, limits=replace(parts.LIMITS, catch_up_entries=0, catch_up_bytes=0))
+    run_scenario(
+        tmp_path, scene, limits=replace(parts.LIMITS, catch_up_entries=0, catch_up_bytes=0)
+    )
 
 
 def test_a_start_on_a_full_disk_keeps_the_checksums(tmp_path: Path) -> None:
@@ -117,4 +119,4 @@ def test_a_start_on_a_full_disk_keeps_the_checksums(tmp_path: Path) -> None:
         await cluster.wait_for(lambda: cluster.leader, "a leader")
         await put_many(leader_of(cluster), "c", 1)
 
-    play(tmp_path, scene, size=1, limits=PATIENT)
+    run_scenario(tmp_path, scene, size=1, limits=PATIENT)

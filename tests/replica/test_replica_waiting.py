@@ -10,12 +10,12 @@ from typing import Any
 from dqlite_py.errors import RequestTimeout, TooManyRequests
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, leader_of, others_than, play, put
+from tests.kit.sim_scenes import isolate, leader_of, others_than, put, run_scenario
 
 LIMITS = replace(SMALL_LIMITS, max_queue_commands=10, max_queue_bytes=4000, max_waiting_reads=10)
 
 
-async def asked(requests: list[Any]) -> list[type[Any]]:
+async def response_types(requests: list[Any]) -> list[type[Any]]:
     """Run requests concurrently, and return the type of each response or error."""
     answers = await asyncio.gather(*requests, return_exceptions=True)
     return [type(answer) for answer in answers]
@@ -32,23 +32,23 @@ async def leaderless(cluster: SimCluster) -> SimReplica:
 def test_writes_beyond_the_waiting_limit_are_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
-        became = await asked([put(member, b"k%d" % number) for number in range(25)])
+        became = await response_types([put(member, b"k%d" % number) for number in range(25)])
         assert became.count(TooManyRequests) == 15
         assert became.count(RequestTimeout) == 10
         # Requests that timed out have freed their slots.
-        assert await asked([put(member, b"k")]) == [RequestTimeout]
+        assert await response_types([put(member, b"k")]) == [RequestTimeout]
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_waiting_writes_are_also_limited_by_size(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
-        became = await asked([put(member, b"k", bytes(1500)) for _ in range(6)])
+        became = await response_types([put(member, b"k", bytes(1500)) for _ in range(6)])
         assert became.count(TooManyRequests) == 4
         assert became.count(RequestTimeout) == 2
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_linearizable_reads_beyond_the_waiting_limit_are_refused(tmp_path: Path) -> None:
@@ -59,23 +59,23 @@ def test_linearizable_reads_beyond_the_waiting_limit_are_refused(tmp_path: Path)
         local = asyncio.ensure_future(
             member.kv.range(rpc.RangeRequest(key=b"k", serializable=True))
         )
-        became = await asked(reads)
+        became = await response_types(reads)
         assert became.count(TooManyRequests) == 15
         assert became.count(RequestTimeout) == 10
         assert (await local).count == 1  # a serializable read needs no leader
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_waiting_requests_are_served_when_a_leader_returns(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
-        writing = asyncio.ensure_future(asked([put(member, b"k%d" % n) for n in range(8)]))
+        writing = asyncio.ensure_future(response_types([put(member, b"k%d" % n) for n in range(8)]))
         await asyncio.sleep(1.0)
         cluster.network.heal()
         assert await writing == [rpc.PutResponse] * 8
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)
 
 
 def test_a_call_with_a_long_timeout_waits_only_the_request_timeout_for_a_leader(
@@ -84,8 +84,10 @@ def test_a_call_with_a_long_timeout_waits_only_the_request_timeout_for_a_leader(
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
         began_s = asyncio.get_running_loop().time()
-        assert await asked([member.replica.call_leader("any", b"", 300.0)]) == [RequestTimeout]
+        assert await response_types([member.replica.call_leader("any", b"", 300.0)]) == [
+            RequestTimeout
+        ]
         waited_s = asyncio.get_running_loop().time() - began_s
         assert waited_s < 2 * LIMITS.request_timeout_s
 
-    play(tmp_path, scene, limits=LIMITS)
+    run_scenario(tmp_path, scene, limits=LIMITS)

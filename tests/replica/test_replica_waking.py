@@ -6,15 +6,15 @@ import asyncio
 from pathlib import Path
 
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import others_than, play, settle_follower, slow_down
-from tests.replica.test_replica_databases import hosted_by, made, rows, write
+from tests.kit.sim_scenes import others_than, run_scenario, settle_follower, slow_down
+from tests.replica.test_replica_databases import create_database, hosted_by, rows, write
 
 
 def test_many_readers_do_not_fill_the_writers_queue(tmp_path: Path) -> None:
     """The queue holds 10,000 jobs, and a batch that cannot be queued stops the replica."""
 
     async def scene(cluster: SimCluster) -> None:
-        leader = await made(cluster)
+        leader = await create_database(cluster)
         member = others_than(cluster, leader)[0]
         await write(leader, "app", "INSERT INTO t(b) VALUES('x')")
         await settle_follower(cluster, member)
@@ -28,4 +28,4 @@ def test_many_readers_do_not_fill_the_writers_queue(tmp_path: Path) -> None:
         undo()
         assert await asyncio.gather(*reading) == [["x"]] * len(reading)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

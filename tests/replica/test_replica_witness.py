@@ -20,18 +20,18 @@ from tests.kit.disk import SimulatedDisk
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import CLUSTER_ID, SimCluster, SimReplica
 from tests.kit.sim_scenes import get, leader_of, others_than, put, put_many, slow_down
-from tests.kit.sim_witness import SimSite, SimWitness
+from tests.kit.sim_witness import SimWitness, SimWitnessCluster
 
 
 def play_site(
     folder: Path,
-    scene: Callable[[SimSite], Awaitable[None]],
+    scene: Callable[[SimWitnessCluster], Awaitable[None]],
     *,
     seed: int = 1,
     tail: WitnessLogLimits | None = None,
 ) -> None:
     async def main() -> None:
-        site = SimSite(seed, folder, tail=tail)
+        site = SimWitnessCluster(seed, folder, tail=tail)
         await site.start()
         await site.wait_for(lambda: site.leader, "a leader")
         await scene(site)
@@ -40,19 +40,19 @@ def play_site(
     run_virtual(main)
 
 
-def both(site: SimSite) -> tuple[SimReplica, SimReplica]:
+def both(site: SimWitnessCluster) -> tuple[SimReplica, SimReplica]:
     """Return the leader and the other server."""
     leader = leader_of(site)
     return leader, others_than(site, leader)[0]
 
 
-async def lead(site: SimSite, member: SimReplica) -> None:
+async def lead(site: SimWitnessCluster, member: SimReplica) -> None:
     await site.wait_for(lambda: site.leader is member, f"{member.name} leads", limit_s=10.0)
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_writes_continue_without_either_server(tmp_path: Path, seed: int) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await put(leader, b"k", b"1")
         await other.crash()
@@ -72,7 +72,7 @@ def test_writes_continue_without_either_server(tmp_path: Path, seed: int) -> Non
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_returning_server_catches_up_from_the_witness(tmp_path: Path, seed: int) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await put(leader, b"before")
         await other.crash()
@@ -94,7 +94,7 @@ def test_a_returning_server_catches_up_from_the_witness(tmp_path: Path, seed: in
 def test_a_witness_that_trimmed_needed_entries_warns_and_waits_for_the_other_server(
     tmp_path: Path,
 ) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await put(leader, b"before")
         await site.wait_for(
@@ -130,7 +130,7 @@ def test_a_witness_that_trimmed_needed_entries_warns_and_waits_for_the_other_ser
 def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(
     tmp_path: Path,
 ) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         for _ in range(5):
             await put_many(leader, "k", 30, size_bytes=1500)
@@ -160,7 +160,7 @@ def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(
 def test_a_witness_fetches_match_indexes_when_a_server_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await put(leader, b"k")
         await asyncio.sleep(20)
@@ -178,7 +178,7 @@ def test_a_witness_fetches_match_indexes_when_a_server_returns(
 
 
 def test_the_witness_trims_entries_that_both_servers_have(tmp_path: Path) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, _ = both(site)
         for _ in range(5):
             await put_many(leader, "k", 30, size_bytes=1500)
@@ -198,7 +198,7 @@ def test_the_witness_trims_entries_that_both_servers_have(tmp_path: Path) -> Non
 def test_a_witness_that_was_down_for_long_restarts_at_the_start_of_the_leaders_log(
     tmp_path: Path,
 ) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await site.witness.crash()
         await put_many(leader, "k", 300, size_bytes=1500)
@@ -218,7 +218,7 @@ def test_a_witness_that_was_down_for_long_restarts_at_the_start_of_the_leaders_l
 
 
 def test_the_witness_trims_no_uncommitted_entries(tmp_path: Path) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await put(leader, b"k", b"1")
         site.network.cut(leader.name, site.witness.name)
@@ -238,7 +238,7 @@ def test_the_witness_trims_no_uncommitted_entries(tmp_path: Path) -> None:
 
 
 def test_leadership_is_never_transferred_to_a_witness(tmp_path: Path) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         with pytest.raises(BadLeaderTransferee):
             await leader.replica.transfer_leadership(site.witness.number)
@@ -292,7 +292,7 @@ def test_a_witness_joins_and_is_removed_like_any_member(tmp_path: Path) -> None:
 
 
 def test_the_witness_retains_entries_that_the_leaders_disk_lacks(tmp_path: Path) -> None:
-    async def scene(site: SimSite) -> None:
+    async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         slow_down(leader, "log", 60.0)
         for turn in "ab":

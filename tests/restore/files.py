@@ -192,7 +192,7 @@ def random_file(rng: random.Random, path: Path, *, rows_max: int = 40) -> bytes:
     return path.read_bytes()
 
 
-def observed(path: Path) -> dict[str, object]:
+def observable_contents(path: Path) -> dict[str, object]:
     """Return the schema, the header fields and the rowids and typed values of every table."""
     with closing(connect(path)) as connection:
         schema = connection.execute(
@@ -211,14 +211,14 @@ def observed(path: Path) -> dict[str, object]:
     return found
 
 
-def problems(path: Path) -> list[str]:
+def integrity_problems(path: Path) -> list[str]:
     """Return what the integrity check finds, with the collation and the function present."""
     with closing(connect(path)) as connection:
         rows = connection.execute("PRAGMA integrity_check").fetchall()
     return [problem for (problem,) in rows if problem != "ok"]
 
 
-def file_of(path: Path, script: str) -> bytes:
+def create_database_file(path: Path, script: str) -> bytes:
     """Write the database that a script creates to ``path`` and return its bytes."""
     with closing(connect(path)) as connection:
         connection.executescript(script)

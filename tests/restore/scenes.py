@@ -9,7 +9,7 @@ from typing import Any
 
 from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.sim_cluster import SMALL_LIMITS
-from tests.kit.sim_scenes import leader_of, play
+from tests.kit.sim_scenes import leader_of, run_scenario
 from tests.kit.sql_cluster import NAME, SqlCluster
 
 Request = pb.RestoreRequest
@@ -24,14 +24,16 @@ LIMITS = replace(
 )
 
 
-def play_restore(folder: Path, scene: Any, *, foreign_keys: bool = False, **options: Any) -> None:
+def play_restore(
+    directory: Path, scene: Any, *, foreign_keys: bool = False, **options: Any
+) -> None:
     """Run a scene on a cluster that has an empty database."""
 
     async def with_database(cluster: SqlCluster) -> None:
         await leader_of(cluster).replica.databases.create(NAME, foreign_keys=foreign_keys)
         await scene(cluster)
 
-    play(folder, with_database, kind=SqlCluster, **{"limits": LIMITS, **options})
+    run_scenario(directory, with_database, kind=SqlCluster, **{"limits": LIMITS, **options})
 
 
 def requests_for(content: bytes, **begin: Any) -> list[pb.RestoreRequest]:
@@ -62,14 +64,14 @@ async def restore(member: Any, content: bytes, **begin: Any) -> pb.RestoreRespon
     return await send(member, requests_for(content, **begin))
 
 
-async def restored(member: Any, content: bytes, **begin: Any) -> int:
+async def restore_successfully(member: Any, content: bytes, **begin: Any) -> int:
     """Restore a file that must be accepted; return the version."""
     response = await restore(member, content, **begin)
     assert not response.HasField("error"), response.error.message
     return response.version
 
 
-async def saved(member: Any, path: Path) -> Path:
+async def save_copy(member: Any, path: Path) -> Path:
     """Write the member's own copy of the database to ``path``."""
     copy = await member.sql.backup(NAME, None)
     try:

@@ -15,9 +15,15 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.copy.scrubber import find_btree_damage
 from dqlite_py.sql.restore import UPLOAD_IDLE_TIMEOUT_S
 from tests.kit.sim_scenes import isolate, leader_of, others_than
-from tests.kit.sql_cluster import NAME, Talk, answer_to, execute, query, statement
-from tests.restore.files import connect, observed, problems, random_file
-from tests.restore.scenes import play_restore, restore, restored, saved, temporary_files
+from tests.kit.sql_cluster import NAME, SimTransaction, execute, query, run_query_request, statement
+from tests.restore.files import connect, integrity_problems, observable_contents, random_file
+from tests.restore.scenes import (
+    play_restore,
+    restore,
+    restore_successfully,
+    save_copy,
+    temporary_files,
+)
 
 FAULTS = ("none", "cancel", "crash", "isolate", "transfer", "full disk", "lagging member")
 TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name"
@@ -71,10 +77,10 @@ async def assert_members_have(cluster, folder: Path, allowed: list[dict]) -> dic
         complaints = {problem for check in checks for problem in check.problems}
         assert complaints <= {"CHECK constraint failed in violating"}
     assert len(digests) == 1
-    path = await saved(leader_of(cluster), folder / "member.db")
-    found = observed(path)
+    path = await save_copy(leader_of(cluster), folder / "member.db")
+    found = observable_contents(path)
     assert found in allowed, [key for key in found if found[key] != allowed[-1].get(key)]
-    assert problems(path) == []
+    assert integrity_problems(path) == []
     tables = sorted(name for kind, name, *_ in found["schema"] if kind == "table")
     for member in cluster.members:
         assert (await query(member, TABLES))[0] == tables
@@ -94,12 +100,12 @@ def test_a_restore_under_faults_is_exact_and_atomic(seed: int, tmp_path: Path) -
     rng = random.Random(seed)
 
     async def scene(cluster) -> None:
-        before = observed(await saved(leader_of(cluster), tmp_path / "empty.db"))
+        before = observable_contents(await save_copy(leader_of(cluster), tmp_path / "empty.db"))
         for number, fault in enumerate(rng.sample(FAULTS, 4)):
             print(f"seed {seed}, restore {number}, fault: {fault}")
             source = tmp_path / f"source-{number}.db"
             content = random_file(rng, source)
-            wanted, key = observed(source), f"0:{number}"
+            wanted, key = observable_contents(source), f"0:{number}"
             member = rng.choice(cluster.members)
             attempt = asyncio.create_task(restore(member, content, idempotency_key=key))
             await inject(cluster, rng, fault, attempt)
@@ -115,12 +121,12 @@ def test_a_restore_under_faults_is_exact_and_atomic(seed: int, tmp_path: Path) -
             await asyncio.sleep(3)
             await assert_members_have(cluster, tmp_path, allowed)
 
-            await restored(rng.choice(cluster.members), content, idempotency_key=key)
+            await restore_successfully(rng.choice(cluster.members), content, idempotency_key=key)
             await assert_members_have(cluster, tmp_path, [wanted])
             written = await execute(rng.choice(cluster.members), "CREATE TABLE later AS SELECT 1")
             assert not written.HasField("error"), written.error
-            await restored(rng.choice(cluster.members), content, idempotency_key=key)
-            before = observed(await saved(leader_of(cluster), tmp_path / "later.db"))
+            await restore_successfully(rng.choice(cluster.members), content, idempotency_key=key)
+            before = observable_contents(await save_copy(leader_of(cluster), tmp_path / "later.db"))
             assert before["rows of later"] == ["(1, 1)"], "a repeated restore took effect twice"
         if temporary_files(cluster):
             await asyncio.sleep(UPLOAD_IDLE_TIMEOUT_S + 1)
@@ -156,7 +162,7 @@ async def use_everything(member) -> None:
         request = pb.QueryRequest(
             database=NAME, statement=statement(f"SELECT * FROM {table}{through}")
         )
-        await answer_to(member, request)
+        await run_query_request(member, request)
     for kind, name, _ in rows:
         if kind == "table":
             await execute(member, f"INSERT INTO {name} DEFAULT VALUES")
@@ -229,9 +235,11 @@ def test_a_damaged_virtual_table_fails_statements_but_no_member(seed: int, tmp_p
             with suppress(StatementFailed):
                 assert (await member.replica.databases.read(NAME, find_btree_damage))[0] == ""
             search = f"SELECT * FROM v WHERE {condition}"
-            await answer_to(member, pb.QueryRequest(database=NAME, statement=statement(search)))
+            await run_query_request(
+                member, pb.QueryRequest(database=NAME, statement=statement(search))
+            )
             for sql in (f"INSERT INTO v VALUES ({row})", "DELETE FROM v", "DROP TABLE v"):
-                talk = Talk(member)
+                talk = SimTransaction(member)
                 await talk.begin()
                 if (await talk.execute(sql)).open:
                     await talk.commit()

@@ -16,9 +16,9 @@ from dqlite_py.pb.auth_pb2 import Permission
 from jepsen.nodes import released
 from tests.embedded.test_embedded import node
 from tests.kit.processes import Cluster
-from tests.kit.released import TODAYS, exchange, released_server
-from tests.kit.users import UserClient, add_user, found, grant, grant_role
-from tests.restore.files import file_of
+from tests.kit.released import CURRENT_SERVER, released_server, restart_as
+from tests.kit.users import UserClient, add_user, enable_auth_with_users, grant, grant_role
+from tests.restore.files import create_database_file
 
 pytestmark = pytest.mark.process
 NUMBERS = count()
@@ -63,7 +63,9 @@ def test_a_file_left_by_a_crash_is_restored_as_sqlite_recovers_it(
 
 def test_a_file_that_ends_inside_its_last_page_is_refused(connection, tmp_path: Path) -> None:
     path = tmp_path / "file.db"
-    content = file_of(path, "CREATE TABLE t(a); INSERT INTO t VALUES (randomblob(12000))")
+    content = create_database_file(
+        path, "CREATE TABLE t(a); INSERT INTO t VALUES (randomblob(12000))"
+    )
     path.write_bytes(content[:-1000])
     with pytest.raises(dqlite_py.DatabaseError, match="truncated"):
         connection.restore(path)
@@ -81,7 +83,7 @@ def test_an_interrupted_upload_changes_nothing(connection, tmp_path: Path) -> No
         raise KeyboardInterrupt
 
     connection.executescript(SMALL)
-    file_of(tmp_path / "file.db", LARGE)
+    create_database_file(tmp_path / "file.db", LARGE)
     with pytest.raises(KeyboardInterrupt):
         connection.restore(tmp_path / "file.db", give_up)
     with pytest.raises(dqlite_py.OperationalError, match="interrupted"):
@@ -91,12 +93,14 @@ def test_an_interrupted_upload_changes_nothing(connection, tmp_path: Path) -> No
 
 
 def test_a_restore_continues_across_a_leader_change(cluster, connection, tmp_path: Path) -> None:
-    size_bytes, progress = len(file_of(tmp_path / "file.db", LARGE)), []
+    size_bytes, progress = len(create_database_file(tmp_path / "file.db", LARGE)), []
 
     def move_leader_once(done_bytes: int) -> None:
         if not progress:
             leader = cluster.wait_leader()
-            cluster.let_lead(next(member for member in cluster.members if member is not leader))
+            cluster.move_leader_to(
+                next(member for member in cluster.members if member is not leader)
+            )
         progress.append(done_bytes)
 
     connection.restore(tmp_path / "file.db", move_leader_once)
@@ -107,7 +111,7 @@ def test_a_restore_continues_across_a_leader_change(cluster, connection, tmp_pat
 
 def test_a_restore_needs_permission_to_write(tmp_path: Path) -> None:
     path = tmp_path / "file.db"
-    file_of(path, SMALL)
+    create_database_file(path, SMALL)
     with Cluster(size=1) as cluster, UserClient(cluster.start().endpoints[0]) as admin:
         connect(cluster.endpoints, "app").close()
         for name, kind in (("reader", Permission.READ), ("writer", Permission.READWRITE)):
@@ -115,7 +119,7 @@ def test_a_restore_needs_permission_to_write(tmp_path: Path) -> None:
             admin.call(rpc_pb2.AuthRoleAddRequest(name=name))
             admin.call(grant(name, b"dqlite/sql/app", kind=kind))
             admin.call(grant_role(name, name))
-        found(admin)
+        enable_auth_with_users(admin)
         url = f"dqlite://{{}}:secret@{cluster.endpoints[0]}/app"
         with closing(dqlite_py.connect(url.format("reader"))) as reader:
             with pytest.raises(dqlite_py.OperationalError, match="permission denied"):
@@ -126,7 +130,7 @@ def test_a_restore_needs_permission_to_write(tmp_path: Path) -> None:
 
 
 def test_an_embedded_node_restores_a_file(tmp_path: Path) -> None:
-    file_of(tmp_path / "file.db", LARGE)
+    create_database_file(tmp_path / "file.db", LARGE)
     with node(tmp_path) as member, closing(member.connect("app", create=True)) as connection:
         connection.restore(tmp_path / "file.db")
         assert connection.execute(LENGTH).fetchall() == [(6_000_000,)]
@@ -138,7 +142,7 @@ def test_a_member_of_an_older_release_applies_a_restore_but_cannot_lead_one(
     commit: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "file.db"
-    file_of(path, LARGE)
+    create_database_file(path, LARGE)
     with Cluster(released_server(commit)) as cluster:
         older, *upgraded = cluster.start().members
         with closing(connect(cluster.endpoints, "app")) as connection:
@@ -146,14 +150,14 @@ def test_a_member_of_an_older_release_applies_a_restore_but_cannot_lead_one(
             with pytest.raises(dqlite_py.OperationalError, match=r"server.*older release"):
                 connection.restore(path)
         for member in upgraded:
-            exchange(cluster, member, TODAYS)
+            restart_as(cluster, member, CURRENT_SERVER)
         with closing(connect(cluster.endpoints, "app")) as connection:
-            cluster.let_lead(older)
+            cluster.move_leader_to(older)
             with pytest.raises(dqlite_py.OperationalError, match=r"leader.*older release"):
                 connection.restore(path)
-            cluster.let_lead(upgraded[0])
+            cluster.move_leader_to(upgraded[0])
             connection.restore(path)
-        cluster.let_lead(older)
+        cluster.move_leader_to(older)
         with closing(connect(cluster.endpoints[:1], "app")) as connection:
             connection.execute("INSERT INTO t VALUES ('x')")
             assert connection.execute(LENGTH).fetchall() == [(6_000_000,), (1,)]

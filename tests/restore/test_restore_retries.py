@@ -10,7 +10,7 @@ import pytest
 import dqlite_py
 from dqlite_py.client.restore import MAX_ATTEMPTS
 from tests.kit.fake_sql import FakeSql
-from tests.restore.files import file_of
+from tests.restore.files import create_database_file
 
 
 @pytest.mark.parametrize("lost_responses", [MAX_ATTEMPTS - 1, MAX_ATTEMPTS])
@@ -18,7 +18,7 @@ def test_a_restore_is_repeated_and_then_reported_as_unknown(
     lost_responses: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "file.db"
-    file_of(path, "CREATE TABLE t(a); INSERT INTO t VALUES (1)")
+    create_database_file(path, "CREATE TABLE t(a); INSERT INTO t VALUES (1)")
     with FakeSql() as service, closing(dqlite_py.connect(service.url())) as connection:
         for _ in range(lost_responses):
             service.fail_next("Restore", done=True)

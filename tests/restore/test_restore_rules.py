@@ -19,16 +19,16 @@ from dqlite_py.sqlite.user.statements import StatementError
 from tests.kit.disk import SimulatedDisk
 from tests.kit.scratch import DIRECTORY, scratch_files
 from tests.kit.sim_scenes import assert_identical, leader_of, others_than
-from tests.kit.sql_cluster import NAME, Talk, execute, query
-from tests.restore.files import file_of
+from tests.kit.sql_cluster import NAME, SimTransaction, execute, query
+from tests.restore.files import create_database_file
 from tests.restore.scenes import (
     LIMITS,
     Request,
     play_restore,
     requests_for,
     restore,
-    restored,
-    saved,
+    restore_successfully,
+    save_copy,
     send,
     temporary_files,
 )
@@ -39,7 +39,9 @@ EDIT = "PRAGMA writable_schema=ON; UPDATE sqlite_master SET sql = {} WHERE name 
 
 
 def of_size(path: Path, size_bytes: int) -> bytes:
-    return file_of(path, f"CREATE TABLE t(a); INSERT INTO t VALUES (randomblob({size_bytes}))")
+    return create_database_file(
+        path, f"CREATE TABLE t(a); INSERT INTO t VALUES (randomblob({size_bytes}))"
+    )
 
 
 def prepared(content: bytes) -> apsw.Connection:
@@ -58,7 +60,9 @@ def test_cached_statements_see_a_restored_schema_with_the_same_cookie(tmp_path: 
     async def scene(cluster) -> None:
         for number, columns in enumerate(("a, b", "b, a", "a, b")):
             script = f"CREATE TABLE t({columns}); INSERT INTO t VALUES (1, 2)"
-            await restored(leader_of(cluster), file_of(tmp_path / f"{number}.db", script))
+            await restore_successfully(
+                leader_of(cluster), create_database_file(tmp_path / f"{number}.db", script)
+            )
             wanted = 2 if number == 1 else 1
             for member in cluster.members:
                 assert (await query(member, "SELECT a FROM t"))[0] == [wanted]
@@ -73,16 +77,16 @@ def test_idempotency_keys_are_those_of_the_destination(tmp_path: Path) -> None:
         leader, insert = leader_of(cluster), "INSERT INTO t VALUES ('once')"
         await execute(leader, "CREATE TABLE t(a)")
         await execute(leader, insert, idempotency_key="0:old")
-        backup = (await saved(leader, tmp_path / "backup.db")).read_bytes()
+        backup = (await save_copy(leader, tmp_path / "backup.db")).read_bytes()
         await execute(leader, insert, idempotency_key="0:new")
-        await restored(leader, backup)
+        await restore_successfully(leader, backup)
         for key in ("0:old", "0:new"):
             assert not (await execute(leader, insert, idempotency_key=key)).HasField("error")
         assert (await query(leader, ROWS))[0] == ["once"]
 
         await leader.replica.databases.drop(NAME)
         await leader.replica.databases.create(NAME)
-        await restored(leader, backup)
+        await restore_successfully(leader, backup)
         await execute(leader, insert, idempotency_key="0:old")
         assert (await query(leader, ROWS))[0] == ["once", "once"]
 
@@ -95,12 +99,12 @@ def test_a_feed_reports_reread_after_a_restore_and_continues(tmp_path: Path) -> 
         feeds = others_than(cluster, leader)[0].sql.feeds
         await execute(leader, "PRAGMA change_log=2000000")
         await execute(leader, "CREATE TABLE t(a)")
-        backup = (await saved(leader, tmp_path / "backup.db")).read_bytes()
-        for content in (backup, file_of(tmp_path / "plain.db", SMALL), backup):
+        backup = (await save_copy(leader, tmp_path / "backup.db")).read_bytes()
+        for content in (backup, create_database_file(tmp_path / "plain.db", SMALL), backup):
             await execute(leader, "INSERT INTO t VALUES (1)")
             follower = feeds.open_reader(NAME, (), "")
             (before,) = await follower.read(None)
-            await restored(leader, content)
+            await restore_successfully(leader, content)
             assert (await query(cluster.members[0], "PRAGMA change_log"))[0] == [2_000_000]
             await cluster.settle()
             (restore,) = await follower.read(None)
@@ -114,7 +118,7 @@ def test_a_feed_reports_reread_after_a_restore_and_continues(tmp_path: Path) -> 
             (event,) = await follower.read(None)
             assert [change["new"]["a"] for change in event.changes] == [2]
         await execute(leader, "PRAGMA change_log=OFF")
-        await restored(leader, backup)
+        await restore_successfully(leader, backup)
         assert (await query(leader, "PRAGMA change_log"))[0] == [0]
 
     play_restore(tmp_path, scene)
@@ -122,9 +126,9 @@ def test_a_feed_reports_reread_after_a_restore_and_continues(tmp_path: Path) -> 
 
 def test_a_write_based_on_reads_before_the_restore_is_refused(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
-        leader, content = leader_of(cluster), file_of(tmp_path / "file.db", SMALL)
+        leader, content = leader_of(cluster), create_database_file(tmp_path / "file.db", SMALL)
         version = (await execute(leader, "CREATE TABLE t(a)")).version
-        await restored(leader, content, expected_version=version)
+        await restore_successfully(leader, content, expected_version=version)
         reads = [pb.Read(version=version, tables=["t"])]
         for response in (
             await execute(leader, "DELETE FROM t", reads=reads),
@@ -140,7 +144,7 @@ def test_the_foreign_key_default_and_vacuum_outlast_a_restore(
     keys_hold: bool, tmp_path: Path
 ) -> None:
     async def scene(cluster) -> None:
-        await restored(leader_of(cluster), of_size(tmp_path / "file.db", 100_000))
+        await restore_successfully(leader_of(cluster), of_size(tmp_path / "file.db", 100_000))
         for member in cluster.members:
             await member.replica.checkpoint()
             await member.crash()
@@ -158,9 +162,11 @@ def test_concurrent_readers_see_the_old_or_the_new_database(tmp_path: Path) -> N
     async def scene(cluster) -> None:
         leader, seen = leader_of(cluster), set()
         await execute(leader, "CREATE TABLE t(a)", "INSERT INTO t VALUES (zeroblob(300000))")
-        talk = Talk(leader)  # the restore waits for this transaction
+        talk = SimTransaction(leader)  # the restore waits for this transaction
         await talk.begin()
-        restoring = asyncio.create_task(restored(leader, of_size(tmp_path / "file.db", 200_000)))
+        restoring = asyncio.create_task(
+            restore_successfully(leader, of_size(tmp_path / "file.db", 200_000))
+        )
         await asyncio.sleep(1)
         assert not (await talk.commit()).HasField("error")
         for _ in range(100):
@@ -178,7 +184,7 @@ def test_concurrent_readers_see_the_old_or_the_new_database(tmp_path: Path) -> N
 def test_a_file_may_be_larger_than_any_transaction(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         size_bytes = LIMITS.max_transaction_frames_bytes + 100_000
-        await restored(leader_of(cluster), of_size(tmp_path / "file.db", size_bytes))
+        await restore_successfully(leader_of(cluster), of_size(tmp_path / "file.db", size_bytes))
         await assert_identical(cluster)
         assert (await query(cluster.members[0], "SELECT length(a) FROM t"))[0] == [size_bytes]
 
@@ -195,7 +201,7 @@ def test_a_file_must_fit_one_entry_while_a_member_has_an_unknown_version(tmp_pat
         response = await restore(leader, of_size(tmp_path / "large.db", 1_100_000))
         assert "1.0 MiB" in response.error.message
         assert "older" in response.error.message
-        await restored(leader, of_size(tmp_path / "small.db", 900_000))
+        await restore_successfully(leader, of_size(tmp_path / "small.db", 900_000))
         await assert_identical(cluster)
 
     play_restore(tmp_path, scene)
@@ -205,7 +211,7 @@ def test_a_file_above_the_quota_is_refused(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         leader = leader_of(cluster)
         await leader.replica.databases.set_quota(NAME, 50_000)
-        await restored(leader, file_of(tmp_path / "small.db", SMALL))
+        await restore_successfully(leader, create_database_file(tmp_path / "small.db", SMALL))
         response = await restore(leader, of_size(tmp_path / "large.db", 60_000))
         assert response.error.name == "SQLITE_FULL"
         assert "may have 50000" in response.error.message
@@ -237,7 +243,7 @@ def test_a_full_disk_on_the_leader_refuses_the_restore_only(full: str, tmp_path:
 
     async def scene(cluster) -> None:
         leader = leader_of(cluster)
-        await restored(leader, file_of(tmp_path / "small.db", SMALL))
+        await restore_successfully(leader, create_database_file(tmp_path / "small.db", SMALL))
         leader.disk.fault = fail
         response = await restore(leader, of_size(tmp_path / "large.db", 100_000))
         assert "the leader's disk is full" in response.error.message
@@ -253,7 +259,7 @@ def test_abandoned_uploads_are_bounded_and_expire(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
-        begin, data, _ = requests_for(file_of(tmp_path / "file.db", SMALL))
+        begin, data, _ = requests_for(create_database_file(tmp_path / "file.db", SMALL))
         uploads = [follower.sql.restores.create_proxy() for _ in range(MAX_UPLOADS)]
         for upload in uploads:
             await upload.forward(begin, None)
@@ -274,7 +280,7 @@ def test_abandoned_uploads_are_bounded_and_expire(tmp_path: Path) -> None:
 def test_an_incomplete_or_disordered_upload_is_refused(tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         leader = leader_of(cluster)
-        begin, data, commit = requests_for(file_of(tmp_path / "file.db", SMALL))
+        begin, data, commit = requests_for(create_database_file(tmp_path / "file.db", SMALL))
         for requests, reason in (
             ([data], "must be one begin"),
             ([begin, begin], "must be one begin"),
@@ -322,16 +328,18 @@ def test_an_incomplete_or_disordered_upload_is_refused(tmp_path: Path) -> None:
 )
 def test_a_file_that_cannot_be_served_is_refused(script: str, reason: str, tmp_path: Path) -> None:
     with pytest.raises(StatementError, match=reason):
-        prepared(file_of(tmp_path / "file.db", script))
+        prepared(create_database_file(tmp_path / "file.db", script))
 
 
 def test_an_index_next_to_one_that_cannot_be_checked_is_rebuilt(tmp_path: Path) -> None:
     script = """CREATE TABLE t(a, b); CREATE INDEX unknown ON t(a COLLATE backwards);
         CREATE INDEX i ON t(a); INSERT INTO t VALUES (1, 2);"""
-    damaged = file_of(tmp_path / "file.db", script + EDIT.format("'CREATE INDEX i ON t(b)'", "i"))
+    damaged = create_database_file(
+        tmp_path / "file.db", script + EDIT.format("'CREATE INDEX i ON t(b)'", "i")
+    )
 
     async def scene(cluster) -> None:
-        await restored(leader_of(cluster), damaged)
+        await restore_successfully(leader_of(cluster), damaged)
         found, _ = await query(leader_of(cluster), "SELECT b FROM t INDEXED BY i WHERE b = 2")
         assert found == [2]
 
@@ -345,7 +353,9 @@ def test_a_truncated_file_is_refused(missing_bytes: int, tmp_path: Path) -> None
 
 
 def test_a_zeroed_record_is_refused(tmp_path: Path) -> None:
-    content = file_of(tmp_path / "file.db", "CREATE TABLE t(a); INSERT INTO t VALUES (1)")
+    content = create_database_file(
+        tmp_path / "file.db", "CREATE TABLE t(a); INSERT INTO t VALUES (1)"
+    )
     with pytest.raises(StatementError, match=r"table t .*record"):
         prepared(content[:-4] + bytes(4))
 
@@ -363,7 +373,9 @@ def test_a_temporary_file_that_the_disk_damages_is_not_replicated(tmp_path: Path
 def test_an_index_that_another_sqlite_version_filled_differently_is_rebuilt(tmp_path: Path) -> None:
     script = "CREATE TABLE t(a); INSERT INTO t VALUES (0.1 + 0.2); CREATE INDEX i ON t(a || 'x');"
     connection = prepared(
-        file_of(tmp_path / "file.db", script + EDIT.format("replace(sql, '''x', '''y')", "i"))
+        create_database_file(
+            tmp_path / "file.db", script + EDIT.format("replace(sql, '''x', '''y')", "i")
+        )
     )
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 TIMEOUT_S = 60.0
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """The status, headers and body of an HTTP response."""
 
     status: int
@@ -31,44 +31,48 @@ class Answer(NamedTuple):
     @property
     def error(self) -> str:
         """The one-line error message of a refused request."""
-        said = self.json()
-        assert list(said) == ["error"], self
-        assert "\n" not in said["error"], self
-        return str(said["error"])
+        body = self.json()
+        assert list(body) == ["error"], self
+        assert "\n" not in body["error"], self
+        return str(body["error"])
 
 
 def _headers(headers: Message) -> dict[str, str]:
     return {name.lower(): value for name, value in headers.items()}
 
 
-class _Stays(urllib.request.HTTPRedirectHandler):
+class _NoRedirects(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, *_: Any) -> None:
         """Do not follow redirects, so that the test can inspect them."""
 
 
-OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}), _Stays)
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}), _NoRedirects)
 
 
-def ask(endpoint: str, path: str, said: Any = None, **headers: str) -> Answer:
+def send_request(endpoint: str, path: str, payload: Any = None, **headers: str) -> HttpResponse:
     """Send a GET, or a POST if there is a body. Bytes are sent unchanged, anything else as JSON."""
-    body = said if said is None or isinstance(said, bytes) else json.dumps(said).encode()
+    body = (
+        payload if payload is None or isinstance(payload, bytes) else json.dumps(payload).encode()
+    )
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     request = urllib.request.Request(f"http://{endpoint}{path}", body, named)
     try:
-        with OPENER.open(request, timeout=TIMEOUT_S) as answer:
-            return Answer(answer.status, _headers(answer.headers), answer.read().decode())
+        with OPENER.open(request, timeout=TIMEOUT_S) as response:
+            return HttpResponse(
+                response.status, _headers(response.headers), response.read().decode()
+            )
     except urllib.error.HTTPError as refused:
-        return Answer(refused.code, _headers(refused.headers), refused.read().decode())
+        return HttpResponse(refused.code, _headers(refused.headers), refused.read().decode())
 
 
 def download(endpoint: str, path: str) -> bytes:
     """Send a GET and return the binary body."""
-    with OPENER.open(f"http://{endpoint}{path}", timeout=TIMEOUT_S) as answer:
-        return bytes(answer.read())
+    with OPENER.open(f"http://{endpoint}{path}", timeout=TIMEOUT_S) as response:
+        return bytes(response.read())
 
 
-def rows(endpoint: str, database: str, sql: str) -> list[list[Any]]:
+def query_rows(endpoint: str, database: str, sql: str) -> list[list[Any]]:
     """Return the rows of a query that must succeed."""
-    (result,) = ask(endpoint, f"/db/query?database={database}", [sql]).results
+    (result,) = send_request(endpoint, f"/db/query?database={database}", [sql]).results
     assert "error" not in result, result
     return list(result.get("values", []))

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from tests.kit.processes import Cluster
-from tests.rqlite.asking import ask
+from tests.rqlite.asking import send_request
 
 _numbers = count()
 
@@ -32,5 +32,5 @@ def follower(cluster: Cluster) -> str:
 def database(follower: str) -> str:
     """The name of a new, empty database."""
     name = f"test{next(_numbers)}"
-    assert "error" not in ask(follower, f"/db/execute?database={name}&create", [""]).text
+    assert "error" not in send_request(follower, f"/db/execute?database={name}&create", [""]).text
     return name

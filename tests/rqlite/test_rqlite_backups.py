@@ -16,11 +16,11 @@ from typing import Any, Final
 
 import pytest
 
-from tests.kit.memory import forget_peak, peak_bytes
+from tests.kit.memory import peak_bytes, reset_peak
 from tests.kit.processes import Cluster, eventually, run
 from tests.kit.requirements import MOUNTS, requires
 from tests.programs.contents import assert_same, contents
-from tests.rqlite.asking import Answer, ask, download, rows
+from tests.rqlite.asking import HttpResponse, download, query_rows, send_request
 from tests.rqlite.test_rqlite_model import changing_leaders
 
 pytestmark = pytest.mark.process
@@ -62,15 +62,15 @@ def contents_of(backup: bytes, tmp_path: Path) -> Any:
         return contents(connection, WORDS)
 
 
-def loaded(response: Answer) -> bool:
+def loaded(response: HttpResponse) -> bool:
     return not any("error" in one for one in response.results)
 
 
-def post_chunked(endpoint: str, path: str, chunks: Iterable[bytes]) -> Answer:
+def post_chunked(endpoint: str, path: str, chunks: Iterable[bytes]) -> HttpResponse:
     with closing(http.client.HTTPConnection(endpoint, timeout=600)) as connection:
         connection.request("POST", path, iter(chunks), {"Content-Type": "text/plain"})
         response = connection.getresponse()
-        return Answer(response.status, {}, response.read().decode())
+        return HttpResponse(response.status, {}, response.read().decode())
 
 
 def leftovers(cluster: Cluster) -> list[Path]:
@@ -91,7 +91,7 @@ def test_every_backup_can_be_loaded(
 ) -> None:
     original = file_of(script, tmp_path / "original.db")
     expected = contents_of(original, tmp_path)
-    assert ask(follower, f"/boot?database={database}", original).results == []
+    assert send_request(follower, f"/boot?database={database}", original).results == []
     backup = download(follower, f"/db/backup?database={database}&{options}")
     assert backup.startswith(b"\x1f\x8b") == ("compress" in options)
     assert_same(contents_of(backup, tmp_path), expected)
@@ -106,7 +106,9 @@ def test_every_backup_can_be_loaded(
 
 def test_vacuum_leaves_out_free_pages(follower: str, database: str) -> None:
     script = "CREATE TABLE t(a ); CREATE TABLE big AS SELECT zeroblob(500000)"
-    assert loaded(ask(follower, f"/db/execute?database={database}", [script, "DROP TABLE big"]))
+    assert loaded(
+        send_request(follower, f"/db/execute?database={database}", [script, "DROP TABLE big"])
+    )
     whole, small = (
         download(follower, f"/db/backup?database={database}{x}") for x in ("", "&vacuum")
     )
@@ -114,24 +116,26 @@ def test_vacuum_leaves_out_free_pages(follower: str, database: str) -> None:
 
 
 def test_a_dump_may_have_only_some_tables(follower: str, database: str, tmp_path: Path) -> None:
-    assert loaded(ask(follower, f"/db/load?database={database}", SOURCE.encode()))
+    assert loaded(send_request(follower, f"/db/load?database={database}", SOURCE.encode()))
     url = f"/db/backup?database={database}&fmt=sql&tables="
     schema = contents_of(download(follower, f"{url}sale,+FRUIT"), tmp_path)["schema"]
     assert [row[1] for row in schema] == ["by_note", "fruit", "sale", "sold"]
-    assert ask(follower, f"{url}sale,nothing").status == 404
+    assert send_request(follower, f"{url}sale,nothing").status == 404
 
 
 def test_a_dump_of_sqlite3_with_a_full_text_index_is_added(follower: str, database: str) -> None:
     url = f"/db/load?database={database}"
-    assert loaded(ask(follower, url, f"{CONTENTLESS} CREATE TABLE t(a)".encode()))
+    assert loaded(send_request(follower, url, f"{CONTENTLESS} CREATE TABLE t(a)".encode()))
     dump = download(follower, f"/db/backup?database={database}&fmt=sql&tables=words")
     assert b"writable_schema" in dump
-    assert loaded(ask(follower, url, b"DROP TABLE words; INSERT INTO t VALUES (1)"))
+    assert loaded(send_request(follower, url, b"DROP TABLE words; INSERT INTO t VALUES (1)"))
     for broken in (dump.removesuffix(b"COMMIT;\n"), dump + b"ATTACH ':memory:' AS other;"):
-        assert not loaded(ask(follower, url, broken))
-    assert rows(follower, database, "SELECT name FROM sqlite_schema") == [["t"]]
-    assert loaded(ask(follower, url, dump))
-    assert rows(follower, database, "SELECT words.rowid, a FROM words('banana'), t") == [[5, 1]]
+        assert not loaded(send_request(follower, url, broken))
+    assert query_rows(follower, database, "SELECT name FROM sqlite_schema") == [["t"]]
+    assert loaded(send_request(follower, url, dump))
+    assert query_rows(follower, database, "SELECT words.rowid, a FROM words('banana'), t") == [
+        [5, 1]
+    ]
 
 
 def test_a_dump_may_exceed_the_limits_of_requests_and_statements(
@@ -139,33 +143,35 @@ def test_a_dump_may_exceed_the_limits_of_requests_and_statements(
 ) -> None:
     url = f"/db/load?database={database}"
     inserts = f"INSERT INTO t VALUES ('{'é;' * 400}');\n" * 2500
-    (result,) = ask(follower, url, f"CREATE TABLE t(a); {inserts}".encode()).results
+    (result,) = send_request(follower, url, f"CREATE TABLE t(a); {inserts}".encode()).results
     assert result == {"last_insert_id": 2500}
-    assert loaded(ask(follower, url, f"INSERT INTO t VALUES (x'{'ab' * 2_200_000}')".encode()))
-    sizes = rows(follower, database, "SELECT length(a), count(*) FROM t GROUP BY 1")
+    assert loaded(
+        send_request(follower, url, f"INSERT INTO t VALUES (x'{'ab' * 2_200_000}')".encode())
+    )
+    sizes = query_rows(follower, database, "SELECT length(a), count(*) FROM t GROUP BY 1")
     assert sizes == [[800, 2500], [2_200_000, 1]]
 
 
 def test_a_load_that_fails_changes_nothing(follower: str, database: str, tmp_path: Path) -> None:
     url = f"/db/load?database={database}"
-    assert loaded(ask(follower, url, b"CREATE TABLE t(a); INSERT INTO t VALUES (1)"))
+    assert loaded(send_request(follower, url, b"CREATE TABLE t(a); INSERT INTO t VALUES (1)"))
     for dump, message in (
         (b"BEGIN; DELETE FROM t; COMMIT; nonsense", "syntax error"),
         (b"BEGIN TRANSACTION; DELETE FROM t;", "no COMMIT"),
         (b"DELETE FROM t; COMMIT", "no transaction is active"),
         (b"DELETE FROM t;" + b"SELECT 1;" * 1500 + b"INSERT INTO t VALUES ('", "unrecognized"),
     ):
-        (result,) = ask(follower, url, dump).results
+        (result,) = send_request(follower, url, dump).results
         assert message in result["error"]
-    assert loaded(ask(follower, url, b"BEGIN; DELETE FROM t; ROLLBACK; -- due to errors"))
-    assert loaded(ask(follower, url, b"SAVEPOINT a; DELETE FROM t; ROLLBACK TO a; COMMIT"))
+    assert loaded(send_request(follower, url, b"BEGIN; DELETE FROM t; ROLLBACK; -- due to errors"))
+    assert loaded(send_request(follower, url, b"SAVEPOINT a; DELETE FROM t; ROLLBACK TO a; COMMIT"))
     file = file_of(SOURCE, tmp_path / "file.db")
     cut = gzip.compress(b"DELETE FROM t;" + b" " * (3 << 20))[:-4]
     for body in (b"", b"DELETE FROM t; '\xff'", cut, file[:5000], gzip.compress(file)[:-4]):
-        assert ask(follower, url, body).status == 400, body[:30]
-    assert ask(follower, f"/boot?database={database}", b"DELETE FROM t").status == 400
-    assert ask(follower, "/db/load?database=missing", file).status == 404
-    assert rows(follower, database, "SELECT a FROM t") == [[1]]
+        assert send_request(follower, url, body).status == 400, body[:30]
+    assert send_request(follower, f"/boot?database={database}", b"DELETE FROM t").status == 400
+    assert send_request(follower, "/db/load?database=missing", file).status == 404
+    assert query_rows(follower, database, "SELECT a FROM t") == [[1]]
 
 
 def test_an_interrupted_upload_changes_nothing(follower: str, database: str) -> None:
@@ -173,9 +179,13 @@ def test_an_interrupted_upload_changes_nothing(follower: str, database: str) -> 
     with socket.create_connection((host, int(port))) as upload:
         head = f"POST /db/load?database={database} HTTP/1.1\r\nHost: x\r\nContent-Length: 900000"
         upload.sendall(f"{head}\r\n\r\nCREATE TABLE cut(a);{' ' * 600_000}".encode())
-        assert loaded(ask(follower, f"/db/execute?database={database}", ["CREATE TABLE t(a)"]))
-    assert loaded(ask(follower, f"/db/load?database={database}", b"INSERT INTO t VALUES (1)"))
-    assert rows(follower, database, "SELECT name FROM sqlite_schema") == [["t"]]
+        assert loaded(
+            send_request(follower, f"/db/execute?database={database}", ["CREATE TABLE t(a)"])
+        )
+    assert loaded(
+        send_request(follower, f"/db/load?database={database}", b"INSERT INTO t VALUES (1)")
+    )
+    assert query_rows(follower, database, "SELECT name FROM sqlite_schema") == [["t"]]
 
 
 @pytest.fixture
@@ -193,16 +203,20 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def test_temporary_files_leave_the_last_free_space_to_the_log(small_disk: Path) -> None:
     with Cluster(size=1, directory=small_disk) as cluster:
         endpoint = cluster.start().endpoints[0]
-        assert loaded(ask(endpoint, "/db/load", b"CREATE TABLE t(a); INSERT INTO t VALUES (1)"))
-        response = ask(endpoint, "/db/load", b"DELETE FROM t;" + b" " * (60 << 20))
+        assert loaded(
+            send_request(endpoint, "/db/load", b"CREATE TABLE t(a); INSERT INTO t VALUES (1)")
+        )
+        response = send_request(endpoint, "/db/load", b"DELETE FROM t;" + b" " * (60 << 20))
         assert response.status == 429, response
         eventually(lambda: not leftovers(cluster), "the temporary files are removed")
         insert = ["INSERT INTO t VALUES (2)"]
-        eventually(lambda: "error" not in ask(endpoint, "/db/execute", insert).text, "a write")
+        eventually(
+            lambda: "error" not in send_request(endpoint, "/db/execute", insert).text, "a write"
+        )
         (small_disk / "filler").write_bytes(bytes(shutil.disk_usage(small_disk).free - (1 << 20)))
-        response = ask(endpoint, "/db/backup?fmt=sql")
+        response = send_request(endpoint, "/db/backup?fmt=sql")
         assert response.status == 429, response
-        assert rows(endpoint, "main", "SELECT a FROM t") == [[1], [2]]
+        assert query_rows(endpoint, "main", "SELECT a FROM t") == [[1], [2]]
         eventually(lambda: not leftovers(cluster), "the temporary files are removed")
 
 
@@ -213,7 +227,9 @@ def test_loads_are_atomic_while_the_leader_changes(
 ) -> None:
     chance, url = random.Random(seed), f"/db/load?database={database}"
     query = "SELECT count(*), min(a), max(a) FROM t"
-    assert loaded(ask(cluster.endpoints[0], url, b"CREATE TABLE t(a); INSERT INTO t VALUES (0)"))
+    assert loaded(
+        send_request(cluster.endpoints[0], url, b"CREATE TABLE t(a); INSERT INTO t VALUES (0)")
+    )
     state = [[1, 0, 0]]
     for number in range(1, 40):
         count = chance.choice((10, 2500))
@@ -223,9 +239,9 @@ def test_loads_are_atomic_while_the_leader_changes(
         )
         bodies = dump.encode(), file_of(f"BEGIN; {dump} COMMIT", tmp_path / f"{number}.db")
         with changing_leaders(cluster, chance.randrange(1 << 30)):
-            response = ask(chance.choice(cluster.endpoints), url, chance.choice(bodies))
+            response = send_request(chance.choice(cluster.endpoints), url, chance.choice(bodies))
         before, after = state, [[count, number, number]]
-        state = rows(cluster.wait_leader().address.client, database, query)
+        state = query_rows(cluster.wait_leader().address.client, database, query)
         if "nobody knows" in response.text:
             assert state in (before, after)
         else:
@@ -243,13 +259,13 @@ def test_memory_does_not_grow_with_the_database() -> None:
         server = cluster.start().members[0]
         endpoint, peaks_bytes = server.address.client, []
         for name, count in (("small", 1500), ("large", 6500)):  # 30 MB and 130 MB
-            forget_peak(server.pid)
+            reset_peak(server.pid)
             chunks = chain([b"CREATE TABLE t(a);"], dump(count))
             assert loaded(post_chunked(endpoint, f"/db/load?database={name}&create", chunks))
             assert len(download(endpoint, f"/db/backup?database={name}&fmt=sql")) > 40_000 * count
             file = download(endpoint, f"/db/backup?database={name}&vacuum&compress")
             assert loaded(post_chunked(endpoint, f"/boot?database={name}b&create", [file]))
-            assert rows(endpoint, f"{name}b", "SELECT count(*) FROM t") == [[count]]
+            assert query_rows(endpoint, f"{name}b", "SELECT count(*) FROM t") == [[count]]
             peaks_bytes.append(peak_bytes(server.pid))
         print(peaks_bytes)
         assert peaks_bytes[1] < peaks_bytes[0] + (60 << 20)

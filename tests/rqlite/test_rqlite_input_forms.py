@@ -11,7 +11,7 @@ from dqlite_py.api.sql_http.json_codec import parse_statements
 from dqlite_py.api.sql_http.script_parser import TransactionNesting
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.transaction_control import TransactionControl
-from tests.rqlite.asking import ask
+from tests.rqlite.asking import send_request
 
 
 def test_high_parameter_numbers_take_no_memory() -> None:
@@ -57,10 +57,12 @@ def test_a_large_dump_with_one_insert_per_row_loads_completely_or_not_at_all(
     path = f"/db/load?database={database}"
     rows = "".join(f"insert into `t` values ({n}, '{';' * 200}');\n" for n in range(10_000))
     dump = f"CREATE TABLE t (a UNIQUE, b);\n{rows}"
-    (failure,) = ask(follower, path, f"{dump}insert into `t` values (7, 7);".encode()).results
+    (failure,) = send_request(
+        follower, path, f"{dump}insert into `t` values (7, 7);".encode()
+    ).results
     assert failure["error"] == "UNIQUE constraint failed: t.a"
-    (loaded,) = ask(follower, path, dump.encode()).results
+    (loaded,) = send_request(follower, path, dump.encode()).results
     assert "error" not in loaded
     query = ["SELECT count(*), sum(a), sum(rowid = a + 1) FROM t"]
-    (found,) = ask(follower, f"/db/query?database={database}", query).results
+    (found,) = send_request(follower, f"/db/query?database={database}", query).results
     assert found["values"] == [[10_000, sum(range(10_000)), 10_000]]

@@ -33,20 +33,20 @@ def written(
     return json.loads(text), text.decode()
 
 
-def values(*said: Any) -> list[Any]:
-    (statement,) = parse_statements(json.dumps([["SELECT 1", *said]]).encode())
+def values(*given: Any) -> list[Any]:
+    (statement,) = parse_statements(json.dumps([["SELECT 1", *given]]).encode())
     (run,) = statement.parameters
     kinds = [(one, one.WhichOneof("kind")) for one in run.positional]
     return [None if kind is None else getattr(one, kind) for one, kind in kinds]
 
 
 def test_parameter_values_keep_their_types() -> None:
-    least, most = -(1 << 63), (1 << 63) - 1
-    said = [None, 1, least, most, 1.0, "é", [0, 255]]
-    assert values(*said) == [None, 1, least, most, 1.0, "é", b"\0\xff"]
-    assert values(True, most + 1) == [1, float(most + 1)]
+    smallest, largest = -(1 << 63), (1 << 63) - 1
+    given = [None, 1, smallest, largest, 1.0, "é", [0, 255]]
+    assert values(*given) == [None, 1, smallest, largest, 1.0, "é", b"\0\xff"]
+    assert values(True, largest + 1) == [1, float(largest + 1)]
     (statement,) = parse_statements(b' [["SELECT ?, ?", 1e999, -9223372036854775809]]\n')
-    assert [one.real for one in statement.parameters[0].positional] == [1e999, float(least)]
+    assert [one.real for one in statement.parameters[0].positional] == [1e999, float(smallest)]
     assert isinstance(values(1.0)[0], float)
 
 
@@ -137,31 +137,31 @@ def test_long_byte_arrays_are_written_in_chunks(pretty: bool) -> None:
     blobs = [bytes(range(256)) * times for times in (1, 64, 65, 500)]
     result = RowsWriter(JsonWriter(pretty=pretty, blob_array=True), COLUMNS, associative=False)
     text = result.encode_rows([[1, blob] for blob in blobs]) + result.encode_end({})
-    pieces = list(expand_blob_arrays(text))
-    assert max(map(len, pieces[1:])) <= 4 * BLOB_ARRAY_CHUNK_BYTES
-    found = json.loads(b"".join(pieces))["values"]
+    chunks = list(expand_blob_arrays(text))
+    assert max(map(len, chunks[1:])) <= 4 * BLOB_ARRAY_CHUNK_BYTES
+    found = json.loads(b"".join(chunks))["values"]
     assert [bytes(numbers) for _, numbers in found] == blobs
     assert text.count(b"\n") < 100  # a line per byte would block the event loop
 
 
 def test_no_number_is_lost() -> None:
-    most = (1 << 63) - 1
-    _, text = written([[most, 1e999], [-most, "Infinity"], [0, -1e999]], COLUMNS)
-    assert text.count(str(most)) == 2
+    largest = (1 << 63) - 1
+    _, text = written([[largest, 1e999], [-largest, "Infinity"], [0, -1e999]], COLUMNS)
+    assert text.count(str(largest)) == 2
     assert '9e999],[-9223372036854775807,"Infinity"],[0,-9e999]' in text
 
 
 def test_values_are_the_same_in_every_output_format() -> None:
-    said = [
+    given = [
         *(None, (1 << 53) + 1, -(1 << 63), 0.1, -0.0, 5e-324, 1e16, 1e300, 1 / 3, 1e999, -1e999),
         *("", "\0\x01\x7f\x80\u2028\U0001f600", '"\\/\n', "null", "9e999", b"", b"\0\xff"),
     ]
-    columns = [pb.Column(name=f"c{number}") for number in range(len(said))]
-    shown = [*said[:-2], "", "AP8="]
+    columns = [pb.Column(name=f"c{number}") for number in range(len(given))]
+    shown = [*given[:-2], "", "AP8="]
     for pretty in (False, True):
-        found, _ = written([said], columns, pretty=pretty)
+        found, _ = written([given], columns, pretty=pretty)
         assert list(map(repr, found["values"][0])) == list(map(repr, shown))
-        found, _ = written([said], columns, pretty=pretty, associative=True)
+        found, _ = written([given], columns, pretty=pretty, associative=True)
         assert list(map(repr, found["rows"][0].values())) == list(map(repr, shown))
 
 

@@ -15,7 +15,7 @@ import pytest
 from dqlite_py.api.sql_http.response import OUTCOME_UNKNOWN_MESSAGE
 from dqlite_py.api.sql_http.scripts import LEFT_OPEN_MESSAGE
 from tests.kit.processes import Cluster, eventually
-from tests.rqlite.asking import Answer, ask
+from tests.rqlite.asking import HttpResponse, send_request
 
 pytestmark = pytest.mark.process
 
@@ -171,7 +171,7 @@ def state_of(image: bytes) -> list[Any]:
 
 def server_state(endpoint: str, database: str) -> list[Any]:
     def read() -> list[Any] | None:
-        response = ask(endpoint, f"/db/query?database={database}&transaction", STATE)
+        response = send_request(endpoint, f"/db/query?database={database}&transaction", STATE)
         return (
             [one.get("values", []) for one in response.results] if response.status == 200 else None
         )
@@ -181,7 +181,7 @@ def server_state(endpoint: str, database: str) -> list[Any]:
     return state
 
 
-def allowed_images(model: Model, response: Answer) -> list[bytes]:
+def allowed_images(model: Model, response: HttpResponse) -> list[bytes]:
     """Check the results, and return the states in which the database may be afterwards."""
     if response.status != 200:
         assert response.status in {503, 504}, response
@@ -207,7 +207,8 @@ def compare(cluster: Cluster, database: str, seed: int, requests: int) -> None:
         empty.executescript(SCHEMA)
         image = empty.serialize()
     assert (
-        "error" not in ask(cluster.endpoints[0], f"/db/execute?database={database}", [SCHEMA]).text
+        "error"
+        not in send_request(cluster.endpoints[0], f"/db/execute?database={database}", [SCHEMA]).text
     )
     for _ in range(requests):
         strings, endpoint = random_request(chance), chance.choice(cluster.endpoints)
@@ -218,7 +219,7 @@ def compare(cluster: Cluster, database: str, seed: int, requests: int) -> None:
         model = Model(image)
         with closing(model.connection):
             model.run(strings, atomic=atomic)
-        allowed = allowed_images(model, ask(endpoint, url, body))
+        allowed = allowed_images(model, send_request(endpoint, url, body))
         state = server_state(endpoint, database)
         matching = [one for one in allowed if state_of(one) == state]
         assert matching, (state, [state_of(one) for one in allowed])
@@ -231,7 +232,7 @@ def changing_leaders(cluster: Cluster, seed: int) -> Iterator[None]:
 
     def move() -> None:
         while not stop.wait(chance.uniform(0.05, 0.3)):
-            cluster.let_lead(chance.choice(cluster.members))
+            cluster.move_leader_to(chance.choice(cluster.members))
 
     with ThreadPoolExecutor(1) as pool:
         moving = pool.submit(move)

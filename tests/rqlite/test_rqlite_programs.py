@@ -17,7 +17,7 @@ import pytest
 from tests.kit.ports import free_ports
 from tests.kit.processes import eventually, run, spawn
 from tests.kit.toolchains import conda_programs, go_program
-from tests.rqlite.asking import OPENER, rows
+from tests.rqlite.asking import OPENER, query_rows
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -57,14 +57,18 @@ def test_golang_migrate_goes_up_and_down(follower: str, tmp_path: Path) -> None:
         return done.stderr
 
     migrate("up", "2")
-    assert rows(follower, "main", "SELECT * FROM lamp, lamp_history") == [[1, "a;b", 3, "a;b"]]
+    assert query_rows(follower, "main", "SELECT * FROM lamp, lamp_history") == [
+        [1, "a;b", 3, "a;b"]
+    ]
     migrate("up", exit_code=1)
     assert migrate("version").strip() == "3 (dirty)"
     migrate("force", "2")
     migrate("down", "1")
-    assert rows(follower, "main", "SELECT * FROM lamp") == [[1, "a;b"]]
+    assert query_rows(follower, "main", "SELECT * FROM lamp") == [[1, "a;b"]]
     migrate("down", "-all")
-    assert rows(follower, "main", "SELECT name FROM sqlite_schema WHERE name LIKE 'lamp%'") == []
+    assert (
+        query_rows(follower, "main", "SELECT name FROM sqlite_schema WHERE name LIKE 'lamp%'") == []
+    )
 
 
 class Mailpit:
@@ -141,4 +145,4 @@ def test_mailpit_stores_lists_searches_and_deletes_mail(follower: str, tmp_path:
         assert client.messages().keys() == {"cherries"}
         client.call("/api/v1/messages", "DELETE", {})
         assert client.messages() == {}
-    assert rows(follower, "main", "SELECT count(*) FROM mailbox_data") == [[0]]
+    assert query_rows(follower, "main", "SELECT count(*) FROM mailbox_data") == [[0]]

@@ -16,11 +16,11 @@ from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE
 from jepsen.nodes import released
 from tests.kit.processes import Cluster
 from tests.kit.released import released_server, runs_as
-from tests.rqlite.asking import Answer, ask, rows
+from tests.rqlite.asking import HttpResponse, query_rows, send_request
 
 pytestmark = pytest.mark.process
 
-Send = Callable[..., Answer]
+Send = Callable[..., HttpResponse]
 COUNTS = "WITH c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c) SELECT max(n) FROM c"
 
 
@@ -28,8 +28,8 @@ COUNTS = "WITH c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c) SELECT max(n) 
 def send(follower: str, database: str) -> Send:
     """Posts to a database whose table t has the rows 1, 2 and 3."""
 
-    def post(path: str, body: Any, options: str = "") -> Answer:
-        return ask(follower, f"/db/{path}?database={database}&{options}", body)
+    def post(path: str, body: Any, options: str = "") -> HttpResponse:
+        return send_request(follower, f"/db/{path}?database={database}&{options}", body)
 
     post("execute", ["CREATE TABLE t(a UNIQUE); INSERT INTO t VALUES (1), (2), (3)"])
     return post
@@ -39,7 +39,7 @@ def column(send: Send, sql: str = "SELECT a FROM t ORDER BY rowid") -> list[Any]
     return [row[0] for row in send("query", [sql]).results[0].get("values", [])]
 
 
-def failed(response: Answer) -> list[bool]:
+def failed(response: HttpResponse) -> list[bool]:
     return ["error" in one for one in response.results]
 
 
@@ -165,9 +165,13 @@ def test_raft_index_is_the_entry_of_the_write(send: Send, follower: str) -> None
     bodies = ["INSERT INTO t VALUES (4)"], ["BEGIN", "DELETE FROM t", "COMMIT"]
     indexes = []
     for body in bodies:
-        before = ask(follower, "/status?key=store.raft.applied_index").json()
+        before = send_request(follower, "/status?key=store.raft.applied_index").json()
         indexes.append(send("execute", body, "raft_index").json()["raft_index"])
-        assert before < indexes[-1] <= ask(follower, "/status?key=store.raft.applied_index").json()
+        assert (
+            before
+            < indexes[-1]
+            <= send_request(follower, "/status?key=store.raft.applied_index").json()
+        )
     assert send("query", ["SELECT 1"], "raft_index&level=strong").json()["raft_index"] == indexes[1]
     assert "raft_index" not in send("execute", ["DELETE FROM t"]).json()
 
@@ -202,7 +206,7 @@ def test_options_of_rqlites_clients_are_accepted(send: Send) -> None:
     ],
 )
 def test_what_is_not_implemented_is_refused(follower: str, url: str, status: int) -> None:
-    response = ask(follower, url)
+    response = send_request(follower, url)
     assert (response.status, bool(response.error)) == (status, True)
 
 
@@ -211,14 +215,14 @@ def test_a_server_without_quorum_serves_only_what_needs_no_leader() -> None:
     with Cluster(size=2) as cluster:
         cluster.start().wait_voters()
         endpoint = cluster.endpoints[0]
-        assert failed(ask(endpoint, "/db/execute", ["CREATE TABLE t(a)"])) == [False]
-        assert rows(endpoint, "main", "SELECT * FROM t") == []
+        assert failed(send_request(endpoint, "/db/execute", ["CREATE TABLE t(a)"])) == [False]
+        assert query_rows(endpoint, "main", "SELECT * FROM t") == []
         cluster.members[1].kill()
-        late = ask(endpoint, "/db/query?q=SELECT+1&linearizable_timeout=100ms")
+        late = send_request(endpoint, "/db/query?q=SELECT+1&linearizable_timeout=100ms")
         assert (late.status, "linearizable_timeout" in late.error) == (504, True)
-        assert "within the timeout" in ask(endpoint, "/readyz?sync&timeout=100ms").text
-        assert ask(endpoint, "/db/backup?fmt=sql&timeout=500ms").status == 504
-        assert "CREATE TABLE t" in ask(endpoint, "/db/backup?fmt=sql&noleader").text
+        assert "within the timeout" in send_request(endpoint, "/readyz?sync&timeout=100ms").text
+        assert send_request(endpoint, "/db/backup?fmt=sql&timeout=500ms").status == 504
+        assert "CREATE TABLE t" in send_request(endpoint, "/db/backup?fmt=sql&noleader").text
 
 
 @pytest.mark.long
@@ -228,17 +232,17 @@ def test_transactions_work_under_a_released_leader(commit: str) -> None:
         older, newer = cluster.members
         runs_as(cluster, older, released_server(commit))
         cluster.start().wait_voters()
-        cluster.let_lead(older)
+        cluster.move_leader_to(older)
         endpoint = newer.address.client
         dump = b"BEGIN; CREATE TABLE t(a); INSERT INTO t VALUES (1); COMMIT"
-        assert not any(failed(ask(endpoint, "/db/load", dump)))
+        assert not any(failed(send_request(endpoint, "/db/load", dump)))
         body = ["BEGIN; INSERT INTO t VALUES (2); SAVEPOINT s", "DELETE FROM t", "nonsense"]
         body += ["ROLLBACK TO s", "SELECT a FROM t", "COMMIT"]
-        response = ask(endpoint, "/db/request", body)
+        response = send_request(endpoint, "/db/request", body)
         assert failed(response) == [False, False, True, False, False, False]
         assert response.results[4]["values"] == [[1], [2]]
-        assert "older version" in ask(endpoint, "/db/request?qualify_columns", body).text
-        assert rows(endpoint, "main", "SELECT a FROM t") == [[1], [2]]
+        assert "older version" in send_request(endpoint, "/db/request?qualify_columns", body).text
+        assert query_rows(endpoint, "main", "SELECT a FROM t") == [[1], [2]]
 
 
 @pytest.mark.parametrize("seed", range(3))

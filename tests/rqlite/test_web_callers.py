@@ -17,12 +17,12 @@ from tests.kit.web_client import request
 
 
 def basic(credentials: str) -> WebRequest:
-    said = base64.b64encode(credentials.encode()).decode()
-    return request("/db/query", headers={"authorization": f"Basic {said}"})
+    header_value = base64.b64encode(credentials.encode()).decode()
+    return request("/db/query", headers={"authorization": f"Basic {header_value}"})
 
 
-def token(site: SingleAuth, callers: HttpAuthenticator, asked: WebRequest) -> str:
-    return str(site.run(callers.make_call(asked)).metadata.get("authorization", ""))
+def token(site: SingleAuth, callers: HttpAuthenticator, web_request: WebRequest) -> str:
+    return str(site.run(callers.make_call(web_request)).metadata.get("authorization", ""))
 
 
 @pytest.fixture
@@ -65,13 +65,13 @@ def test_a_password_is_ignored_while_authentication_is_off(site: SingleAuth) -> 
 
 
 @pytest.mark.parametrize("said", ["Basic", "Basic !", "Basic YWxpY2U=", "basic /w=="])
-def test_malformed_credentials_are_refused(site: SingleAuth, said: str) -> None:
-    asked = request("/db/query", headers={"authorization": said})
-    if said == "Basic":  # treated as a token, which is invalid
-        assert token(site, HttpAuthenticator(site.auth, ()), asked) == said
+def test_malformed_credentials_are_refused(site: SingleAuth, header_value: str) -> None:
+    web_request = request("/db/query", headers={"authorization": header_value})
+    if header_value == "Basic":  # treated as a token, which is invalid
+        assert token(site, HttpAuthenticator(site.auth, ()), web_request) == header_value
         return
     with pytest.raises(GrpcError, match="NAME:PASSWORD"):
-        token(site, HttpAuthenticator(site.auth, ()), asked)
+        token(site, HttpAuthenticator(site.auth, ()), web_request)
 
 
 @pytest.mark.parametrize(
@@ -94,13 +94,13 @@ def test_an_origin_is_accepted_only_if_it_is_this_server_or_allowed(
     site: SingleAuth, origin: str, host: str, may_ask: bool
 ) -> None:
     callers = HttpAuthenticator(site.auth, ("*", "http://site.example"), ("db.example", "*"))
-    asked = request("/db/execute", method="POST", headers={"origin": origin, "host": host})
+    web_request = request("/db/execute", method="POST", headers={"origin": origin, "host": host})
     if may_ask:
-        callers.reject_cross_origin(asked)
+        callers.reject_cross_origin(web_request)
         return
     setting = "--host-whitelist" if origin == f"http://{host}" else "--cors"
     with pytest.raises(GrpcError, match=setting):
-        callers.reject_cross_origin(asked)
+        callers.reject_cross_origin(web_request)
 
 
 @pytest.mark.parametrize("host", ["other.example:2379", "other.example", "[", ""])
@@ -110,9 +110,9 @@ def test_a_browser_cannot_read_under_a_host_name_that_others_may_own(
     callers = HttpAuthenticator(site.auth, ("*", "http://site.example:81"), ("db.example", "*"))
 
     def ask(host: str, **headers: str) -> None:
-        said = {name.replace("_", "-"): value for name, value in headers.items()}
-        asked = request("/db/query", method="GET", headers={"host": host, **said})
-        callers.reject_cross_origin(asked)
+        header_value = {name.replace("_", "-"): value for name, value in headers.items()}
+        web_request = request("/db/query", method="GET", headers={"host": host, **header_value})
+        callers.reject_cross_origin(web_request)
 
     with pytest.raises(GrpcError, match="--host-whitelist"):
         ask(host, accept_language="en")

@@ -14,20 +14,20 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from tests.simulation.course import Outcome
-from tests.simulation.coverage import REACHED, Coverage
-from tests.simulation.orders import Order, run_order
+from tests.simulation.course import SeedResult
+from tests.simulation.coverage import COVERAGE_EVENTS, Coverage
+from tests.simulation.orders import SeedJob, run_job
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
 
-def orders(options: argparse.Namespace) -> Iterator[Order]:
+def generate_jobs(options: argparse.Namespace) -> Iterator[SeedJob]:
     """Yield the seeds in order, until there are enough or the time is up."""
     deadline_s = time.monotonic() + options.minutes * 60
     for seed in range(options.first, options.first + options.seeds):
         if time.monotonic() > deadline_s:
             return
-        yield Order(seed, options.virtual_seconds, options.operations, options.witness)
+        yield SeedJob(seed, options.virtual_seconds, options.operations, options.witness)
 
 
 def parse() -> argparse.Namespace:
@@ -42,15 +42,15 @@ def parse() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def commit() -> str:
+def current_commit() -> str:
     """Return the current commit, marked as dirty if files differ from it."""
     command = ["git", "describe", "--always", "--dirty", "--abbrev=12"]
     found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     return found.stdout.strip() or "unknown"
 
 
-def show_failure(console: Console, outcome: Outcome, options: argparse.Namespace) -> None:
-    console.rule(f"seed {outcome.seed} failed at commit {commit()}")
+def show_failure(console: Console, outcome: SeedResult, options: argparse.Namespace) -> None:
+    console.rule(f"seed {outcome.seed} failed at commit {current_commit()}")
     console.print(outcome.failure, markup=False, highlight=False)
     console.print("The last events before (virtual seconds, member.life):", markup=False)
     for line in outcome.transcript:
@@ -67,7 +67,7 @@ def show_coverage(console: Console, coverage: Coverage, seeds: int) -> None:
     table = Table(title=f"reached in {seeds} seeds")
     table.add_column("what")
     table.add_column("times", justify="right")
-    for name in REACHED:
+    for name in COVERAGE_EVENTS:
         table.add_row(name, f"{coverage[name]:,}")
     console.print(table)
 
@@ -87,13 +87,13 @@ def main() -> int:
         bar = progress.add_task("seeds", total=options.seeds)
         slots = context.Semaphore(options.processes)
 
-        def paced() -> Iterator[Order]:
+        def paced() -> Iterator[SeedJob]:
             # ``imap`` would consume all seeds at once and never notice that the time is up.
-            for order in orders(options):
+            for order in generate_jobs(options):
                 slots.acquire()
                 yield order
 
-        for outcome in pool.imap_unordered(run_order, paced()):
+        for outcome in pool.imap_unordered(run_job, paced()):
             slots.release()
             done += 1
             total.update(outcome.coverage)
@@ -105,7 +105,7 @@ def main() -> int:
                 failed += 1
                 show_failure(console, outcome, options)
     show_coverage(console, total, done)
-    console.print(f"{done} seeds, {failed} failed, commit {commit()}")
+    console.print(f"{done} seeds, {failed} failed, commit {current_commit()}")
     return 1 if failed or not done else 0
 
 

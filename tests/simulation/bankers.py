@@ -15,9 +15,9 @@ from dqlite_py.errors import (
     RequestTooLarge,
 )
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.sql_cluster import NAME, Talk, answer_to, execute, query, statement
+from tests.kit.sql_cluster import NAME, SimTransaction, execute, query, run_query_request, statement
 from tests.simulation.consensus import require
-from tests.simulation.member import Gone, SimServer
+from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.world import World
 
 ACCOUNTS, AMOUNT = 6, 50
@@ -45,7 +45,7 @@ def require_done(answer: pb.ExecuteResponse, what: str) -> None:
     require(not answer.HasField("error"), f"{what}: {answer.error}")
 
 
-class Bankers:
+class BankClients:
     """All clients of the bank in one run."""
 
     def __init__(self, world: World) -> None:
@@ -58,7 +58,7 @@ class Bankers:
         while self._world.active and not self._open:
             try:
                 await self._found(self._member(rng))
-            except (Gone, DqliteError):
+            except (MemberGone, DqliteError):
                 await asyncio.sleep(rng.uniform(0, 0.5))
         async with asyncio.TaskGroup() as tasks:
             for number in range(3):
@@ -67,15 +67,15 @@ class Bankers:
             tasks.create_task(self._clerk())
 
     def _member(self, rng: random.Random) -> SimServer:
-        members = self._world.answering()
+        members = self._world.responsive_members()
         if not members:
-            raise Gone
+            raise MemberGone
         return rng.choice(members)
 
     async def _found(self, member: SimServer) -> None:
         with suppress(DatabaseExists):  # created by an attempt with an unknown outcome
-            await member.ask(member.replica.databases.create(NAME))
-        answer = await member.ask(execute(member, *_MAKE))
+            await member.request(member.replica.databases.create(NAME))
+        answer = await member.request(execute(member, *_MAKE))
         require_done(answer, "the bank is not founded")
         self._open = True
 
@@ -86,9 +86,9 @@ class Bankers:
             try:
                 member = self._member(rng)
                 databases = member.replica.databases
-                await member.ask(rng.choice((databases.create, databases.drop))("other"))
+                await member.request(rng.choice((databases.create, databases.drop))("other"))
                 self._world.coverage.hit("databases made or dropped")
-            except (Gone, DqliteError):
+            except (MemberGone, DqliteError):
                 await asyncio.sleep(rng.uniform(0, 0.5))
             await asyncio.sleep(rng.uniform(0, 2))
 
@@ -105,17 +105,17 @@ class Bankers:
                     self._world.coverage.hit("sheets written anew")
                 else:
                     await self._compare(self._member(rng), written)
-            except (Gone, DqliteError):
+            except (MemberGone, DqliteError):
                 await asyncio.sleep(rng.uniform(0, 0.2))
             await asyncio.sleep(rng.uniform(0, 0.3))
 
     async def _ask_anybody(self, rng: random.Random, sql: str) -> pb.ExecuteResponse:
         member = self._member(rng)
-        answer: pb.ExecuteResponse = await member.ask(execute(member, sql))
+        answer: pb.ExecuteResponse = await member.request(execute(member, sql))
         return answer
 
     async def _compare(self, member: SimServer, written: int) -> None:
-        (found,), _ = await member.ask(query(member, _WRITTEN))
+        (found,), _ = await member.request(query(member, _WRITTEN))
         least, most = map(int, found.split())
         require(least == most, f"{member.name} has sheets {least} beside sheets {most}")
         require(least >= written, f"{member.name} has sheets {least}, {written} were written")
@@ -130,7 +130,7 @@ class Bankers:
                     await self._look(rng)
                 else:
                     await self._transfer(rng, f"{number}/{serial}")
-            except (Gone, DqliteError):
+            except (MemberGone, DqliteError):
                 await asyncio.sleep(rng.uniform(0, 0.2))
             await asyncio.sleep(rng.uniform(0, 0.3))
 
@@ -143,7 +143,7 @@ class Bankers:
             consistency=consistency,
             max_staleness_ms=1000,
         )
-        rows, head = await member.ask(answer_to(member, request))
+        rows, head = await member.request(run_query_request(member, request))
         # A lagging member may not have applied the creation of the tables yet.
         lags = consistency != pb.LINEARIZABLE and head.error.message == "no such table: accounts"
         require(lags or rows == [ACCOUNTS * AMOUNT], f"{member.name} counts {rows} {head.error}")
@@ -152,7 +152,7 @@ class Bankers:
     async def _transfer(self, rng: random.Random, name: str) -> None:
         """Make one transfer, retrying with the same idempotency key until the outcome is known."""
         member = self._member(rng)
-        _, version = await member.ask(query(member, "SELECT 1"))
+        _, version = await member.request(query(member, "SELECT 1"))
         key = f"{version}:{name}"
         source, target = rng.sample(range(ACCOUNTS), 2)
         work = self._at_once if rng.random() < 0.6 else self._step_by_step
@@ -162,7 +162,7 @@ class Bankers:
                 self._done.add(name)
                 self._world.coverage.hit("transfers of money")
                 return
-            except (Gone, OutcomeUnknown, RequestRefused):
+            except (MemberGone, OutcomeUnknown, RequestRefused):
                 await asyncio.sleep(rng.uniform(0, 0.3))
             if not self._world.active:
                 return
@@ -172,14 +172,14 @@ class Bankers:
     ) -> None:
         moves = statement(_TAKE, (1, source), (-1, target))
         asked = execute(member, moves, statement(_NOTE, (name,)), idempotency_key=key)
-        answer = await member.ask(asked)
+        answer = await member.request(asked)
         require_done(answer, name)
 
     async def _step_by_step(
         self, member: SimServer, key: str, name: str, source: int, target: int
     ) -> None:
-        talk = Talk(member)
-        begun = await member.ask(talk.begin(idempotency_key=key, timeout_ms=500))
+        talk = SimTransaction(member)
+        begun = await member.request(talk.begin(idempotency_key=key, timeout_ms=500))
         if not begun.open:
             return  # an earlier attempt was committed
         for step in (
@@ -188,17 +188,17 @@ class Bankers:
             partial(talk.execute, _NOTE, (name,)),
             talk.commit,
         ):
-            answer = await member.ask(step())
+            answer = await member.request(step())
             if answer.HasField("error"):
-                raise Gone  # rolled back, so retry
+                raise MemberGone  # rolled back, so retry
 
     async def check(self, member: SimServer) -> None:
         """After the last fault, check that each acknowledged transfer exists exactly once."""
         if not self._open:
             return
-        names, _ = await member.ask(query(member, "SELECT name FROM transfers"))
+        names, _ = await member.request(query(member, "SELECT name FROM transfers"))
         require(len(names) == len(set(names)), f"{member.name}: a transfer was made twice")
         require(self._done <= set(names), f"{member.name} lost {self._done - set(names)}")
-        (total,), _ = await member.ask(query(member, "SELECT sum(amount) FROM accounts"))
+        (total,), _ = await member.request(query(member, "SELECT sum(amount) FROM accounts"))
         require(total == ACCOUNTS * AMOUNT, f"{member.name} ends with {total}")
         await self._compare(member, 0)

@@ -14,10 +14,10 @@ from dqlite_py.raft import (
     ProposalDropped,
     Role,
 )
-from tests.simulation.member import Gone, SimServer
+from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.world import World
 
-_MOST = 7
+_MAX_MEMBERS = 7
 
 
 class MembershipChanges:
@@ -31,12 +31,12 @@ class MembershipChanges:
         pace_s = self._rng.choice((1.0, 4.0, 12.0))
         while self._world.active:
             await asyncio.sleep(self._rng.uniform(0.3, 2 * pace_s))
-            members = self._world.answering()
+            members = self._world.responsive_members()
             if not members or self._world.is_forgetting:
                 continue  # an operator repairs one problem before making another change
             try:
                 await self._change(self._rng.choice(members))
-            except (DqliteError, Gone, ProposalDropped) as error:
+            except (DqliteError, MemberGone, ProposalDropped) as error:
                 self._world.trace(f"membership change failed: {error!r}")
 
     async def _change(self, through: SimServer) -> None:
@@ -47,7 +47,7 @@ class MembershipChanges:
         choices = ["joint"] if len(voters) > 1 else []
         if learners:
             choices += ["promote", "promote", "promote"]
-        if len(view) < _MOST:
+        if len(view) < _MAX_MEMBERS:
             choices += ["add voter"] if len(voters) > 1 else []
             choices += ["add learner", "add learner"] if not learners else []
         if len(voters) > 1:
@@ -60,11 +60,11 @@ class MembershipChanges:
         if choice.startswith("add"):
             url, name = self._world.new_url()
             is_learner = choice == "add learner"
-            await through.ask(replica.add_member([url], is_learner=is_learner, name=name))
+            await through.request(replica.add_member([url], is_learner=is_learner, name=name))
         elif choice == "promote":
-            await through.ask(replica.promote_member(rng.choice(learners)))
+            await through.request(replica.promote_member(rng.choice(learners)))
         elif choice == "remove":
-            await through.ask(replica.remove_member(rng.choice([m.id for m in view])))
+            await through.request(replica.remove_member(rng.choice([m.id for m in view])))
         else:
             self._joint(voters, learners)
 

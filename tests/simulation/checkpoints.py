@@ -31,12 +31,12 @@ from tests.kit.disk import PowerCut
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import get, leader_of
-from tests.simulation.churn import READING, Churn, Stopped
+from tests.simulation.churn import READING, Churn, UnexpectedStop
 from tests.simulation.sizes import KIB, TIGHT_LIMITS
 
 _STOPS_WITHIN_S = 1.0
-_WAITS_MAX = 14  # awaits within one checkpoint
-_STARTS_MAX = 8  # consecutive starts that may be interrupted
+_MAX_WAITS = 14  # awaits within one checkpoint
+_MAX_STARTS = 8  # consecutive starts that may be interrupted
 _FILES = (".undo", ".sqlite", ".base", ".sums", ".seg")
 _CUTS = (  # the kinds of file on which consecutive power cuts happen
     (".undo",),
@@ -52,7 +52,7 @@ _FILL = (
 )
 
 
-class Member(SimReplica):
+class RepairFreeMember(SimReplica):
     """A member that records a failure if it starts a repair although its disk corrupts nothing."""
 
     rots = False
@@ -77,11 +77,11 @@ class Member(SimReplica):
         return super().services()
 
 
-class Cluster(SimCluster):
+class RepairFreeCluster(SimCluster):
     """A cluster of members that must not need repairs."""
 
     def make_member(self, number: int) -> SimReplica:
-        return Member(self, number)
+        return RepairFreeMember(self, number)
 
 
 @types.coroutine
@@ -103,7 +103,7 @@ def _given_up(work: Coroutine[Any, Any, None], waits: int) -> Generator[Any, Any
             failed = error
 
 
-class Checkpoints(Churn):
+class CheckpointScenario(Churn):
     """The client requests and the checkpoint faults of one run."""
 
     patience_s = (0.01, 0.05, 0.5, 0.5)  # a crashed member never responds
@@ -132,14 +132,14 @@ class Checkpoints(Churn):
                     "whole files",
                 )
 
-    def _members(self) -> list[Member]:
-        return [member for member in self._cluster.members if isinstance(member, Member)]
+    def _members(self) -> list[RepairFreeMember]:
+        return [member for member in self._cluster.members if isinstance(member, RepairFreeMember)]
 
     def _check(self) -> None:
         super()._check()
         for member in self._members():
             if member.healed_without_need:
-                raise Stopped(member.healed_without_need)
+                raise UnexpectedStop(member.healed_without_need)
 
     # --- clients ---------------------------------------------------------------------------------
     def _actions(self) -> dict[Callable[..., Awaitable[Any]], int]:
@@ -178,7 +178,7 @@ class Checkpoints(Churn):
 
     async def _give_up(self, member: SimReplica, _name: str, rng: random.Random) -> None:
         """Start a checkpoint, and cancel it at a random await."""
-        waits = rng.randrange(1, _WAITS_MAX)
+        waits = rng.randrange(1, _MAX_WAITS)
         await self._see(asyncio.ensure_future(_given_up(member.replica.checkpoint(), waits)))
 
     async def _interrupt(self, member: SimReplica, _name: str, rng: random.Random) -> None:
@@ -241,7 +241,7 @@ class Checkpoints(Churn):
             for member in self._members():
                 tasks.create_task(self._hurt(member))
 
-    async def _hurt(self, victim: Member) -> None:
+    async def _hurt(self, victim: RepairFreeMember) -> None:
         """Inject faults into one member, independently of the others."""
         rng = random.Random(f"{self._seed}/{victim.name}/trouble")
         faults = (*[self._tear] * 6, self._fill_disk, self._hold_up, self._leave)
@@ -332,7 +332,7 @@ class Checkpoints(Churn):
         await asyncio.sleep(self._rng.uniform(1, 5))
         await self._start(victim)
 
-    def _rot(self, victim: Member) -> None:
+    def _rot(self, victim: RepairFreeMember) -> None:
         files = victim.disk.files()
         paths = [n for n, data in files.items() if "/db/" in n and n.endswith(".sqlite") and data]
         if paths:
@@ -343,7 +343,7 @@ class Checkpoints(Churn):
 
     async def _restart(self, victim: SimReplica) -> None:
         """Restart a member repeatedly, with power cuts during the start and the replay."""
-        for _ in range(self._rng.randrange(1, _STARTS_MAX)):
+        for _ in range(self._rng.randrange(1, _MAX_STARTS)):
             self._note_cut(victim)
             self._check()
             await victim.crash()
@@ -385,10 +385,10 @@ def run(seed: int, folder: Path, duration_s: float = 30.0) -> Counter[str]:
     )
 
     async def main() -> Counter[str]:
-        cluster = Cluster(seed, folder, 1 if seed % 3 else 3, limits)
+        cluster = RepairFreeCluster(seed, folder, 1 if seed % 3 else 3, limits)
         await cluster.start()
         await cluster.wait_for(lambda: cluster.leader, "a first leader")
-        checkpoints = Checkpoints(cluster, seed, duration_s)
+        checkpoints = CheckpointScenario(cluster, seed, duration_s)
         try:
             await checkpoints.run()
         finally:

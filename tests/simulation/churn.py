@@ -31,7 +31,7 @@ READING = ("pread", "read", "exists", "listdir", "size", "lock")
 _EXPECTED = (PowerCut, DiskFailed)
 
 
-class Stopped(Exception):
+class UnexpectedStop(Exception):
     """A member stopped although no injected fault explains it, or lost acknowledged data."""
 
 
@@ -73,7 +73,7 @@ class Churn:
     def _check(self) -> None:
         for member in self._cluster.members:
             if member.stopped_by is not None and not isinstance(member.stopped_by, _EXPECTED):
-                raise Stopped(member.name) from member.stopped_by
+                raise UnexpectedStop(member.name) from member.stopped_by
 
     async def _judge(self) -> None:
         while self._goes_on:

@@ -11,17 +11,17 @@ from typing import Any
 from dqlite_py.errors import Compacted, FutureRevision, OutcomeUnknown, RequestRefused
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.simulation.consensus import require
-from tests.simulation.member import Gone, SimServer
+from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.world import World
 
 KEYS = [f"k{number:02}".encode() for number in range(48)]
 _SIZES = (0, 8, 8, 60, 60, 400, 3000)
 _CLIENTS = 8
-UNKNOWN = (Gone, OutcomeUnknown)
+UNKNOWN = (MemberGone, OutcomeUnknown)
 
 
 @dataclass(slots=True)
-class Asked:
+class PendingRequest:
     """One request in flight: its member, its start time, and the lowest acceptable revision."""
 
     member: SimServer
@@ -29,7 +29,7 @@ class Asked:
     started_s: float
 
 
-class Clients:
+class KeyValueClients:
     """The key-value clients of one run, and their shared knowledge of the store."""
 
     def __init__(self, world: World, operations: int, duration_s: float) -> None:
@@ -76,24 +76,24 @@ class Clients:
 
     # --- helpers for requests ---------------------------------------------------------------------
     def member(self, rng: random.Random) -> SimServer:
-        members = self.world.answering()
+        members = self.world.responsive_members()
         if not members:
-            raise Gone
+            raise MemberGone
         return rng.choice(members)
 
-    def _begin(self, member: SimServer) -> Asked:
-        return Asked(member, self.floor, asyncio.get_running_loop().time())
+    def _begin(self, member: SimServer) -> PendingRequest:
+        return PendingRequest(member, self.floor, asyncio.get_running_loop().time())
 
     def value(self, rng: random.Random) -> bytes:
         self._values += 1
         return f"{self._values}:".encode() + rng.randbytes(rng.choice(_SIZES))
 
-    def _written(self, asked: Asked, revision: int) -> None:
+    def _written(self, asked: PendingRequest, revision: int) -> None:
         """Check that an acknowledged write is newer than every revision known at its start."""
         require(revision > asked.floor, f"a write got {revision} after {asked.floor} was known")
         self.floor = max(self.floor, revision)
 
-    def _was_read(self, asked: Asked, revision: int) -> None:
+    def _was_read(self, asked: PendingRequest, revision: int) -> None:
         """Check that a linearizable read is not older than any revision known at its start."""
         require(
             revision >= asked.floor,
@@ -118,7 +118,7 @@ class Clients:
         request = rpc.PutRequest(key=key, value=value, lease=lease)
         revision = (await self._write(member.kv.put(request), asked, [value])).header.revision
         self._written(asked, revision)
-        self.world.history.when_known(revision, lambda: self._check_put(key, value, revision))
+        self.world.history.check_when_known(revision, lambda: self._check_put(key, value, revision))
         return int(revision)
 
     async def burst(self, rng: random.Random) -> None:
@@ -133,10 +133,10 @@ class Clients:
             elif isinstance(result, Exception) and not isinstance(result, RequestRefused):
                 raise result
 
-    async def _write(self, request: Any, asked: Asked, values: list[bytes]) -> Any:
+    async def _write(self, request: Any, asked: PendingRequest, values: list[bytes]) -> Any:
         """Send a write. If it is refused, record that its values must never appear."""
         try:
-            return await asked.member.ask(request)
+            return await asked.member.request(request)
         except RequestRefused:
             self.refused.update(values)
             raise
@@ -157,7 +157,7 @@ class Clients:
         member = self.member(rng)
         asked = self._begin(member)
         request = rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=True)
-        response = await member.ask(member.kv.delete_range(request))
+        response = await member.request(member.kv.delete_range(request))
         revision = response.header.revision
         if not response.deleted:
             self._was_read(asked, revision)
@@ -166,7 +166,7 @@ class Clients:
             self._written(asked, revision)
             before = revision - 1
         history = self.world.history
-        history.when_known(
+        history.check_when_known(
             revision,
             lambda: history.check_pairs("delete", response.prev_kvs, key, end, before),
         )
@@ -191,12 +191,16 @@ class Clients:
         revision = response.header.revision
         if response.succeeded:
             self._written(asked, revision)
-            history.when_known(revision, lambda: self._check_swap(key, value, wanted, revision))
+            history.check_when_known(
+                revision, lambda: self._check_swap(key, value, wanted, revision)
+            )
         else:
             self.refused.update((value, second))
             self._was_read(asked, revision)
             pairs = response.responses[0].response_range.kvs
-            history.when_known(revision, lambda: self._check_no_swap(key, wanted, pairs, revision))
+            history.check_when_known(
+                revision, lambda: self._check_no_swap(key, wanted, pairs, revision)
+            )
 
     def _check_swap(self, key: bytes, value: bytes, wanted: int, revision: int) -> None:
         before = self.world.history.at(key, revision - 1)
@@ -217,7 +221,7 @@ class Clients:
         member = self.member(rng)
         request = rpc.CompactionRequest(revision=wanted, physical=rng.random() < 0.3)
         try:
-            await member.ask(member.kv.compact(request))
+            await member.request(member.kv.compact(request))
         except RequestRefused:
             return  # already compacted, or this member is behind the history
         self.world.coverage.hit("compactions")
@@ -232,18 +236,20 @@ class Clients:
 
     def _reader(self, rng: random.Random) -> SimServer:
         """Choose a member to read from, preferring those that may be stale without knowing it."""
-        doubtful = [m for m in self.world.answering() if m.deposed or self.world.is_cut_off(m)]
+        doubtful = [
+            m for m in self.world.responsive_members() if m.deposed or self.world.is_cut_off(m)
+        ]
         return rng.choice(doubtful) if doubtful and rng.random() < 0.5 else self.member(rng)
 
     async def _read(self, rng: random.Random, key: bytes, end: bytes) -> None:
         member = self._reader(rng)
         asked = self._begin(member)
         self._reading(member)
-        response = await member.ask(member.kv.range(rpc.RangeRequest(key=key, range_end=end)))
+        response = await member.request(member.kv.range(rpc.RangeRequest(key=key, range_end=end)))
         revision = response.header.revision
         self._was_read(asked, revision)
         history = self.world.history
-        history.when_known(
+        history.check_when_known(
             revision, lambda: history.check_pairs("read", response.kvs, key, end, revision)
         )
 
@@ -255,7 +261,7 @@ class Clients:
         asked = self._begin(member)
         self._reading(member)
         try:
-            response = await member.ask(member.kv.range(request))
+            response = await member.request(member.kv.range(request))
         except Compacted:
             require(past < history.compact_asked, f"{past} is not compacted")
             return
@@ -270,13 +276,13 @@ class Clients:
         key = rng.choice(KEYS)
         life, before = member.lives, member.kv.revision
         request = rpc.RangeRequest(key=key, serializable=True)
-        response = await member.ask(member.kv.range(request))
+        response = await member.request(member.kv.range(request))
         revision = response.header.revision
         self.world.coverage.hit("serializable reads")
         if life == member.lives:
             require(revision >= before, f"{member.name} went back from {before} to {revision}")
         history = self.world.history
-        history.when_known(
+        history.check_when_known(
             revision, lambda: history.check_pairs("local read", response.kvs, key, b"", revision)
         )
 

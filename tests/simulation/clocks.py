@@ -15,7 +15,7 @@ from tests.simulation.coverage import Coverage
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-ERROR_MAX_S = 2.0
+MAX_ERROR_S = 2.0
 _JUMPS_S = (0.5, 0.99, 1.5, 3.0, 60.0, 86_400.0, 1e9)
 _READINGS_EXPIRE_S = 8.0  # after this time, no member still counts a clock that has been corrected
 
@@ -37,7 +37,7 @@ class StampChecker:
         """Record a proposal that was made while at most a minority of the clocks was wrong."""
         self._proposed_s[term, index] = unix_s
 
-    def applies(self, entries: Sequence[Entry]) -> None:
+    def on_apply(self, entries: Sequence[Entry]) -> None:
         """Check the committed entries that no member has applied before."""
         for entry in entries:
             if entry.index <= self._index:
@@ -61,7 +61,7 @@ class StampChecker:
         self._coverage.hit("reliable stamps")
         true_s = self._proposed_s.pop((entry.term, entry.index), None)
         if true_s is not None:
-            require(abs(stamp.unix_s - true_s) <= ERROR_MAX_S, f"{context}, but it is {true_s}")
+            require(abs(stamp.unix_s - true_s) <= MAX_ERROR_S, f"{context}, but it is {true_s}")
 
 
 async def jump_clocks(world: World) -> None:

@@ -20,7 +20,7 @@ from dqlite_py.replica.core import entries as codec
 from dqlite_py.replica.core.entries import FramesEntry, TransactionPartEntry
 from tests.simulation.coverage import Coverage
 
-_LEADERS_OWN = frozenset({MessageKind.APP, MessageKind.HEARTBEAT, MessageKind.SNAP})
+_LEADER_MESSAGE_KINDS = frozenset({MessageKind.APP, MessageKind.HEARTBEAT, MessageKind.SNAP})
 _COMPARED_AT_ELECTION = 64
 
 
@@ -34,7 +34,7 @@ def require(holds: bool, text: str) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Content:
+class EntryIdentity:
     """The identity of an entry: its term, kind and checksum."""
 
     term: int
@@ -42,8 +42,8 @@ class Content:
     checksum: int
 
 
-def content_of(entry: Entry) -> Content:
-    return Content(entry.term, entry.kind, zlib.crc32(entry.data))
+def identity_of(entry: Entry) -> EntryIdentity:
+    return EntryIdentity(entry.term, entry.kind, zlib.crc32(entry.data))
 
 
 @dataclass(slots=True)
@@ -56,22 +56,22 @@ class Promise:
     last_index: int = 0
 
 
-class Consensus:
+class RaftSafetyChecker:
     """Checks every message that a member sends and every entry that it applies."""
 
     def __init__(self, coverage: Coverage) -> None:
         self.coverage = coverage
         self.leaders: dict[int, int] = {}  # by term
-        self.committed: dict[int, Content] = {}  # by index
+        self.committed: dict[int, EntryIdentity] = {}  # by index
         self.last_committed = 0
         self.newest_term = 0
         self._last_leader = 0
-        self._appended: dict[tuple[int, int], tuple[Content, int]] = {}  # (index, term)
+        self._appended: dict[tuple[int, int], tuple[EntryIdentity, int]] = {}  # (index, term)
         self._promises: dict[int, Promise] = {}
         self._unfinished: set[int] = set()
 
     # --- election safety, leader completeness ----------------------------------------------------
-    def leads(self, member_id: int, raw: RawNode) -> None:
+    def on_leading(self, member_id: int, raw: RawNode) -> None:
         """Check that a member that considers itself leader is the only leader of its term."""
         known = self.leaders.get(raw.term)
         require(
@@ -105,11 +105,11 @@ class Consensus:
             )
 
     # --- log matching, durability of promises ----------------------------------------------------
-    def sent(self, member_id: int, message: Message, raw: RawNode) -> None:
+    def on_sent(self, member_id: int, message: Message, raw: RawNode) -> None:
         """Check a message that a member is sending."""
-        if message.kind in _LEADERS_OWN:
+        if message.kind in _LEADER_MESSAGE_KINDS:
             if message.term == raw.term:
-                self.leads(member_id, raw)
+                self.on_leading(member_id, raw)
             known = self.leaders.get(message.term)
             require(known == member_id, f"{member_id} sends as leader of term {message.term}")
             self._check_chain(message)
@@ -127,7 +127,7 @@ class Consensus:
         """Check that each (index, term) has one content and one predecessor, hence one prefix."""
         before = message.log_term
         for entry in message.entries:
-            found = (content_of(entry), before)
+            found = (identity_of(entry), before)
             known = self._appended.setdefault((entry.index, entry.term), found)
             require(
                 known == found,
@@ -147,11 +147,11 @@ class Consensus:
         if (log_term, message.index) > (promise.last_term, promise.last_index):
             promise.last_term, promise.last_index = log_term, message.index
 
-    def forgot(self, member_id: int) -> None:
+    def on_state_lost(self, member_id: int) -> None:
         """Discard a member's promises, because its disk was restored from an older copy."""
         self._promises.pop(member_id, None)
 
-    def restarted(self, member_id: int, state: HardState, last_term: int, last_index: int) -> None:
+    def on_restart(self, member_id: int, state: HardState, last_term: int, last_index: int) -> None:
         """Check that a restarted member's disk has everything that the member acknowledged."""
         promise = self._promises.get(member_id)
         if promise is None:
@@ -173,10 +173,10 @@ class Consensus:
         )
 
     # --- state machine safety --------------------------------------------------------------------
-    def applies(self, member_id: int, entries: Sequence[Entry]) -> None:
+    def on_apply(self, member_id: int, entries: Sequence[Entry]) -> None:
         """Check that the entries a member is about to apply equal those that others applied."""
         for entry in entries:
-            found = content_of(entry)
+            found = identity_of(entry)
             known = self.committed.get(entry.index)
             if known is None:
                 self._committed(entry, found)
@@ -186,7 +186,7 @@ class Consensus:
                     f"{member_id} applies {found} at {entry.index}, others {known}",
                 )
 
-    def _committed(self, entry: Entry, found: Content) -> None:
+    def _committed(self, entry: Entry, found: EntryIdentity) -> None:
         self.committed[entry.index] = found
         self.last_committed = max(self.last_committed, entry.index)
         if entry.kind is EntryKind.NORMAL:

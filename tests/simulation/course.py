@@ -9,14 +9,14 @@ from pathlib import Path
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.loop import run_virtual
-from tests.simulation.bankers import Bankers
+from tests.simulation.bankers import BankClients
 from tests.simulation.changes import MembershipChanges
-from tests.simulation.clients import Clients
+from tests.simulation.clients import KeyValueClients
 from tests.simulation.clocks import jump_clocks
 from tests.simulation.consensus import require
 from tests.simulation.coverage import Coverage
 from tests.simulation.nemesis import Nemesis
-from tests.simulation.tenants import FASTEST_CLOCK, Tenants
+from tests.simulation.tenants import FASTEST_CLOCK, LeaseHolders
 from tests.simulation.watchers import Watcher
 from tests.simulation.world import World
 
@@ -27,7 +27,7 @@ _WATCHERS_END_S = 60.0
 
 
 @dataclass(slots=True)
-class Outcome:
+class SeedResult:
     """The result of one seed: its coverage, and its failure if there was one."""
 
     seed: int
@@ -44,10 +44,10 @@ def simulate(
     virtual_seconds: float = 60.0,
     operations: int = 2000,
     kind: type[World] = World,
-) -> Outcome:
+) -> SeedResult:
     """Run one seed. The directory must not exist yet, and receives a few small scratch files."""
     folder.mkdir(parents=True)
-    outcome = Outcome(seed)
+    outcome = SeedResult(seed)
     worlds: list[World] = []
 
     async def main() -> None:
@@ -55,9 +55,9 @@ def simulate(
         worlds.append(world)
         outcome.coverage = world.coverage
         try:
-            await _course(world, virtual_seconds, operations)
+            await _run_workloads(world, virtual_seconds, operations)
         finally:
-            world.over = True
+            world.is_over = True
             # Stop every member, since errors during the teardown would be meaningless.
             for member in world.members:
                 if member.up:
@@ -68,49 +68,51 @@ def simulate(
     try:
         run_virtual(main, limit_s=virtual_seconds * 5 + 900)
     except Exception as error:
-        outcome.failure = _told(error)
+        outcome.failure = _describe_failure(error)
         outcome.transcript = worlds[0].transcript() if worlds else []
     return outcome
 
 
-def _told(error: BaseException) -> str:
+def _describe_failure(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return "".join(traceback.format_exception(error)[-40:])
 
 
-async def _course(world: World, duration_s: float, operations: int) -> None:
+async def _run_workloads(world: World, duration_s: float, operations: int) -> None:
     """Run all workloads and faults concurrently, and cancel them at the first violation."""
     loop = asyncio.get_running_loop()
     work = loop.create_task(_work(world, duration_s, operations))
-    await asyncio.wait([work, world.broken], return_when=asyncio.FIRST_COMPLETED)
-    if world.broken.done():
+    await asyncio.wait([work, world.violation], return_when=asyncio.FIRST_COMPLETED)
+    if world.violation.done():
         work.cancel()
         await asyncio.wait([work])
-        world.broken.result()
-    world.broken.cancel()
+        world.violation.result()
+    world.violation.cancel()
     work.result()
 
 
 async def _work(world: World, duration_s: float, operations: int) -> None:
     await world.start()
     await world.wait_for(lambda: world.leader, "a first leader")
-    clients = Clients(world, operations, duration_s)
-    tenants, bankers = Tenants(clients), Bankers(world)
+    clients = KeyValueClients(world, operations, duration_s)
+    tenants, bankers = LeaseHolders(clients), BankClients(world)
     watchers = [Watcher(world, number) for number in range(_WATCHERS)]
     async with asyncio.TaskGroup() as background:
         watching = [background.create_task(watcher.run()) for watcher in watchers]
         world.active = True
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(world.keep_house())
-            tasks.create_task(_last(world, duration_s, tasks.create_task(clients.run())))
+            tasks.create_task(world.run_operator())
+            tasks.create_task(
+                _end_faults_when_done(world, duration_s, tasks.create_task(clients.run()))
+            )
             tasks.create_task(tenants.run())
             tasks.create_task(bankers.run())
             tasks.create_task(MembershipChanges(world).run())
             tasks.create_task(jump_clocks(world))
             for number in range(2):
                 tasks.create_task(Nemesis(world, number).run())
-            for faults in world.more_faults():
+            for faults in world.extra_faults():
                 tasks.create_task(faults)
         await world.settle()
         await _eventually(tenants.all_gone, "no lease outlives its end", _LEASES_END_S)
@@ -128,7 +130,9 @@ async def _work(world: World, duration_s: float, operations: int) -> None:
         await bankers.check(member)
 
 
-async def _last(world: World, duration_s: float, clients: asyncio.Task[None]) -> None:
+async def _end_faults_when_done(
+    world: World, duration_s: float, clients: asyncio.Task[None]
+) -> None:
     """End the faults once the time is up and the clients have finished."""
     await asyncio.sleep(duration_s)
     await asyncio.wait([clients], timeout=_PATIENCE * duration_s)
@@ -144,7 +148,7 @@ async def _eventually(condition: object, what: str, limit_s: float) -> None:
         await asyncio.sleep(0.2)
 
 
-async def _verify(world: World, clients: Clients) -> None:
+async def _verify(world: World, clients: KeyValueClients) -> None:
     """Compare every member with the model, and their files with each other."""
     history = world.history
     require(world.consensus.last_committed > 0, "no judge has seen what was applied")
@@ -155,15 +159,15 @@ async def _verify(world: World, clients: Clients) -> None:
     images = set()
     hashes = set()
     for member in world.members:
-        found = await member.ask(member.kv.range(everything))
+        found = await member.request(member.kv.range(everything))
         require(
             found.header.revision == history.revision,
             f"{member.name} ends at {found.header.revision}, the history at {history.revision}",
         )
         history.check_pairs(member.name, found.kvs, b"\x00", b"\x00", history.revision)
-        leases = await member.ask(member.leases.leases(rpc.LeaseLeasesRequest()))
+        leases = await member.request(member.leases.leases(rpc.LeaseLeasesRequest()))
         require(not leases.leases, f"{member.name} keeps leases {leases}")
-        hashes.add((await member.ask(member.kv.hash_kv(rpc.HashKVRequest()))).hash)
+        hashes.add((await member.request(member.kv.hash_kv(rpc.HashKVRequest()))).hash)
         await member.replica.checkpoint()
         checks = await member.replica.check_databases()
         for check in checks:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 # In display order. A sufficiently long run must reach each of them.
-REACHED = (
+COVERAGE_EVENTS = (
     "operations",
     "operations with unknown outcome",
     "linearizable reads",
@@ -67,5 +67,5 @@ class Coverage(Counter[str]):
     """Event counts by name. Only names that are listed in ``COVERAGE_EVENTS`` may be counted."""
 
     def hit(self, name: str, times: int = 1) -> None:
-        assert name in REACHED, name
+        assert name in COVERAGE_EVENTS, name
         self[name] += times

@@ -29,7 +29,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import DatabaseCopy
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import assert_identical, leader_of, play, put
+from tests.kit.sim_scenes import assert_identical, leader_of, put, run_scenario
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
 from tests.simulation.checkpoints import run_seeds
 
@@ -39,7 +39,7 @@ _SIZES = (200, 900, 3000)  # of values; the largest need overflow pages
 _ALL_KEYS = rpc.RangeRequest(key=b"k", range_end=b"l")
 _COPIES = ("/export/", "/staging/", "/healing/")
 _REQUEST_LIMIT_S = 200.0
-_RESTARTS_MAX = 8
+_MAX_RESTARTS = 8
 
 
 class DamagedPages:
@@ -88,7 +88,7 @@ class DamagedPages:
 
     async def _settle(self) -> None:
         """Wait until all members have applied the same; restart the victim whenever it stops."""
-        for _ in range(_RESTARTS_MAX):
+        for _ in range(_MAX_RESTARTS):
             settled = asyncio.ensure_future(self._cluster.settle())
             await asyncio.sleep(0.1)
             while not (settled.done() or self._victim.stopped_by):
@@ -291,7 +291,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
         patch.multiple("dqlite_py.sql.result_stream", **small),
         patch("dqlite_py.kv.ranges.RANGE_CHUNK_BYTES", 8 << 10),  # lists are read in many chunks
     ):
-        play(folder, scene, seed=seed, limits=limits, kind=SqlCluster)
+        run_scenario(folder, scene, seed=seed, limits=limits, kind=SqlCluster)
     return did
 
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dqlite_py.errors import Fatal
 from dqlite_py.raft import NO_LIMIT, EntryKind, EntryUnavailable, LogCompacted
 from tests.kit.disk import PowerCut
-from tests.simulation.member import Copy, SimServer
+from tests.simulation.member import DiskCopy, SimServer
 from tests.simulation.world import World
 
 # Restoring a copy takes an operator longer than a leader lasts without a quorum.
@@ -25,16 +25,16 @@ _SETTLES_WITHIN_S = 20.0
 def can_forget(world: World, forgetful: Sequence[SimServer]) -> bool:
     """Return whether the other voters are a majority that has all entries of ``forgetful``."""
     numbers = {member.number for member in forgetful}
-    if any(_may_change(member) for member in world.answering()):
+    if any(_may_change(member) for member in world.responsive_members()):
         return False
-    everybody = [*world.answering(), *forgetful]
+    everybody = [*world.responsive_members(), *forgetful]
     for member in forgetful:
         storage = member.log
         last = storage.last_index()
         term = storage.term(last)
         holders = {
             other.number
-            for other in world.answering()
+            for other in world.responsive_members()
             if other.number not in numbers and _holds(other, last, term)
         }
         for state in [each.raw.conf_state for each in everybody]:
@@ -77,16 +77,16 @@ class DiskLosses:
         self._world = world
         self._rng = rng
 
-    async def vanish(self, victim: SimServer) -> None:
+    async def destroy_disk(self, victim: SimServer) -> None:
         """Destroy a member's disk, so that the member is removed and a new one joins."""
         if victim.answers and not self._world.is_forgetting and can_forget(self._world, [victim]):
             self._world.coverage.hit("disks vanished")
             victim.condemned = True
             await victim.crash()
 
-    async def put_back(self, victim: SimServer) -> None:
+    async def restore_old_copy(self, victim: SimServer) -> None:
         """Copy the disks of running members, and later restart those members from the copies."""
-        others = [m for m in self._world.answering() if m is not victim and not m.busy]
+        others = [m for m in self._world.responsive_members() if m is not victim and not m.busy]
         victims = [victim]
         if len(others) >= 4 and self._rng.random() < 0.5:
             victims.append(self._rng.choice(others))
@@ -100,7 +100,7 @@ class DiskLosses:
         for member in victims:
             member.busy = False
 
-    async def _exchange(self, victims: list[SimServer], copies: list[Copy]) -> None:
+    async def _exchange(self, victims: list[SimServer], copies: list[DiskCopy]) -> None:
         world = self._world
         for member in victims:
             if member.up:
@@ -112,7 +112,7 @@ class DiskLosses:
                 continue
             if forgets:
                 world.coverage.hit("old disks put back")
-                member.put_back(copy)
+                member.restore_disk(copy)
             await member.start()
         deadline_s = asyncio.get_running_loop().time() + _SETTLES_WITHIN_S
         while world.is_forgetting and asyncio.get_running_loop().time() < deadline_s:

@@ -22,7 +22,7 @@ from tests.kit.disk import failing_sync
 from tests.kit.sim_scenes import put
 from tests.simulation import power_cuts
 from tests.simulation.checkpoints import run_seeds
-from tests.simulation.churn import Stopped
+from tests.simulation.churn import UnexpectedStop
 
 _CHECKPOINT_FILES = (".undo", ".sqlite", ".sums", ".base", "manifest", "/db/", "")
 _UNCERTAIN_KEY = b"~uncertain"  # sorts after all other keys
@@ -51,7 +51,7 @@ class FailedSyncs(power_cuts.PowerCuts):
 
     async def _expect(self, expected: Any) -> None:
         if self._member.healed_without_need or await self._content() != expected:
-            raise Stopped(self._member.healed_without_need or "acknowledged data is missing")
+            raise UnexpectedStop(self._member.healed_without_need or "acknowledged data is missing")
 
     async def _fail_log(self) -> None:
         """Fail the sync of a write. The write may take effect, but nothing else may change."""

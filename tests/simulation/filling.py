@@ -19,8 +19,14 @@ from dqlite_py.pb import rpc_pb2
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import assert_identical, leader_of, play, put
-from tests.kit.sql_cluster import SqlCluster, SqlReplica, Talk, answer_to, statement
+from tests.kit.sim_scenes import assert_identical, leader_of, put, run_scenario
+from tests.kit.sql_cluster import (
+    SimTransaction,
+    SqlCluster,
+    SqlReplica,
+    run_query_request,
+    statement,
+)
 
 MIB: Final = 1 << 20
 DATABASES: Final = ("a", "b", "c")
@@ -47,7 +53,7 @@ async def run_sql(member: SimReplica, database: str, *statements: str | pb.State
 async def column(member: SimReplica, database: str, sql: str) -> list[Any]:
     """Return the rows of a linearizable query."""
     assert isinstance(member, SqlReplica)
-    rows, head = await answer_to(
+    rows, head = await run_query_request(
         member, pb.QueryRequest(database=database, statement=statement(sql))
     )
     assert not head.HasField("error"), head.error
@@ -143,7 +149,7 @@ class Filling:
 
     async def _insert_in_transaction(self, write: Write, value: bytes) -> Any:
         """A deletion comes first, which must not lend its allowance to the insert."""
-        talk = Talk(self._member())
+        talk = SimTransaction(self._member())
         response = await talk.begin(database=write[0])
         for sql, *runs in (
             ("DELETE FROM t WHERE id = 0",),
@@ -231,5 +237,5 @@ def fill(folder: Path, seed: int, steps: int) -> Counter[str]:
         await filling.run()
         seen.update(filling.seen)
 
-    play(folder, scene, seed=seed, limits=LIMITS, kind=SqlCluster)
+    run_scenario(folder, scene, seed=seed, limits=LIMITS, kind=SqlCluster)
     return seen

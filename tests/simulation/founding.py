@@ -58,16 +58,16 @@ from tests.kit.network import SimNetwork, SimNode
 from tests.kit.sim_cluster import SMALL_LIMITS, SMALL_STORAGE, SimReplica
 
 TOKEN = ClusterToken.parse("simulated-token")
-COURSE_S = 25.0
+FAULT_PHASE_S = 25.0
 SETTLED_WITHIN_S = 240.0
 TICK_S = 0.2
 REQUEST_S = 5.0
 RESTART_S = 1.0  # the service manager's restart delay
-OPERATIONS_OF_A_FIRST_START = 45
+FIRST_START_OPERATIONS = 45
 _REMOVE = re.compile(r"member remove ([0-9a-f]+)")
 
 
-class Broken(AssertionError):
+class BootstrapViolation(AssertionError):
     """An invariant was violated."""
 
 
@@ -79,12 +79,12 @@ def client_url_of(name: str) -> str:
     return f"http://{name}:2379"
 
 
-class Server(SimReplica):
+class BootstrapServer(SimReplica):
     """One machine whose service manager restarts the server whenever it exits."""
 
-    cluster: World  # type: ignore[assignment]
+    cluster: BootstrapScenario  # type: ignore[assignment]
 
-    def __init__(self, world: World, number: int, roster: BootstrapRoster) -> None:
+    def __init__(self, world: BootstrapScenario, number: int, roster: BootstrapRoster) -> None:
         super().__init__(world, number)  # type: ignore[arg-type]
         self.roster = roster
         self.refusal = ""
@@ -179,7 +179,7 @@ class Server(SimReplica):
             if ended[1].done():
                 self.refusal = "removed"
             elif not isinstance(self.stopped_by, PowerCut):
-                raise Broken(f"{self.name} stopped by itself: {self.stopped_by}")
+                raise BootstrapViolation(f"{self.name} stopped by itself: {self.stopped_by}")
         finally:
             for one in ended:
                 one.cancel()
@@ -266,7 +266,7 @@ class Server(SimReplica):
 
 
 @dataclass
-class World:
+class BootstrapScenario:
     """The servers of one seed, their faults, and the invariants that they must satisfy."""
 
     seed: int
@@ -281,11 +281,13 @@ class World:
         size = self.rng.choice((1, 2, 3, 3, 3, 4, 5))
         listed = tuple((f"n{one}", (peer_url_of(f"n{one}"),)) for one in range(1, size + 1))
         self.roster = BootstrapRoster(listed, "simulated")
-        self.servers = [Server(self, one, self.roster) for one in range(1, size + 1)]
+        self.servers = [BootstrapServer(self, one, self.roster) for one in range(1, size + 1)]
         for number in range(size + 1, size + 1 + self.rng.choice((0, 0, 1, 2))):
             whole = (*listed, (f"n{number}", (peer_url_of(f"n{number}"),)))
             self.servers.append(
-                Server(self, number, BootstrapRoster(whole, "simulated", may_create_cluster=False))
+                BootstrapServer(
+                    self, number, BootstrapRoster(whole, "simulated", may_create_cluster=False)
+                )
             )
         self.origins: dict[int, ClusterOrigin] = {}
         self.acknowledged: dict[bytes, int] = {}
@@ -302,7 +304,9 @@ class World:
         """Check that all founding members of one cluster id agree on its origin."""
         known = self.origins.setdefault(origin.cluster_id, origin)
         if known != origin:
-            raise Broken(f"two foundings of {origin.cluster_id:x}: {known} and {origin}")
+            raise BootstrapViolation(
+                f"two foundings of {origin.cluster_id:x}: {known} and {origin}"
+            )
 
     def view(self, cluster_id: int) -> tuple[Member, ...]:
         """Return the most up-to-date member list of a cluster, or else its founding members."""
@@ -330,7 +334,7 @@ class World:
                 return True
         return False
 
-    def may_lose_its_disk(self, server: Server) -> bool:
+    def may_lose_its_disk(self, server: BootstrapServer) -> bool:
         """Return whether every existing cluster keeps a majority of its disks without this one.
 
         A lost disk counts as lost until its member has been removed and has joined again. The
@@ -360,7 +364,7 @@ class World:
         for server in self.servers:
             loop.call_later(late[server], self._first_start, server)
         writing = loop.create_task(self._write())
-        end_s = loop.time() + rng.choice((4.0, 10.0, COURSE_S))
+        end_s = loop.time() + rng.choice((4.0, 10.0, FAULT_PHASE_S))
         try:
             while loop.time() < end_s:
                 await asyncio.sleep(rng.expovariate(1.0))
@@ -370,10 +374,10 @@ class World:
             writing.cancel()
             await asyncio.wait([writing])
 
-    def _first_start(self, server: Server) -> None:
+    def _first_start(self, server: BootstrapServer) -> None:
         if not server.wanted:
             if self.rng.random() < 0.5:
-                server.disk.cut_power_at = self.rng.randrange(OPERATIONS_OF_A_FIRST_START)
+                server.disk.cut_power_at = self.rng.randrange(FIRST_START_OPERATIONS)
             server.turn_on()
 
     async def _hurt(self) -> None:
@@ -403,7 +407,7 @@ class World:
             case "heal":
                 self.network.heal()
 
-    async def _look_for(self, founder: Server) -> None:
+    async def _look_for(self, founder: BootstrapServer) -> None:
         """Restart a sole founder that lost its disk, while the other members can dial it.
 
         If they could not, its start would be indistinguishable from a first start.
@@ -414,7 +418,9 @@ class World:
         founder.turn_on()
         await asyncio.sleep(REMOTE_DIAL_WAIT_S + TICK_S)
         if f"{founder.path}/{MISSING_MEMBER_FILE}" not in founder.disk.files():
-            raise Broken(f"{founder.name} lost its disk and founds anew: {self._standing()}")
+            raise BootstrapViolation(
+                f"{founder.name} lost its disk and founds anew: {self._standing()}"
+            )
 
     async def _write(self) -> None:
         while True:
@@ -423,7 +429,7 @@ class World:
             if serving:
                 await self._put(self.rng.choice(serving))
 
-    async def _put(self, server: Server) -> bool:
+    async def _put(self, server: BootstrapServer) -> bool:
         self.written += 1
         key, cluster_id = b"k%d" % self.written, server.replica.cluster_id
         with suppress(DqliteError, PowerCut, TimeoutError):
@@ -444,14 +450,16 @@ class World:
         deadline_s = loop.time() + SETTLED_WITHIN_S
         while not await self._is_whole():
             if loop.time() > deadline_s:
-                raise Broken(f"no whole cluster after {SETTLED_WITHIN_S:g} s: {self._standing()}")
+                raise BootstrapViolation(
+                    f"no whole cluster after {SETTLED_WITHIN_S:g} s: {self._standing()}"
+                )
             await self._obey()
             await asyncio.sleep(TICK_S)
         leader = next(one for one in self.servers if one.serves and one.replica.is_leader)
         for key, cluster_id in self.acknowledged.items():
             found = await leader.kv.range(rpc_pb2.RangeRequest(key=key))
             if not found.kvs:
-                raise Broken(f"{key!r} was acknowledged in {cluster_id:x} and is lost")
+                raise BootstrapViolation(f"{key!r} was acknowledged in {cluster_id:x} and is lost")
 
     async def _is_whole(self) -> bool:
         if not all(one.serves for one in self.servers):
@@ -494,7 +502,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
     """Run one seed and return its event counts. Raises if an invariant is violated."""
 
     async def main() -> Counter[str]:
-        world = World(seed, folder)
+        world = BootstrapScenario(seed, folder)
         try:
             await world.course()
             await world.settle()

@@ -25,8 +25,8 @@ from dqlite_py.replica.assembly import ReplicaSettings
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica
 from tests.kit.sim_scenes import leader_of, put
-from tests.simulation.checkpoints import Checkpoints, Member, run_seeds
-from tests.simulation.churn import MAKE, READING, Stopped
+from tests.simulation.checkpoints import CheckpointScenario, RepairFreeMember, run_seeds
+from tests.simulation.churn import MAKE, READING, UnexpectedStop
 from tests.simulation.sizes import KIB
 
 CAPACITY_BYTES = 1 << 30
@@ -34,7 +34,7 @@ _KEPT = "kept"  # a database that is never dropped
 _RECOVERS_WITHIN_S = 90.0
 
 
-class ReservingMember(Member):
+class ReservingMember(RepairFreeMember):
     """A member with a disk reserve and a disk of limited capacity."""
 
     reserve_bytes = 256 * KIB
@@ -65,7 +65,7 @@ class ReservingCluster(SimCluster):
         return ReservingMember(self, number)
 
 
-class FullDisks(Checkpoints):
+class FullDisks(CheckpointScenario):
     """The clients and the faults of one seed."""
 
     def __init__(self, cluster: SimCluster, seed: int, duration_s: float) -> None:
@@ -87,7 +87,7 @@ class FullDisks(Checkpoints):
         super()._check()
         for member in self._members():
             if isinstance(member.stopped_by, DiskFailed):
-                raise Stopped(member.name) from member.stopped_by
+                raise UnexpectedStop(member.name) from member.stopped_by
             self.did["log full"] += member.up and member.driver.is_log_full
             self.did["checkpoints stuck"] += member.up and member.parts.checkpointer.lacks_space
 
@@ -138,7 +138,7 @@ class FullDisks(Checkpoints):
                     fault = rng.choice((self._fill_up, self._fill_up, self._fail_anywhere))
                     tasks.create_task(fault(victim))
 
-    async def _fill_up(self, victim: Member) -> None:
+    async def _fill_up(self, victim: RepairFreeMember) -> None:
         rng, disk = self._rng, victim.disk
         disk.fill(rng.choice((0, 0, 3 * KIB, 100 * KIB)))
         disk.greed = rng.choice((0.0, 0.3, 1.0))
@@ -150,7 +150,7 @@ class FullDisks(Checkpoints):
         if rng.random() < 0.8:
             disk.unfill()
 
-    async def _fail_anywhere(self, victim: Member) -> None:
+    async def _fail_anywhere(self, victim: RepairFreeMember) -> None:
         rng, disk = self._rng, victim.disk
         chance = rng.choice((0.01, 0.1, 0.5))
         where = rng.choice(("", "", "/raft", "/db/", ".base", ".undo", ".sqlite"))
@@ -170,7 +170,7 @@ class FullDisks(Checkpoints):
         disk.fault = None
         disk.evict(rng.choice((0.0, 1.0)))
 
-    async def _interrupt_member(self, victim: Member) -> None:
+    async def _interrupt_member(self, victim: RepairFreeMember) -> None:
         """Kill a member or cut its power, immediately or during an operation, and restart it."""
         rng = self._rng
         if rng.random() < 0.5:

@@ -47,7 +47,7 @@ def rows_between(session: SqlConnection, first: int, last: int) -> list[Change]:
     return found
 
 
-def inside(key: bytes, first: bytes, end: bytes) -> bool:
+def is_in_range(key: bytes, first: bytes, end: bytes) -> bool:
     if not end:
         return key == first
     return key >= first and (end == b"\x00" or key < end)
@@ -69,7 +69,7 @@ class History:
         self._waiting: list[tuple[int, Callable[[], None]]] = []
 
     # --- what members apply -----------------------------------------------------------------------
-    def shown(self, member: str, first: int, last: int, rows: list[Change], now_s: float) -> None:
+    def record(self, member: str, first: int, last: int, rows: list[Change], now_s: float) -> None:
         """Record or verify the revisions ``first`` to ``last``, which a member has applied."""
         for row in rows:
             if row.revision <= self.revision:
@@ -125,7 +125,7 @@ class History:
             expected = (live.create_revision, live.version + 1)
             require((row.create_revision, row.version) == expected, f"{row} after {live}")
 
-    def when_known(self, revision: int, check: Callable[[], None]) -> None:
+    def check_when_known(self, revision: int, check: Callable[[], None]) -> None:
         """Run ``check`` once the history reaches ``revision``."""
         if revision <= self.revision:
             check()
@@ -156,7 +156,7 @@ class History:
 
     def interval(self, first: bytes, end: bytes, revision: int) -> list[Change]:
         """Return the live versions of an interval at a revision, by key."""
-        keys = sorted(key for key in self._by_key if inside(key, first, end))
+        keys = sorted(key for key in self._by_key if is_in_range(key, first, end))
         found = (self.at(key, revision) for key in keys)
         return [change for change in found if change is not None]
 
@@ -164,7 +164,7 @@ class History:
         """Return the changes of an interval from revision ``low`` to ``high``, in order."""
         start = bisect_right(self._revisions, low - 1)
         stop = bisect_right(self._revisions, high)
-        return [c for c in self.changes[start:stop] if inside(c.key, first, end)]
+        return [c for c in self.changes[start:stop] if is_in_range(c.key, first, end)]
 
     def check_pairs(
         self, what: str, pairs: Iterable[kv_pb2.KeyValue], first: bytes, end: bytes, revision: int

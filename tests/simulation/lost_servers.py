@@ -22,7 +22,7 @@ from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
 from tests.kit.sim_scenes import get, put
-from tests.kit.sim_witness import SimWitness, prepare_site
+from tests.kit.sim_witness import SimWitness, prepare_witness_cluster
 from tests.simulation.checkpoints import run_seeds
 
 _WITNESS = 1000  # higher than any server's number
@@ -121,15 +121,15 @@ class LostServers:
         return True
 
     async def _replace(self, lost: SimReplica, heir: SimReplica) -> None:
-        await _again(lambda: heir.replica.remove_member(lost.number))
-        joiner = await _again(lambda: join(self._cluster, heir))
+        await _retry(lambda: heir.replica.remove_member(lost.number))
+        joiner = await _retry(lambda: join(self._cluster, heir))
         if self._rng.random() < 0.3:
             await self._restart(self._witness)
-        await _again(lambda: heir.replica.promote_member(joiner.number))
+        await _retry(lambda: heir.replica.promote_member(joiner.number))
         self._servers.append(joiner)
 
 
-async def _again(change: Callable[[], Awaitable[Any]]) -> Any:
+async def _retry(change: Callable[[], Awaitable[Any]]) -> Any:
     """Retry a membership change until it succeeds, as an operator would."""
     for _ in range(_TRIES - 1):
         try:
@@ -148,7 +148,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
         witness = SimWitness(
             cluster, _WITNESS, WitnessLogLimits(max_bytes=rng.choice((1 << 16, 1 << 20)))
         )
-        prepare_site(cluster, witness)
+        prepare_witness_cluster(cluster, witness)
         await witness.start()
         await cluster.start()
         await cluster.wait_for(lambda: cluster.leader, "a leader")

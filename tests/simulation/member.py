@@ -72,14 +72,14 @@ class SyncedClock(SimClock):
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class DiskCopy:
     """A copy of a disk, with the injected damage that it contained at that time."""
 
     disk: SimulatedDisk
     damages: tuple[tuple[str, int, int, bytes], ...]
 
 
-class Gone(Exception):
+class MemberGone(Exception):
     """The member crashed during the request or did not respond, so the outcome is unknown."""
 
 
@@ -167,7 +167,7 @@ class SimServer(SqlReplica):
             self.cluster.coverage.hit("torn log tails")
         state, _ = storage.initial_state()
         last = storage.last_index()
-        self.cluster.consensus.restarted(self.number, state, storage.term(last), last)
+        self.cluster.consensus.on_restart(self.number, state, storage.term(last), last)
         self._workers.latency_s = quick_jobs
         if any(next(one.undo_file.saved_pages(one.base_index), None) for one in self.hosted):
             self.cluster.coverage.hit("pages put back")
@@ -190,9 +190,9 @@ class SimServer(SqlReplica):
             elif self._damages and isinstance(error, REFUSALS):
                 self.cluster.coverage.hit("flipped bits refused")
             elif not (self.expected_to_stop and isinstance(error, (PowerCut, DiskFailed))):
-                self.cluster.violated(f"{self.name} stopped by itself: {error!r}", raised)
+                self.cluster.report_violation(f"{self.name} stopped by itself: {error!r}", raised)
 
-    def flip(self, path: str, offset: int, mask: int) -> None:
+    def flip_bit(self, path: str, offset: int, mask: int) -> None:
         """Damage a file while this member is down."""
         self.cluster.coverage.hit("flipped bits")
         self.disk.flip(path, offset, mask)
@@ -206,7 +206,7 @@ class SimServer(SqlReplica):
         return content.rstrip(b"\0")
 
     @property
-    def is_rotten(self) -> bool:
+    def is_damaged(self) -> bool:
         """Whether a database file still contains a flipped bit."""
         return any(
             held and self._held(path, offset) == held
@@ -214,16 +214,16 @@ class SimServer(SqlReplica):
             if path.endswith(".sqlite")
         )
 
-    def copy_disk(self) -> Copy:
+    def copy_disk(self) -> DiskCopy:
         """Copy the disk at this instant, whatever is being written."""
         rng = random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/copy")
-        return Copy(self.disk.copy(rng), tuple(self._damages))
+        return DiskCopy(self.disk.copy(rng), tuple(self._damages))
 
-    def put_back(self, copy: Copy) -> None:
+    def restore_disk(self, copy: DiskCopy) -> None:
         """Restore the disk from ``copy`` while this member is down."""
         self._owed = self.log.last_index()
         self.disk, self._damages = copy.disk, list(copy.damages)
-        self.cluster.consensus.forgot(self.number)
+        self.cluster.consensus.on_state_lost(self.number)
 
     @property
     def is_forgetful(self) -> bool:
@@ -259,7 +259,7 @@ class SimServer(SqlReplica):
         """Whether this member is running, so that a client can send it requests."""
         return self.up and self.stopped_by is None
 
-    async def ask(self, request: Awaitable[T]) -> T:
+    async def request(self, request: Awaitable[T]) -> T:
         """Send a request. Raises MemberGone if the member crashes meanwhile or never responds."""
         task = asyncio.get_running_loop().create_task(_answer_to(request))
         self._calls.add(task)
@@ -273,15 +273,15 @@ class SimServer(SqlReplica):
             task.cancel()
             with suppress(asyncio.CancelledError, DqliteError, PowerCut):
                 await task
-            raise Gone
+            raise MemberGone
         if task.cancelled():
-            raise Gone
+            raise MemberGone
         error = task.exception()
         if isinstance(error, PowerCut) or (self.expected_to_stop and isinstance(error, Fatal)):
-            raise Gone from error
+            raise MemberGone from error
         return task.result()
 
-    async def ask_for_ever(self, stream: Coroutine[Any, Any, None]) -> None:
+    async def run_stream(self, stream: Coroutine[Any, Any, None]) -> None:
         """Run a stream that ends only when the member crashes or the caller is cancelled."""
         task = asyncio.get_running_loop().create_task(stream)
         self._calls.add(task)
@@ -292,7 +292,7 @@ class SimServer(SqlReplica):
             task.cancel()
             await asyncio.wait([task])
         if task.cancelled():
-            raise Gone
+            raise MemberGone
         if (error := task.exception()) is not None:
             raise error
 
@@ -313,15 +313,15 @@ class SimServer(SqlReplica):
         def checked() -> None:
             check()
             if parts.raft.role is Role.LEADER:
-                cluster.guarded(lambda: cluster.consensus.leads(self.number, parts.raft))
+                cluster.guarded(lambda: cluster.consensus.on_leading(self.number, parts.raft))
 
         def send(message: Message, *, soon: bool = True) -> None:
-            cluster.guarded(lambda: cluster.consensus.sent(self.number, message, parts.raft))
+            cluster.guarded(lambda: cluster.consensus.on_sent(self.number, message, parts.raft))
             pass_on(message, soon=soon)
 
         def apply(message: Message) -> None:
-            cluster.guarded(lambda: cluster.consensus.applies(self.number, message.entries))
-            cluster.guarded(lambda: cluster.stamps.applies(message.entries))
+            cluster.guarded(lambda: cluster.consensus.on_apply(self.number, message.entries))
+            cluster.guarded(lambda: cluster.stamps.on_apply(message.entries))
             submit(message)
 
         async def installed(message: Message) -> None:
@@ -332,7 +332,7 @@ class SimServer(SqlReplica):
 
         async def replaced(hosted: Any, received: Any) -> None:
             if not self._damages:
-                cluster.violated(f"{self.name} takes a whole file for damaged")
+                cluster.report_violation(f"{self.name} takes a whole file for damaged")
             await replace_file(hosted, received)
             cluster.coverage.hit("database files replaced")
 
@@ -409,7 +409,7 @@ class SimServer(SqlReplica):
             return
         self._shown = revision
         now_s = asyncio.get_running_loop().time()
-        self.cluster.guarded(lambda: history.shown(self.name, first, revision, rows, now_s))
+        self.cluster.guarded(lambda: history.record(self.name, first, revision, rows, now_s))
 
     def _show_again(self, life: int) -> None:
         if not self.up or self.lives != life:

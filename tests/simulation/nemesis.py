@@ -12,7 +12,7 @@ from dqlite_py.errors import DiskFailed, DqliteError, StartRefused
 from tests.kit.disk import PowerCut, failing_sync
 from tests.kit.loop import quick_jobs
 from tests.simulation.disks import DiskLosses
-from tests.simulation.member import Gone, SimServer
+from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.world import World
 
 _STOPS_WITHIN_S = 2.0  # of virtual time, after a disk error
@@ -48,8 +48,8 @@ class Nemesis:
             (self.transfer, 3),
             (self.die_long, 2),
             (self.black_out, 1),
-            (disks.vanish, 1),
-            (disks.put_back, 2),
+            (disks.destroy_disk, 1),
+            (disks.restore_old_copy, 2),
         ]
         self._actions, weights = zip(*actions, strict=True)
         # Each seed weights the faults differently, so that rare combinations become frequent.
@@ -182,7 +182,7 @@ class Nemesis:
             self.world.coverage.hit(name)
             await self._restart(victim, self.rng.uniform(0.1, 2.0))
         elif has_failed:
-            self.world.violated(f"{victim.name} went on after its disk had failed")
+            self.world.report_violation(f"{victim.name} went on after its disk had failed")
         victim.expected_to_stop = False
 
     async def fill_disk(self, victim: SimServer) -> None:
@@ -264,12 +264,12 @@ class Nemesis:
         used = len(files[path].rstrip(b"\0")) or 1
         offset, mask = self.rng.randrange(used), 1 << self.rng.randrange(8)
         self.world.trace(f"{victim.name} bit flipped in {path} at {offset} of {used}")
-        victim.flip(path, offset, mask)
+        victim.flip_bit(path, offset, mask)
         await self._restart(victim, 0.1)
 
     def _is_last(self, victim: SimServer) -> bool:
         """Return whether this member may have the only intact copy of a database."""
-        return any(other.is_rotten for other in self._others(victim))
+        return any(other.is_damaged for other in self._others(victim))
 
     async def rot_page(self, victim: SimServer) -> None:
         """Flip a bit in a running member's database file. Any read of the page must detect it."""
@@ -282,7 +282,7 @@ class Nemesis:
         offset = self.rng.randrange(len(files[path]))
         self.world.coverage.hit("bits rotten")
         self.world.trace(f"{victim.name} bit rots in {path} at {offset}")
-        victim.flip(path, offset, 1 << self.rng.randrange(8))
+        victim.flip_bit(path, offset, 1 << self.rng.randrange(8))
 
     async def slow_disk(self, victim: SimServer) -> None:
         self.world.coverage.hit("slow disks")
@@ -336,7 +336,7 @@ class Nemesis:
             return
         target = self.rng.choice((0, victim.number))
         try:
-            await leader.ask(leader.replica.transfer_leadership(target))
-        except (DqliteError, Gone, PowerCut):
+            await leader.request(leader.replica.transfer_leadership(target))
+        except (DqliteError, MemberGone, PowerCut):
             return
         self.world.coverage.hit("transfers")

@@ -7,13 +7,13 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.simulation.course import Outcome, simulate
-from tests.simulation.site import Site
+from tests.simulation.course import SeedResult, simulate
+from tests.simulation.site import WitnessWorld
 from tests.simulation.world import World
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class SeedJob:
     """The parameters for running one seed."""
 
     seed: int
@@ -22,7 +22,7 @@ class Order:
     witness: bool = False  # two servers and a witness
 
 
-def run_order(order: Order) -> Outcome:
+def run_job(order: SeedJob) -> SeedResult:
     folder = Path(tempfile.mkdtemp(prefix=f"simulation-{order.seed}-"))
     try:
         return simulate(
@@ -30,7 +30,7 @@ def run_order(order: Order) -> Outcome:
             folder / "run",
             virtual_seconds=order.virtual_seconds,
             operations=order.operations,
-            kind=Site if order.witness else World,
+            kind=WitnessWorld if order.witness else World,
         )
     finally:
         shutil.rmtree(folder)

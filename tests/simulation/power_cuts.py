@@ -25,8 +25,8 @@ from tests.kit.disk import PowerCut
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS
 from tests.kit.sim_scenes import put
-from tests.simulation.checkpoints import Cluster, Member, run_seeds
-from tests.simulation.churn import MAKE, READING, Stopped
+from tests.simulation.checkpoints import RepairFreeCluster, RepairFreeMember, run_seeds
+from tests.simulation.churn import MAKE, READING, UnexpectedStop
 from tests.simulation.sizes import KIB
 
 _ROUNDS = 20
@@ -49,7 +49,7 @@ _LATE = (
     ("truncate", ".undo", 3),
 )
 ANY = (*_EARLY, *_LATE, ("", "", 40))
-_STARTS_MAX = 4  # consecutive starts that are interrupted
+_MAX_STARTS = 4  # consecutive starts that are interrupted
 # Far more pages than one change touches, so that each undo file differs from the previous one.
 _KEYS = 80
 _FILL = (
@@ -67,10 +67,10 @@ _CHANGES = (
 class PowerCuts:
     """One seeded run of the power-cuts scenario."""
 
-    def __init__(self, cluster: Cluster, seed: int) -> None:
+    def __init__(self, cluster: RepairFreeCluster, seed: int) -> None:
         self._cluster = cluster
         (member,) = cluster.members
-        assert isinstance(member, Member)
+        assert isinstance(member, RepairFreeMember)
         self._member = member
         self._rng = random.Random(f"{seed}/power cuts")
         self.did: Counter[str] = Counter()
@@ -107,7 +107,7 @@ class PowerCuts:
             lambda: member.stopped_by or self._cluster.leader, "a leader on the data as it is"
         )
         if member.stopped_by is not None:
-            raise Stopped(member.healed_without_need) from member.stopped_by
+            raise UnexpectedStop(member.healed_without_need) from member.stopped_by
         if self._rng.random() < 0.8:
             await self._cluster.wait_for(member.parts.leadership.can_log_deltas, "deltas")
 
@@ -175,11 +175,11 @@ class PowerCuts:
         await self._member.crash(killed=self._rng.random() < 0.3)
         await self._restart()
         if await self._content() != expected:
-            raise Stopped("what was acknowledged is not there")
+            raise UnexpectedStop("what was acknowledged is not there")
 
     async def _restart(self) -> None:
         member, rng = self._member, self._rng
-        for _ in range(rng.choice((0, 0, 1, _STARTS_MAX))):
+        for _ in range(rng.choice((0, 0, 1, _MAX_STARTS))):
             member.disk.cut_power_at = member.disk.changes + rng.randrange(rng.choice((5, 40)))
             try:
                 await member.start()
@@ -213,7 +213,7 @@ def run(seed: int, folder: Path, course: type[PowerCuts] = PowerCuts) -> Counter
     )
 
     async def main() -> Counter[str]:
-        cluster = Cluster(seed, folder, 1, limits)
+        cluster = RepairFreeCluster(seed, folder, 1, limits)
         await cluster.start()
         scene = course(cluster, seed)
         try:

@@ -28,15 +28,15 @@ from tests.simulation.sizes import limits_of
 KEY = b"k"
 ROUNDS = 3
 _ABSENCE_S = 5.0  # longer than a leader lasts without a quorum
-_MENDED_WITHIN_S = 120.0
+_REPAIRED_WITHIN_S = 120.0
 _RESTARTED_AFTER_S = 10.0
 
 
-class Broken(AssertionError):
+class RestoreViolation(AssertionError):
     """An invariant was violated."""
 
 
-class Member(SimReplica):
+class CrashTolerantMember(SimReplica):
     """A member that tolerates its threads stopping shortly before its tasks in a crash."""
 
     async def _live(self, work: Awaitable[None]) -> None:
@@ -47,14 +47,14 @@ class Member(SimReplica):
                 raise
 
 
-class Cluster(SimCluster):
+class CrashTolerantCluster(SimCluster):
     """A cluster of ``CrashTolerantMember`` members."""
 
     def make_member(self, number: int) -> SimReplica:
-        return Member(self, number)
+        return CrashTolerantMember(self, number)
 
 
-class Relapses:
+class RestoredDisks:
     """The writes, the disk restores and the operator's actions of one seed."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
@@ -97,7 +97,9 @@ class Relapses:
                 era, _, number = (found or b"0.0").partition(b".")
                 self.did["reads"] += 1
                 if floor[0] == self._era and (int(era), int(number)) < floor:
-                    raise Broken(f"{member.name} reads {found!r} after {floor} was acknowledged")
+                    raise RestoreViolation(
+                        f"{member.name} reads {found!r} after {floor} was acknowledged"
+                    )
 
     async def _write_and_copy(self) -> None:
         """Write, with some members down at times, and copy each disk at a random moment."""
@@ -138,10 +140,10 @@ class Relapses:
 
     async def _mend(self) -> None:
         """Act as the operator until all remaining members have served a new write."""
-        deadline_s = self._loop.time() + _MENDED_WITHIN_S
+        deadline_s = self._loop.time() + _REPAIRED_WITHIN_S
         while not await self._goes_on():
             if self._loop.time() > deadline_s:
-                raise Broken("those who are left do not go on")
+                raise RestoreViolation("those who are left do not go on")
             for member in self._members():
                 if member.stopped_by is not None:
                     await self._see_to(member)
@@ -164,7 +166,7 @@ class Relapses:
     async def _see_to(self, member: SimReplica) -> None:
         """Remove a stopped member as its error advises, or restart it if there is no leader."""
         if not isinstance(member.stopped_by, DataOutOfStep):
-            raise Broken(f"{member.name} has ended") from member.stopped_by
+            raise RestoreViolation(f"{member.name} has ended") from member.stopped_by
         leader = self._cluster.leader
         if leader is None or leader is member or len(self._cluster.members) <= 2:
             await asyncio.sleep(_RESTARTED_AFTER_S)
@@ -185,10 +187,12 @@ def run(seed: int, folder: Path) -> Counter[str]:
 
     async def main() -> Counter[str]:
         size = random.Random(seed).choice((3, 3, 5))
-        cluster = Cluster(seed, folder, size, replace(limits_of(seed), pre_vote=seed % 5 != 0))
+        cluster = CrashTolerantCluster(
+            seed, folder, size, replace(limits_of(seed), pre_vote=seed % 5 != 0)
+        )
         await cluster.start()
         await cluster.wait_for(lambda: cluster.leader, "a first leader")
-        relapses = Relapses(cluster, seed)
+        relapses = RestoredDisks(cluster, seed)
         try:
             await relapses.run()
         finally:

@@ -13,36 +13,36 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.witness import WitnessLogLimits
 from tests.kit.disk import PowerCut
 from tests.kit.loop import quick_jobs
-from tests.kit.sim_witness import SimWitness, prepare_site
+from tests.kit.sim_witness import SimWitness, prepare_witness_cluster
 from tests.simulation.world import World
 
 _NUMBER = 1000  # higher than any server's number
 _FORGOTTEN = "a server lacks more than this witness keeps"
 
 
-class WatchedWitness(SimWitness):
+class CheckedWitness(SimWitness):
     """A witness whose messages and entries are checked like a server's."""
 
-    cluster: Site
+    cluster: WitnessWorld
 
     def observe(self) -> None:
         cluster, witness = self.cluster, self.witness
         log = witness.storage
         state, last = log.initial_state()[0], log.last_index()
-        cluster.consensus.restarted(self.number, state, log.term(last), last)
+        cluster.consensus.on_restart(self.number, state, log.term(last), last)
         check, submit, pass_on = witness.check_role, witness.submit, witness.transport.send
 
         def checked() -> None:
             check()
             if witness.raft.role is Role.LEADER:
-                cluster.guarded(lambda: cluster.consensus.leads(self.number, witness.raft))
+                cluster.guarded(lambda: cluster.consensus.on_leading(self.number, witness.raft))
 
         def send(message: Message, *, soon: bool = True) -> None:
-            cluster.guarded(lambda: cluster.consensus.sent(self.number, message, witness.raft))
+            cluster.guarded(lambda: cluster.consensus.on_sent(self.number, message, witness.raft))
             pass_on(message, soon=soon)
 
         def apply(message: Message) -> None:
-            cluster.guarded(lambda: cluster.consensus.applies(self.number, message.entries))
+            cluster.guarded(lambda: cluster.consensus.on_apply(self.number, message.entries))
             submit(message)
 
         witness.check_role = checked  # type: ignore[method-assign]
@@ -51,7 +51,7 @@ class WatchedWitness(SimWitness):
 
     def stopped(self, error: BaseException) -> None:
         if not isinstance(error, PowerCut):
-            self.cluster.violated(f"the witness stopped by itself: {error!r}", error)
+            self.cluster.report_violation(f"the witness stopped by itself: {error!r}", error)
 
     def _told(self, event: str, fields: dict[str, Any]) -> None:
         super()._told(event, fields)
@@ -61,7 +61,7 @@ class WatchedWitness(SimWitness):
             self.cluster.coverage.hit("witness forgot what a server lacks")
 
 
-class Site(World):
+class WitnessWorld(World):
     """A cluster whose servers are added and removed while its one witness stays."""
 
     sizes = (2,)
@@ -70,8 +70,8 @@ class Site(World):
         super().__init__(seed, folder)
         self._rng = random.Random(f"{seed}/witness")
         log_bytes = self._rng.choice((8 << 10, 64 << 10, 256 << 20))
-        self.witness = WatchedWitness(self, _NUMBER, WitnessLogLimits(max_bytes=log_bytes))
-        prepare_site(self, self.witness)
+        self.witness = CheckedWitness(self, _NUMBER, WitnessLogLimits(max_bytes=log_bytes))
+        prepare_witness_cluster(self, self.witness)
 
     async def start(self) -> None:
         await self.witness.start()
@@ -80,7 +80,7 @@ class Site(World):
     def newest_view(self) -> list[Member]:
         return [member for member in super().newest_view() if not member.is_witness]
 
-    def more_faults(self) -> list[Coroutine[Any, Any, None]]:
+    def extra_faults(self) -> list[Coroutine[Any, Any, None]]:
         return [self._hurt_witness()]
 
     async def _hurt_witness(self) -> None:

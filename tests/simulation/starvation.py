@@ -36,7 +36,7 @@ COMMIT_S = 0.01  # for each write of the log: writes are usually in flight
 DEADLINE_S = 40.0
 REQUEST_S = 3.0  # the clients' timeout, since their member may have crashed
 PARTITION_S = 7.0
-SNAPSHOTS_MAX = 1  # for a member that returns or joins under one leader
+MAX_SNAPSHOTS = 1  # for a member that returns or joins under one leader
 MAKE, INSERT = "CREATE TABLE IF NOT EXISTS t(a)", "INSERT INTO t VALUES (1)"
 UNDECIDED = (errors.OutcomeUnknown, errors.NotLeader, errors.NoLeader, TimeoutError)
 LIMITS = replace(
@@ -163,7 +163,7 @@ class CatalogChurn:
         await self._cluster.wait_for(lambda: member.snapshots_received, "a snapshot")
         await member.replica.wait_applied(leader_of(self._cluster).commit_index)
         received = member.snapshots_received
-        require(received <= SNAPSHOTS_MAX, f"{member.name} needed {received} snapshots")
+        require(received <= MAX_SNAPSHOTS, f"{member.name} needed {received} snapshots")
         self._away = None
 
     async def _returning_member(self) -> None:

@@ -8,17 +8,17 @@ from dataclasses import dataclass
 
 from dqlite_py.errors import DqliteError, LeaseNotFound, OutcomeUnknown
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.simulation.clients import Clients
+from tests.simulation.clients import KeyValueClients
 from tests.simulation.consensus import require
 from tests.simulation.history import Change
-from tests.simulation.member import Gone
+from tests.simulation.member import MemberGone
 
 FASTEST_CLOCK = 1.25
 SLOWEST_CLOCK = 0.8
 
 
 @dataclass(slots=True)
-class Tenancy:
+class HeldLease:
     """One lease as its holder knows it."""
 
     lease: int
@@ -32,13 +32,13 @@ class Tenancy:
         return self.renewed_s + self.ttl_s / FASTEST_CLOCK
 
 
-class Tenants:
+class LeaseHolders:
     """All lease holders of one run."""
 
-    def __init__(self, clients: Clients) -> None:
+    def __init__(self, clients: KeyValueClients) -> None:
         self._clients = clients
         self._world = clients.world
-        self._by_key: dict[bytes, Tenancy] = {}
+        self._by_key: dict[bytes, HeldLease] = {}
         self._granted = 0
         self._world.history.on_change = self._changed
 
@@ -52,20 +52,20 @@ class Tenants:
         while self._world.active:
             try:
                 await self._tenancy(rng)
-            except (Gone, DqliteError):
+            except (MemberGone, DqliteError):
                 await asyncio.sleep(rng.uniform(0, 0.5))
 
     async def _tenancy(self, rng: random.Random) -> None:
         loop = asyncio.get_running_loop()
         member = self._clients.member(rng)
         started_s = loop.time()
-        granted = await member.ask(
+        granted = await member.request(
             member.leases.grant(rpc.LeaseGrantRequest(TTL=rng.randint(1, 5)))
         )
         self._world.coverage.hit("leases granted")
         self._granted += 1
         key = f"lease/{self._granted}".encode()
-        tenancy = Tenancy(granted.ID, key, granted.TTL, started_s)
+        tenancy = HeldLease(granted.ID, key, granted.TTL, started_s)
         self._by_key[key] = tenancy
         try:
             await self._clients.put_key(rng, key, granted.ID)
@@ -79,16 +79,16 @@ class Tenants:
         if rng.random() < 0.3:
             tenancy.given_up = True
             member = self._clients.member(rng)
-            await member.ask(member.leases.revoke(rpc.LeaseRevokeRequest(ID=tenancy.lease)))
+            await member.request(member.leases.revoke(rpc.LeaseRevokeRequest(ID=tenancy.lease)))
 
-    async def _renew(self, rng: random.Random, tenancy: Tenancy) -> bool:
+    async def _renew(self, rng: random.Random, tenancy: HeldLease) -> bool:
         loop = asyncio.get_running_loop()
         member = self._clients.member(rng)
         started_s = loop.time()
         request = rpc.LeaseKeepAliveRequest(ID=tenancy.lease)
         try:
-            answer = await member.ask(member.leases.keep_alive(request))
-        except (Gone, OutcomeUnknown):
+            answer = await member.request(member.leases.keep_alive(request))
+        except (MemberGone, OutcomeUnknown):
             return True  # the lease may have been renewed, but that is not guaranteed
         if answer.TTL == 0:
             self._may_end(tenancy, loop.time())
@@ -103,7 +103,7 @@ class Tenants:
             self._world.coverage.hit("lease expiries", not tenancy.given_up)
             self._may_end(tenancy, now_s)
 
-    def _may_end(self, tenancy: Tenancy, now_s: float) -> None:
+    def _may_end(self, tenancy: HeldLease, now_s: float) -> None:
         require(
             tenancy.given_up or now_s >= tenancy.earliest_end_s,
             f"lease {tenancy.lease} of {tenancy.ttl_s} s, renewed at {tenancy.renewed_s:.3f}, "

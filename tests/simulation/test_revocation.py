@@ -21,7 +21,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.system import audit
 from dqlite_py.system.log_fields import extra_fields
 from tests.kit.served_cluster import ServedCluster
-from tests.kit.sim_scenes import leader_of, outcome_of, play, slow_down
+from tests.kit.sim_scenes import leader_of, outcome_of, run_scenario, slow_down
 from tests.kit.sql_cluster import plain, statement
 from tests.kit.users import READ, READWRITE, WRITE, add_user, grant, grant_role
 
@@ -93,7 +93,7 @@ class Operation:
     inserted: list[str] = field(default_factory=list)
 
 
-class Scene:
+class RevocationScenario:
     """Performs random steps on a cluster and on the model."""
 
     def __init__(self, cluster: Any, seed: int) -> None:
@@ -377,12 +377,12 @@ def test_revoked_operations_end_and_the_audit_log_matches(
     scenes = []
 
     async def run(cluster: Any) -> None:
-        scenes.append(Scene(cluster, seed))
+        scenes.append(RevocationScenario(cluster, seed))
         await scenes[0].run()
         await asyncio.sleep(SETTLE_S)
         assert not [member for member in cluster.members if member.machine.auth.observers]
 
-    play(tmp_path, run, seed=seed, kind=ServedCluster)
+    run_scenario(tmp_path, run, seed=seed, kind=ServedCluster)
     assert scenes[0].revoked.total() > 2
     scenes[0].check_audit_log(caplog.records)
 
@@ -398,7 +398,7 @@ def test_revoked_operations_end_and_the_audit_log_matches(
 )
 def test_streams_of_keys_end_with_the_role(tmp_path: Path, method: str, message: Any) -> None:
     async def run(cluster: Any) -> None:
-        scene, member = Scene(cluster, 1), cluster.members[0]
+        scene, member = RevocationScenario(cluster, 1), cluster.members[0]
         await scene.set_up()
         await scene.call("root", "Auth/UserGrantRole", grant_role("ann", "root"))
         request = message or member.routes[method].request_type()
@@ -412,12 +412,12 @@ def test_streams_of_keys_end_with_the_role(tmp_path: Path, method: str, message:
         async with asyncio.timeout(SETTLE_S):
             assert isinstance(await stream.receive(), PermissionDenied)
 
-    play(tmp_path, run, size=1, kind=ServedCluster)
+    run_scenario(tmp_path, run, size=1, kind=ServedCluster)
 
 
 def test_a_write_that_waits_for_the_writer_is_not_run_after_a_revocation(tmp_path: Path) -> None:
     async def run(cluster: Any) -> None:
-        scene = Scene(cluster, 1)
+        scene = RevocationScenario(cluster, 1)
         await scene.set_up()
         await scene.start("SQL/Transact", "ann", "one")
         insert = pb.ExecuteRequest(
@@ -439,12 +439,12 @@ def test_a_write_that_waits_for_the_writer_is_not_run_after_a_revocation(tmp_pat
         assert await scene.as_root("one", "SELECT a FROM t") == []
         await scene.close("SQL/Transact")
 
-    play(tmp_path, run, size=1, kind=ServedCluster)
+    run_scenario(tmp_path, run, size=1, kind=ServedCluster)
 
 
 def test_a_revocation_during_the_commit_of_a_restore_stops_it(tmp_path: Path) -> None:
     async def run(cluster: Any) -> None:
-        scene, (member,) = Scene(cluster, 1), cluster.members
+        scene, (member,) = RevocationScenario(cluster, 1), cluster.members
         await scene.set_up()
         empty = await member.call(
             "SQL/Backup", pb.BackupRequest(database="two"), scene.tokens["ann"]
@@ -464,4 +464,4 @@ def test_a_revocation_during_the_commit_of_a_restore_stops_it(tmp_path: Path) ->
         await asyncio.sleep(5.0)
         assert await scene.as_root("one", "SELECT a FROM t") == [1]
 
-    play(tmp_path, run, size=1, kind=ServedCluster)
+    run_scenario(tmp_path, run, size=1, kind=ServedCluster)

@@ -17,16 +17,16 @@ from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
 from tests.kit.sim_scenes import (
-    NothingSurvives,
+    LoseAllUnsynced,
     assert_identical,
     get,
     isolate,
     leader_of,
     others_than,
     outcome_of,
-    play,
     put,
     put_many,
+    run_scenario,
 )
 from tests.kit.single_etcd import SingleEtcd
 
@@ -87,7 +87,7 @@ def test_an_unreadable_database_is_a_failed_disk_not_a_damaged_file(tmp_path: Pa
         victim.disk.crash()
         await victim.start()
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
     assert set(found) <= {"DiskFailed", "NoneType"}
     assert "DiskFailed" in found
 
@@ -117,7 +117,7 @@ def test_a_disk_error_while_receiving_a_snapshot_is_reported_as_disk_failed(tmp_
         await behind.start()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_read_error_during_a_client_request_stops_the_replica(tmp_path: Path) -> None:
@@ -148,7 +148,7 @@ def test_a_read_error_during_a_client_request_stops_the_replica(tmp_path: Path) 
         await victim.start()
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -168,7 +168,7 @@ def test_the_leader_of_two_members_can_be_removed(tmp_path: Path, seed: int) -> 
         await cluster.wait_for(lambda: cluster.leader, "the other leads alone")
         await put(rest, b"after")
 
-    play(tmp_path, scene, size=2, seed=seed)
+    run_scenario(tmp_path, scene, size=2, seed=seed)
 
 
 def test_a_removal_that_took_effect_is_known_after_a_crash(tmp_path: Path) -> None:
@@ -177,7 +177,7 @@ def test_a_removal_that_took_effect_is_known_after_a_crash(tmp_path: Path) -> No
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         (gone,) = others_than(cluster, leader)
-        leader.disk._random = NothingSurvives()
+        leader.disk._random = LoseAllUnsynced()
         await leader.replica.remove_member(gone.number)
         await gone.crash()
         cluster.members.remove(gone)
@@ -185,7 +185,7 @@ def test_a_removal_that_took_effect_is_known_after_a_crash(tmp_path: Path) -> No
         await leader.start()
         await cluster.wait_for(lambda: cluster.leader, "the one that is left leads")
 
-    play(tmp_path, scene, size=2)
+    run_scenario(tmp_path, scene, size=2)
 
 
 def _lose_power_at_the_next_commit_index(member: SimReplica) -> None:
@@ -210,7 +210,7 @@ def test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader(
         leader = leader_of(cluster)
         (gone,) = others_than(cluster, leader)
         await put(leader, b"k")
-        leader.disk._random = NothingSurvives()
+        leader.disk._random = LoseAllUnsynced()
         _lose_power_at_the_next_commit_index(leader)
         removing = asyncio.create_task(outcome_of(leader.replica.remove_member(gone.number)))
         for crash in range(crashes):
@@ -236,7 +236,7 @@ def test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader(
         await put(leader, b"after")
         await removing
 
-    play(tmp_path, scene, size=2)
+    run_scenario(tmp_path, scene, size=2)
 
 
 def test_an_overwritten_removal_does_not_withhold_the_commit_index(tmp_path: Path) -> None:
@@ -264,7 +264,7 @@ def test_an_overwritten_removal_does_not_withhold_the_commit_index(tmp_path: Pat
         assert len(old.replica.members()) == len(cluster.members)
         await removing
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_returning_member_follows_a_leader_that_is_not_in_its_member_list(tmp_path: Path) -> None:
@@ -290,4 +290,4 @@ def test_a_returning_member_follows_a_leader_that_is_not_in_its_member_list(tmp_
         )
         assert cluster.leader is joiner
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)

@@ -34,7 +34,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.version import CLUSTER_VERSION
 from tests.kit.served_cluster import ServedCluster, ServedReplica, cluster_token
 from tests.kit.sim_cluster import CLUSTER_ID, SMALL_LIMITS
-from tests.kit.sim_scenes import leader_of, others_than, outcome_of, play, settle_follower
+from tests.kit.sim_scenes import leader_of, others_than, outcome_of, run_scenario, settle_follower
 from tests.kit.users import add_user, grant, grant_role
 
 LIMITS = replace(SMALL_LIMITS, max_learners=8)
@@ -494,7 +494,7 @@ def run(folder: Path, scenario: Scenario, role: str, seed: int, older: str = "")
         assert not wrong, "\n".join(wrong)
 
     size = 5 if role == "follower of a deposed leader" else 3
-    play(folder, scene, seed=seed, size=size, limits=LIMITS, kind=ServedCluster)
+    run_scenario(folder, scene, seed=seed, size=size, limits=LIMITS, kind=ServedCluster)
 
 
 @pytest.mark.parametrize("role", STALE_MEMBERS)
@@ -532,5 +532,5 @@ def test_every_route_is_in_a_table_or_local_on_purpose(tmp_path: Path) -> None:
 
         folder = tmp_path / scenario.__name__
         folder.mkdir()
-        play(folder, scene, size=1, limits=LIMITS, kind=ServedCluster)
+        run_scenario(folder, scene, size=1, limits=LIMITS, kind=ServedCluster)
     assert served == covered

@@ -13,8 +13,8 @@ from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     assert_identical,
     leader_of,
-    play,
     put_many,
+    run_scenario,
     settle_follower,
     slow_down,
 )
@@ -62,7 +62,7 @@ def test_a_snapshot_gets_its_base_while_new_databases_are_written_immediately(
         await asyncio.wait(writers)
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 async def installing(cluster: SimCluster, install_s: float) -> SimReplica:
@@ -94,7 +94,7 @@ def test_a_member_that_installs_slowly_continues_from_the_log(tmp_path: Path) ->
         assert behind.snapshots_received == 1
         await assert_identical(cluster)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_member_that_is_stuck_in_an_installation_does_not_pin_the_log(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_a_member_that_is_stuck_in_an_installation_does_not_pin_the_log(tmp_path
         await write_and_trim(leader)
         assert leader.first_index > sent + 1
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_check_covers_every_database_although_one_is_dropped_meanwhile(tmp_path: Path) -> None:
@@ -122,4 +122,4 @@ def test_a_check_covers_every_database_although_one_is_dropped_meanwhile(tmp_pat
         await leader.replica.databases.drop("first")
         assert {"second", "third"} <= {checked.name for checked in await checking}
 
-    play(tmp_path, scene, size=1)
+    run_scenario(tmp_path, scene, size=1)

@@ -13,7 +13,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.simulation.clients import KEYS
 from tests.simulation.consensus import Violation, require
 from tests.simulation.history import Change
-from tests.simulation.member import Gone, SimServer
+from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.world import World
 
 _SILENCE_S = 8.0  # after this, the client switches to another member
@@ -39,7 +39,7 @@ class Watcher:
         """Watch until cancelled."""
         while True:
             await asyncio.sleep(self.rng.uniform(0.01, 0.5))
-            members = self.world.answering()
+            members = self.world.responsive_members()
             if not members:
                 continue
             if self.next == 0:
@@ -50,7 +50,7 @@ class Watcher:
                 )
             try:
                 await self._watch(self.rng.choice(members))
-            except (Gone, DqliteError):
+            except (MemberGone, DqliteError):
                 continue
 
     async def _watch(self, member: SimServer) -> None:
@@ -65,7 +65,7 @@ class Watcher:
         loop = asyncio.get_running_loop()
         leaves_s = loop.time() + self.rng.choice((1.0, 5.0, 30.0))
         stream = loop.create_task(
-            member.ask_for_ever(member.hub.watch(_asking(request), self._receiver(heard)))
+            member.run_stream(member.hub.watch(_asking(request), self._receiver(heard)))
         )
         try:
             while not stream.done() and loop.time() < leaves_s:
@@ -95,7 +95,7 @@ class Watcher:
                 try:
                     self._judge(response)
                 except Violation as error:
-                    self.world.violated(f"{self.name}: {error}")
+                    self.world.report_violation(f"{self.name}: {error}")
 
         return receive
 
@@ -107,7 +107,7 @@ class Watcher:
                 f"compacted beyond what was asked: {response}",
             )
             self.next = response.compact_revision
-            raise Gone
+            raise MemberGone
         if response.created:
             return
         if response.events:
@@ -149,7 +149,7 @@ class Watcher:
                 f"{_named(expected)}",
             )
 
-        history.when_known(last, check)
+        history.check_when_known(last, check)
 
     def is_complete(self) -> bool:
         """Whether everything in the history has been delivered."""

@@ -18,10 +18,10 @@ from tests.kit.disk import PowerCut
 from tests.kit.network import local_network
 from tests.kit.sim_cluster import SimCluster
 from tests.simulation.clocks import StampChecker
-from tests.simulation.consensus import Consensus, Violation
+from tests.simulation.consensus import RaftSafetyChecker, Violation
 from tests.simulation.coverage import Coverage
 from tests.simulation.history import History
-from tests.simulation.member import Gone, SimServer
+from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.sizes import limits_of
 
 T = TypeVar("T")
@@ -45,15 +45,15 @@ class World(SimCluster):
     def __init__(self, seed: int, folder: Path) -> None:
         self.rng = random.Random(f"{seed}/world")
         self.coverage = Coverage()
-        self.consensus = Consensus(self.coverage)
+        self.consensus = RaftSafetyChecker(self.coverage)
         self.history = History()
         self.stamps = StampChecker(self.coverage)
-        self.over = False  # set during the teardown
+        self.is_over = False  # set during the teardown
         self._traced = 0
         self._recent: defaultdict[str, deque[tuple[int, str]]] = defaultdict(
             lambda: deque(maxlen=_LINES_EACH)
         )
-        self.broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.violation: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.retired: list[SimServer] = []
         self.next_number = 1
         self.active = False  # whether workloads and faults are running
@@ -69,7 +69,7 @@ class World(SimCluster):
 
     def trace(self, text: str) -> None:
         # Stream and job events make up most of a trace, and do not help a reader.
-        if self.over or self.broken.done() or any(noise in text for noise in _NOISE):
+        if self.is_over or self.violation.done() or any(noise in text for noise in _NOISE):
             return
         self._traced += 1
         line = f"{asyncio.get_running_loop().time():10.4f} {text}"
@@ -79,31 +79,31 @@ class World(SimCluster):
         """Return the last events of each member, in order."""
         return [line for _, line in sorted(chain.from_iterable(self._recent.values()))]
 
-    def more_faults(self) -> list[Coroutine[Any, Any, None]]:
+    def extra_faults(self) -> list[Coroutine[Any, Any, None]]:
         """Return additional fault injectors to run while the cluster is active."""
         return []
 
     # --- violations -------------------------------------------------------------------------------
-    def violated(self, text: str, cause: BaseException | None = None) -> None:
+    def report_violation(self, text: str, cause: BaseException | None = None) -> None:
         """Record a violation of an invariant, which ends the run immediately."""
         self.trace(f"VIOLATION {text}")
-        if not self.broken.done():
+        if not self.violation.done():
             violation = Violation(text)
             violation.__cause__ = cause
-            self.broken.set_exception(violation)
+            self.violation.set_exception(violation)
 
     def guarded(self, check: Callable[[], None]) -> None:
         """Run a check so that a violation ends the run instead of raising in the observed code."""
         try:
             check()
         except Violation as error:
-            self.violated(str(error))
+            self.report_violation(str(error))
 
     # --- members ----------------------------------------------------------------------------------
     def named(self, number: int) -> SimServer | None:
         return next((m for m in self.members if m.number == number), None)
 
-    def answering(self) -> list[SimServer]:
+    def responsive_members(self) -> list[SimServer]:
         return [m for m in self.members if m.answers]
 
     def newest_view(self) -> list[Member]:
@@ -120,7 +120,7 @@ class World(SimCluster):
         return bool(others) and not any(self.network.passes(o.name, member.name) for o in others)
 
     # --- the simulated operator -------------------------------------------------------------------
-    async def keep_house(self) -> None:
+    async def run_operator(self) -> None:
         """Periodically start added members, retire removed ones and restart stopped ones."""
         while self.active:
             await asyncio.sleep(_JANITOR_S)
@@ -170,9 +170,9 @@ class World(SimCluster):
         leader = self.leader
         if leader is None:
             return
-        with suppress(DqliteError, Gone, PowerCut, TimeoutError):
+        with suppress(DqliteError, MemberGone, PowerCut, TimeoutError):
             async with asyncio.timeout(2.0):
-                await leader.ask(change(leader.replica))
+                await leader.request(change(leader.replica))
 
     def _is_removed(self, member: SimServer) -> bool:
         catalogs = [m.catalog for m in self.members if m.answers]
@@ -209,7 +209,7 @@ class World(SimCluster):
         while not self._level():
             await self.clean()
             if asyncio.get_running_loop().time() > deadline_s:
-                self.violated(f"not level 120 s after the last fault: {self._standing()}")
+                self.report_violation(f"not level 120 s after the last fault: {self._standing()}")
                 return
             with suppress(DqliteError):
                 await asyncio.sleep(0.1)

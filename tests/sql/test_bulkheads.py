@@ -22,9 +22,17 @@ from dqlite_py.sql.restore import MAX_UPLOADS
 from dqlite_py.sqlite import transaction_memory
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenes import isolate, leader_of, others_than, put, put_many, slow_down
-from tests.kit.sql_cluster import NAME, SqlReplica, Talk, answer_to, execute, query, statement
-from tests.sql.test_sql_short import Counted, read
-from tests.sql.test_sql_streams import LOCAL, MANY, play_sql, rows_of, taken
+from tests.kit.sql_cluster import (
+    NAME,
+    SimTransaction,
+    SqlReplica,
+    execute,
+    query,
+    run_query_request,
+    statement,
+)
+from tests.sql.test_sql_short import InlineQueryCounter, read
+from tests.sql.test_sql_streams import LOCAL, MANY, collect_responses, play_sql, rows_of
 
 ANN, BOB = Caller("ann", 1), Caller("bob", 1)
 
@@ -64,7 +72,7 @@ def test_queries_on_the_keyspace_do_not_use_the_readers_of_key_lists(tmp_path: P
         await put_many(leader, "/pods/", 3)
         slow_down(leader, "sql-reader", 20.0)
         request = pb.QueryRequest(database="etcd", statement=statement("SELECT count(*) FROM kv"))
-        queries = [asyncio.ensure_future(answer_to(leader, request)) for _ in range(3)]
+        queries = [asyncio.ensure_future(run_query_request(leader, request)) for _ in range(3)]
         await asyncio.sleep(1)
         found = await leader.kv.range(rpc.RangeRequest(key=b"/pods/", range_end=b"/pods0"))
         assert found is not None
@@ -179,7 +187,7 @@ def test_unread_rows_share_one_bound_and_all_arrive(
         in_memory = [place for one in unread for place, _ in one._queue if type(place) is bytes]
         assert sum(map(len, in_memory)) <= 100_000 + 5 * admission.SMALL_RESULT_BYTES
         for found in (unread.pop(0), unread.pop()):
-            assert len(rows_of(await taken(found))) == MANY
+            assert len(rows_of(await collect_responses(found))) == MANY
         for found in unread:
             found.close()
         assert_nothing_is_held(leader)
@@ -193,10 +201,13 @@ def test_requests_that_lose_their_leader_or_client_release_their_shares(tmp_path
         isolate(cluster, leader)
         sql = "INSERT INTO t(b) VALUES(1) RETURNING zeroblob(50000)"
         calls = [write(leader, sql) for _ in range(6)]
-        calls += [asyncio.ensure_future(Talk(leader).begin()) for _ in range(3)]
+        calls += [asyncio.ensure_future(SimTransaction(leader).begin()) for _ in range(3)]
         calls += [asyncio.ensure_future(query(leader, "SELECT 1")) for _ in range(3)]
         await asyncio.sleep(0.1)
-        assert leader.sql.admission.write_result_quota.free < admission.MAX_WRITE_RESULTS_BYTES
+        assert (
+            leader.sql.admission.write_result_quota.free_capacity
+            < admission.MAX_WRITE_RESULTS_BYTES
+        )
         for call in calls[::2]:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)
@@ -213,13 +224,13 @@ def test_a_user_with_many_writes_does_not_keep_another_waiting(
         leader = sql_leader(cluster)
         enable_users(leader)
         readings = count()  # each request takes a fifth of the permitted lead
-        step_s = writer_shares.MAX_LEAD_S / 5
+        step_s = writer_shares.MAX_WRITER_TIME_LEAD_S / 5
         monkeypatch.setattr(leader.sql._shares, "_now_s", lambda: next(readings) * step_s)
         writes = [write(leader, "INSERT INTO t(b) VALUES('ann')", ANN) for _ in range(100)]
         writes.append(write(leader, "INSERT INTO t(b) VALUES('bob')", BOB))
         await asyncio.gather(*writes)
         request = pb.QueryRequest(database=NAME, statement=statement("SELECT b FROM t ORDER BY a"))
-        order, _ = await answer_to(leader, request, BOB)
+        order, _ = await run_query_request(leader, request, BOB)
         assert len(order) == 101
         assert order.index("bob") < 10
 
@@ -271,7 +282,7 @@ def test_open_transactions_share_one_bound_on_their_pages(
 
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
-        talks = {name: Talk(leader) for name in ("x", "y", "z")}
+        talks = {name: SimTransaction(leader) for name in ("x", "y", "z")}
         for name, talk in talks.items():
             await leader.replica.databases.create(name)
             await talk.begin(database=name)
@@ -282,7 +293,9 @@ def test_open_transactions_share_one_bound_on_their_pages(
             sql = statement("SELECT a = zeroblob(3000000) FROM t")
             for member in cluster.members:
                 assert isinstance(member, SqlReplica)
-                rows, _ = await answer_to(member, pb.QueryRequest(database=name, statement=sql))
+                rows, _ = await run_query_request(
+                    member, pb.QueryRequest(database=name, statement=sql)
+                )
                 assert rows == [1]
 
     play_sql(tmp_path, scene)
@@ -315,7 +328,7 @@ def test_a_slow_query_on_the_loop_sends_all_queries_to_threads_for_a_while(
         leader = sql_leader(cluster)
         for sql in ("SELECT 1", "SELECT 2"):
             await read(leader, sql)
-        inline, readings = Counted(leader, monkeypatch), count()
+        inline, readings = InlineQueryCounter(leader, monkeypatch), count()
         now_s = leader.sql._inline._now_s
         with monkeypatch.context() as slow:
             slow.setattr(leader.sql._inline, "_now_s", lambda: now_s() + next(readings) / 100)
@@ -325,10 +338,10 @@ def test_a_slow_query_on_the_loop_sends_all_queries_to_threads_for_a_while(
             await read(leader, "SELECT 1")  # from now on CPU time is measured
             await read(leader, "SELECT 1")
         await read(leader, "SELECT 2")
-        assert inline.asked == 2
+        assert inline.attempted == 2
         await asyncio.sleep(5)
         await read(leader, "SELECT 2")
-        assert inline.asked == 3
+        assert inline.attempted == 3
 
     play_sql(tmp_path, scene)
 

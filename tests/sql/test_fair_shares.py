@@ -14,7 +14,7 @@ from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.tenants import FairQuota, Tenant, charged_to
 from dqlite_py.replica.storage import read_scheduler
 from tests.kit.loop import run_virtual
-from tests.replica.test_replica_read_turns import Client, Scene
+from tests.replica.test_replica_read_turns import Client, SchedulerHarness
 
 SEEDS = [*range(10), *(pytest.param(n, marks=pytest.mark.long) for n in range(10, 300))]
 TENANTS = [Tenant(user, database) for user in ("", "ann", "bob") for database in "xyz"]
@@ -52,7 +52,7 @@ def test_a_quota_admits_as_the_model_does_and_strands_no_waiter(seed: int) -> No
             for task in [one for one in waiting if one.done()]:
                 taken = waiting.pop(task)
                 held += [] if task.cancelled() else [taken]
-            assert quota.free == capacity - sum(amount for _, amount in held) > -largest
+            assert quota.free_capacity == capacity - sum(amount for _, amount in held) > -largest
             assert not any(model_admits(capacity, held, one) for one, _ in waiting.values())
 
     run_virtual(scene)
@@ -62,14 +62,14 @@ def test_one_user_leaves_a_third_of_a_quota_whatever_the_number_of_databases() -
     quota = FairQuota(300)
     for number in range(1000):
         quota.try_acquire(Tenant("ann", str(number)))
-    assert quota.free == 100
+    assert quota.free_capacity == 100
     assert quota.try_acquire(Tenant("bob", "0"))
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_users_get_equal_time_on_a_reader_whatever_their_connections(seed: int) -> None:
     async def scene() -> None:
-        rng, one = random.Random(seed), Scene(threads=1)
+        rng, one = random.Random(seed), SchedulerHarness(threads=1)
         costs_s = {user: rng.choice((0.01, 0.03, 0.1)) for user in ("ann", "bob", "cy")}
         for user, cost_s in costs_s.items():
             clients = [Client() for _ in range(rng.choice((1, 3, 50)))]
@@ -85,7 +85,7 @@ def test_users_get_equal_time_on_a_reader_whatever_their_connections(seed: int) 
 
 def test_a_user_with_many_connections_leaves_a_reader_thread_free() -> None:
     async def scene() -> None:
-        one, clients = Scene(threads=3), [Client() for _ in range(20)]
+        one, clients = SchedulerHarness(threads=3), [Client() for _ in range(20)]
         with charged_to(Tenant("ann", "app")):
             for client in clients:
                 one.ask(client, "endless", 1000.0)
@@ -101,7 +101,7 @@ def test_a_full_read_queue_refuses_the_user_with_the_most(monkeypatch: pytest.Mo
     monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
 
     async def scene() -> None:
-        one, clients = Scene(threads=1), [Client() for _ in range(11)]
+        one, clients = SchedulerHarness(threads=1), [Client() for _ in range(11)]
         with charged_to(Tenant("ann", "app")):
             flood = [one.ask(client, "flood", 1.0) for client in clients]
         with charged_to(Tenant("bob", "app")):

@@ -13,7 +13,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import leader_of, others_than
-from tests.kit.sql_cluster import Talk, execute, query
+from tests.kit.sql_cluster import SimTransaction, execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 
 KEYS_OFF = pb.Connection(foreign_keys=False)
@@ -47,7 +47,7 @@ def test_connection_state_that_an_older_leader_would_ignore_is_refused(tmp_path:
         assert (
             OLDER in (await execute(follower, "DELETE FROM t", connection=KEYS_OFF)).error.message
         )
-        assert OLDER in (await Talk(follower).begin(connection=KEYS_OFF)).error.message
+        assert OLDER in (await SimTransaction(follower).begin(connection=KEYS_OFF)).error.message
         assert (await query(leader, "SELECT t FROM c"))[0] == [1]
 
     play_sql(tmp_path, scene)
@@ -57,7 +57,7 @@ def test_a_transaction_on_an_older_leader_continues_after_a_refusal(tmp_path: Pa
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         make_older(leader)
-        talk = Talk(others_than(cluster, leader)[0])
+        talk = SimTransaction(others_than(cluster, leader)[0])
         assert (await talk.begin(connection=KEYS_OFF)).open
         refused = await talk.execute(DECLARES)
         assert (OLDER in refused.error.message, refused.open) == (True, True)

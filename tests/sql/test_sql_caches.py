@@ -17,8 +17,16 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.feed import decode_changes
 from dqlite_py.sqlite.user import change_log, reindex
-from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play, put_many
-from tests.kit.sql_cluster import NAME, SqlCluster, Talk, answer_to, execute, query, statement
+from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, put_many, run_scenario
+from tests.kit.sql_cluster import (
+    NAME,
+    SimTransaction,
+    SqlCluster,
+    execute,
+    query,
+    run_query_request,
+    statement,
+)
 
 BEFORE = (
     "CREATE TABLE t(name, mail)",
@@ -32,7 +40,7 @@ ALL = "SELECT * FROM t"
 ADD_CITY = "ALTER TABLE t ADD city DEFAULT 'city'"
 
 
-async def must(member, *statements, **fields):
+async def execute_successfully(member, *statements, **fields):
     response = await execute(member, *statements, **fields)
     assert not response.HasField("error"), response.error
     return response
@@ -56,8 +64,8 @@ async def column_names(member):
     request = pb.QueryRequest(database=NAME, statement=statement(ALL))
     responses = []
     for _ in range(3):  # later reads run on the event loop, and on other cached statements
-        responses += [await short_read(member, ALL), (await answer_to(member, request))[1]]
-        responses += (await must(member, ALL)).results
+        responses += [await short_read(member, ALL), (await run_query_request(member, request))[1]]
+        responses += (await execute_successfully(member, ALL)).results
     return {tuple(column.name for column in response.columns) for response in responses}
 
 
@@ -68,7 +76,7 @@ async def plan_and_pragma(member):
 
 
 async def columns_in_the_feed(member):
-    await must(member, WRITE)
+    await execute_successfully(member, WRITE)
     ((data,),) = await on_a_reader(
         member, "SELECT data FROM _dqlite_changes ORDER BY position DESC LIMIT 1"
     )
@@ -83,13 +91,13 @@ async def tables_read(member):
 async def conflicts_through_triggers(member):
     """Return whether a write to t conflicts with an earlier read of audit."""
     _, version = await query(member, "SELECT * FROM audit")
-    await must(member, WRITE)
+    await execute_successfully(member, WRITE)
     response = await execute(member, "SELECT 1", reads=[pb.Read(version=version, tables=["audit"])])
     return response.HasField("error")
 
 
 async def changes_in_a_trigger(member):
-    await must(member, WRITE, connection=pb.Connection(changes=40))
+    await execute_successfully(member, WRITE, connection=pb.Connection(changes=40))
     return (await query(member, "SELECT n FROM audit"))[0]
 
 
@@ -156,7 +164,7 @@ def decoys(change):
 
 
 async def in_a_transaction(member, *statements):
-    talk = Talk(member)
+    talk = SimTransaction(member)
     await talk.begin()
     for sql in statements:
         response = await talk.execute(sql)
@@ -164,19 +172,19 @@ async def in_a_transaction(member, *statements):
     return talk
 
 
-async def let_lead(cluster, member):
+async def transfer_leadership_to(cluster, member):
     await cluster.settle()
     await leader_of(cluster).replica.transfer_leadership(member.replica.member_id)
     await cluster.wait_for(lambda: cluster.leader is member, "the transfer")
 
 
 async def ddl(cluster, member, change):
-    await must(member, *change)
+    await execute_successfully(member, *change)
 
 
 async def rollback(cluster, member, change):
     await (await in_a_transaction(member, *decoys(change))).give_up()
-    await must(member, *change)
+    await execute_successfully(member, *change)
 
 
 async def savepoint_rollback(cluster, member, change):
@@ -187,15 +195,15 @@ async def savepoint_rollback(cluster, member, change):
 async def failed_request(cluster, member, change):
     response = await execute(member, *decoys(change), "INSERT INTO child VALUES (7)")
     assert response.error.name == "SQLITE_CONSTRAINT_FOREIGNKEY"
-    await must(member, *change)
+    await execute_successfully(member, *change)
 
 
 async def pages_as_a_follower(cluster, member, change):
     await (await in_a_transaction(member, *decoys(change))).give_up()
     other = others_than(cluster, member)[0]
-    await let_lead(cluster, other)
-    await must(other, *change)
-    await let_lead(cluster, member)
+    await transfer_leadership_to(cluster, other)
+    await execute_successfully(other, *change)
+    await transfer_leadership_to(cluster, member)
 
 
 async def leader_change(cluster, member, change, entries=0):
@@ -205,10 +213,10 @@ async def leader_change(cluster, member, change, entries=0):
     other = await cluster.wait_for(
         lambda: cluster.leader if cluster.leader is not member else None, "another leader"
     )
-    await must(other, *change)
+    await execute_successfully(other, *change)
     await put_many(other, "key", entries)
     cluster.network.heal()
-    await let_lead(cluster, member)
+    await transfer_leadership_to(cluster, member)
 
 
 async def snapshot(cluster, member, change):
@@ -236,8 +244,8 @@ EVENTS = (
 async def prepared(cluster):
     member = leader_of(cluster)
     await member.replica.databases.create(NAME)
-    await must(member, f"PRAGMA change_log = {change_log.DEFAULT_RETENTION_BYTES}")
-    await must(member, *BEFORE)
+    await execute_successfully(member, f"PRAGMA change_log = {change_log.DEFAULT_RETENTION_BYTES}")
+    await execute_successfully(member, *BEFORE)
     return member
 
 
@@ -252,19 +260,19 @@ def test_a_cache_is_invalidated(tmp_path, name, event):
         await event(cluster, member, cache.change)
         assert await cache.observe(member) == cache.expected
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
 def test_the_feed_starts_although_its_pragma_reuses_a_rolled_back_schema_version(tmp_path):
     async def scene(cluster):
         member = await prepared(cluster)
-        await must(member, "PRAGMA change_log = OFF")
+        await execute_successfully(member, "PRAGMA change_log = OFF")
         talk = await in_a_transaction(member, "CREATE TABLE a(x)", "CREATE TABLE b(x)", ALL)
         await talk.give_up()
-        await must(member, "PRAGMA change_log = ON")
+        await execute_successfully(member, "PRAGMA change_log = ON")
         assert await columns_in_the_feed(member) == [["rowid", "name", "mail"]]
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
 @pytest.mark.parametrize("event", EVENTS)
@@ -278,7 +286,7 @@ def test_data_version_and_conflict_detection_notice_a_change(tmp_path, event):
         response = await execute(member, WRITE, reads=[pb.Read(version=version, tables=["t"])])
         assert response.error.name == "SQLITE_BUSY_SNAPSHOT"
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)
 
 
 @pytest.mark.parametrize("is_snapshot", [False, True])
@@ -302,4 +310,4 @@ def test_a_cached_count_of_keys_follows_changes_that_arrive_from_another_leader(
         await leader_change(cluster, member, (ADD_CITY,), entries=added)
         assert (await count(), member.snapshots_received) == (20 + added, is_snapshot)
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)

@@ -16,9 +16,9 @@ from dqlite_py.replica.core.free_space import SMALLEST_FLOORS as FLOORS
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import leader_of, others_than, outcome_of, play, put
-from tests.kit.sim_witness import SimSite
-from tests.kit.sql_cluster import NAME, SqlCluster, Talk, execute, query
+from tests.kit.sim_scenes import leader_of, others_than, outcome_of, put, run_scenario
+from tests.kit.sim_witness import SimWitnessCluster
+from tests.kit.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query
 from tests.simulation.filling import FULL, run_sql
 
 MIB = 1 << 20
@@ -37,10 +37,10 @@ def with_table(folder: Path, scene: Scene) -> None:
         await execute(leader_of(cluster), "CREATE TABLE t (v)", rows(20, 3000))
         await scene(cluster)
 
-    play(folder, prepared, kind=SqlCluster)
+    run_scenario(folder, prepared, kind=SqlCluster)
 
 
-async def leave(member: Any, available_bytes: int) -> None:
+async def set_available_space(member: Any, available_bytes: int) -> None:
     """Set the available space on a member's disk, and wait until the leader has learned of it."""
     if isinstance(member, SimReplica):
         await member.replica.checkpoint()
@@ -72,23 +72,23 @@ def test_growth_is_refused_first_then_updates_then_keys_and_never_deletions(tmp_
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         full, other = others_than(cluster, leader)
-        await leave(full, FLOORS.sql_bytes)
+        await set_available_space(full, FLOORS.sql_bytes)
         refusal = (await execute(other, rows(1, 9000))).error
         assert refusal.name == FULL
         assert full.name in refusal.message
         assert "disk space" in refusal.message
         assert not await error_of(other, "UPDATE t SET v = randomblob(3000) WHERE rowid = 1")
-        await leave(full, FLOORS.sql_in_place_bytes)
+        await set_available_space(full, FLOORS.sql_in_place_bytes)
         assert await error_of(other, "UPDATE t SET v = randomblob(3000) WHERE rowid = 1") == FULL
         await put(other, b"key")
-        await leave(full, 0)
+        await set_available_space(full, 0)
         assert isinstance(await outcome_of(put(other, b"more")), NoSpace)
         grant = KvCommand(KvCommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=1, TTL=5))
         assert isinstance(await outcome_of(other.replica.write(grant)), NoSpace)
 
         deleted = await other.kv.delete_range(rpc.DeleteRangeRequest(key=b"key"))
         await other.kv.compact(rpc.CompactionRequest(revision=deleted.header.revision))
-        talk = Talk(other)
+        talk = SimTransaction(other)
         await talk.begin(idempotency_key="1:first")
         for sql in ("WITH c AS (SELECT 1) SELECT * FROM c", "delete from t where rowid = 2"):
             assert not (await talk.execute(sql)).HasField("error")
@@ -97,7 +97,7 @@ def test_growth_is_refused_first_then_updates_then_keys_and_never_deletions(tmp_
         for sql in ("/* all */ DELETE FROM t", "DROP TABLE t", "VACUUM"):
             assert not await error_of(other, sql)
 
-        await leave(full, PLENTY)
+        await set_available_space(full, PLENTY)
         await put(other, b"more")
         assert not await error_of(other, "CREATE TABLE t (v)", rows(1, 9000))
 
@@ -109,26 +109,26 @@ def test_a_deletion_lends_its_allowance_to_no_other_write(tmp_path: Path) -> Non
         leader = leader_of(cluster)
         await execute(leader, "CREATE TABLE large (v)")
         await execute(leader, rows(2000, 900).replace("INTO t", "INTO large"))
-        await leave(leader, FLOORS.keys_bytes + MIB)
+        await set_available_space(leader, FLOORS.keys_bytes + MIB)
         update, delete = "UPDATE t SET v = 1 WHERE rowid = 9", "DELETE FROM t WHERE rowid = 1"
         assert await error_of(leader, delete, update) == FULL
         assert await error_of(leader, update, delete) == FULL
         mixed = await asyncio.gather(*(error_of(leader, sql) for sql in [update, delete] * 3))
         assert mixed == [FULL, ""] * 3
-        talk = Talk(leader)
+        talk = SimTransaction(leader)
         await talk.begin()
         await talk.execute(update)
         await talk.execute("DELETE FROM t")
         assert (await talk.commit()).error.name == FULL
 
-        await leave(leader, FLOORS.reserve_bytes + MIB)
+        await set_available_space(leader, FLOORS.reserve_bytes + MIB)
         large = await execute(leader, "DELETE FROM large WHERE rowid % 2")
         assert "Delete fewer rows" in large.error.message
         assert not await error_of(leader, "DELETE FROM large WHERE rowid < 300")
 
-        await leave(leader, PLENTY)
+        await set_available_space(leader, PLENTY)
         await execute(leader, f"CREATE TRIGGER grows AFTER DELETE ON large BEGIN {update}; END")
-        await leave(leader, FLOORS.keys_bytes + MIB)
+        await set_available_space(leader, FLOORS.keys_bytes + MIB)
         assert await error_of(leader, "DELETE FROM large WHERE rowid = 1999") == FULL
 
     with_table(tmp_path, scene)
@@ -141,8 +141,8 @@ def test_statement_journals_roll_back_below_the_temporary_floor(count: int, tmp_
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await execute(leader, rows(count, 900))
-        await leave(leader, FLOORS.keys_bytes)
-        talk = Talk(leader)
+        await set_available_space(leader, FLOORS.keys_bytes)
+        talk = SimTransaction(leader)
         await talk.begin()
         delete = "DELETE FROM t WHERE rowid % 2"
         for sql in ("SAVEPOINT s", delete, "ROLLBACK TO s", "DELETE FROM t WHERE rowid = 1"):
@@ -158,7 +158,7 @@ def test_vacuum_works_without_free_space_and_deletions_are_paced(tmp_path: Path)
     async def scene(cluster: SimCluster) -> None:
         leader, now_s = leader_of(cluster), asyncio.get_running_loop().time
         await execute(leader, rows(90, 100_000))
-        await leave(leader, 0)
+        await set_available_space(leader, 0)
         assert not await error_of(leader, "DELETE FROM t WHERE rowid <= 70")
         start_s = now_s()
         assert not await error_of(others_than(cluster, leader)[0], "VACUUM")
@@ -175,7 +175,7 @@ def test_transactions_in_different_databases_share_the_space(tmp_path: Path) -> 
         for name in names:
             await leader.replica.databases.create(name)
             await run_sql(leader, name, "CREATE TABLE t (v)")
-        await leave(others_than(cluster, leader)[0], FLOORS.sql_bytes + 500_000)
+        await set_available_space(others_than(cluster, leader)[0], FLOORS.sql_bytes + 500_000)
         burst = await asyncio.gather(*(run_sql(leader, name, rows(1, 100_000)) for name in names))
         assert sorted(response.error.name for response in burst) == ["", "", *[FULL] * 4]
 
@@ -187,8 +187,8 @@ def test_an_open_transaction_keeps_its_space_from_other_databases(tmp_path: Path
         leader = leader_of(cluster)
         await leader.replica.databases.create("other")
         await run_sql(leader, "other", "CREATE TABLE t (v)")
-        await leave(others_than(cluster, leader)[0], FLOORS.sql_bytes + 20 * MIB)
-        talk = Talk(leader)
+        await set_available_space(others_than(cluster, leader)[0], FLOORS.sql_bytes + 20 * MIB)
+        talk = SimTransaction(leader)
         await talk.begin()
         assert not (await talk.execute(rows(55, 100_000))).HasField("error")
         assert (await run_sql(leader, "other", rows(62, 100_000))).error.name == FULL
@@ -209,13 +209,13 @@ def test_a_huge_transaction_is_stopped_while_it_runs(
         if limit == "quota":
             await leader.replica.databases.set_quota(NAME, MIB)
         else:
-            await leave(others_than(cluster, leader)[0], FLOORS.sql_bytes + 15 * MIB)
+            await set_available_space(others_than(cluster, leader)[0], FLOORS.sql_bytes + 15 * MIB)
         overflow_writes = []
         leader.disk.fault = lambda operation, path: (
             overflow_writes.append(path) if operation == "pwrite" and "overflow" in path else None
         )
         if interactive:
-            talk = Talk(leader)
+            talk = SimTransaction(leader)
             await talk.begin()
             for _ in range(30):
                 response = await talk.execute(rows(10, 100_000))
@@ -240,56 +240,60 @@ def test_the_alarm_of_a_disk_clears_itself_and_a_stored_one_does_not(tmp_path: P
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         full, other = others_than(cluster, leader)
-        await leave(full, FLOORS.keys_bytes - 1)
+        await set_available_space(full, FLOORS.keys_bytes - 1)
         await other.kv.alarm(request(rpc.AlarmRequest.DEACTIVATE, full))
         await leader.replica.transfer_leadership(other.number)
         assert isinstance(await outcome_of(put(leader, b"key")), NoSpace)
         assert [await alarms(member) for member in cluster.members] == [[full.number]] * 3
-        await leave(full, FLOORS.keys_bytes + MIB)
+        await set_available_space(full, FLOORS.keys_bytes + MIB)
         assert await alarms(leader) == [full.number]
         await other.kv.alarm(request(rpc.AlarmRequest.ACTIVATE, leader))
-        await leave(full, PLENTY)
+        await set_available_space(full, PLENTY)
         assert [await alarms(member) for member in cluster.members] == [[leader.number]] * 3
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_a_burst_of_puts_is_refused_before_the_next_report(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         full = others_than(cluster, leader)[0]
-        await leave(full, FLOORS.keys_bytes + 250_000)
+        await set_available_space(full, FLOORS.keys_bytes + 250_000)
         stale = full.replica.space_report()
         full.parts.space_monitor._measure = lambda: stale
         outcomes = [await outcome_of(put(leader, b"%d" % n, bytes(50_000))) for n in range(8)]
         assert not isinstance(outcomes[0], NoSpace)
         assert isinstance(outcomes[-1], NoSpace)
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_members_that_are_down_and_learners_refuse_nothing(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         full = others_than(cluster, leader)[0]
-        await leave(await join(cluster, leader), 0)
+        await set_available_space(await join(cluster, leader), 0)
         await put(leader, b"with a full learner")
-        await leave(full, 0)
+        await set_available_space(full, 0)
         assert isinstance(await outcome_of(put(leader, b"key")), NoSpace)
         await full.crash()
         await asyncio.sleep(7)
         await put(leader, b"key")
 
-    play(tmp_path, scene)
+    run_scenario(tmp_path, scene)
 
 
 def test_the_disk_of_a_witness_counts(tmp_path: Path) -> None:
     async def scene(site: Any) -> None:
         leader = leader_of(site)
-        await leave(site.witness, 0)
+        await set_available_space(site.witness, 0)
         assert isinstance(await outcome_of(put(leader, b"key")), NoSpace)
         assert await alarms(leader) == [site.witness.number]
-        await leave(site.witness, PLENTY)
+        await set_available_space(site.witness, PLENTY)
         await put(leader, b"key")
 
-    play(tmp_path, scene, kind=lambda seed, folder, _, limits: SimSite(seed, folder, limits=limits))
+    run_scenario(
+        tmp_path,
+        scene,
+        kind=lambda seed, folder, _, limits: SimWitnessCluster(seed, folder, limits=limits),
+    )

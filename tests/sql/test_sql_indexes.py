@@ -21,8 +21,8 @@ from tests.kit.sim_scenes import (
     put,
     put_many,
 )
-from tests.kit.sql_cluster import SqlReplica, Talk, answer_to, statement
-from tests.sql.test_sql_keyspace import ask, play_keys
+from tests.kit.sql_cluster import SimTransaction, SqlReplica, run_query_request, statement
+from tests.sql.test_sql_keyspace import play_keys, query_keyspace
 
 BY_N = "json_extract(json, '$.n')"
 CREATE = f"CREATE INDEX by_n ON kv ({BY_N})"
@@ -61,18 +61,22 @@ def test_an_index_returns_the_same_rows_as_a_scan(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"/pods/5", b'{"n": "x"}')
-        scanned = [await ask(leader, query) for query in queries]
+        scanned = [await query_keyspace(leader, query) for query in queries]
         assert await change(others_than(cluster, leader)[0], CREATE) == ""
-        assert [await ask(leader, query) for query in queries] == scanned
+        assert [await query_keyspace(leader, query) for query in queries] == scanned
         of_kv = queries[: len(terms)]
-        plans = [str(await ask(leader, f"EXPLAIN QUERY PLAN {query}")) for query in of_kv]
+        plans = [
+            str(await query_keyspace(leader, f"EXPLAIN QUERY PLAN {query}")) for query in of_kv
+        ]
         assert sum("index_by_n:" in plan for plan in plans) > len(terms) / 2
         assert "index_by_n:2" in plans[0]
-        assert await ask(leader, "SELECT name, expression FROM indexes") == [("by_n", BY_N)]
+        assert await query_keyspace(leader, "SELECT name, expression FROM indexes") == [
+            ("by_n", BY_N)
+        ]
         wrong = f"SELECT key FROM kv WHERE {BY_N} = 1 AND nothing = 2"
         request = pb.QueryRequest(database="etcd", statement=statement(wrong))
         assert isinstance(leader, SqlReplica)
-        assert (await answer_to(leader, request))[1].error.offset == wrong.index("nothing")
+        assert (await run_query_request(leader, request))[1].error.offset == wrong.index("nothing")
 
     play_keys(tmp_path, scene)
 
@@ -102,9 +106,12 @@ def test_an_index_is_replicated_and_changes_nothing_for_etcd(tmp_path: Path) -> 
         await cluster.settle()
         await assert_identical(cluster)
         for member in cluster.members:
-            assert await ask(member, f"SELECT key FROM kv WHERE {BY_N} > 4") == ["/pods/1", "/new"]
+            assert await query_keyspace(member, f"SELECT key FROM kv WHERE {BY_N} > 4") == [
+                "/pods/1",
+                "/new",
+            ]
         assert await change(behind, "DROP INDEX by_n") == ""
-        assert await ask(behind, f"SELECT key FROM kv WHERE {BY_N} = 77") == ["/new"]
+        assert await query_keyspace(behind, f"SELECT key FROM kv WHERE {BY_N} = 77") == ["/new"]
 
     play_keys(tmp_path, scene)
 
@@ -114,7 +121,7 @@ def test_creating_an_index_needs_root_space_and_a_single_statement(tmp_path: Pat
         leader = leader_of(cluster)
         assert "one statement" in await change(leader, CREATE, CREATE)
         assert "CREATE INDEX name ON kv" in await change(leader, "DELETE FROM kv")
-        talk = Talk(leader)
+        talk = SimTransaction(leader)
         assert "use autocommit" in (await talk.begin(database="etcd")).error.message
         assert await change(leader, CREATE.replace("by_n", "old")) == ""
         alarm = rpc.AlarmRequest(

@@ -14,14 +14,14 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import idempotency, idempotency_table
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import leader_of
-from tests.kit.sql_cluster import NAME, Talk, execute, query, statement
-from tests.sql.test_sql_service import COUNT, assert_identical, deafen, play_sql
+from tests.kit.sql_cluster import NAME, SimTransaction, execute, query, statement
+from tests.sql.test_sql_service import COUNT, assert_identical, block_inbound, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(?) RETURNING a, zeroblob(?)"
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))]
 
 
-class Clients:
+class RetryingClients:
     """Sends requests to random members, and records the row that each response reports."""
 
     def __init__(self, cluster: SimCluster, rng: random.Random) -> None:
@@ -70,12 +70,12 @@ def test_writes_take_effect_once_and_in_order_across_failovers(
     monkeypatch.setattr(idempotency_table, "MAX_RESPONSE_BYTES", 7000)
 
     async def scene(cluster: SimCluster) -> None:
-        clients = Clients(cluster, random.Random(seed))
+        clients = RetryingClients(cluster, random.Random(seed))
         working = asyncio.gather(*(clients.work() for _ in range(4)))
         for _ in range(2):
             await asyncio.sleep(1)
             old = await cluster.wait_for(lambda: cluster.leader, "a leader")
-            deafen(cluster, old)  # its entries get out, but no acknowledgement comes back
+            block_inbound(cluster, old)  # its entries get out, but no acknowledgement comes back
             await cluster.wait_for(
                 lambda old=old: cluster.leader if cluster.leader is not old else None, "a failover"
             )
@@ -119,7 +119,7 @@ def test_the_first_transaction_with_a_key_can_delete_above_the_quota(tmp_path: P
         leader = leader_of(cluster)
         await execute(leader, "INSERT INTO t(b) VALUES(1), (zeroblob(100000))")
         await leader.sql.set_quota(pb.SetQuotaRequest(name=NAME, quota_bytes=32 << 10))
-        talk = Talk(leader)
+        talk = SimTransaction(leader)
         await talk.begin(idempotency_key="0:first")
         await talk.execute("DELETE FROM t WHERE a = 1")
         assert not (await talk.commit()).HasField("error")

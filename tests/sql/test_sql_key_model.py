@@ -25,7 +25,7 @@ KEPT_ENTRIES, RECORD_BYTES, RESPONSE_BYTES = 150, 6_000, 100_000
 USERS = ("alice", "bob", "carol")
 
 
-class Request(NamedTuple):
+class KeyedRequest(NamedTuple):
     key: str
     user: str
     response: bytes
@@ -63,7 +63,7 @@ def session(monkeypatch: pytest.MonkeyPatch) -> Iterator[apsw.Connection]:
         yield connection
 
 
-class Leader:
+class ModelLeader:
     """Runs requests as the writer does: each in a savepoint, several in one log entry."""
 
     def __init__(self, session: apsw.Connection, released: dict[str, Any]) -> None:
@@ -83,10 +83,10 @@ class Leader:
         if self.has_written:
             self.newest, self.has_written = self.newest + entries, False
 
-    def plain(self, name: str, user: str = "alice", response: bytes = b"ok") -> Request:
-        return Request(f"{2 * self.newest}:{name}", user, response, is_commit=False)
+    def plain(self, name: str, user: str = "alice", response: bytes = b"ok") -> KeyedRequest:
+        return KeyedRequest(f"{2 * self.newest}:{name}", user, response, is_commit=False)
 
-    def deliver(self, request: Request, *, is_undone: bool = False) -> str:
+    def deliver(self, request: KeyedRequest, *, is_undone: bool = False) -> str:
         """Return what happened to one copy of a request, after checking it against the model."""
         if request.is_commit:
             self.end_entry()  # a commit has an entry of its own
@@ -111,7 +111,7 @@ class Leader:
             self.end_entry()
         return outcome
 
-    def _run(self, request: Request) -> str:
+    def _run(self, request: KeyedRequest) -> str:
         session, key, fingerprint = self.session, request.key, request.fingerprint
         if self.is_older:
             known = self.released["find"](session, key, self.newest, fingerprint)
@@ -133,7 +133,9 @@ class Leader:
         return "executed"
 
 
-def new_request(rng: random.Random, leader: Leader, clients: list[Request]) -> Request:
+def new_request(
+    rng: random.Random, leader: ModelLeader, clients: list[KeyedRequest]
+) -> KeyedRequest:
     is_commit = rng.random() < 0.15
     size = 0 if is_commit else rng.choice((5, 5, 5, 70, 300, 5_000, 40_000))
     response = rng.randbytes(size)
@@ -143,11 +145,13 @@ def new_request(rng: random.Random, leader: Leader, clients: list[Request]) -> R
         return leader.plain(name + padding, user, response)._replace(is_commit=is_commit)
     place = rng.randrange(len(clients) + 1) if rng.random() < 0.7 else len(clients)
     if place == len(clients):
-        clients.append(Request("", user, b"", False, f"{2 * leader.newest}:seq:{name}:"))
+        clients.append(KeyedRequest("", user, b"", False, f"{2 * leader.newest}:seq:{name}:"))
     last = clients[place]
     number = last.number + 1
     key = f"{last.client}{number:016x}"
-    clients[place] = request = Request(key, last.user, response, is_commit, last.client, number)
+    clients[place] = request = KeyedRequest(
+        key, last.user, response, is_commit, last.client, number
+    )
     del clients[:-12]
     return request
 
@@ -173,10 +177,10 @@ SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in ran
 def test_no_request_runs_twice_or_after_a_later_one(
     session: apsw.Connection, released: dict[str, Any], seed: int
 ) -> None:
-    rng, leader = random.Random(seed), Leader(session, released)
+    rng, leader = random.Random(seed), ModelLeader(session, released)
     has_older_leaders = leader.is_older = seed % 2 == 1
-    clients: list[Request] = []
-    sent: list[Request] = []
+    clients: list[KeyedRequest] = []
+    sent: list[KeyedRequest] = []
     outcomes: Counter[str] = Counter()
     for step in range(2500):
         if rng.random() < 0.5 or not sent:
@@ -200,13 +204,15 @@ def test_no_request_runs_twice_or_after_a_later_one(
     assert min(outcomes[kind] for kind in ("executed", "repeated", "unknown")) > 100, outcomes
 
 
-def sequenced(client: int, number: int, user: str = "alice", response: bytes = b"ok") -> Request:
+def sequenced(
+    client: int, number: int, user: str = "alice", response: bytes = b"ok"
+) -> KeyedRequest:
     prefix = f"2:seq:{client:032x}:"
-    return Request(f"{prefix}{number:016x}", user, response, False, prefix, number)
+    return KeyedRequest(f"{prefix}{number:016x}", user, response, False, prefix, number)
 
 
 def test_a_client_has_one_record_however_much_it_writes(session: Any, released: Any) -> None:
-    leader = Leader(session, released)
+    leader = ModelLeader(session, released)
     for number in range(1, 500):
         leader.deliver(sequenced(1, number, response=bytes(number * 37 % 700)))
         leader.end_entry()
@@ -221,7 +227,7 @@ def test_a_client_has_one_record_however_much_it_writes(session: Any, released: 
 def test_a_flood_evicts_its_own_records(
     session: Any, released: Any, user: str, is_sequenced: bool, response_bytes: int
 ) -> None:
-    leader, response = Leader(session, released), bytes(response_bytes)
+    leader, response = ModelLeader(session, released), bytes(response_bytes)
     victim, unsent = sequenced(0, 1, response=response), sequenced(1, 1)
     leader.deliver(victim)
     flood = []
@@ -239,7 +245,7 @@ def test_a_flood_evicts_its_own_records(
 
 
 def test_a_record_is_only_for_its_user(session: Any, released: Any) -> None:
-    leader = Leader(session, released)
+    leader = ModelLeader(session, released)
     for request in (leader.plain("key"), sequenced(1, 1)):
         leader.deliver(request)
         with pytest.raises(idempotency.InvalidKey):
@@ -249,7 +255,7 @@ def test_a_record_is_only_for_its_user(session: Any, released: Any) -> None:
 
 
 def test_the_table_of_a_release_shrinks_in_steps(session: Any, released: Any) -> None:
-    leader = Leader(session, released)
+    leader = ModelLeader(session, released)
     leader.is_older = True
     old = [leader.plain(str(number), response=bytes(40_000)) for number in range(250)]
     for request in old:
@@ -271,7 +277,7 @@ def test_the_table_of_a_release_shrinks_in_steps(session: Any, released: Any) ->
 def test_a_request_that_an_older_leader_ran_late_does_not_hide_an_expired_one(
     session: Any, released: Any
 ) -> None:
-    leader = Leader(session, released)
+    leader = ModelLeader(session, released)
     leader.is_older = True
     for request in (sequenced(1, 2), sequenced(1, 1), sequenced(2, 1)):
         leader.deliver(request)

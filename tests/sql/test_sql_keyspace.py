@@ -16,15 +16,17 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.keyspace import _json
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, play, put
-from tests.kit.sql_cluster import SqlCluster, SqlReplica, answer_to, statement
+from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, put, run_scenario
+from tests.kit.sql_cluster import SqlCluster, SqlReplica, run_query_request, statement
 
 
-async def ask(member: SimReplica, sql: str, caller: Caller | None = None, **fields: Any) -> Any:
+async def query_keyspace(
+    member: SimReplica, sql: str, caller: Caller | None = None, **fields: Any
+) -> Any:
     """Return the rows of a query over the keyspace, or the message of its error."""
     assert isinstance(member, SqlReplica)
     request = pb.QueryRequest(database="etcd", statement=statement(sql), **fields)
-    rows, head = await answer_to(member, request, caller)
+    rows, head = await run_query_request(member, request, caller)
     return head.error.message if head.HasField("error") else rows
 
 
@@ -39,37 +41,43 @@ def play_keys(folder: Path, scene: Any) -> None:
         await leader.kv.delete_range(rpc.DeleteRangeRequest(key=b"/pods/2"))
         await scene(cluster)
 
-    play(folder, with_keys, kind=SqlCluster)
+    run_scenario(folder, with_keys, kind=SqlCluster)
 
 
 def test_keys_and_their_json_at_any_revision(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = others_than(cluster, leader_of(cluster))[0]
-        assert await ask(member, "SELECT key, value FROM kv WHERE json IS NULL") == [
+        assert await query_keyspace(member, "SELECT key, value FROM kv WHERE json IS NULL") == [
             ("/other", "plain"),
             (b"\xff", b"\xfe"),
         ]
         assert _json(b"[" * 100_000) is None  # nested too deeply
         assert _json('{"ä": 1}'.encode("utf-16-le")) is None
         total = "SELECT sum(json ->> 'n') FROM {} WHERE key GLOB '/pods/*'"
-        assert await ask(member, total.format("kv")) == [10 + 0 + 3 + 4]
-        assert await ask(member, total.format("kv_at(6)")) == [0 + 1 + 2 + 3 + 4]
+        assert await query_keyspace(member, total.format("kv")) == [10 + 0 + 3 + 4]
+        assert await query_keyspace(member, total.format("kv_at(6)")) == [0 + 1 + 2 + 3 + 4]
         changes = "SELECT revision, deleted, version FROM kv_history WHERE key = '/pods/2'"
-        assert await ask(member, changes) == [(4, 0, 1), (10, 1, 0)]
+        assert await query_keyspace(member, changes) == [(4, 0, 1), (10, 1, 0)]
         joined = """SELECT old.key FROM kv_at(6) AS old LEFT JOIN kv USING (key)
             WHERE kv.key IS NULL"""
-        assert await ask(member, joined) == ["/pods/2"]
+        assert await query_keyspace(member, joined) == ["/pods/2"]
         with pytest.raises(FutureRevision):
-            await ask(member, "SELECT * FROM kv_at(99)")
+            await query_keyspace(member, "SELECT * FROM kv_at(99)")
         await leader_of(cluster).kv.compact(rpc.CompactionRequest(revision=8))
         with pytest.raises(Compacted):
-            await ask(member, "SELECT * FROM kv_at(6)")
-        assert "argument" in await ask(member, "SELECT * FROM kv_at")
-        assert [len(row) for row in await ask(member, "SELECT * FROM members")] == [6, 6, 6]
-        assert await ask(member, "SELECT name FROM members WHERE is_leader") == [
+            await query_keyspace(member, "SELECT * FROM kv_at(6)")
+        assert "argument" in await query_keyspace(member, "SELECT * FROM kv_at")
+        assert [len(row) for row in await query_keyspace(member, "SELECT * FROM members")] == [
+            6,
+            6,
+            6,
+        ]
+        assert await query_keyspace(member, "SELECT name FROM members WHERE is_leader") == [
             leader_of(cluster).name
         ]
-        plan = await ask(member, "EXPLAIN QUERY PLAN SELECT * FROM kv WHERE key = '/other'")
+        plan = await query_keyspace(
+            member, "EXPLAIN QUERY PLAN SELECT * FROM kv WHERE key = '/other'"
+        )
         assert "VIRTUAL TABLE" in plan[0][-1]
 
     play_keys(tmp_path, scene)
@@ -99,7 +107,9 @@ def test_a_condition_on_the_key_returns_the_same_rows_as_a_scan(tmp_path: Path, 
         scanned = (
             f"WITH every AS MATERIALIZED (SELECT key FROM kv) SELECT key FROM every WHERE {term}"
         )
-        assert await ask(leader, f"SELECT key FROM kv WHERE {term}") == await ask(leader, scanned)
+        assert await query_keyspace(
+            leader, f"SELECT key FROM kv WHERE {term}"
+        ) == await query_keyspace(leader, scanned)
 
     play_keys(tmp_path, scene)
 
@@ -108,11 +118,11 @@ def test_etcds_internal_tables_are_not_accessible(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         for table in ("auth_users", "revisions", "meta", "main.auth_tokens"):
-            assert "no such table" in await ask(leader, f"SELECT * FROM {table}")
-        assert await ask(leader, "SELECT name FROM sqlite_schema") == []
-        assert "readonly" in await ask(leader, "CREATE TABLE t(a)")
-        assert "may not be modified" in await ask(leader, "DELETE FROM kv")
-        assert "one database" in await ask(leader, "ATTACH 'etcd.sqlite' AS x")
+            assert "no such table" in await query_keyspace(leader, f"SELECT * FROM {table}")
+        assert await query_keyspace(leader, "SELECT name FROM sqlite_schema") == []
+        assert "readonly" in await query_keyspace(leader, "CREATE TABLE t(a)")
+        assert "may not be modified" in await query_keyspace(leader, "DELETE FROM kv")
+        assert "one database" in await query_keyspace(leader, "ATTACH 'etcd.sqlite' AS x")
 
     play_keys(tmp_path, scene)
 
@@ -133,11 +143,15 @@ def test_a_user_sees_the_keys_that_it_may_read(tmp_path: Path) -> None:
         leader.machine.auth._install(state)
         query = "SELECT id FROM leases"
         for name, found in (("ann", [1]), ("root", [1, 2])):  # the same rule as for LeaseLeases
-            assert await ask(leader, query, Caller(name, 1), consistency=pb.LOCAL) == found
+            assert (
+                await query_keyspace(leader, query, Caller(name, 1), consistency=pb.LOCAL) == found
+            )
         for name, count in (("ann", 2), ("root", 6)):
             for table in ("kv", "kv_at(10)"):
                 query = f"SELECT count(*) FROM {table}"
-                assert await ask(leader, query, Caller(name, 1), consistency=pb.LOCAL) == [count]
+                assert await query_keyspace(
+                    leader, query, Caller(name, 1), consistency=pb.LOCAL
+                ) == [count]
 
     play_keys(tmp_path, scene)
 
@@ -149,7 +163,7 @@ def test_uncommitted_keys_are_never_visible(tmp_path: Path) -> None:
         writing = asyncio.ensure_future(outcome_of(put(old, b"/lost")))
         lost = "SELECT key FROM kv_history WHERE key = '/lost'"
         for _ in range(20):
-            assert await ask(old, lost, consistency=pb.LOCAL) == []
+            assert await query_keyspace(old, lost, consistency=pb.LOCAL) == []
             await asyncio.sleep(0.05)
         await writing
 

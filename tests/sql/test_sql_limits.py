@@ -11,7 +11,7 @@ from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import leader_of
-from tests.kit.sql_cluster import Talk, execute, query
+from tests.kit.sql_cluster import SimTransaction, execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 
 ENDLESS = """INSERT INTO t(b) WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r)
@@ -47,7 +47,7 @@ def test_a_statement_that_exceeds_its_cpu_time_is_rolled_back(tmp_path: Path) ->
         answer = await execute(leader, "INSERT INTO t(b) VALUES(1)", ENDLESS, timeout_ms=50)
         assert (answer.error.code, answer.error.statement) == (SQLITE_INTERRUPT, 1)
         assert answer.error.message == "interrupted: the statement took too long"
-        talk = Talk(leader)
+        talk = SimTransaction(leader)
         await talk.begin()  # a request's limit does not carry over to the next
         assert not (await talk.execute("INSERT INTO t(b) VALUES(2)")).HasField("error")
         assert not (await talk.commit()).HasField("error")

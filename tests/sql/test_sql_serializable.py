@@ -15,10 +15,18 @@ from dqlite_py.errors import DqliteError, RequestRefused
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.user.statements import SQLITE_BUSY_SNAPSHOT
 from jepsen.checkers.list_append import check_list_append
-from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair
+from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenes import assert_identical, leader_of, others_than
-from tests.kit.sql_cluster import NAME, SqlReplica, Talk, answer_to, execute, plain, statement
+from tests.kit.sql_cluster import (
+    NAME,
+    SimTransaction,
+    SqlReplica,
+    execute,
+    plain,
+    run_query_request,
+    statement,
+)
 from tests.sql.test_sql_service import play_sql
 
 LISTS = ("a", "b", "c", "d")
@@ -38,11 +46,11 @@ async def read(member: SimReplica, sql: str, **fields: Any) -> tuple[Any, pb.Rea
     assert isinstance(member, SqlReplica)
     request = pb.QueryRequest(database=NAME, statement=statement(sql), **fields)
     if random.Random(sql).random() < 0.5:
-        answer = await member.sql.query_unary(request, None)
-        rows = list(map(plain, answer.rows))
+        response = await member.sql.query_unary(request, None)
+        rows = list(map(plain, response.rows))
     else:
-        rows, answer = await answer_to(member, request)
-    return rows[0], pb.Read(version=answer.version, tables=answer.tables.names)
+        rows, response = await run_query_request(member, request)
+    return rows[0], pb.Read(version=response.version, tables=response.tables.names)
 
 
 def test_only_clients_that_read_the_written_table_are_refused(tmp_path: Path) -> None:
@@ -56,8 +64,8 @@ def test_only_clients_that_read_the_written_table_are_refused(tmp_path: Path) ->
         assert [list(one.tables) for one in (of_a, of_b, of_d)] == [["a"], ["b"], ["d"]]
 
         async def skewed(reads: Sequence[pb.Read], writes: str) -> int:
-            answer = await execute(follower, f"UPDATE {writes} SET list = 1", reads=reads)
-            return int(answer.error.code)
+            response = await execute(follower, f"UPDATE {writes} SET list = 1", reads=reads)
+            return int(response.error.code)
 
         assert await skewed([of_a], "b") == 0  # a is unchanged
         assert await skewed([of_b], "a") == SQLITE_BUSY_SNAPSHOT
@@ -65,7 +73,7 @@ def test_only_clients_that_read_the_written_table_are_refused(tmp_path: Path) ->
         assert await skewed([of_d], "a") == SQLITE_BUSY_SNAPSHOT  # by the trigger
         assert await skewed([pb.Read(version=of_a.version)], "a") == SQLITE_BUSY_SNAPSHOT
         for reads, hold in (([of_a], True), ([of_a, of_b], False), ([], False)):
-            talk = Talk(follower)
+            talk = SimTransaction(follower)
             assert (await talk.begin(reads=reads)).reads_hold is hold
             await talk.give_up()
         # A schema change counts as a write to every table.
@@ -89,14 +97,14 @@ def test_partial_effects_of_a_failed_statement_count_as_writes(
         await execute(leader, "INSERT INTO e VALUES(7)")
         _, of_e = await read(leader, "SELECT count(*) FROM e")
         _, of_f = await read(leader, "SELECT count(*) FROM f")
-        talk = Talk(leader)
+        talk = SimTransaction(leader)
         await talk.begin()
         refused = await talk.execute(failing, (1,), (7,))
         assert (refused.error.name, refused.open) == ("SQLITE_CONSTRAINT_PRIMARYKEY", True)
         assert not (await talk.commit()).HasField("error")
         assert await read(leader, "SELECT count(*) FROM e") == (2, ANY)
-        answer = await execute(leader, "INSERT INTO f VALUES(1)", reads=[of_e])
-        assert answer.error.code == SQLITE_BUSY_SNAPSHOT
+        response = await execute(leader, "INSERT INTO f VALUES(1)", reads=[of_e])
+        assert response.error.code == SQLITE_BUSY_SNAPSHOT
         assert not (await execute(leader, "INSERT INTO f VALUES(1)", reads=[of_f])).error.code
 
     play_sql(tmp_path, scene)
@@ -110,15 +118,15 @@ def test_a_new_leader_refuses_reads_from_before_its_leadership(tmp_path: Path) -
         await execute(leader, "UPDATE b SET list = 1")
         target = others_than(cluster, leader)[0]
         await leader.replica.transfer_leadership(target.number)
-        answer = await execute(target, "UPDATE c SET list = 1", reads=[of_a])
-        assert answer.error.code == SQLITE_BUSY_SNAPSHOT
+        response = await execute(target, "UPDATE c SET list = 1", reads=[of_a])
+        assert response.error.code == SQLITE_BUSY_SNAPSHOT
         _, of_a = await read(target, "SELECT list FROM a")
         assert not (await execute(target, "UPDATE c SET list = 1", reads=[of_a])).error.code
 
     play_sql(tmp_path, scene)
 
 
-class Programs:
+class ReadWriteClients:
     """Clients that read and then write based on those reads, with a history of their results."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
@@ -176,9 +184,9 @@ class Programs:
     async def _write(self, written: Sequence[str], number: int, held: Sequence[pb.Read]) -> str:
         statements = [statement(APPEND.format(name), (str(number),)) for name in written]
         if self._random.random() < 0.5:
-            answer = await execute(self._member(), *statements, "SELECT 1", reads=held)
-            return FAIL if answer.HasField("error") else OK
-        talk = Talk(self._member())
+            response = await execute(self._member(), *statements, "SELECT 1", reads=held)
+            return FAIL if response.HasField("error") else OK
+        talk = SimTransaction(self._member())
         begun = await talk.begin(reads=held)
         if not begun.reads_hold:
             await talk.give_up()
@@ -192,18 +200,18 @@ class Programs:
 def test_transactions_that_declare_their_reads_are_serializable(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         await execute(leader_of(cluster), *SCHEMA)
-        programs = Programs(cluster, seed)
+        programs = ReadWriteClients(cluster, seed)
         async with asyncio.TaskGroup() as group:
             for _ in range(6):
                 group.create_task(programs.run(40))
             await asyncio.sleep(0.3)
             leader = leader_of(cluster)
             await leader.replica.transfer_leadership(others_than(cluster, leader)[0].number)
-        found = check_list_append(pair(programs.events))
+        found = check_list_append(pair_events(programs.events))
         assert found.kinds() == set()
-        told = [event.type for event in programs.events]
-        assert told.count(OK) > 60
-        assert told.count(FAIL) > 10  # otherwise there was too little contention
+        outcomes = [event.type for event in programs.events]
+        assert outcomes.count(OK) > 60
+        assert outcomes.count(FAIL) > 10  # otherwise there was too little contention
         await assert_identical(cluster)
 
     play_sql(tmp_path, scene, seed=seed)

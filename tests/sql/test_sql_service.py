@@ -18,36 +18,36 @@ from dqlite_py.sql.idempotency import InvalidKey, KeyForgotten
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenes import (
     assert_identical,
-    deafen,
+    block_inbound,
     isolate,
     leader_of,
     others_than,
     outcome_of,
-    play,
     put_many,
+    run_scenario,
 )
 from tests.kit.sql_cluster import (
     NAME,
     SqlCluster,
     SqlReplica,
-    answer_to,
     execute,
     query,
+    run_query_request,
     statement,
 )
 
-MAKE = "CREATE TABLE t(a INTEGER PRIMARY KEY, b)"
+CREATE_TABLE = "CREATE TABLE t(a INTEGER PRIMARY KEY, b)"
 COUNT = "SELECT count(*) FROM t"
 
 
-def play_sql(folder: Path, scene: Any, **options: Any) -> None:
+def play_sql(directory: Path, scene: Any, **options: Any) -> None:
     async def with_table(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await leader.replica.databases.create(NAME)
-        await execute(leader, MAKE)
+        await execute(leader, CREATE_TABLE)
         await scene(cluster)
 
-    play(folder, with_table, kind=SqlCluster, **options)
+    run_scenario(directory, with_table, kind=SqlCluster, **options)
 
 
 def test_a_request_is_atomic(tmp_path: Path) -> None:
@@ -55,17 +55,17 @@ def test_a_request_is_atomic(tmp_path: Path) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
         insert = statement("INSERT INTO t(b) VALUES(?)", (1,), ("two",), (b"\0",), (None,))
-        answer = await execute(follower, insert, "SELECT sum(a) FROM t")
-        assert [result.rows_affected for result in answer.results] == [4, 0]
-        assert answer.results[0].last_insert_rowid == 4
-        assert answer.results[1].rows[0].values[0].integer == 10
+        response = await execute(follower, insert, "SELECT sum(a) FROM t")
+        assert [result.rows_affected for result in response.results] == [4, 0]
+        assert response.results[0].last_insert_rowid == 4
+        assert response.results[1].rows[0].values[0].integer == 10
         refused = await execute(follower, "DELETE FROM t", "INSERT INTO t VALUES(1, 2), (1, 3)")
         assert not refused.results
         assert refused.error.name == "SQLITE_CONSTRAINT_PRIMARYKEY"
         assert refused.error.statement == 1
         rows, version = await query(follower, "SELECT a, b FROM t")
         assert rows == [(1, 1), (2, "two"), (3, b"\0"), (4, None)]
-        assert version == answer.version
+        assert version == response.version
         await assert_identical(cluster)
 
     play_sql(tmp_path, scene)
@@ -75,9 +75,9 @@ def test_a_transaction_above_the_size_limit_is_refused_with_that_limit(tmp_path:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         for member in (leader, others_than(cluster, leader)[0]):
-            answer = await execute(member, "INSERT INTO t(b) VALUES(zeroblob(400000))")
-            assert answer.error.name == "SQLITE_TOOBIG"
-            assert "1024 MiB" in answer.error.message
+            response = await execute(member, "INSERT INTO t(b) VALUES(zeroblob(400000))")
+            assert response.error.name == "SQLITE_TOOBIG"
+            assert "1024 MiB" in response.error.message
         assert (await query(leader, COUNT))[0] == [0]
 
     sizes = {"max_entry_frames_bytes": 200_000, "max_transaction_frames_bytes": 200_000}
@@ -90,12 +90,12 @@ def test_one_request_that_ends_the_transaction_does_not_harm_its_neighbours(
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await execute(leader, "INSERT INTO t VALUES(1, 0)")
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             execute(leader, "INSERT INTO t VALUES(2, 0)"),
             execute(leader, "INSERT OR ROLLBACK INTO t VALUES(1, 0)"),
             execute(leader, "INSERT INTO t VALUES(3, 0)"),
         )
-        assert [answer.error.code for answer in answers] == [0, 1555, 0]
+        assert [response.error.code for response in responses] == [0, 1555, 0]
         assert (await query(leader, COUNT))[0] == [3]
 
     play_sql(tmp_path, scene)
@@ -115,13 +115,13 @@ def test_optimistic_increments_are_never_lost(tmp_path: Path) -> None:
             for _ in range(6):
                 await asyncio.sleep(rng.uniform(0, 0.02))
                 change = statement("UPDATE t SET b = ?", (value + 1,))
-                answer = await execute(member, change, expected_version=version)
-                if answer.error.name == "SQLITE_BUSY_SNAPSHOT":
+                response = await execute(member, change, expected_version=version)
+                if response.error.name == "SQLITE_BUSY_SNAPSHOT":
                     conflicts += 1
                     (value,), version = await query(member, "SELECT b FROM t")
                 else:
                     done += 1
-                    value, version = value + 1, answer.version
+                    value, version = value + 1, response.version
 
         members = [member for member in cluster.members for _ in range(3)]
         await asyncio.gather(*(add(m, random.Random(n)) for n, m in enumerate(members)))
@@ -138,19 +138,19 @@ def test_a_request_repeated_under_its_key_takes_effect_once(tmp_path: Path) -> N
         _, version = await query(old, COUNT)
         key = f"{version}:one"
         insert = "INSERT INTO t(b) VALUES('x') RETURNING a"
-        deafen(cluster, old)  # the entry gets out, but no acknowledgement comes back
+        block_inbound(cluster, old)  # the entry gets out, but no acknowledgement comes back
         assert isinstance(
             await outcome_of(execute(old, insert, idempotency_key=key)), OutcomeUnknown
         )
         new = await cluster.wait_for(
             lambda: cluster.leader if cluster.leader is not old else None, "another leader"
         )
-        answers = [await execute(new, insert, idempotency_key=key) for _ in range(2)]
-        assert [answer.results[0].rows[0].values[0].integer for answer in answers] == [1, 1]
+        responses = [await execute(new, insert, idempotency_key=key) for _ in range(2)]
+        assert [response.results[0].rows[0].values[0].integer for response in responses] == [1, 1]
         assert (await query(new, COUNT))[0] == [1]
         cluster.network.heal()
         # The version in a retry's response matches no state, because others may have written since.
-        late = await execute(new, "DELETE FROM t", expected_version=answers[1].version)
+        late = await execute(new, "DELETE FROM t", expected_version=responses[1].version)
         assert late.error.name == "SQLITE_BUSY_SNAPSHOT"
         with pytest.raises(InvalidKey):
             await execute(new, "DELETE FROM t", idempotency_key=key)
@@ -215,12 +215,12 @@ def test_a_database_keeps_to_its_quota(tmp_path: Path) -> None:
         leader = leader_of(cluster)
         await leader.replica.databases.drop(NAME)
         await leader.replica.databases.create(NAME, quota_bytes=30_000)
-        await execute(leader, MAKE)
-        answers = [
+        await execute(leader, CREATE_TABLE)
+        responses = [
             await execute(leader, "INSERT INTO t(b) VALUES(zeroblob(5000))") for _ in range(8)
         ]
-        assert answers[0].error.code == 0
-        assert answers[-1].error.name == "SQLITE_FULL"
+        assert responses[0].error.code == 0
+        assert responses[-1].error.name == "SQLITE_FULL"
         assert not (await execute(leader, "DELETE FROM t WHERE a < 4")).HasField("error")
         assert not (await execute(leader, "INSERT INTO t(b) VALUES(1)")).HasField("error")
 
@@ -322,7 +322,7 @@ def test_a_query_that_is_restarted_too_often_fails(
         request = pb.QueryRequest(
             database=NAME, statement=statement(f"{count} SELECT max(x) FROM n")
         )
-        rows, head = await answer_to(leader, request)
+        rows, head = await run_query_request(leader, request)
         assert met == interruptions
         if interruptions < MAX_READ_ATTEMPTS:
             assert rows == [20_000]

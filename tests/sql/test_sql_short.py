@@ -16,7 +16,7 @@ from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import inline_query
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import isolate, leader_of, others_than, play
+from tests.kit.sim_scenes import isolate, leader_of, others_than, run_scenario
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, statement
 
 ALL = "SELECT a FROM t"
@@ -30,7 +30,7 @@ def play_sql(folder: Path, scene: Any) -> None:
         await execute(leader, "INSERT INTO t VALUES (1)")
         await scene(cluster)
 
-    play(folder, with_row, kind=SqlCluster)
+    run_scenario(folder, with_row, kind=SqlCluster)
 
 
 async def read(member: Any, sql: str = ALL, **fields: Any) -> pb.QueryResponse:
@@ -39,22 +39,22 @@ async def read(member: Any, sql: str = ALL, **fields: Any) -> pb.QueryResponse:
     return await member.sql.query_unary(pb.QueryRequest(**fields), None)
 
 
-def rows(answer: pb.QueryResponse) -> list[Any]:
-    return [row[0] for row in decode_rows(answer)]
+def rows(response: pb.QueryResponse) -> list[Any]:
+    return [row[0] for row in decode_rows(response)]
 
 
-class Counted:
+class InlineQueryCounter:
     """Counts the queries that a member has tried inline, and those that completed there."""
 
     def __init__(self, member: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.asked = self.answered = 0
+        self.attempted = self.completed = 0
         databases = member.replica.databases
         read_now = databases.read_inline
 
         def counting(*arguments: Any) -> Any:
-            self.asked += 1
+            self.attempted += 1
             found = read_now(*arguments)
-            self.answered += found is not None and found[0] is not None
+            self.completed += found is not None and found[0] is not None
             return found
 
         monkeypatch.setattr(databases, "read_inline", counting)
@@ -66,15 +66,15 @@ def test_a_query_that_has_been_short_runs_on_the_loop(
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        counted = Counted(leader, monkeypatch)
+        counted = InlineQueryCounter(leader, monkeypatch)
         first = await read(leader, consistency=consistency)
-        assert counted.asked == 0, "nobody knows yet what it takes"
+        assert counted.attempted == 0, "nobody knows yet what it takes"
         assert await read(leader, consistency=consistency) == first
-        assert (counted.asked, counted.answered) == (1, 1)
+        assert (counted.attempted, counted.completed) == (1, 1)
         version = (await execute(leader, "INSERT INTO t VALUES (2)")).version
-        answer = await read(leader, consistency=consistency)
-        assert (rows(answer), answer.version) == ([1, 2], version)
-        assert list(answer.tables.names) == ["t"]
+        response = await read(leader, consistency=consistency)
+        assert (rows(response), response.version) == ([1, 2], version)
+        assert list(response.tables.names) == ["t"]
 
     play_sql(tmp_path, scene)
 
@@ -88,15 +88,15 @@ def test_a_query_that_runs_long_inline_goes_back_to_the_threads(
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        counted = Counted(leader, monkeypatch)
+        counted = InlineQueryCounter(leader, monkeypatch)
         for _ in range(2):
             assert rows(await read(leader, many)) == [1]
-        assert (counted.asked, counted.answered) == (1, 1)
+        assert (counted.attempted, counted.completed) == (1, 1)
         await execute(leader, "INSERT INTO t VALUES (20000)")
         for _ in range(3):
-            answer = await read(leader, many)
-            assert answer.unfinished or rows(answer) == [20000]
-        assert (counted.asked, counted.answered) == (2, 1)
+            response = await read(leader, many)
+            assert response.unfinished or rows(response) == [20000]
+        assert (counted.attempted, counted.completed) == (2, 1)
 
     play_sql(tmp_path, scene)
 
@@ -115,10 +115,12 @@ def test_a_slow_query_loses_its_eligibility_only_if_it_read_the_disk(
         seconds = count()
         monkeypatch.setattr(leader.sql._inline, "_now_s", lambda: float(next(seconds)))
         await read(leader)
-        counted = Counted(leader, monkeypatch)
+        counted = InlineQueryCounter(leader, monkeypatch)
         for _ in range(4):
             assert rows(await read(leader)) == [1]
-        assert counted.answered == (2 if reads_disk else 4)  # the first measurement has no baseline
+        assert counted.completed == (
+            2 if reads_disk else 4
+        )  # the first measurement has no baseline
 
     play_sql(tmp_path, scene)
 
@@ -135,9 +137,9 @@ def test_a_result_from_before_the_read_barrier_is_used_only_if_still_current(
             lambda: any(one.replica.is_leader for one in others), "another one leads"
         )
         await execute(others[0], "INSERT INTO t VALUES (2)")
-        counted = Counted(old, monkeypatch)
+        counted = InlineQueryCounter(old, monkeypatch)
         asked = asyncio.ensure_future(read(old))
-        await cluster.wait_for(lambda: counted.answered, "it has found the old state")
+        await cluster.wait_for(lambda: counted.completed, "it has found the old state")
         assert not asked.done()
         cluster.network.heal()
         assert rows(await asked) == [1, 2]
@@ -164,10 +166,10 @@ def test_a_query_that_is_slow_on_a_thread_never_runs_inline(
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        counted = Counted(leader, monkeypatch)
+        counted = InlineQueryCounter(leader, monkeypatch)
         for _ in range(3):
             assert rows(await read(leader, one_step)) == [40000000]
-        assert counted.asked == 0
+        assert counted.attempted == 0
 
     play_sql(tmp_path, scene)
 
@@ -180,14 +182,14 @@ def test_large_values_are_not_handled_inline(
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        counted = Counted(leader, monkeypatch)
+        counted = InlineQueryCounter(leader, monkeypatch)
         for _ in range(2):
             await read(leader, statement=statement(f"SELECT {asked}", [small]))
-        assert (counted.asked, counted.answered) == (1, 1)
+        assert (counted.attempted, counted.completed) == (1, 1)
         for _ in range(2):
-            answer = await read(leader, statement=statement(f"SELECT {asked}", [large]))
-            assert rows(answer)[0] >= 1_000_000
-        assert (counted.asked, counted.answered) == (2, 1)
+            response = await read(leader, statement=statement(f"SELECT {asked}", [large]))
+            assert rows(response)[0] >= 1_000_000
+        assert (counted.attempted, counted.completed) == (2, 1)
 
     play_sql(tmp_path, scene)
 
@@ -200,11 +202,11 @@ def test_a_large_result_is_marked_unfinished(
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        counted = Counted(leader, monkeypatch)
+        counted = InlineQueryCounter(leader, monkeypatch)
         for _ in range(2):
             assert rows(await read(leader, statement=statement(wide, [1]))) == [1]
         assert (await read(leader, statement=statement(wide, [20]))).unfinished
-        assert (counted.asked, counted.answered) == (2, 1)
+        assert (counted.attempted, counted.completed) == (2, 1)
 
     play_sql(tmp_path, scene)
 
@@ -215,12 +217,12 @@ def test_eligibility_is_tracked_per_database(
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await leader.replica.databases.create("other")
-        counted = Counted(leader, monkeypatch)
+        counted = InlineQueryCounter(leader, monkeypatch)
         await read(leader, "SELECT 1")
         await read(leader, "SELECT 1", database="other")
-        assert counted.asked == 0
+        assert counted.attempted == 0
         await read(leader, "SELECT 1", database="other")
-        assert counted.asked == 1
+        assert counted.attempted == 1
 
     play_sql(tmp_path, scene)
 
@@ -232,9 +234,9 @@ def test_a_read_is_authorized_if_auth_is_enabled_during_its_barrier(
         old = leader_of(cluster)
         assert rows(await read(old)) == [1]
         isolate(cluster, old)
-        counted = Counted(old, monkeypatch)
+        counted = InlineQueryCounter(old, monkeypatch)
         asked = asyncio.ensure_future(read(old))
-        await cluster.wait_for(lambda: counted.answered, "it has found the rows")
+        await cluster.wait_for(lambda: counted.completed, "it has found the rows")
         assert not asked.done()
         old.machine.auth._install(AuthState(enabled=True))  # as if the log entry had been applied
         cluster.network.heal()
@@ -251,16 +253,16 @@ def test_a_query_needs_a_new_trial_run_after_its_database_has_grown(
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        counted = Counted(leader, monkeypatch)
+        counted = InlineQueryCounter(leader, monkeypatch)
         for _ in range(2):
             assert rows(await read(leader, count)) == [1]
-        assert counted.asked == 1
+        assert counted.attempted == 1
         many = "WITH RECURSIVE r(x) AS (SELECT 2 UNION ALL SELECT x + 1 FROM r LIMIT 9999)"
         await execute(leader, f"{many} INSERT INTO t SELECT x FROM r")
         assert rows(await read(leader, count)) == [10_000]
-        assert counted.asked == 1
+        assert counted.attempted == 1
         assert rows(await read(leader, count)) == [10_000]
-        assert counted.asked == 2
+        assert counted.attempted == 2
 
     play_sql(tmp_path, scene)
 

@@ -14,7 +14,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import result_stream
 from dqlite_py.sql.result_stream import ResultStream
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import isolate, leader_of, others_than, play
+from tests.kit.sim_scenes import isolate, leader_of, others_than, run_scenario
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
 
 MANY = 20_000
@@ -30,21 +30,21 @@ def play_sql(folder: Path, scene: Any) -> None:
         await execute(leader, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
         await scene(cluster)
 
-    play(folder, with_table, kind=SqlCluster)
+    run_scenario(folder, with_table, kind=SqlCluster)
 
 
-async def taken(found: ResultStream) -> list[pb.QueryResponse]:
+async def collect_responses(found: ResultStream) -> list[pb.QueryResponse]:
     try:
-        return [piece async for piece in found.responses()]
+        return [message async for message in found.responses()]
     finally:
         found.close()
 
 
-def rows_of(answer: list[pb.QueryResponse]) -> list[Any]:
-    return [plain(row) for piece in answer for row in piece.rows]
+def rows_of(responses: list[pb.QueryResponse]) -> list[Any]:
+    return [plain(row) for message in responses for row in message.rows]
 
 
-def while_it_runs(
+def during_query(
     member: SqlReplica, monkeypatch: pytest.MonkeyPatch, act: Callable[[], None]
 ) -> None:
     """Call ``act`` whenever SQLite's progress handler reads the clock."""
@@ -62,12 +62,12 @@ def test_the_first_chunk_is_small_and_carries_the_version(tmp_path: Path) -> Non
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
         version = (await execute(leader, "INSERT INTO t VALUES(1, 1)")).version
-        answer = await taken(await leader.sql.query(LOCAL, None))
-        assert rows_of(answer) == [(x, 1) for x in range(1, MANY + 1)]
-        assert answer[0].version == version
-        assert [column.name for column in answer[0].columns][:1] == ["x"]
-        assert answer[0].ByteSize() < result_stream.FIRST_CHUNK_BYTES
-        assert max(len(piece.rows) for piece in answer) == result_stream.MAX_MESSAGE_ROWS
+        responses = await collect_responses(await leader.sql.query(LOCAL, None))
+        assert rows_of(responses) == [(x, 1) for x in range(1, MANY + 1)]
+        assert responses[0].version == version
+        assert [column.name for column in responses[0].columns][:1] == ["x"]
+        assert responses[0].ByteSize() < result_stream.FIRST_CHUNK_BYTES
+        assert max(len(message.rows) for message in responses) == result_stream.MAX_MESSAGE_ROWS
 
     play_sql(tmp_path, scene)
 
@@ -85,10 +85,10 @@ def test_rows_are_packed_if_the_client_supports_it(tmp_path: Path) -> None:
             ("SELECT a FROM t WHERE a > 1", []),
         ):
             request = pb.QueryRequest(database=NAME, statement=statement(sql), packs_rows=True)
-            answer = await taken(await leader.sql.query(request, None))
-            assert not rows_of(answer)
-            assert [row for piece in answer for row in decode_rows(piece)] == wanted
-            assert answer[0].columns
+            responses = await collect_responses(await leader.sql.query(request, None))
+            assert not rows_of(responses)
+            assert [row for message in responses for row in decode_rows(message)] == wanted
+            assert responses[0].columns
 
     play_sql(tmp_path, scene)
 
@@ -102,11 +102,11 @@ def test_large_rows_are_not_in_memory_together(tmp_path: Path) -> None:
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
         request = pb.QueryRequest(database=NAME, statement=statement(sql), packs_rows=True)
-        answer = await taken(await leader.sql.query(request, None))
-        assert [row[0] for piece in answer for row in decode_rows(piece)] == list(
+        responses = await collect_responses(await leader.sql.query(request, None))
+        assert [row[0] for message in responses for row in decode_rows(message)] == list(
             range(1, small + 21)
         )
-        assert max(len(piece.packed_rows) for piece in answer) < 1_100_000
+        assert max(len(message.packed_rows) for message in responses) < 1_100_000
 
     play_sql(tmp_path, scene)
 
@@ -124,10 +124,10 @@ def test_a_short_result_comes_in_one_message(tmp_path: Path, packs_rows: bool) -
             )
 
         version = (await execute(leader, "INSERT INTO t VALUES(1, 'x'), (2, NULL)")).version
-        answer = await read("SELECT * FROM t")
-        assert list(decode_rows(answer)) == [(1, "x"), (2, None)]
-        assert [column.name for column in answer.columns] == ["a", "b"]
-        assert answer.version == version
+        responses = await read("SELECT * FROM t")
+        assert list(decode_rows(responses)) == [(1, "x"), (2, None)]
+        assert [column.name for column in responses.columns] == ["a", "b"]
+        assert responses.version == version
         assert list(decode_rows(await read("SELECT a FROM t", max_rows=1))) == [(1,)]
         assert (await read("SELECT missing FROM t")).error.message == "no such column: missing"
         assert (await read(ROWS)).unfinished
@@ -150,8 +150,8 @@ def test_no_row_is_sent_before_its_snapshot_is_committed(tmp_path: Path) -> None
         await asyncio.sleep(0.05)
         assert hosted.speculation
         assert not asked.done()
-        answer = await taken(await asked)  # after the member has rolled the row back
-        assert {count for _, count in rows_of(answer)} == {1}
+        responses = await collect_responses(await asked)  # after the member has rolled the row back
+        assert {count for _, count in rows_of(responses)} == {1}
         cluster.network.heal()
         await asyncio.gather(lost, return_exceptions=True)
 
@@ -167,21 +167,21 @@ def test_a_stream_that_is_interrupted_after_sending_rows_ends_with_an_error(
         await execute(member, "INSERT INTO t VALUES(1, 1)")
         hosted = member.parts.databases.find_by_name(NAME)
         assert hosted is not None
-        looks = 0
+        checks = 0
 
         def interrupt() -> None:
-            nonlocal looks
-            looks += hosted.db.active_reads
-            if looks == 5:
+            nonlocal checks
+            checks += hosted.db.active_reads
+            if checks == 5:
                 hosted.db.interrupt_readers()
 
-        while_it_runs(member, monkeypatch, interrupt)
-        answer = await taken(await member.sql.query(LOCAL, None))
-        assert not answer[0].HasField("error")
-        assert 0 < len(rows_of(answer)) < MANY
-        assert answer[-1].error.name == "SQLITE_INTERRUPT"
-        assert "read again" in answer[-1].error.message
-        assert len(rows_of(await taken(await member.sql.query(LOCAL, None)))) == MANY
+        during_query(member, monkeypatch, interrupt)
+        responses = await collect_responses(await member.sql.query(LOCAL, None))
+        assert not responses[0].HasField("error")
+        assert 0 < len(rows_of(responses)) < MANY
+        assert responses[-1].error.name == "SQLITE_INTERRUPT"
+        assert "read again" in responses[-1].error.message
+        assert len(rows_of(await collect_responses(await member.sql.query(LOCAL, None)))) == MANY
 
     play_sql(tmp_path, scene)
 
@@ -197,19 +197,19 @@ def test_a_restarted_query_is_not_complete_just_because_its_first_run_was(
         isolate(cluster, leader)
         lost = asyncio.ensure_future(execute(leader, "INSERT INTO t VALUES(2, 2)"))
         await cluster.wait_for(lambda: bool(hosted.speculation), "the row is here")
-        before, looks = hosted.rollback_count, 0
+        before, checks = hosted.rollback_count, 0
 
         def interrupt() -> None:
-            nonlocal looks
-            looks += hosted.rollback_count > before and hosted.db.active_reads
-            if looks == 5:
+            nonlocal checks
+            checks += hosted.rollback_count > before and hosted.db.active_reads
+            if checks == 5:
                 hosted.db.interrupt_readers()
 
-        while_it_runs(leader, monkeypatch, interrupt)
-        answer = await taken(await leader.sql.query(LOCAL, None))
-        assert looks >= 5
-        assert 0 < len(rows_of(answer)) < MANY
-        assert "read again" in answer[-1].error.message
+        during_query(leader, monkeypatch, interrupt)
+        responses = await collect_responses(await leader.sql.query(LOCAL, None))
+        assert checks >= 5
+        assert 0 < len(rows_of(responses)) < MANY
+        assert "read again" in responses[-1].error.message
         cluster.network.heal()
         await asyncio.gather(lost, return_exceptions=True)
 
@@ -234,10 +234,10 @@ def test_while_the_wal_is_full_rows_are_held_back_and_the_query_restarts(
             elif not leader.parts.databases.wal_capacity.is_set():
                 leader.parts.databases.wal_capacity.set()
 
-        while_it_runs(leader, monkeypatch, interrupt)
-        answer = await taken(await leader.sql.query(LOCAL, None))
+        during_query(leader, monkeypatch, interrupt)
+        responses = await collect_responses(await leader.sql.query(LOCAL, None))
         assert interrupted == 1
-        assert len(rows_of(answer)) == MANY
+        assert len(rows_of(responses)) == MANY
 
     play_sql(tmp_path, scene)
 
@@ -252,8 +252,8 @@ def test_a_query_cannot_run_ahead_of_its_client_without_limit(
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
         request = pb.QueryRequest(database=NAME, statement=statement(endless))
-        answer = await taken(await leader.sql.query(request, None))
-        assert answer[-1].error.name == "SQLITE_TOOBIG"
-        assert "fewer rows" in answer[-1].error.message
+        responses = await collect_responses(await leader.sql.query(request, None))
+        assert responses[-1].error.name == "SQLITE_TOOBIG"
+        assert "fewer rows" in responses[-1].error.message
 
     play_sql(tmp_path, scene)

@@ -14,24 +14,24 @@ from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SimCluster
 from tests.kit.sim_scenes import (
     assert_identical,
-    deafen,
+    block_inbound,
     isolate,
     leader_of,
     others_than,
     outcome_of,
 )
-from tests.kit.sql_cluster import Talk, execute, query
+from tests.kit.sql_cluster import SimTransaction, execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(?)"
-MAKE_LATER = "INSERT INTO t(b) VALUES('later')"
+INSERT_LATER = "INSERT INTO t(b) VALUES('later')"
 
 
 def test_a_transaction_through_a_follower_is_like_one_of_sqlite(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
-        talk = Talk(follower)
+        talk = SimTransaction(follower)
         begun = await talk.begin()
         assert begun.open
         assert begun.version == (await query(follower, COUNT))[1]
@@ -55,13 +55,13 @@ def test_a_transaction_through_a_follower_is_like_one_of_sqlite(tmp_path: Path) 
 def test_a_blob_is_written_in_chunks(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        talk = Talk(others_than(cluster, leader)[0])
+        talk = SimTransaction(others_than(cluster, leader)[0])
         await talk.begin()
         await talk.execute("INSERT INTO t(b) VALUES(zeroblob(6))")
         blob = {"table": "t", "column": "b", "rowid": 1}
         for offset in (0, 3):
-            answer = await talk.ask(write_blob={**blob, "offset": offset, "data": b"abc"})
-            assert not answer.HasField("error")
+            response = await talk.ask(write_blob={**blob, "offset": offset, "data": b"abc"})
+            assert not response.HasField("error")
         for offset in (4, -1, 2**40):
             beyond = await talk.ask(write_blob={**blob, "offset": offset, "data": b"abc"})
             assert beyond.open
@@ -80,14 +80,14 @@ def test_a_vanished_client_blocks_writers_no_longer_than_its_idle_limit(
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away, other = others_than(cluster, leader)
-        talk = Talk(away)
+        talk = SimTransaction(away)
         await talk.begin(timeout_ms=500)
         await talk.execute(INSERT, (1,))
         await away.crash()  # with its client
         began_s = asyncio.get_running_loop().time()
         assert not (await execute(other, "INSERT INTO t(b) VALUES('next')")).HasField("error")
         assert asyncio.get_running_loop().time() - began_s < 1
-        talk = Talk(other)
+        talk = SimTransaction(other)
         await talk.begin()
         await talk.give_up()  # as when the stream ends
         began_s = asyncio.get_running_loop().time()
@@ -106,7 +106,7 @@ def test_a_transaction_whose_member_crashed_does_not_block_writers(
         loop, leader = asyncio.get_running_loop(), leader_of(cluster)
         away, other = others_than(cluster, leader)
         for again in (False, True):
-            await Talk(away).begin()
+            await SimTransaction(away).begin()
             waiting = asyncio.ensure_future(execute(other, "INSERT INTO t(b) VALUES('next')"))
             await asyncio.sleep(1)
             assert not waiting.done()  # its client may only be slow
@@ -127,12 +127,14 @@ def test_queued_transactions_of_a_crashed_member_do_not_block_writers(tmp_path: 
     async def scene(cluster: SimCluster) -> None:
         loop, leader = asyncio.get_running_loop(), leader_of(cluster)
         away = others_than(cluster, leader)[0]
-        talk = Talk(leader)
+        talk = SimTransaction(leader)
         await talk.begin()
-        waiting = [asyncio.ensure_future(outcome_of(Talk(away).begin())) for _ in range(5)]
+        waiting = [
+            asyncio.ensure_future(outcome_of(SimTransaction(away).begin())) for _ in range(5)
+        ]
         await asyncio.sleep(0.5)
         await away.crash()
-        last = asyncio.ensure_future(Talk(leader).begin())  # queued behind those five
+        last = asyncio.ensure_future(SimTransaction(leader).begin())  # queued behind those five
         await asyncio.sleep(1.5)
         await talk.commit()
         began_s = loop.time()
@@ -156,7 +158,7 @@ def test_a_replayed_transaction_has_priority_on_the_new_leader(
         order = []
 
         async def insert(who: str, *, anew: bool) -> None:
-            talk = Talk(new)
+            talk = SimTransaction(new)
             assert (await talk.begin(anew=anew)).open
             order.append(who)
             assert not (await talk.execute(INSERT, (who,))).HasField("error")
@@ -176,14 +178,14 @@ def test_a_slow_client_keeps_its_transaction_while_others_wait(tmp_path: Path) -
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away, other = others_than(cluster, leader)
-        talk = Talk(away)
+        talk = SimTransaction(away)
         await talk.begin()
         await talk.execute(INSERT, ("slow",))
-        waiting = [asyncio.ensure_future(execute(one, MAKE_LATER)) for one in (leader, other)]
+        waiting = [asyncio.ensure_future(execute(one, INSERT_LATER)) for one in (leader, other)]
         await asyncio.sleep(4)  # they wait for 7 s
         assert not (await talk.commit()).HasField("error")
-        for answer in await asyncio.gather(*waiting):
-            assert not answer.HasField("error")
+        for response in await asyncio.gather(*waiting):
+            assert not response.HasField("error")
         assert (await query(leader, COUNT))[0] == [3]
 
     play_sql(tmp_path, scene)
@@ -193,10 +195,10 @@ def test_a_statement_ends_when_the_transaction_is_over(tmp_path: Path) -> None:
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x FROM r"
 
     async def scene(cluster: SimCluster) -> None:
-        talk = Talk(leader_of(cluster))
+        talk = SimTransaction(leader_of(cluster))
         await talk.begin()
-        answer = await talk.execute(f"SELECT count(*) FROM ({endless} LIMIT 10000)")
-        assert answer.result.rows[0].values[0].integer == 10_000
+        response = await talk.execute(f"SELECT count(*) FROM ({endless} LIMIT 10000)")
+        assert response.result.rows[0].values[0].integer == 10_000
         assert (await talk.execute(endless)).error.name == "SQLITE_TOOBIG"
         assert talk.open
         assert (await talk.execute("INSERT OR ROLLBACK INTO t VALUES(1, 1), (1, 1)")).error.code
@@ -211,16 +213,16 @@ def test_a_transaction_repeated_under_its_key_is_committed_once(tmp_path: Path) 
         old = leader_of(cluster)
         _, version = await query(old, COUNT)
         key = f"{version}:one"
-        talk = Talk(old)
+        talk = SimTransaction(old)
         await talk.begin(idempotency_key=key)
         await talk.execute(INSERT, (1,))
-        deafen(cluster, old)  # the entry gets out, but no acknowledgement comes back
+        block_inbound(cluster, old)  # the entry gets out, but no acknowledgement comes back
         assert isinstance(await outcome_of(talk.commit()), OutcomeUnknown)
         assert not talk.open
         new = await cluster.wait_for(
             lambda: cluster.leader if cluster.leader is not old else None, "another leader"
         )
-        again = await Talk(new).begin(idempotency_key=key)
+        again = await SimTransaction(new).begin(idempotency_key=key)
         assert not again.open  # it is committed
         assert not again.HasField("error")
         assert (await query(new, COUNT))[0] == [1]
@@ -235,7 +237,7 @@ def test_a_transaction_does_not_outlive_its_leader(tmp_path: Path, cut_off: bool
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         follower = others_than(cluster, old)[0]
-        talk = Talk(follower)
+        talk = SimTransaction(follower)
         await talk.begin()
         await talk.execute(INSERT, (1,))
         if cut_off:
@@ -260,7 +262,7 @@ def test_a_transaction_cancelled_while_queued_does_not_block_writers(
 ) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        first, second = Talk(leader), Talk(others_than(cluster, leader)[0])
+        first, second = SimTransaction(leader), SimTransaction(others_than(cluster, leader)[0])
         await first.begin()
         book = leader.machine.auth
 
@@ -292,7 +294,7 @@ def test_a_transaction_that_hits_a_bug_is_rolled_back_without_stopping_the_leade
 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        talk = Talk(others_than(cluster, leader)[0])
+        talk = SimTransaction(others_than(cluster, leader)[0])
         await talk.begin()
         await talk.execute(INSERT, (1,))
         with monkeypatch.context() as defects:

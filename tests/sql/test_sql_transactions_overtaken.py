@@ -9,8 +9,8 @@ import pytest
 
 from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import isolate, leader_of, play, slow_down
-from tests.kit.sql_cluster import NAME, SqlCluster, Talk, execute, query
+from tests.kit.sim_scenes import isolate, leader_of, run_scenario, slow_down
+from tests.kit.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query
 
 DOUBLE = "INSERT INTO t VALUES(1, 'again')"
 
@@ -30,7 +30,7 @@ def test_a_refused_statement_does_not_hide_that_the_transaction_is_over(
         await execute(
             leader, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)", "INSERT INTO t VALUES(1, 0)"
         )
-        talk = Talk(leader)
+        talk = SimTransaction(leader)
         assert (await talk.begin(timeout_ms=1000)).open
         assert (await talk.execute("INSERT INTO t VALUES(2, 'first half')")).open
         undo = slow_down(leader, f"{NAME}-writer", 3.0)
@@ -49,4 +49,4 @@ def test_a_refused_statement_does_not_hide_that_the_transaction_is_over(
         await others
         assert (await query(leader, "SELECT a FROM t"))[0] == [1, 3]
 
-    play(tmp_path, scene, kind=SqlCluster)
+    run_scenario(tmp_path, scene, kind=SqlCluster)

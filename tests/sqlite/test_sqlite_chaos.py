@@ -20,7 +20,7 @@ from dqlite_py.vfs.checksums import PageChecksums
 from dqlite_py.vfs.frames import FrameBatch, PreviousPageReader, encode
 from tests.kit.dbfile import SimulatedMainFiles
 from tests.kit.disk import PowerCut, SimulatedDisk
-from tests.kit.replicated import HandClock, Workload, assert_equal, execute, image
+from tests.kit.replicated import ManualClock, Workload, assert_equal, execute, image
 
 FILE = "/data/one.sqlite"
 UNDO = "/data/one.undo"
@@ -47,7 +47,7 @@ class Member:
         self.undo, sums = UndoFile(self.disk, UNDO, self.page_size), PageChecksums(self.page_size)
         restore_undo_pages(self.disk, FILE, self.page_size, self.undo.saved_pages(self.base), sums)
         self.database = Database(
-            FILE, page_size=self.page_size, clock=HandClock(), open_main_file=self.files,
+            FILE, page_size=self.page_size, clock=ManualClock(), open_main_file=self.files,
             writer_cache_kib=64, checksums=sums,
         )  # fmt: skip
         self.applied = self.base

@@ -34,7 +34,7 @@ INSERT = statement("INSERT INTO t(b) VALUES(randomblob(20000))")
 FILE = "/one.sqlite"
 
 
-class OnDisk:
+class RecordedDatabase:
     """A database whose file operations are recorded."""
 
     def __init__(self, folder: Path) -> None:
@@ -59,11 +59,11 @@ class OnDisk:
 
 
 @pytest.fixture
-def kept(tmp_path: Path) -> OnDisk:
-    return OnDisk(tmp_path)
+def kept(tmp_path: Path) -> RecordedDatabase:
+    return RecordedDatabase(tmp_path)
 
 
-def test_only_a_checkpoint_writes_the_file(kept: OnDisk) -> None:
+def test_only_a_checkpoint_writes_the_file(kept: RecordedDatabase) -> None:
     for _ in range(20):
         kept.grow()
     kept.database.close()
@@ -71,7 +71,7 @@ def test_only_a_checkpoint_writes_the_file(kept: OnDisk) -> None:
     assert len(kept.disk.files()[FILE]) == 4096
 
 
-def test_pages_are_saved_before_the_first_one_is_written(kept: OnDisk) -> None:
+def test_pages_are_saved_before_the_first_one_is_written(kept: RecordedDatabase) -> None:
     kept.grow()
     seen: list[list[str]] = []
     result = kept.database.checkpoint(save=lambda *_: seen.append(kept.operations()))
@@ -83,7 +83,7 @@ def test_pages_are_saved_before_the_first_one_is_written(kept: OnDisk) -> None:
     kept.database.close()
 
 
-def test_the_file_is_synced_even_if_frames_arrive_meanwhile(kept: OnDisk) -> None:
+def test_the_file_is_synced_even_if_frames_arrive_meanwhile(kept: RecordedDatabase) -> None:
     kept.grow()
     limit = kept.database.position().max_frame
     result = kept.database.checkpoint(save=lambda *_: kept.grow())
@@ -94,7 +94,7 @@ def test_the_file_is_synced_even_if_frames_arrive_meanwhile(kept: OnDisk) -> Non
     kept.database.close()
 
 
-def test_a_failure_to_save_undo_pages_leaves_the_file_unchanged(kept: OnDisk) -> None:
+def test_a_failure_to_save_undo_pages_leaves_the_file_unchanged(kept: RecordedDatabase) -> None:
     kept.grow()
 
     def fail(*_: Any) -> None:
@@ -107,7 +107,7 @@ def test_a_failure_to_save_undo_pages_leaves_the_file_unchanged(kept: OnDisk) ->
     kept.database.close()
 
 
-def test_a_failing_disk_is_fatal(kept: OnDisk) -> None:
+def test_a_failing_disk_is_fatal(kept: RecordedDatabase) -> None:
     kept.grow()
     kept.disk.fault = lambda operation, _: OSError(5, "no") if operation == "pwrite" else None
     with pytest.raises(DiskFailed):
@@ -116,7 +116,7 @@ def test_a_failing_disk_is_fatal(kept: OnDisk) -> None:
     kept.database.close()
 
 
-def test_speculation_never_reaches_the_file(kept: OnDisk) -> None:
+def test_speculation_never_reaches_the_file(kept: RecordedDatabase) -> None:
     database = kept.database
     kept.grow()
     committed = image(database)
@@ -136,7 +136,7 @@ def test_speculation_never_reaches_the_file(kept: OnDisk) -> None:
     database.close()
 
 
-def test_later_commits_stay_out_of_the_checkpoint(kept: OnDisk) -> None:
+def test_later_commits_stay_out_of_the_checkpoint(kept: RecordedDatabase) -> None:
     database = kept.database
     kept.grow()
     before, hold = image(database), database.pin_committed()
@@ -244,7 +244,7 @@ def test_restarting_the_wal_frees_its_memory(tmp_path: Path) -> None:
 
 
 def test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint(
-    kept: OnDisk,
+    kept: RecordedDatabase,
 ) -> None:
     """The next checkpoint continues from there, so no pause in writes is needed."""
     database = kept.database

@@ -18,7 +18,7 @@ from dqlite_py.errors import CorruptFile, DamagedPage, Fatal
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs.checksums import PageChecksums
-from tests.kit.replicated import HandClock, create, execute, replicate, statement
+from tests.kit.replicated import ManualClock, create, execute, replicate, statement
 
 PAGE_BYTES = 512
 ROWS = 200
@@ -26,7 +26,7 @@ SIGNATURE = [*range(20)]  # magic, page size, WAL format
 
 
 @dataclass(frozen=True)
-class Original:
+class IntactDatabase:
     """A database file at rest, all of it checkpointed, and its rows."""
 
     image: bytes
@@ -35,7 +35,7 @@ class Original:
 
 
 @pytest.fixture(scope="module")
-def original(tmp_path_factory: pytest.TempPathFactory) -> Original:
+def original(tmp_path_factory: pytest.TempPathFactory) -> IntactDatabase:
     database = create(tmp_path_factory.mktemp("original"), "one", PAGE_BYTES)
     random = Random(1)
     rows = [(n, b"%d" % random.randrange(10**9), random.randbytes(90)) for n in range(ROWS)]
@@ -48,7 +48,9 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Original:
     database.set_committed(database.position())
     assert database.checkpoint().complete
     database.close()
-    return Original(Path(database.path).read_bytes(), rows, tuple(database.checksums.checksums))
+    return IntactDatabase(
+        Path(database.path).read_bytes(), rows, tuple(database.checksums.checksums)
+    )
 
 
 def read(
@@ -58,7 +60,7 @@ def read(
     path = folder / "damaged.sqlite"
     path.write_bytes(image)
     known = PageChecksums(PAGE_BYTES, array("I", sums))
-    database = Database(str(path), page_size=PAGE_BYTES, clock=HandClock(), checksums=known)
+    database = Database(str(path), page_size=PAGE_BYTES, clock=ManualClock(), checksums=known)
     try:
         database.open_sql(readers=1)
         rows = database.read(statement("SELECT * FROM t NOT INDEXED ORDER BY id"))
@@ -71,19 +73,21 @@ def read(
         assert path.read_bytes() == image, "looking at a damaged file must not change it"
 
 
-def test_the_original_is_intact(original: Original, tmp_path: Path) -> None:
+def test_the_original_is_intact(original: IntactDatabase, tmp_path: Path) -> None:
     assert read(tmp_path, original.image) == (original.rows, [])
 
 
 @pytest.mark.parametrize("offset", SIGNATURE)
-def test_a_damaged_signature_is_refused(original: Original, tmp_path: Path, offset: int) -> None:
+def test_a_damaged_signature_is_refused(
+    original: IntactDatabase, tmp_path: Path, offset: int
+) -> None:
     image = bytearray(original.image)
     image[offset] ^= 0x10
     with pytest.raises(CorruptFile, match=r"damaged\.sqlite"):
         read(tmp_path, bytes(image))
 
 
-def test_a_file_truncated_anywhere_is_refused(original: Original, tmp_path: Path) -> None:
+def test_a_file_truncated_anywhere_is_refused(original: IntactDatabase, tmp_path: Path) -> None:
     length = len(original.image)
     lengths = {*range(0, length, 997), *range(0, length, PAGE_BYTES * 7), length - 1}
     for shorter in sorted(lengths):
@@ -105,7 +109,7 @@ def test_pages_that_the_replay_restores_may_be_missing(tmp_path: Path) -> None:
     whole = Path(database.path).read_bytes()
     torn = tmp_path / "torn.sqlite"
     torn.write_bytes(whole[:PAGE_BYTES] + genesis[PAGE_BYTES:])
-    again = Database(str(torn), page_size=PAGE_BYTES, clock=HandClock())
+    again = Database(str(torn), page_size=PAGE_BYTES, clock=ManualClock())
     again.inject_commit(outcome.batch)
     again.open_sql(readers=1)
     assert again.read(database_problems) == []
@@ -113,7 +117,7 @@ def test_pages_that_the_replay_restores_may_be_missing(tmp_path: Path) -> None:
 
 
 def test_without_checksums_most_flipped_bits_are_undetected(
-    original: Original, tmp_path: Path
+    original: IntactDatabase, tmp_path: Path
 ) -> None:
     random = Random(2)
     seen: Counter[str] = Counter()
@@ -133,7 +137,9 @@ def test_without_checksums_most_flipped_bits_are_undetected(
     assert seen["wrong, noticed"] + seen["refused by a read"] < seen["wrong, silent"]
 
 
-def test_with_checksums_every_flipped_bit_is_detected(original: Original, tmp_path: Path) -> None:
+def test_with_checksums_every_flipped_bit_is_detected(
+    original: IntactDatabase, tmp_path: Path
+) -> None:
     random = Random(3)
     assert read(tmp_path, original.image, original.sums) == (original.rows, [])
     for _ in range(250):
@@ -196,20 +202,20 @@ def test_a_retained_open_error_keeps_no_connection_open(
     database = Database(
         str(path),
         page_size=PAGE_BYTES,
-        clock=HandClock(),
+        clock=ManualClock(),
         checksums=PageChecksums(PAGE_BYTES, whole.checksums.checksums),
     )
     with pytest.raises(DamagedPage) as kept:
         database.open_sql(readers=2)
     database.close()
     path.write_bytes(image)
-    again = Database(str(path), page_size=PAGE_BYTES, clock=HandClock())
+    again = Database(str(path), page_size=PAGE_BYTES, clock=ManualClock())
     again.open_sql(readers=2)
     again.close()
     assert kept.value.page == schema_page + 1
 
 
-def test_swapped_pages_are_detected(original: Original, tmp_path: Path) -> None:
+def test_swapped_pages_are_detected(original: IntactDatabase, tmp_path: Path) -> None:
     image = bytearray(original.image)
     one, other = slice(5 * PAGE_BYTES, 6 * PAGE_BYTES), slice(9 * PAGE_BYTES, 10 * PAGE_BYTES)
     image[one], image[other] = image[other], image[one]
@@ -217,7 +223,7 @@ def test_swapped_pages_are_detected(original: Original, tmp_path: Path) -> None:
         read(tmp_path, bytes(image), original.sums)
 
 
-def test_a_damaged_page_is_not_copied(original: Original, tmp_path: Path) -> None:
+def test_a_damaged_page_is_not_copied(original: IntactDatabase, tmp_path: Path) -> None:
     image = bytearray(original.image)
     image[-1] ^= 1
     path = tmp_path / "damaged.sqlite"
@@ -229,7 +235,9 @@ def test_a_damaged_page_is_not_copied(original: Original, tmp_path: Path) -> Non
     database.close()
 
 
-def test_no_delta_is_based_on_a_page_without_a_checksum(original: Original, tmp_path: Path) -> None:
+def test_no_delta_is_based_on_a_page_without_a_checksum(
+    original: IntactDatabase, tmp_path: Path
+) -> None:
     """If that page were damaged, all members with the intact page would lose it."""
     rotten = bytearray(original.image)
     rotten[rotten.index(original.rows[100][2])] ^= 1
@@ -237,7 +245,7 @@ def test_no_delta_is_based_on_a_page_without_a_checksum(original: Original, tmp_
     for name, image in (("leader", bytes(rotten)), ("follower", original.image)):
         path = tmp_path / f"{name}.sqlite"
         path.write_bytes(image)
-        databases.append(Database(str(path), page_size=PAGE_BYTES, clock=HandClock()))
+        databases.append(Database(str(path), page_size=PAGE_BYTES, clock=ManualClock()))
         databases[-1].open_sql(readers=1)
     replicate(databases[0], databases[1:], statement("UPDATE t SET k = 'new' WHERE id = 100"))
     assert databases[1].read(statement("SELECT k FROM t WHERE id = 100")) == [("new",)]

@@ -22,7 +22,7 @@ from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.readers import ReadCancellation
 from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch
-from tests.kit.replicated import HandClock, assert_equal, create, execute, replicate, statement
+from tests.kit.replicated import ManualClock, assert_equal, create, execute, replicate, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 SELECT = statement("SELECT count(*) FROM t")
@@ -55,7 +55,7 @@ def history(leader: Database, count: int) -> list[FrameBatch]:
     return batches
 
 
-class Racer:
+class RacingReader:
     """Reads continuously, and records the latest state and any impossible one."""
 
     def __init__(self, database: Database, stop: Event) -> None:
@@ -83,7 +83,7 @@ class Racer:
         self.reads += 1
 
 
-class Checkpoints:
+class CheckpointLoop:
     """Runs checkpoints continuously."""
 
     def __init__(self, database: Database, stop: Event) -> None:
@@ -122,8 +122,8 @@ def test_readers_racing_injection_see_whole_commits_in_order(tmp_path: Path) -> 
     count = 1500
     batches = history(leader, count)
     stop = Event()
-    racers = [Racer(follower, stop) for _ in range(2)]
-    checkpoints = Checkpoints(follower, stop)
+    racers = [RacingReader(follower, stop) for _ in range(2)]
+    checkpoints = CheckpointLoop(follower, stop)
     for batch in batches:
         follower.inject_commit(batch)
     stop.set()
@@ -175,7 +175,7 @@ def test_pausing_refuses_all_reads_except_the_event_loops(database: Database) ->
 def test_only_reads_older_than_an_age_are_interrupted(tmp_path: Path) -> None:
     database = create(tmp_path, "one")
     clock = database._clock
-    assert isinstance(clock, HandClock)
+    assert isinstance(clock, ManualClock)
     counts: list[int] = []
 
     def query(session: apsw.Connection) -> None:

@@ -16,8 +16,8 @@ from tests.kit.replicated import (
     execute,
     image,
     replicate,
+    round_tripped,
     statement,
-    travelled,
 )
 
 SHRINK = statement("PRAGMA incremental_vacuum")
@@ -35,7 +35,7 @@ def run_workload(folder: Path, page_size: int, seed: int, batches: int) -> None:
         if outcome.batch is not None:
             assert len({page for page, _ in outcome.batch.pages}) == len(outcome.batch.pages)
             leader.set_committed(outcome.position)
-            follower.inject_commit(travelled(outcome.batch))
+            follower.inject_commit(round_tripped(outcome.batch))
         if random.random() < 0.08:
             random.choice((leader, follower)).checkpoint()
         if random.random() < 0.05:

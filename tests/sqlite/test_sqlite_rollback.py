@@ -18,8 +18,8 @@ from tests.kit.replicated import (
     execute,
     image,
     replicate,
+    round_tripped,
     statement,
-    travelled,
 )
 from tests.kit.slow_reader import SlowReader
 
@@ -55,7 +55,7 @@ def test_only_uncommitted_frames_are_rolled_back(pair: tuple[Database, Database]
     assert first.batch is not None
     assert second.batch is not None
     leader.set_committed(first.position)
-    follower.inject_commit(travelled(first.batch))
+    follower.inject_commit(round_tripped(first.batch))
     leader.rollback_to_committed()
     assert_equal(leader, follower)
 

@@ -17,7 +17,7 @@ import time
 from types import TracebackType
 from typing import Any, Final
 
-from tests.kit.processes import NeverHappened
+from tests.kit.processes import WaitTimeout
 from tests.kit.requirements import program
 
 TIMEOUT_S: Final = 30.0
@@ -35,7 +35,7 @@ FLAGS: Final = (
     "--remote-debugging-pipe",
 )
 # Chromium reads from descriptor 3 and writes to 4, which Popen cannot guarantee.
-BEGIN: Final = """import os, sys
+LAUNCH_SCRIPT: Final = """import os, sys
 from fcntl import F_DUPFD, fcntl
 ends = [fcntl(int(end), F_DUPFD, 10) for end in sys.argv[1:3]]
 os.dup2(ends[0], 3); os.dup2(ends[1], 4)
@@ -50,7 +50,7 @@ class Chromium:
 
     def __init__(self) -> None:
         self.requests: list[str] = []  # the URLs that pages have requested
-        self.complaints: list[str] = []  # script errors and policy violations
+        self.errors: list[str] = []  # script errors and policy violations
         self._profile = tempfile.TemporaryDirectory(
             prefix="dqlite-chromium-", ignore_cleanup_errors=True
         )
@@ -60,7 +60,7 @@ class Chromium:
         if os.geteuid() == 0:
             flags.append("--no-sandbox")  # required to start as root
         self._process = subprocess.Popen(
-            [sys.executable, "-SIc", BEGIN, str(theirs), str(replies), "chromium", *flags],
+            [sys.executable, "-SIc", LAUNCH_SCRIPT, str(theirs), str(replies), "chromium", *flags],
             pass_fds=(theirs, replies),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
@@ -101,33 +101,33 @@ class Chromium:
         os.write(self._out, json.dumps(message).encode() + b"\0")
         deadline_s = time.monotonic() + TIMEOUT_S
         while True:
-            told = self._next(deadline_s)
-            if told.get("id") == self._calls:
-                assert "error" not in told, (method, told["error"])
-                return told["result"]
-            self._note(told.get("method", ""), told.get("params", {}))
+            payload = self._next(deadline_s)
+            if payload.get("id") == self._calls:
+                assert "error" not in payload, (method, payload["error"])
+                return payload["result"]
+            self._note(payload.get("method", ""), payload.get("params", {}))
 
     def _next(self, deadline_s: float) -> Any:
         while b"\0" not in self._waiting:
             left_s = deadline_s - time.monotonic()
             if left_s < 0 or not select.select([self._in], [], [], left_s)[0]:
-                raise NeverHappened("the browser does not answer")
+                raise WaitTimeout("the browser does not answer")
             piece = os.read(self._in, 1 << 20)
             assert piece, "the browser has ended"
             self._waiting += piece
         message, _, self._waiting = self._waiting.partition(b"\0")
         return json.loads(message)
 
-    def _note(self, event: str, told: Any) -> None:
+    def _note(self, event: str, payload: Any) -> None:
         if event == "Network.requestWillBeSent":
-            self.requests.append(told["request"]["url"])
+            self.requests.append(payload["request"]["url"])
         elif event == "Runtime.exceptionThrown":
-            self.complaints.append(str(told["exceptionDetails"]))
-        elif event == "Log.entryAdded" and told["entry"]["level"] == "error":
-            self.complaints.append(f"{told['entry']['text']} {told['entry'].get('url')}")
+            self.errors.append(str(payload["exceptionDetails"]))
+        elif event == "Log.entryAdded" and payload["entry"]["level"] == "error":
+            self.errors.append(f"{payload['entry']['text']} {payload['entry'].get('url')}")
 
     # --- user actions -----------------------------------------------------------------------------
-    def look(self, *, width: int = 1200, height: int = 900, dark: bool = False) -> None:
+    def set_viewport(self, *, width: int = 1200, height: int = 900, dark: bool = False) -> None:
         """Set the viewport size and the preferred color scheme."""
         self.call(
             "Emulation.setDeviceMetricsOverride",
@@ -158,7 +158,7 @@ class Chromium:
             if self.run(f"!!({condition})"):
                 return
             time.sleep(0.02)
-        raise NeverHappened(f"{condition}; there is: {self.text()}")
+        raise WaitTimeout(f"{condition}; there is: {self.text()}")
 
     def text(self) -> str:
         """Return the visible text of the page."""
@@ -166,7 +166,7 @@ class Chromium:
         assert isinstance(found, str)
         return found
 
-    def picture(self) -> bytes:
+    def screenshot(self) -> bytes:
         """Return a screenshot of the full page as a PNG."""
         size = self.call("Page.getLayoutMetrics")["cssContentSize"]
         clip = {"x": 0, "y": 0, "width": size["width"], "height": size["height"], "scale": 1}

@@ -101,7 +101,7 @@ def busy_hour(member_id: int, seed: int = 7) -> dict[str, Line]:
     }
 
 
-def site(*, trouble: bool = False) -> dict[str, Any]:
+def cluster_overview(*, trouble: bool = False) -> dict[str, Any]:
     """Return the overview of three busy members; with ``trouble``, one of them is down."""
     names = ["shop-1", "shop-2", "shop-3"]
     status: dict[str, Any] = {

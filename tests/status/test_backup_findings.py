@@ -14,7 +14,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.cli.top import render_overview
 from dqlite_py.status.findings import ClusterView
 from dqlite_py.status.overview import build_overview
-from tests.kit.posing_servers import Pose, posing
+from tests.kit.posing_servers import FakeStatus, fake_status_servers
 from tests.status import posed
 from tests.status.posed import MIB, NOW_S
 
@@ -111,8 +111,8 @@ def test_status_and_top_show_paths_and_errors_as_text(capsys: pytest.CaptureFixt
     failing = health(
         location="/mnt/\udcff\x1b[2J", archive_error="one\ntwo\x1b]0;x\x07" + "!" * 5000
     )
-    pose = Pose(1, "n1", backups=assess_backups_at(failing, MIB, NOW_S))
-    with posing(pose, Pose(2, "n2")) as endpoints:
+    pose = FakeStatus(1, "n1", backups=assess_backups_at(failing, MIB, NOW_S))
+    with fake_status_servers(pose, FakeStatus(2, "n2")) as endpoints:
         assert main(["status", "--endpoints", endpoints, "-o", "json"]) == 1
     printed = capsys.readouterr()
     (line,) = printed.err.splitlines()

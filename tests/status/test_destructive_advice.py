@@ -12,7 +12,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, diagnose_cluster
 from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON, PEER_UNREACHABLE_REASON
-from tests.kit.posing_servers import Pose, posing
+from tests.kit.posing_servers import FakeStatus, fake_status_servers
 from tests.status import posed
 
 DEAD = (CONNECTION_REFUSED_REASON, "no connection (No route to host)", "no such host (not known)")
@@ -20,7 +20,7 @@ DEAD = (CONNECTION_REFUSED_REASON, "no connection (No route to host)", "no such 
 NOT_PROVEN_DEAD = (NO_RESPONSE_TEXT, "its certificate has expired", PEER_UNREACHABLE_REASON)
 
 
-def answer(
+def server_report(
     member_id: int, members: list[rpc_pb2.Member], up: set[int], leader: int
 ) -> ServerReport:
     """Return the response of a server that is connected to the members in ``up``."""
@@ -36,12 +36,12 @@ def answer(
     return ServerReport(f"10.0.0.{member_id}:2379", status, tuple(members), False, described, None)
 
 
-def advice(answers: list[ServerReport], silences: dict[int, str]) -> str:
+def advice(reports: list[ServerReport], failures: dict[int, str]) -> str:
     failed = tuple(
-        UnreachableServer(f"10.0.0.{number}:2379", reason) for number, reason in silences.items()
+        UnreachableServer(f"10.0.0.{number}:2379", reason) for number, reason in failures.items()
     )
-    sight = ClusterView(0.0, tuple(answers), failed)
-    return "\n".join(finding.text for finding in diagnose_cluster(sight, sight, posed.NOW_S))
+    view = ClusterView(0.0, tuple(reports), failed)
+    return "\n".join(finding.text for finding in diagnose_cluster(view, view, posed.NOW_S))
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -62,13 +62,15 @@ def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
         # Servers may still name a leader that has died or lost its quorum.
         leader = random.choice([0, *voters])
         queried = servers if random.random() < 0.7 else {1}
-        silences = {number: random.choice(DEAD * 2 + NOT_PROVEN_DEAD) for number in queried - up}
-        text = advice([answer(number, members, up, leader) for number in queried & up], silences)
+        failures = {number: random.choice(DEAD * 2 + NOT_PROVEN_DEAD) for number in queried - up}
+        text = advice(
+            [server_report(number, members, up, leader) for number in queried & up], failures
+        )
 
         has_quorum = len(voters & up) > len(voters) / 2
         can_remove = has_quorum and leader in up & servers and len(up) < len(members)
         assert ("member remove" in text) == can_remove, text
-        are_dead = all(silences.get(number) in DEAD for number in (voters & servers) - up)
+        are_dead = all(failures.get(number) in DEAD for number in (voters & servers) - up)
         all_queried = (voters & servers) <= queried
         needs_reset = not leader and not has_quorum and are_dead and all_queried
         assert ("--cluster-reset" in text) == needs_reset, text
@@ -77,7 +79,7 @@ def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
 
 
 def test_an_expired_peer_certificate_is_named_instead_of_a_reset() -> None:
-    survivor = answer(1, posed.members(["n1", "n2", "n3"]), {1}, leader=0)
+    survivor = server_report(1, posed.members(["n1", "n2", "n3"]), {1}, leader=0)
     survivor.description.files.add(port="peer", kind="server", name="n1", ends_s=posed.NOW_S - 1)
     text = advice([survivor], {2: CONNECTION_REFUSED_REASON, 3: CONNECTION_REFUSED_REASON})
     assert "renew" in text
@@ -87,12 +89,12 @@ def test_an_expired_peer_certificate_is_named_instead_of_a_reset() -> None:
 
 def test_the_survivor_with_the_longest_log_is_named_for_a_reset() -> None:
     members = posed.members(["n1", "n2", "n3", "n4", "n5"])
-    survivors = [answer(number, members, {1, 2}, leader=0) for number in (1, 2)]
+    survivors = [server_report(number, members, {1, 2}, leader=0) for number in (1, 2)]
     survivors[1].description.last_log_index = 101
-    silences = dict.fromkeys((3, 4, 5), CONNECTION_REFUSED_REASON)
-    assert "stop n2" in advice(survivors, silences)
+    failures = dict.fromkeys((3, 4, 5), CONNECTION_REFUSED_REASON)
+    assert "stop n2" in advice(survivors, failures)
     survivors[0].description.ClearField("last_log_index")  # an older version
-    assert "highest committed index" in advice(survivors, silences)
+    assert "highest committed index" in advice(survivors, failures)
 
 
 def test_the_last_log_index_is_shown_on_a_narrow_terminal_without_a_leader(
@@ -100,8 +102,8 @@ def test_the_last_log_index_is_shown_on_a_narrow_terminal_without_a_leader(
 ) -> None:
     monkeypatch.setattr("dqlite_py.cli.status.TRANSIENT_GRACE_S", 0)
     monkeypatch.setenv("COLUMNS", "60")
-    poses = Pose(1, "n1", leader_id=0, last_log_index=4711), Pose(2, "n2", leader_id=0)
-    with posing(*poses) as endpoints:
+    poses = FakeStatus(1, "n1", leader_id=0, last_log_index=4711), FakeStatus(2, "n2", leader_id=0)
+    with fake_status_servers(*poses) as endpoints:
         main(["status", "--endpoints", endpoints])
         table = capsys.readouterr().out
         main(["status", "--endpoints", endpoints, "-o", "json"])

@@ -36,7 +36,7 @@ def test_a_lost_witness_is_reported_with_its_consequence() -> None:
 
 
 def test_a_healthy_cluster_has_no_findings_and_an_hour_of_history_per_tile() -> None:
-    now = posed.site()
+    now = posed.cluster_overview()
     assert now["findings"] == []
     assert {one["name"]: one["value"] for one in now["figures"]} == {
         "Writes": "23/s",
@@ -90,7 +90,7 @@ def test_each_plot_ends_at_the_current_value() -> None:
 
 
 def test_lag_appears_only_in_the_history_of_the_lagging_member() -> None:
-    lag = {one["name"]: one["figures"][0]["hour"] for one in posed.site()["members"]}
+    lag = {one["name"]: one["figures"][0]["hour"] for one in posed.cluster_overview()["members"]}
     assert {name for name, hour in lag.items() if any(hour)} == {"shop-3"}
     assert [at for at, value in enumerate(lag["shop-3"]) if value] == list(range(120, 135))
 
@@ -117,7 +117,7 @@ def test_warnings_come_with_a_remedy(
 
 
 def test_the_terminal_view_fits_eighty_columns() -> None:
-    text = [text for _, text in render_overview(posed.site(trouble=True), 80)]
+    text = [text for _, text in render_overview(posed.cluster_overview(trouble=True), 80)]
     assert text[0] == "2 things are wrong"
     assert "shop-3 (10.0.0.3:2379): the others can not reach it" in text
     assert any(line.startswith("Watchers") and "717" in line for line in text)

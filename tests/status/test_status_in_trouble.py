@@ -8,7 +8,7 @@ from urllib.error import URLError
 
 import pytest
 
-from tests.integration.test_witness import Site
+from tests.integration.test_witness import WitnessCluster
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.scraping import page
 
@@ -53,7 +53,7 @@ def _is_listening(member: ServerProcess) -> bool:
 
 
 def test_a_witness_is_listed_and_its_loss_is_reported(tmp_path: Path) -> None:
-    site = Site(tmp_path)
+    site = WitnessCluster(tmp_path)
     with site.servers as servers:
         first, _ = servers.start().members
         site.witness.start()

@@ -20,9 +20,9 @@ from tests.kit.processes import REPOSITORY, Cluster, ServerProcess
 from tests.kit.products import TOKEN, Options
 from tests.kit.requirements import Requirement
 from tests.kit.scraping import page
-from tests.kit.users import UserClient, found
+from tests.kit.users import UserClient, enable_auth_with_users
 from tests.status.chromium import CHROMIUM, Chromium
-from tests.status.posed import site
+from tests.status.posed import cluster_overview
 
 pytestmark = pytest.mark.process
 
@@ -67,16 +67,16 @@ def server() -> Iterator[ServerProcess]:
         yield member
 
 
-def ask(
+def request_json(
     member: ServerProcess,
     path: str,
     login: str = "",
     body: Any = None,
     more: Mapping[str, str] = MappingProxyType({}),
-    **asked: str,
+    **params: str,
 ) -> tuple[int, Any]:
     """Request a path below /status/; return the status and JSON. ``more`` are extra headers."""
-    url = f"http://127.0.0.1:{member.address.metrics_port}/status/{path}?{urlencode(asked)}"
+    url = f"http://127.0.0.1:{member.address.metrics_port}/status/{path}?{urlencode(params)}"
     data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
     headers = {"authorization": login, "content-type": "application/json", **more}
     request = urllib.request.Request(url, data, headers)
@@ -102,12 +102,12 @@ def test_user_data_is_rendered_as_text_and_never_as_markup(server: ServerProcess
         connection.execute(f'CREATE TABLE "{MARKUP}" ("{MARKUP}" TEXT)')
         connection.execute(f'INSERT INTO "{MARKUP}" VALUES (?)', (MARKUP,))
     with Chromium() as browser:
-        browser.look()
+        browser.set_viewport()
         browser.visit(url)
         browser.wait("document.querySelector('.tile')")
         assert f"1 member, {MARKUP} leads" in browser.text()
         assert browser.run(CONTRAST) >= 4.5
-        browser.look(width=360, height=700, dark=True)
+        browser.set_viewport(width=360, height=700, dark=True)
         assert browser.run("document.documentElement.scrollWidth") == 360
         assert browser.run(CONTRAST) >= 4.5
 
@@ -132,7 +132,7 @@ def test_user_data_is_rendered_as_text_and_never_as_markup(server: ServerProcess
         assert browser.run(CONTRAST) >= 4.5
         assert browser.run("document.documentElement.scrollWidth") == 360
         assert browser.run("document.images.length") == 0
-    assert browser.complaints == []
+    assert browser.errors == []
     assert [one for one in browser.requests if not one.startswith(url)] == []
 
 
@@ -150,23 +150,23 @@ def test_regenerate_the_screenshots_of_the_manual(server: ServerProcess) -> None
             ("status-trouble", True, {"width": 1080, "dark": True}),
             ("status-phone", False, {"width": 390, "dark": True}),
         ):
-            posed = json.dumps(json.dumps(site(trouble=trouble)))
+            posed = json.dumps(json.dumps(cluster_overview(trouble=trouble)))
             instead = f"path === '/status/now' ? Promise.resolve(new Response({posed})) : ask(path)"
             script = f"const ask = window.fetch; window.fetch = (path) => {instead}"
             added = browser.call("Page.addScriptToEvaluateOnNewDocument", source=script)
-            browser.look(**look)
+            browser.set_viewport(**look)
             browser.visit(url)
             browser.wait("document.querySelector('.tile')")
-            (PICTURES / f"{name}.png").write_bytes(browser.picture())
+            (PICTURES / f"{name}.png").write_bytes(browser.screenshot())
             browser.call("Page.removeScriptToEvaluateOnNewDocument", **added)
-        _, told = ask(server, "login", body={"name": "", "password": TOKEN})
-        browser.look(width=1080, height=520)
+        _, session = request_json(server, "login", body={"name": "", "password": TOKEN})
+        browser.set_viewport(width=1080, height=520)
         browser.visit(f"{url}status/data.html")
         browser.wait("document.querySelector('input')")
-        browser.run(f"sessionStorage.setItem('dqlite-py login', {json.dumps(told['login'])})")
+        browser.run(f"sessionStorage.setItem('dqlite-py login', {json.dumps(session['login'])})")
         browser.run("location.hash = 'prefix=/registry/'")
         browser.wait("document.querySelector('table')")
-        (PICTURES / "keys.png").write_bytes(browser.picture())
+        (PICTURES / "keys.png").write_bytes(browser.screenshot())
 
 
 def test_top_runs_until_q_is_pressed(server: ServerProcess) -> None:
@@ -188,44 +188,50 @@ def test_top_runs_until_q_is_pressed(server: ServerProcess) -> None:
 
 
 def test_the_data_browser_requires_a_login_with_the_cluster_token(server: ServerProcess) -> None:
-    assert ask(server, "login") == (200, {"users": False, "closed": ""})
+    assert request_json(server, "login") == (200, {"users": False, "closed": ""})
     for what in ("databases", "tables", "rows", "keys", "value"):
-        assert ask(server, f"data/{what}")[0] == 401
+        assert request_json(server, f"data/{what}")[0] == 401
         # The cluster token is not a session token.
-        assert ask(server, f"data/{what}", TOKEN)[0] == 401
+        assert request_json(server, f"data/{what}", TOKEN)[0] == 401
     for wrong in ("", "x", "not-the-token"):
-        assert ask(server, "login", body={"name": "", "password": wrong})[0] == 401
+        assert request_json(server, "login", body={"name": "", "password": wrong})[0] == 401
     for bad in ([], b"[" * 60_000, b"\xff", {"name": "\ud800", "password": "x"}):
-        assert ask(server, "login", body=bad)[0] == 400
+        assert request_json(server, "login", body=bad)[0] == 400
     led_here = {"origin": "http://elsewhere.example", "host": "elsewhere.example"}
-    assert ask(server, "login", body={"name": "", "password": TOKEN}, more=led_here)[0] == 403
+    assert (
+        request_json(server, "login", body={"name": "", "password": TOKEN}, more=led_here)[0] == 403
+    )
     browser = {"accept-language": "en"}
-    assert ask(server, "now", more=browser | {"host": "elsewhere.example"})[0] == 403
-    assert ask(server, "now", more=led_here)[0] == 403
-    assert ask(server, "now", more=browser)[0] == 200
-    assert ask(server, "now", more={"host": "elsewhere.example"})[0] == 200  # not a browser
-    _, told = ask(server, "login", body={"name": "", "password": TOKEN})
-    login = told["login"]
+    assert request_json(server, "now", more=browser | {"host": "elsewhere.example"})[0] == 403
+    assert request_json(server, "now", more=led_here)[0] == 403
+    assert request_json(server, "now", more=browser)[0] == 200
+    assert (
+        request_json(server, "now", more={"host": "elsewhere.example"})[0] == 200
+    )  # not a browser
+    _, session = request_json(server, "login", body={"name": "", "password": TOKEN})
+    login = session["login"]
 
-    _, shown = ask(server, "data/keys", login, prefix="many/")
+    _, shown = request_json(server, "data/keys", login, prefix="many/")
     assert [one["key"] for one in shown["keys"]][-1] == ["text", "many/49", 0]
     assert shown["more"]
-    _, shown = ask(server, "data/keys", login, prefix="many/", after=shown["keys"][-1]["id"])
+    _, shown = request_json(
+        server, "data/keys", login, prefix="many/", after=shown["keys"][-1]["id"]
+    )
     assert (len(shown["keys"]), shown["more"]) == (10, False)
-    _, shown = ask(server, "data/keys", login, after="tmany/57")
+    _, shown = request_json(server, "data/keys", login, after="tmany/57")
     assert [one["id"] for one in shown["keys"]] == ["tmany/58", "tmany/59", "xff00"]
-    _, shown = ask(server, "data/keys", login, after="xff00")
+    _, shown = request_json(server, "data/keys", login, after="xff00")
     assert shown == {"keys": [], "more": False}
-    _, shown = ask(server, "data/keys", login, prefix="app/")
+    _, shown = request_json(server, "data/keys", login, prefix="app/")
     large, pod = shown["keys"]
     assert pod["value"] == ["blob", b"k8s\0\x01Pod".hex(), 0]
     assert large["value"] == ["text", "ä" * 100, 200_000]
-    _, found = ask(server, "data/value", login, key="tapp/large")
+    _, found = request_json(server, "data/value", login, key="tapp/large")
     assert found["value"] == ["text", "ä" * (1 << 15), 200_000]
-    assert ask(server, "data/value", login, key="tnone")[0] == 404
-    assert ask(server, "data/value", login, key="xzz")[0] == 400
-    assert ask(server, "data/rows", login, database="none", table="x")[0] == 404
-    assert ask(server, "data/rows", login, database="none", table="x", skip="-1")[0] == 400
+    assert request_json(server, "data/value", login, key="tnone")[0] == 404
+    assert request_json(server, "data/value", login, key="xzz")[0] == 400
+    assert request_json(server, "data/rows", login, database="none", table="x")[0] == 404
+    assert request_json(server, "data/rows", login, database="none", table="x", skip="-1")[0] == 400
 
 
 def test_the_columns_of_a_very_wide_table_are_truncated(server: ServerProcess) -> None:
@@ -233,23 +239,25 @@ def test_the_columns_of_a_very_wide_table_are_truncated(server: ServerProcess) -
     with dqlite_py.connect(f"dqlite://{server.address.client}/wide?create=true") as connection:
         connection.execute(f"CREATE TABLE wide ({columns})")
         connection.execute("INSERT INTO wide (c0, c599) VALUES (1, 'last')")
-    _, told = ask(server, "login", body={"name": "", "password": TOKEN})
-    status, shown = ask(server, "data/rows", told["login"], database="wide", table="wide")
+    _, session = request_json(server, "login", body={"name": "", "password": TOKEN})
+    status, shown = request_json(
+        server, "data/rows", session["login"], database="wide", table="wide"
+    )
     assert (status, len(shown["columns"]), shown["of"]) == (200, 600, 700)
     assert [shown["rows"][0][at] for at in (0, 599)] == [["integer", "1", 0], ["text", "last", 0]]
 
 
 def test_users_see_only_the_keys_that_they_may_read(server: ServerProcess) -> None:
     """Must be the last test in this module, because it enables authentication."""
-    _, told = ask(server, "login", body={"name": "", "password": TOKEN})
+    _, session = request_json(server, "login", body={"name": "", "password": TOKEN})
     with UserClient(server.address.client) as users:
-        found(users)
-    assert ask(server, "login") == (200, {"users": True, "closed": ""})
-    assert ask(server, "data/keys", told["login"])[0] == 401
-    assert ask(server, "login", body={"name": "", "password": TOKEN})[0] == 400
-    status, told = ask(server, "login", body={"name": "alice", "password": "wonder"})
-    assert status == 200, told
-    _, shown = ask(server, "data/keys", told["login"])
+        enable_auth_with_users(users)
+    assert request_json(server, "login") == (200, {"users": True, "closed": ""})
+    assert request_json(server, "data/keys", session["login"])[0] == 401
+    assert request_json(server, "login", body={"name": "", "password": TOKEN})[0] == 400
+    status, session = request_json(server, "login", body={"name": "alice", "password": "wonder"})
+    assert status == 200, session
+    _, shown = request_json(server, "data/keys", session["login"])
     assert [one["id"] for one in shown["keys"]] == ["tapp/large", "tapp/pod"]
-    assert ask(server, "data/value", told["login"], key="tmany/01")[0] == 404
-    assert ask(server, "data/databases", told["login"]) == (200, [])
+    assert request_json(server, "data/value", session["login"], key="tmany/01")[0] == 404
+    assert request_json(server, "data/databases", session["login"]) == (200, [])

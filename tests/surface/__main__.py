@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from tests.surface.reasons import load
-from tests.surface.recorder import FOLDER, LOG
-from tests.surface.seen import missing, read, stale
+from tests.surface.recorder import DIRECTORY_VARIABLE, LOG_FILE
+from tests.surface.seen import read_recording, stale_exemptions, uncovered
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 # The quickest tests that together cover everything. Dropping one shows what only it covered.
@@ -59,8 +59,10 @@ TESTS: Final = (
 def record(tests: Sequence[str], folder: Path) -> Path:
     """Run the tests and return the recording; raises CalledProcessError if one fails."""
     command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.surface.running", *tests]
-    subprocess.run(command, cwd=ROOT, env={**os.environ, FOLDER: str(folder)}, check=True)
-    return folder / LOG
+    subprocess.run(
+        command, cwd=ROOT, env={**os.environ, DIRECTORY_VARIABLE: str(folder)}, check=True
+    )
+    return folder / LOG_FILE
 
 
 @contextmanager
@@ -69,8 +71,8 @@ def recorded(kept: Path | None, tests: Sequence[str]) -> Iterator[Path]:
     if kept is None:
         with tempfile.TemporaryDirectory(prefix="surface-") as folder:
             yield record(tests, Path(folder))
-    elif (kept / LOG).exists():
-        yield kept / LOG
+    elif (kept / LOG_FILE).exists():
+        yield kept / LOG_FILE
     else:
         kept.mkdir(parents=True, exist_ok=True)
         yield record(tests, kept)
@@ -89,11 +91,11 @@ def main() -> int:
     options = parser.parse_args()
     try:
         with recorded(options.data, options.tests or TESTS) as log:
-            seen = read(log)
+            seen = read_recording(log)
     except subprocess.CalledProcessError as error:
         print(f"not recorded: {error}", file=sys.stderr)
         return 1
-    lacking, why = list(missing(seen, load())), list(stale(seen, load()))
+    lacking, why = list(uncovered(seen, load())), list(stale_exemptions(seen, load()))
     print(*(f"no test: {line}" for line in lacking), sep="\n")
     print(*(f"seen or gone: {line}" for line in why), sep="\n")
     print(f"{len(seen.fields)} fields seen, {len(lacking)} fields and texts without a test")

@@ -15,11 +15,11 @@ FILES: Final = (rpc_pb2, lock_pb2, election_pb2, health_pb2, sql_pb2)
 REQUEST: Final = "request"
 RESPONSE: Final = "response"
 EMPTY: Final = "(empty)"  # the placeholder field of a message without fields
-MOST_ELEMENTS: Final = 50  # elements of a repeated field that are inspected
+MAX_ELEMENTS: Final = 50  # elements of a repeated field that are inspected
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Field:
+class CallField:
     """A field of a call's request or response. ``name`` is its dotted path in the message."""
 
     path: str  # "/package.Service/Method"
@@ -37,10 +37,10 @@ def methods() -> dict[str, MethodDescriptor]:
     }
 
 
-def fields() -> list[Field]:
+def fields() -> list[CallField]:
     """Return the fields of every call in the order of the files."""
     return [
-        Field(path, side, name)
+        CallField(path, side, name)
         for path, method in methods().items()
         for side, kind in ((REQUEST, method.input_type), (RESPONSE, method.output_type))
         for name in (_names(kind, ()) if kind.fields else (EMPTY,))
@@ -56,7 +56,7 @@ def message_types() -> dict[tuple[str, str], Any]:
     }
 
 
-def names_in(message: Any) -> set[str]:
+def set_field_names(message: Any) -> set[str]:
     """Return the names of the fields that are set in a message."""
     if not message.DESCRIPTOR.fields:
         return {EMPTY}
@@ -87,7 +87,7 @@ def _collect(message: Any, before: str, around: tuple[Descriptor, ...], found: s
         if _is_leaf(field.message_type, around):
             found.add(before + field.name)
         else:
-            several = value[:MOST_ELEMENTS] if _repeated(field) else (value,)
+            several = value[:MAX_ELEMENTS] if _repeated(field) else (value,)
             for one in several:
                 _collect(one, f"{before}{field.name}.", around, found)
 

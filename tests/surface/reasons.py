@@ -9,25 +9,25 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-from tests.surface.calls import Field
-from tests.surface.texts import Text, texts
+from tests.surface.calls import CallField
+from tests.surface.texts import ErrorText, texts
 
 TABLE: Final = Path(__file__).with_name("reasons.toml")
 
 
 @dataclass(frozen=True, slots=True)
-class Reasons:
+class Exemptions:
     """The reasons for exemptions: by field pattern, by error text, and for texts only etcd uses."""
 
     fields: Mapping[str, str]
     texts: Mapping[str, str]
     etcd: Mapping[str, str]
 
-    def pattern(self, field: Field) -> str | None:
+    def pattern(self, field: CallField) -> str | None:
         """Return the pattern that exempts a field, or None."""
-        return next((one for one in self.fields if fnmatchcase(name(field), one)), None)
+        return next((one for one in self.fields if fnmatchcase(field_label(field), one)), None)
 
-    def stale(self, unset: Iterable[Field], told: Collection[Text]) -> list[str]:
+    def stale(self, unset: Iterable[CallField], covered: Collection[ErrorText]) -> list[str]:
         """Return the exemptions for fields and texts that are covered after all, or no longer
         exist.
         """
@@ -35,18 +35,18 @@ class Reasons:
         known = {text.text for text in texts()}
         return [
             *(pattern for pattern in self.fields if pattern not in used),
-            *(text.text for text in told if text.text in self.texts),
+            *(text.text for text in covered if text.text in self.texts),
             *(text for text in self.texts if text not in known),
             *(text for text in self.etcd if text in known),
         ]
 
 
-def load(text: str | None = None) -> Reasons:
+def load(text: str | None = None) -> Exemptions:
     """Parse the exemptions from ``text``, or from reasons.toml by default."""
     table = tomllib.loads(TABLE.read_text() if text is None else text)
-    return Reasons(table["fields"], table["texts"], table["etcd"])
+    return Exemptions(table["fields"], table["texts"], table["etcd"])
 
 
-def name(field: Field) -> str:
+def field_label(field: CallField) -> str:
     """Return a field's name in the form that patterns match: "Service/Method side field"."""
     return f"{field.path.rpartition('.')[2]} {field.side} {field.name}"

@@ -24,29 +24,29 @@ from dqlite_py.http.grpc.call import GrpcCall
 from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.http.grpc.service import Code, GrpcError, as_message_list
 from dqlite_py.status import pages
-from tests.surface.calls import REQUEST, RESPONSE, message_types, names_in
-from tests.surface.texts import IN_ANSWER
+from tests.surface.calls import REQUEST, RESPONSE, message_types, set_field_names
+from tests.surface.texts import IN_RESPONSE
 
-FOLDER: Final = "SURFACE_FOLDER"  # the environment variable that names the directory
-NOW: Final = "now"
-LOG: Final = "log"
+DIRECTORY_VARIABLE: Final = "SURFACE_FOLDER"  # the environment variable that names the directory
+RUNNING_FLAG_FILE: Final = "now"
+LOG_FILE: Final = "log"
 SERVER: Final = "server"  # recorded in a real server process
-INSIDE: Final = "inside"  # recorded in the test process, where components may be fakes
+IN_PROCESS: Final = "inside"  # recorded in the test process, where components may be fakes
 
 
 class Recorder:
     """Appends each distinct observation to the log, but only while a test is running."""
 
-    def __init__(self, folder: Path, place: str) -> None:
+    def __init__(self, directory: Path, place: str) -> None:
         self._place = place
-        path = folder / NOW
+        path = directory / RUNNING_FLAG_FILE
         if not path.exists():
             path.write_bytes(b"\0")
         with path.open("r+b") as file:
             self._running = mmap.mmap(file.fileno(), 1)
         # With O_APPEND, each write stays contiguous even if other processes write too.
-        self._log = os.open(folder / LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        self._noted: set[tuple[str, ...]] = set()
+        self._log = os.open(directory / LOG_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        self._recorded: set[tuple[str, ...]] = set()
         self._types = message_types()
 
     def close(self) -> None:
@@ -54,36 +54,36 @@ class Recorder:
         os.close(self._log)
         self._running.close()
 
-    def running(self, test: bool) -> None:
+    def set_test_running(self, test: bool) -> None:
         """Set the shared flag that shows whether a test is running."""
         self._running[0] = test
 
-    def message(self, path: str, side: str, message: Any) -> None:
+    def record_message(self, path: str, side: str, message: Any) -> None:
         """Record the fields of a request or response, given as a message or as its encoding."""
         kind = self._types.get((path, side))
         if kind is None or not self._running[0]:
             return
         if type(message) is bytes:
             message = kind.FromString(message)
-        for name in names_in(message):
-            self.note("field", path, side, name)
+        for name in set_field_names(message):
+            self.record("field", path, side, name)
         for text in (getattr(message, "cancel_reason", ""), *getattr(message, "errors", ())):
             if text:
-                self.note("text", IN_ANSWER, text)
+                self.record("text", IN_RESPONSE, text)
 
-    def status(self, code: Code, text: str) -> None:
+    def record_status(self, code: Code, text: str) -> None:
         """Record the status code and text of a failed call."""
         if text:
-            self.note("text", Code(code).name, text)
+            self.record("text", Code(code).name, text)
 
-    def note(self, *what: str) -> None:
+    def record(self, *what: str) -> None:
         """Append an observation, unless it was recorded before or no test is running."""
-        if self._running[0] and what not in self._noted:
-            self._noted.add(what)
+        if self._running[0] and what not in self._recorded:
+            self._recorded.add(what)
             os.write(self._log, json.dumps([self._place, *what]).encode() + b"\n")
 
 
-def noting(command: Sequence[str]) -> list[str]:
+def with_recorder(command: Sequence[str]) -> list[str]:
     """Return a server's command line, changed so that it runs with the recorder."""
     return ["tests.surface.server" if word == "dqlite_py" else word for word in command]
 
@@ -102,23 +102,23 @@ def _listen_to_grpc(recorder: Recorder) -> None:
     respond, end = call._send_response, call._send_status
 
     def beginning(self: Any, routes: Mapping[str, Route], *more: Any, **settings: Any) -> None:
-        noted = {path: _noted(recorder, route) for path, route in routes.items()}
+        noted = {path: _recording_route(recorder, route) for path, route in routes.items()}
         begin(self, noted, *more, **settings)
 
     async def sending(self: Any, message: Any) -> None:
         for one in as_message_list(message):
-            recorder.message(self.path, RESPONSE, one)
+            recorder.record_message(self.path, RESPONSE, one)
         await send(self, message)
 
     def responding(self: Any, response: Any) -> None:
         if not self.ended:
             whole = b"".join(response) if type(response) is ChunkedMessage else response
-            recorder.message(self.path, RESPONSE, whole)
+            recorder.record_message(self.path, RESPONSE, whole)
         respond(self, response)
 
     def ending(self: Any, code: Code, text: str) -> None:
         if not self.ended:
-            recorder.status(code, text)
+            recorder.record_status(code, text)
         end(self, code, text)
 
     serving.__init__ = beginning
@@ -126,22 +126,22 @@ def _listen_to_grpc(recorder: Recorder) -> None:
     call._send_response, call._send_status = responding, ending
 
 
-def _noted(recorder: Recorder, route: Route) -> Route:
+def _recording_route(recorder: Recorder, route: Route) -> Route:
     """Return a copy of the route that records its requests and its fast-path responses."""
     path, decode, answer = route.path, route.decode, route.fast_path
 
     def decoding(message: bytes) -> Any:
         request = decode(message)
-        recorder.message(path, REQUEST, message)
+        recorder.record_message(path, REQUEST, message)
         return request
 
     def answering(message: bytes, call: CallContext) -> bytes | Awaitable[Any] | None:
         assert answer is not None
         found = answer(message, call)
         if found is not None:  # otherwise the message is decoded
-            recorder.message(path, REQUEST, message)
+            recorder.record_message(path, REQUEST, message)
         if isinstance(found, bytes):
-            recorder.message(path, RESPONSE, found)
+            recorder.record_message(path, RESPONSE, found)
         return found
 
     return replace(route, decode=decoding, fast_path=answer and answering)
@@ -154,22 +154,22 @@ def _listen_to_gateway(recorder: Recorder) -> None:
 
     async def stream(path: str, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
         async for request in requests:
-            recorder.message(path, REQUEST, request)
+            recorder.record_message(path, REQUEST, request)
             yield request
 
     async def running(self: Any, route: Route, call: CallContext, request: Any, *more: Any) -> Any:
         if hasattr(request, "__aiter__"):
             request = stream(route.path, request)
         else:
-            recorder.message(route.path, REQUEST, request)
+            recorder.record_message(route.path, REQUEST, request)
         return await run(self, route, call, request, *more)
 
     def showing(route: Any, message: Any) -> str:
-        recorder.message(route.path, RESPONSE, message)
+        recorder.record_message(route.path, RESPONSE, message)
         return to_json(route, message)
 
     async def failing(self: Any, code: Code, text: str, *more: Any) -> None:
-        recorder.status(code, text)
+        recorder.record_status(code, text)
         await fail(self, code, text, *more)
 
     calls.run, answer.send_error = running, failing
@@ -182,7 +182,7 @@ def _listen_to_pages(recorder: Recorder) -> None:
     refuse, told = answer.send_refusal, status._json_or_error
 
     async def refusing(self: Any, refused: GrpcError) -> None:
-        recorder.status(refused.code, refused.text)
+        recorder.record_status(refused.code, refused.text)
         await refuse(self, refused)
 
     async def telling(work: Callable[[], Awaitable[Any]]) -> Any:
@@ -190,7 +190,7 @@ def _listen_to_pages(recorder: Recorder) -> None:
             try:
                 return await work()
             except GrpcError as refused:
-                recorder.status(refused.code, refused.text)
+                recorder.record_status(refused.code, refused.text)
                 raise
 
         return await told(noted)

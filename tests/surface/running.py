@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from tests.kit.products import Dqlite, EarlierDqlite
-from tests.surface.recorder import FOLDER, INSIDE, Recorder, install, noting
+from tests.surface.recorder import DIRECTORY_VARIABLE, IN_PROCESS, Recorder, install, with_recorder
 
-_RECORDER = Recorder(Path(os.environ[FOLDER]), INSIDE)
+_RECORDER = Recorder(Path(os.environ[DIRECTORY_VARIABLE]), IN_PROCESS)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -24,16 +24,16 @@ def pytest_configure(config: pytest.Config) -> None:
 
     def recorded(self: Any, *arguments: Any) -> list[str]:
         command = plain(self, *arguments)
-        return command if isinstance(self, EarlierDqlite) else noting(command)
+        return command if isinstance(self, EarlierDqlite) else with_recorder(command)
 
     Dqlite.command = recorded  # type: ignore[method-assign]
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
-    _RECORDER.running(True)
-    _RECORDER.note("test", item.nodeid)  # shows in the log which test caused what
+    _RECORDER.set_test_running(True)
+    _RECORDER.record("test", item.nodeid)  # shows in the log which test caused what
     try:
         return (yield)
     finally:
-        _RECORDER.running(False)
+        _RECORDER.set_test_running(False)

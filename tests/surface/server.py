@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from dqlite_py.cli.main import main
-from tests.surface.recorder import FOLDER, SERVER, Recorder, install
+from tests.surface.recorder import DIRECTORY_VARIABLE, SERVER, Recorder, install
 
 if __name__ == "__main__":
-    install(Recorder(Path(os.environ[FOLDER]), SERVER))
+    install(Recorder(Path(os.environ[DIRECTORY_VARIABLE]), SERVER))
     sys.exit(main())

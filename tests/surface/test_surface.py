@@ -12,16 +12,23 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite
 from tests.kit.users import UserClient
-from tests.surface.calls import EMPTY, Field, fields, names_in
-from tests.surface.reasons import Reasons
-from tests.surface.recorder import FOLDER, INSIDE, LOG, SERVER, Recorder, noting
-from tests.surface.seen import Seen, missing, read, stale
-from tests.surface.texts import Text, tabled, texts, written_in
+from tests.surface.calls import EMPTY, CallField, fields, set_field_names
+from tests.surface.reasons import Exemptions
+from tests.surface.recorder import (
+    DIRECTORY_VARIABLE,
+    IN_PROCESS,
+    LOG_FILE,
+    SERVER,
+    Recorder,
+    with_recorder,
+)
+from tests.surface.seen import Recording, read_recording, stale_exemptions, uncovered
+from tests.surface.texts import ErrorText, texts, texts_from_table, texts_in_source
 
 PUT = "/etcdserverpb.KV/Put"
-TEXT = Text("NOT_FOUND", "no … here")
+TEXT = ErrorText("NOT_FOUND", "no … here")
 EMPTY_KEY = "INVALID_ARGUMENT", "etcdserver: key is not provided"
-NO_REASONS = Reasons({}, {}, {})
+NO_REASONS = Exemptions({}, {}, {})
 
 
 def test_a_field_is_named_by_its_dotted_path() -> None:
@@ -29,42 +36,42 @@ def test_a_field_is_named_by_its_dotted_path() -> None:
     request = rpc.TxnRequest(
         compare=[rpc.Compare(key=b"k", version=1)], failure=[rpc.RequestOp(request_txn=inner)]
     )
-    assert names_in(request) == {"compare.key", "compare.version", "failure.request_txn"}
-    assert names_in(rpc.StatusRequest()) == {EMPTY}
+    assert set_field_names(request) == {"compare.key", "compare.version", "failure.request_txn"}
+    assert set_field_names(rpc.StatusRequest()) == {EMPTY}
 
 
 def test_traffic_is_recorded_only_while_a_test_runs(tmp_path: Path) -> None:
-    inside, server = Recorder(tmp_path, INSIDE), Recorder(tmp_path, SERVER)
-    server.message(PUT, "request", rpc.PutRequest(key=b"before"))
-    inside.running(True)
-    server.message(PUT, "request", rpc.PutRequest(lease=1))
-    inside.message(PUT, "request", rpc.PutRequest(value=b"v"))
+    inside, server = Recorder(tmp_path, IN_PROCESS), Recorder(tmp_path, SERVER)
+    server.record_message(PUT, "request", rpc.PutRequest(key=b"before"))
+    inside.set_test_running(True)
+    server.record_message(PUT, "request", rpc.PutRequest(lease=1))
+    inside.record_message(PUT, "request", rpc.PutRequest(value=b"v"))
     for recorder in (inside, server):
-        recorder.status(5, f"no key in {recorder._place}")  # type: ignore[arg-type]
-    inside.running(False)
-    server.message(PUT, "request", rpc.PutRequest(key=b"after"))
+        recorder.record_status(5, f"no key in {recorder._place}")  # type: ignore[arg-type]
+    inside.set_test_running(False)
+    server.record_message(PUT, "request", rpc.PutRequest(key=b"after"))
     for recorder in (inside, server):
         recorder.close()
-    seen = read(tmp_path / LOG)
-    assert seen.fields == {Field(PUT, "request", "lease")}
+    seen = read_recording(tmp_path / LOG_FILE)
+    assert seen.fields == {CallField(PUT, "request", "lease")}
     assert seen.texts == {("NOT_FOUND", "no key in server")}
-    assert seen.texts_inside == {("NOT_FOUND", "no key in inside")}
+    assert seen.in_process_texts == {("NOT_FOUND", "no key in inside")}
 
 
-class Noting(Dqlite):
+class RecordedDqlite(Dqlite):
     def command(self, *arguments: Any) -> list[str]:
-        return noting(super().command(*arguments))
+        return with_recorder(super().command(*arguments))
 
 
 @pytest.mark.process
 def test_servers_record_their_requests_and_responses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(FOLDER, str(tmp_path))
-    inside = Recorder(tmp_path, INSIDE)
-    with Cluster(Noting(), 1) as cluster:
+    monkeypatch.setenv(DIRECTORY_VARIABLE, str(tmp_path))
+    inside = Recorder(tmp_path, IN_PROCESS)
+    with Cluster(RecordedDqlite(), 1) as cluster:
         client = cluster.start().members[0].address.client
-        inside.running(True)
+        inside.set_test_running(True)
         with UserClient(client) as caller:
             caller.call(rpc.PutRequest(key=b"k", value=b"v"))
             for _ in range(3):  # the later calls take the fast path
@@ -74,7 +81,7 @@ def test_servers_record_their_requests_and_responses(
         with urllib.request.urlopen(asked) as answer:
             assert answer.status == 200
     inside.close()
-    seen = read(tmp_path / LOG)
+    seen = read_recording(tmp_path / LOG_FILE)
     assert seen.texts == {EMPTY_KEY}
     assert {f"{one.path.rpartition('/')[2]} {one.side} {one.name}" for one in seen.fields} >= {
         "Put request value",
@@ -87,29 +94,36 @@ def test_servers_record_their_requests_and_responses(
 
 
 def test_an_uncovered_field_is_reported_unless_it_is_exempt() -> None:
-    lease = Field(PUT, "request", "lease")
-    everything = Seen({*fields()}, {(one.code, one.text) for one in texts()})
-    assert list(missing(everything, NO_REASONS)) == []
-    seen = Seen(everything.fields - {lease}, everything.texts)
-    assert list(missing(seen, NO_REASONS)) == ["KV/Put request lease"]
-    reasons = Reasons({"KV/Put * lease": "why"}, {}, {})
-    assert list(missing(seen, reasons)) == []
-    assert list(stale(seen, reasons)) == []
-    assert list(stale(everything, reasons)) == ["KV/Put * lease"]
+    lease = CallField(PUT, "request", "lease")
+    everything = Recording({*fields()}, {(one.code, one.text) for one in texts()})
+    assert list(uncovered(everything, NO_REASONS)) == []
+    seen = Recording(everything.fields - {lease}, everything.texts)
+    assert list(uncovered(seen, NO_REASONS)) == ["KV/Put request lease"]
+    reasons = Exemptions({"KV/Put * lease": "why"}, {}, {})
+    assert list(uncovered(seen, reasons)) == []
+    assert list(stale_exemptions(seen, reasons)) == []
+    assert list(stale_exemptions(everything, reasons)) == ["KV/Put * lease"]
 
 
 def test_a_text_from_the_error_table_must_come_from_a_real_server() -> None:
-    text = next(one for one in tabled() if one.code == "NOT_FOUND")
+    text = next(one for one in texts_from_table() if one.code == "NOT_FOUND")
     everything = {(one.code, one.text) for one in texts()}
-    others = {one for one in everything if not text.fits(*one)}
-    seen = Seen({*fields()}, others, everything)
-    assert list(missing(seen, NO_REASONS)) == [f"{text.code} {text.text}"]
-    assert list(missing(seen, Reasons({}, {text.text: "why"}, {}))) == []
-    assert list(stale(seen, Reasons({}, {text.text: "why"}, {}))) == []
-    assert list(stale(Seen(seen.fields, everything), Reasons({}, {text.text: "why"}, {}))) != []
+    others = {one for one in everything if not text.matches(*one)}
+    seen = Recording({*fields()}, others, everything)
+    assert list(uncovered(seen, NO_REASONS)) == [f"{text.code} {text.text}"]
+    assert list(uncovered(seen, Exemptions({}, {text.text: "why"}, {}))) == []
+    assert list(stale_exemptions(seen, Exemptions({}, {text.text: "why"}, {}))) == []
+    assert (
+        list(
+            stale_exemptions(
+                Recording(seen.fields, everything), Exemptions({}, {text.text: "why"}, {})
+            )
+        )
+        != []
+    )
 
 
 def test_texts_are_found_where_they_are_written(tmp_path: Path) -> None:
     source = tmp_path / "source.py"
     source.write_text('A = f"no {x}"\nraise GrpcError(Code.NOT_FOUND, f"{A} here")\n')
-    assert list(written_in(source)) == [TEXT]
+    assert list(texts_in_source(source)) == [TEXT]

@@ -23,9 +23,9 @@ from dqlite_py.system.tls.contexts import (
     client_context,
     server_context,
 )
-from tests.kit.pki import Authority, Pair, encrypt_key
+from tests.kit.pki import Authority, KeyPair, encrypt_key
 from tests.kit.requirements import require_module
-from tests.kit.tls_servers import ask, echoing, subject
+from tests.kit.tls_servers import echo_line, echo_server, subject
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])
@@ -41,7 +41,7 @@ def ca(tmp_path: Path) -> Authority:
     return Authority(tmp_path / "pki")
 
 
-def files(pair: Pair | None, ca: Authority | None, revoked: str = "") -> TlsFiles:
+def files(pair: KeyPair | None, ca: Authority | None, revoked: str = "") -> TlsFiles:
     return TlsFiles(
         str(pair.certificate) if pair else "",
         str(pair.key) if pair else "",
@@ -57,8 +57,8 @@ def test_both_sides_authenticate(run, ca: Authority) -> None:
     client = client_context(files(ca.issue("client"), ca), alpn=["http/1.1"])
 
     async def main() -> None:
-        async with echoing(server) as port:
-            spoken = await ask(port, client)
+        async with echo_server(server) as port:
+            spoken = await echo_line(port, client)
             assert subject(spoken) == "server"
             assert spoken.selected_alpn_protocol() == "http/1.1"
             assert spoken.version() == "TLSv1.3"
@@ -93,9 +93,9 @@ def test_a_client_without_a_good_certificate_is_refused(
     )
 
     async def main() -> None:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             with pytest.raises((ssl.SSLError, ConnectionError)):
-                await ask(port, client_context(files(pairs[who], ca)))
+                await echo_line(port, client_context(files(pairs[who], ca)))
             # The client learns the reason too.
             reader, writer = await asyncio.open_connection(
                 "127.0.0.1", port, ssl=client_context(files(pairs[who], ca))
@@ -106,7 +106,7 @@ def test_a_client_without_a_good_certificate_is_refused(
             assert "ALERT" in alert.value.reason
             writer.transport.abort()
             # Other clients are still served.
-            await ask(port, client_context(files(ca.issue("good"), ca)))
+            await echo_line(port, client_context(files(ca.issue("good"), ca)))
 
     run(main())
     assert len(told) == 2
@@ -120,11 +120,11 @@ def test_the_dialled_host_must_be_in_the_certificate(run, ca: Authority, host: s
     client = client_context(files(None, ca))
 
     async def main() -> None:
-        async with echoing(server) as port:
-            await ask(port, client, host)
+        async with echo_server(server) as port:
+            await echo_line(port, client, host)
             with pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
-                await ask(port, client, other)
-            await ask(port, client_context(files(None, ca), verify_server=False), other)
+                await echo_line(port, client, other)
+            await echo_line(port, client_context(files(None, ca), verify_server=False), other)
 
     run(main())
 
@@ -134,9 +134,9 @@ def test_a_server_of_another_authority_is_not_trusted(run, ca: Authority, tmp_pa
     stranger = client_context(files(None, Authority(tmp_path / "other", "other")))
 
     async def main() -> None:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             with pytest.raises(ssl.SSLCertVerificationError):
-                await ask(port, stranger)
+                await echo_line(port, stranger)
 
     run(main())
 
@@ -147,10 +147,10 @@ def test_a_renewed_pair_is_used_by_the_next_connection(run, ca: Authority) -> No
     client = client_context(files(None, ca))
 
     async def main() -> None:
-        async with echoing(server) as port:
-            assert subject(await ask(port, client)) == "first"
+        async with echo_server(server) as port:
+            assert subject(await echo_line(port, client)) == "first"
             ca.issue("second").copy_to(pair)
-            assert subject(await ask(port, client)) == "second"
+            assert subject(await echo_line(port, client)) == "second"
 
     run(main())
 
@@ -164,14 +164,14 @@ def test_half_a_renewal_leaves_the_old_pair_in_use_and_is_logged_once(
     client = client_context(files(None, ca))
 
     async def main() -> None:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             pair.certificate.write_bytes(second.certificate.read_bytes())
-            assert subject(await ask(port, client)) == "first"
-            assert subject(await ask(port, client)) == "first"
+            assert subject(await echo_line(port, client)) == "first"
+            assert subject(await echo_line(port, client)) == "first"
             pair.key.unlink()
-            assert subject(await ask(port, client)) == "first"
+            assert subject(await echo_line(port, client)) == "first"
             pair.key.write_bytes(second.key.read_bytes())
-            assert subject(await ask(port, client)) == "second"
+            assert subject(await echo_line(port, client)) == "second"
 
     with caplog.at_level(logging.INFO):
         run(main())
@@ -189,11 +189,11 @@ def test_a_new_ca_takes_effect_at_once(run, ca: Authority, tmp_path: Path) -> No
     stranger = client_context(files(other.issue("newcomer"), ca))
 
     async def main() -> None:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             with pytest.raises((ssl.SSLError, ConnectionError)):
-                await ask(port, stranger)
+                await echo_line(port, stranger)
             ca.path.write_bytes(ca.path.read_bytes() + other.path.read_bytes())
-            await ask(port, stranger)
+            await echo_line(port, stranger)
 
     run(main())
 
@@ -203,8 +203,8 @@ def test_sessions_are_not_resumed(run, ca: Authority) -> None:
     client = client_context(files(ca.issue("client"), ca))
 
     async def main() -> None:
-        async with echoing(server) as port:
-            spoken = await ask(port, client)
+        async with echo_server(server) as port:
+            spoken = await echo_line(port, client)
             assert spoken.session is None or not spoken.session.has_ticket
 
     run(main())
@@ -215,7 +215,7 @@ def test_plaintext_is_rejected_with_one_log_line(run, ca: Authority, caplog) -> 
     server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
 
     async def main() -> None:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET / HTTP/1.1\r\n\r\n")
             head = await reader.readuntil(b"\r\n\r\n")
@@ -275,11 +275,11 @@ def test_a_policy_bounds_versions_and_ciphers(run, ca: Authority) -> None:
     newer = TlsPolicy(min_version=ssl.TLSVersion.TLSv1_3)
 
     async def main() -> None:
-        async with echoing(server) as port:
-            spoken = await ask(port, client_context(files(None, ca)))
+        async with echo_server(server) as port:
+            spoken = await echo_line(port, client_context(files(None, ca)))
             assert spoken.cipher()[0] == "ECDHE-ECDSA-AES128-GCM-SHA256"
             with pytest.raises((ssl.SSLError, ConnectionError)):
-                await ask(port, client_context(files(None, ca), policy=newer))
+                await echo_line(port, client_context(files(None, ca), policy=newer))
 
     run(main())
 
@@ -290,15 +290,15 @@ def test_concurrent_handshakes_are_limited_and_free_their_slots(run, ca: Authori
     client = client_context(files(None, ca))
 
     async def main() -> None:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             for _ in range(5):
-                await ask(port, client)  # finished handshakes do not count
+                await echo_line(port, client)  # finished handshakes do not count
             silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
             # Accepting takes time, so retry until both silent connections are counted.
             async with asyncio.timeout(10):
                 while True:
                     try:
-                        await ask(port, client)
+                        await echo_line(port, client)
                     except (ssl.SSLError, ConnectionError):
                         break
             for _, writer in silent:
@@ -306,7 +306,7 @@ def test_concurrent_handshakes_are_limited_and_free_their_slots(run, ca: Authori
             async with asyncio.timeout(10):
                 while True:
                     try:
-                        await ask(port, client)
+                        await echo_line(port, client)
                     except (ssl.SSLError, ConnectionError):
                         continue
                     break
@@ -320,7 +320,7 @@ def test_failed_handshakes_free_their_slots_without_garbage_collection(run, ca: 
     server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
 
     async def main() -> None:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             for words in (b"GET / HTTP/1.1\r\n\r\n", b"x" * 200) * 4:
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write(words)
@@ -328,7 +328,7 @@ def test_failed_handshakes_free_their_slots_without_garbage_collection(run, ca: 
                 writer.write(words)
                 assert await closed(reader)
                 writer.transport.abort()
-            await ask(port, client_context(files(None, ca)))
+            await echo_line(port, client_context(files(None, ca)))
 
     gc.disable()
     try:

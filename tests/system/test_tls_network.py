@@ -19,7 +19,7 @@ from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.network import NetworkTls, TcpNetwork, TcpStream
 from dqlite_py.system.tls.contexts import HandshakeMonitor, TlsFiles, client_context, server_context
 from tests.kit.members import RecordingHandler, heartbeat, until
-from tests.kit.pki import Authority, Pair
+from tests.kit.pki import Authority, KeyPair
 from tests.kit.ports import free_ports
 from tests.kit.requirements import require_module
 
@@ -45,7 +45,7 @@ def ca(tmp_path: Path) -> Authority:
     return Authority(tmp_path / "pki")
 
 
-def peer_tls(ca: Authority, pair: Pair, refusals: HandshakeMonitor | None = None) -> NetworkTls:
+def peer_tls(ca: Authority, pair: KeyPair, refusals: HandshakeMonitor | None = None) -> NetworkTls:
     own = TlsFiles(str(pair.certificate), str(pair.key), str(ca.path))
     return NetworkTls(
         server_context(own, verify_clients=True, monitor=refusals), client_context(own)

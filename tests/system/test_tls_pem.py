@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.serialization import (
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls.authority import find_ca_bundle, read_pem
 from dqlite_py.system.tls.contexts import TlsFiles, client_context, server_context
-from tests.kit.pki import Authority, Pair, encrypt_key
-from tests.kit.tls_servers import ask, echoing, subject
+from tests.kit.pki import Authority, KeyPair, encrypt_key
+from tests.kit.tls_servers import echo_line, echo_server, subject
 
 Saved = Callable[[bytes], bytes]
 
@@ -82,14 +82,14 @@ def ca(tmp_path: Path) -> Authority:
     return Authority(tmp_path / "pki")
 
 
-def files(pair: Pair, ca: Authority) -> TlsFiles:
+def files(pair: KeyPair, ca: Authority) -> TlsFiles:
     return TlsFiles(str(pair.certificate), str(pair.key), str(ca.path))
 
 
 def speaks(server: TlsFiles, client: TlsFiles) -> str:
     async def main() -> str:
-        async with echoing(server_context(server, verify_clients=True)) as port:
-            return subject(await ask(port, client_context(client)))
+        async with echo_server(server_context(server, verify_clients=True)) as port:
+            return subject(await echo_line(port, client_context(client)))
 
     return asyncio.run(main())
 
@@ -125,7 +125,7 @@ def test_a_file_with_several_blocks_is_read_in_any_order(ca: Authority) -> None:
         assert speaks(files(server, ca), files(client, ca)) == "server"
     pair = server.key.read_bytes()
     server.certificate.write_bytes(pair + b"".join(order))
-    both = Pair(server.certificate, server.certificate)
+    both = KeyPair(server.certificate, server.certificate)
     assert speaks(files(both, ca), files(client, ca)) == "server"
 
 
@@ -137,7 +137,7 @@ def test_a_key_in_the_ca_file_is_not_published(ca: Authority, tmp_path: Path) ->
     assert find_ca_bundle(files(server, ca)) == bundle
 
 
-def archive(pair: Pair) -> bytes:
+def archive(pair: KeyPair) -> bytes:
     key = serialization.load_pem_private_key(pair.key.read_bytes(), None)
     certificate = x509.load_pem_x509_certificate(pair.certificate.read_bytes())
     return pkcs12.serialize_key_and_certificates(
@@ -184,7 +184,7 @@ def archive(pair: Pair) -> bytes:
     ],
 )
 def test_an_unreadable_file_is_refused_with_its_name_and_cause(
-    ca: Authority, change: Callable[[Pair], object], line: str
+    ca: Authority, change: Callable[[KeyPair], object], line: str
 ) -> None:
     pair = ca.issue("server")
     change(pair)

@@ -19,8 +19,8 @@ from dqlite_py.system.tls.contexts import (
     client_context,
     server_context,
 )
-from tests.kit.pki import Authority, Pair
-from tests.kit.tls_servers import ask, echoing
+from tests.kit.pki import Authority, KeyPair
+from tests.kit.tls_servers import echo_line, echo_server
 
 
 @pytest.fixture
@@ -39,18 +39,18 @@ def serving(
     return server_context(TlsFiles(*map(str, paths)), verify_clients=True, monitor=refusals)
 
 
-async def admits(port: int, ca: Authority, shown: Pair) -> bool:
+async def admits(port: int, ca: Authority, shown: KeyPair) -> bool:
     files = TlsFiles(str(shown.certificate), str(shown.key), str(ca.path))
     try:
-        await ask(port, client_context(files))
+        await echo_line(port, client_context(files))
     except (ssl.SSLError, ConnectionError):
         return False
     return True
 
 
-def admitted(server: ReloadingTlsContext, ca: Authority, *shown: Pair) -> list[bool]:
+def admitted(server: ReloadingTlsContext, ca: Authority, *shown: KeyPair) -> list[bool]:
     async def main() -> list[bool]:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             return [await admits(port, ca, one) for one in shown]
 
     return asyncio.run(main())
@@ -86,7 +86,7 @@ def test_a_revoked_intermediate_ca_rejects_its_certificates(ca: Authority) -> No
     client = between.issue("client")
     client.certificate.write_bytes(client.certificate.read_bytes() + between.path.read_bytes())
     assert admitted(serving(ca, ca.revoke()), ca, client) == [True]
-    revoked = ca.revoke(Pair(between.path, between.path))
+    revoked = ca.revoke(KeyPair(between.path, between.path))
     assert admitted(serving(ca, revoked), ca, client, ca.issue("other")) == [False, True]
 
 
@@ -96,7 +96,7 @@ def test_the_list_follows_its_file_and_the_last_good_one_stays(ca: Authority, ca
     server = serving(ca, revoked)
 
     async def main() -> None:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             assert await admits(port, ca, client)
             ca.revoke(client)
             assert not await admits(port, ca, client)

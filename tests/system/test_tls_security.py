@@ -20,9 +20,9 @@ from dqlite_py.server.startup import open_or_join_cluster
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.tls.contexts import TlsFiles, client_context
-from tests.kit.pki import Authority, Pair
+from tests.kit.pki import Authority, KeyPair
 from tests.kit.ports import free_ports
-from tests.kit.tls_servers import ask, echoing, subject
+from tests.kit.tls_servers import echo_line, echo_server, subject
 
 PORTS = free_ports()  # bootstrap fails if its ports are in use
 CLIENT_URL = f"https://127.0.0.1:{next(PORTS)}"
@@ -68,9 +68,9 @@ def test_clients_are_offered_both_http_versions(datadir: DataDir, ca: Authority)
     trusting = TlsFiles(ca_bundle=str(ca.path))
 
     async def main() -> None:
-        async with echoing(security.client_context) as port:
+        async with echo_server(security.client_context) as port:
             for protocol in ("h2", "http/1.1"):
-                spoken = await ask(port, client_context(trusting, alpn=[protocol]))
+                spoken = await echo_line(port, client_context(trusting, alpn=[protocol]))
                 assert spoken.selected_alpn_protocol() == protocol
 
     asyncio.run(main())
@@ -90,18 +90,18 @@ def test_clients_are_verified_and_versions_bounded_as_the_settings_say(
         listen_client_urls=CLIENT_URL,
     )
 
-    def showing(pair: Pair | None) -> ssl.SSLContext:
+    def showing(pair: KeyPair | None) -> ssl.SSLContext:
         shown = () if pair is None else (str(pair.certificate), str(pair.key))
         return client_context(TlsFiles(*(shown or ("", "")), str(ca.path)))
 
     async def main() -> None:
         assert security.client_context is not None
-        async with echoing(security.client_context) as port:
-            spoken = await ask(port, showing(known))
+        async with echo_server(security.client_context) as port:
+            spoken = await echo_line(port, showing(known))
             assert spoken.cipher() == ("ECDHE-ECDSA-AES256-GCM-SHA384", "TLSv1.2", 256)
             for pair in (None, revoked):
                 with pytest.raises((ssl.SSLError, ConnectionError)):
-                    await ask(port, showing(pair))
+                    await echo_line(port, showing(pair))
 
     asyncio.run(main())
 
@@ -121,11 +121,11 @@ def test_own_certificates_serve_clients_and_peers(datadir: DataDir) -> None:
     assert bundle.read_bytes() == security.client_ca.pem()
 
     async def main() -> None:
-        async with echoing(security.client_context) as port:
-            await ask(port, client_context(TlsFiles(ca_bundle=str(bundle))))
-        async with echoing(security.peer_tls.server_context) as port:
+        async with echo_server(security.client_context) as port:
+            await echo_line(port, client_context(TlsFiles(ca_bundle=str(bundle))))
+        async with echo_server(security.peer_tls.server_context) as port:
             # Another member's certificate is self-signed, so it is not verified.
-            await ask(port, security.peer_tls.client_context, "127.0.0.2")
+            await echo_line(port, security.peer_tls.client_context, "127.0.0.2")
 
     asyncio.run(main())
     kept = {one.name: one.stat().st_mode & 0o777 for one in Path(datadir.pki_path).iterdir()}
@@ -158,7 +158,7 @@ def test_peers_dial_with_the_certificate_for_dialling(datadir: DataDir, ca: Auth
             serve, "127.0.0.1", 0, ssl=tls.server_context
         ) as server:
             port = server.sockets[0].getsockname()[1]
-            assert subject(await ask(port, tls.client_context)) == "server"
+            assert subject(await echo_line(port, tls.client_context)) == "server"
 
     asyncio.run(main())
     assert names == ["shown"]
@@ -170,7 +170,7 @@ def test_failed_handshakes_are_logged_with_their_port(datadir: DataDir, ca: Auth
     security = load_server_tls(settings, datadir, OsDisk(), told.append)
 
     async def main() -> None:
-        async with echoing(security.client_context) as port:
+        async with echo_server(security.client_context) as port:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET / HTTP/1.1\r\n\r\n")
             assert (await reader.readline()).startswith(b"HTTP/1.1 400")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dqlite_py.system.tls.contexts import TlsFiles, client_context, server_context
 from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
-from tests.kit.tls_servers import ask, echoing
+from tests.kit.tls_servers import echo_line, echo_server
 
 HOSTS = ["127.0.0.1", "localhost", "::1"]
 
@@ -24,9 +24,9 @@ def test_a_pair_covers_its_hosts_and_is_self_signed(tmp_path: Path) -> None:
     client = client_context(TlsFiles(ca_bundle=certificate))
 
     async def main() -> None:
-        async with echoing(server) as port:
+        async with echo_server(server) as port:
             for host in HOSTS:
-                await ask(port, client, host)
+                await echo_line(port, client, host)
 
     asyncio.run(main())
 

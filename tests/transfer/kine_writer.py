@@ -71,7 +71,7 @@ class KineWriter:
         before, created, old = self._newest.pop(name)
         self._deleted[name] = self._append(name, 0, 1, created, before, 0, None, old)
 
-    def gap(self) -> None:
+    def add_gap_row(self) -> None:
         """Add a gap row, with which kine fills the id of a rolled-back insert."""
         self._append(f"gap-{self.revision + 1}", 0, 1, 0, 0, 0, None, None)
 
@@ -86,11 +86,11 @@ class KineWriter:
         marker = "UPDATE kine SET prev_revision=? WHERE name='compact_rev_key'"
         self.connection.execute(marker, (revision,))
 
-    def live(self) -> int:
+    def live_key_count(self) -> int:
         """Return the number of live keys."""
         return len(self._newest)
 
-    def play(self, rows: int) -> None:
+    def write_random_rows(self, rows: int) -> None:
         """Write random changes until the table has this many rows."""
         self.connection.execute("BEGIN")
         while self.revision < rows:
@@ -105,7 +105,7 @@ class KineWriter:
         value = random.randbytes(random.choice((20, 200, 900)))
         dice = random.random()
         if dice < 0.01:
-            self.gap()
+            self.add_gap_row()
         elif dice < 0.011:
             self.apiserver_compacts(self.revision)
         elif dice < 0.15:
@@ -118,6 +118,6 @@ class KineWriter:
             self.update(name, value)
 
 
-def listed(connection: sqlite3.Connection, revision: int) -> Iterator[tuple[Any, ...]]:
+def list_at_revision(connection: sqlite3.Connection, revision: int) -> Iterator[tuple[Any, ...]]:
     """Yield what kine lists at a revision: name, revisions of change and creation, TTL, value."""
     return connection.execute(LIST, (revision,))

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import DOCS, blocks
-from tests.install.roots import INSTALL, SYSTEMD_MACHINES, Root, booted
+from tests.docs.pages import DOCS, code_blocks
+from tests.install.roots import INSTALL, SYSTEMD_MACHINES, SystemdMachine, booted
 from tests.install.test_k3s_page import K3S_DATA, SERVER_TAGS, UNIT
 from tests.kit.processes import eventually
 from tests.kit.requirements import requires
@@ -19,7 +19,7 @@ NODE = '{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "worker"}}'
 FINALIZERS = "kubectl get node worker --output=jsonpath={.metadata.finalizers}"
 
 
-def start_k3s(machine: Root, program: Path, settings: str) -> None:
+def start_k3s(machine: SystemdMachine, program: Path, settings: str) -> None:
     shutil.copy(program, machine.path / "local/k3s")
     (machine.path / "local/kubectl").symlink_to("k3s")
     (machine.path / "etc/systemd/system/k3s.service").write_text(UNIT)
@@ -27,19 +27,23 @@ def start_k3s(machine: Root, program: Path, settings: str) -> None:
     config.parent.mkdir(parents=True)
     config.write_text(f"token: secret\netcd-snapshot-compress: true\n{settings}\n")
     machine.link_program()
-    machine.done("ip route replace default via 10.0.0.250")  # k3s needs one; nothing is there
-    machine.done("systemctl daemon-reload && systemctl start k3s")
+    machine.check_output(
+        "ip route replace default via 10.0.0.250"
+    )  # k3s needs one; nothing is there
+    machine.check_output("systemctl daemon-reload && systemctl start k3s")
 
 
-def follow_the_page(machines: list[Root]) -> None:
-    for block in blocks(DOCS / "moving.md"):
+def follow_the_page(machines: list[SystemdMachine]) -> None:
+    for block in code_blocks(DOCS / "moving.md"):
         if "k3s-etcd" not in block.words:
             continue
         text = block.text.replace("sh install.sh", INSTALL)
         if "TOKEN" in text:
-            text = text.replace("TOKEN", machines[0].done("cat /etc/dqlite-py/token").strip())
+            text = text.replace(
+                "TOKEN", machines[0].check_output("cat /etc/dqlite-py/token").strip()
+            )
         for number in block.machines:
-            machines[number - 1].done(f"set -e\n{text}")
+            machines[number - 1].check_output(f"set -e\n{text}")
 
 
 def test_k3s_moves_from_its_embedded_etcd(tmp_path: Path, may_build: bool) -> None:
@@ -50,14 +54,22 @@ def test_k3s_moves_from_its_embedded_etcd(tmp_path: Path, may_build: bool) -> No
         start_k3s(first, program, "cluster-init: true")
         for machine in others:
             start_k3s(machine, program, "server: https://10.0.0.1:6443")
-        first.done(f"kubectl create configmap before && echo '{NODE}' | kubectl create -f -")
-        eventually(lambda: "managed-etcd" in first.done(FINALIZERS), "a finalizer", 120.0, 1.0)
+        first.check_output(
+            f"kubectl create configmap before && echo '{NODE}' | kubectl create -f -"
+        )
+        eventually(
+            lambda: "managed-etcd" in first.check_output(FINALIZERS), "a finalizer", 120.0, 1.0
+        )
 
         follow_the_page(machines)
 
         for machine in machines:
-            machine.done(f"kubectl get configmap before moved && kubectl create ns {machine.name}")
+            machine.check_output(
+                f"kubectl get configmap before moved && kubectl create ns {machine.name}"
+            )
             query = f"SELECT key FROM kv WHERE key GLOB '/registry/namespaces/{machine.name}'"
-            assert f"namespaces/{machine.name}" in first.done(f'dqlite-py sql etcd -c "{query}"')
+            assert f"namespaces/{machine.name}" in first.check_output(
+                f'dqlite-py sql etcd -c "{query}"'
+            )
             assert not (machine.path / K3S_DATA / "db/etcd/member").exists()
-        first.done("kubectl delete node worker --timeout=120s")
+        first.check_output("kubectl delete node worker --timeout=120s")

@@ -151,9 +151,9 @@ def test_import_from_a_server_matches_import_from_a_file(
     assert "secret" not in line
 
     with closing(KineWriter(tmp_path / "state.db", seed=5)) as writer:
-        writer.play(ROWS // 2)
+        writer.write_random_rows(ROWS // 2)
         writer.compact(ROWS // 4)
-        writer.play(ROWS)
+        writer.write_random_rows(ROWS)
         rows = writer.connection.execute("SELECT * FROM kine").fetchall()
         with connection.cursor() as cursor:
             cursor.execute(table)

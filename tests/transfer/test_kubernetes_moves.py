@@ -34,7 +34,7 @@ def kine_on(machine: Machine, program: Path, state: str) -> None:
 
 def pods(plane: ControlPlane) -> dict[str, tuple[str, str]]:
     """Return the uid and resource version of each pod."""
-    found = (one["metadata"] for one in json.loads(plane.ask(PODS))["items"])
+    found = (one["metadata"] for one in json.loads(plane.request(PODS))["items"])
     return {one["name"]: (one["uid"], one["resourceVersion"]) for one in found}
 
 
@@ -56,7 +56,7 @@ def test_a_control_plane_moves_and_moves_back(
         kine_on(first, kine, "state.db")
         plane.start(APISERVER)
         plane.deploy(3, nodes=2)
-        eventually(lambda: plane.running() == 3, "pods on nodes", 60.0)
+        eventually(lambda: plane.scheduled_pod_count() == 3, "pods on nodes", 60.0)
         before = pods(plane)
 
         last.die()
@@ -67,7 +67,7 @@ def test_a_control_plane_moves_and_moves_back(
         plane.start(APISERVER)
         assert pods(plane) == before
         plane.scale(5)
-        eventually(lambda: plane.running() == 5, "more pods", 60.0)
+        eventually(lambda: plane.scheduled_pod_count() == 5, "more pods", 60.0)
         moved = pods(plane)
         assert before.items() <= moved.items()
 
@@ -78,4 +78,4 @@ def test_a_control_plane_moves_and_moves_back(
         plane.start(APISERVER)
         assert pods(plane) == moved
         plane.scale(6)
-        eventually(lambda: plane.running() == 6, "pods on kine again", 60.0)
+        eventually(lambda: plane.scheduled_pod_count() == 6, "pods on kine again", 60.0)

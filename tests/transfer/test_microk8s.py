@@ -39,7 +39,7 @@ TIMEOUT_S = 60.0
 
 
 @dataclass
-class Node:
+class DqliteNode:
     """A running dqlite server."""
 
     directory: Path
@@ -72,9 +72,9 @@ def new_address() -> str:
 
 
 @contextmanager
-def started(command: list[str], directory: Path, address: str, *flags: str) -> Iterator[Node]:
+def started(command: list[str], directory: Path, address: str, *flags: str) -> Iterator[DqliteNode]:
     with Path(f"{directory}.log").open("ab") as log:
-        node = Node(directory, address, spawn(command, log), flags)
+        node = DqliteNode(directory, address, spawn(command, log), flags)
     try:
         if "--join" not in command:  # a node that joins is a spare at first, and knows no leader
             leader = ["dqlite", *flags, "-s", address, "k8s", ".leader"]
@@ -90,12 +90,12 @@ def demo_node(parent: Path, *flags: str) -> Any:
     return started(command, parent / address, address)
 
 
-def fill(node: Node, directory: Path, seed: int, rows: int) -> list[Any]:
+def fill(node: DqliteNode, directory: Path, seed: int, rows: int) -> list[Any]:
     """Write a random history to the node, and return what ``import kine`` makes of the same."""
     with closing(KineWriter(directory / "state.db", seed)) as writer:
-        writer.play(rows // 2)
+        writer.write_random_rows(rows // 2)
         writer.compact(rows // 4)
-        writer.play(rows)
+        writer.write_random_rows(rows)
         inserts = [line for line in writer.connection.iterdump() if 'INTO "kine"' in line]
     node.shell(TABLE, *inserts)
     return imported("kine", str(directory / "state.db"))
@@ -112,7 +112,7 @@ def imported(*arguments: str) -> list[Any]:
 
 
 @pytest.fixture(scope="module")
-def filled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Node, list[Any]]]:
+def filled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DqliteNode, list[Any]]]:
     directory = tmp_path_factory.mktemp("dqlite")
     with demo_node(directory) as node:
         yield node, fill(node, directory, seed=1, rows=80)

@@ -14,11 +14,11 @@ import pytest
 
 from dqlite_py.pb import kv_pb2
 from tests.kit.apiserver_store import COMPACTED as COMPACTED_TEXT
-from tests.kit.apiserver_store import Connection, Store
-from tests.kit.etcd_client import Refused
+from tests.kit.apiserver_store import FailoverConnection, ResourceStore
+from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, run
 from tests.kit.products import Dqlite, Options
-from tests.transfer.kine_writer import EVENT_TTL_S, KineWriter, listed
+from tests.transfer.kine_writer import EVENT_TTL_S, KineWriter, list_at_revision
 from tests.transfer.reading import refusal
 
 pytestmark = pytest.mark.process
@@ -39,9 +39,9 @@ def k3s(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KineWriter]:
     """The database of a k3s that is still running."""
     path = tmp_path_factory.mktemp("k3s") / "state.db"
     with closing(KineWriter(path, seed=1)) as writer:
-        writer.play(COMPACTED + 5000)
+        writer.write_random_rows(COMPACTED + 5000)
         writer.compact(COMPACTED)
-        writer.play(ROWS - 1)
+        writer.write_random_rows(ROWS - 1)
         writer.apiserver_compacts(COMPACTED)
         yield writer
 
@@ -59,8 +59,8 @@ def server(k3s, tmp_path_factory) -> Iterator[ServerProcess]:
 
 def test_lists_are_those_of_kine_at_each_revision(k3s, server) -> None:
     async def lists() -> list[list[Any]]:
-        connection = Connection([server.address.client], 0)
-        store = Store(connection)
+        connection = FailoverConnection([server.address.client], 0)
+        store = ResourceStore(connection)
         assert await store.current_revision(PODS) == ROWS
         found = [
             (await store.list(b"/registry/", PAGE, revision))[0]
@@ -73,7 +73,7 @@ def test_lists_are_those_of_kine_at_each_revision(k3s, server) -> None:
     for revision, pairs in zip((COMPACTED, ROWS - SEEN, ROWS), answers, strict=True):
         expected = [
             (name.encode(), changed, created, value)
-            for name, changed, created, _, value in listed(k3s.connection, revision)
+            for name, changed, created, _, value in list_at_revision(k3s.connection, revision)
             if name.startswith("/registry/")
         ]
         found = [(one.key, one.mod_revision, one.create_revision, one.value) for one in pairs]
@@ -109,7 +109,7 @@ def test_a_watch_resumes_at_its_revision_or_gets_a_compaction_error(k3s, server)
         stream.watch_key(PODS, PODS_END, start_revision=COMPACTED - 1)
         answer = next(stream)
         assert (answer.canceled, answer.compact_revision) == (True, COMPACTED)
-    with pytest.raises(Refused, match=COMPACTED_TEXT):
+    with pytest.raises(RpcFailed, match=COMPACTED_TEXT):
         server.client.range(PODS, PODS_END, revision=COMPACTED - 1)
 
 
@@ -138,19 +138,23 @@ def test_import_etcd_refuses_one_of_our_own_servers(server, tmp_path, capsys) ->
 def test_writes_continue_from_the_imported_revision_and_are_exported(
     k3s, server, tmp_path: Path
 ) -> None:
-    pods = [row for row in listed(k3s.connection, ROWS) if row[0].startswith("/registry/pods/")]
+    pods = [
+        row
+        for row in list_at_revision(k3s.connection, ROWS)
+        if row[0].startswith("/registry/pods/")
+    ]
     name, changed, created, _, _ = pods[0]
 
     async def write() -> None:
-        connection = Connection([server.address.client], 0)
-        store = Store(connection)
+        connection = FailoverConnection([server.address.client], 0)
+        store = ResourceStore(connection)
         stale = await store.update(name.encode(), changed - 1, b"lost")
         assert not stale.succeeded
         assert stale.responses[0].response_range.kvs[0].mod_revision == changed
         assert (await store.update(name.encode(), changed, b"new")).succeeded
         assert (await store.delete(pods[1][0].encode(), pods[1][1])).succeeded
         marker = (await store.range(b"compact_rev_key")).kvs[0]
-        turn = await store.turn_of_compaction(marker.key, marker.version, ROWS)
+        turn = await store.claim_compaction(marker.key, marker.version, ROWS)
         assert turn.succeeded
         assert turn.header.revision == ROWS + 3
         await connection.close()
@@ -166,6 +170,6 @@ def test_writes_continue_from_the_imported_revision_and_are_exported(
     assert k3s.revision == ROWS + 3
     with closing(sqlite3.connect(back)) as returned:
         for revision in (COMPACTED, ROWS, ROWS + 3):
-            expected = list(listed(k3s.connection, revision))
-            assert list(listed(returned, revision)) == expected, revision
+            expected = list(list_at_revision(k3s.connection, revision))
+            assert list(list_at_revision(returned, revision)) == expected, revision
     assert created < changed

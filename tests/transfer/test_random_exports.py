@@ -18,7 +18,7 @@ from dqlite_py.kv import leases, store
 from dqlite_py.transfer.bolt import MAX_KEY_BYTES, PAGE_BYTES, BoltReader, BoltWriter
 from dqlite_py.transfer.etcd_file import ETCD_3_5_LEASE_IDS
 from tests.kit.processes import Cluster, run
-from tests.kit.products import NEWER, OLDER, Etcd, etcd_binary
+from tests.kit.products import NEWER_ETCD, OLDER_ETCD, Etcd, etcd_binary
 from tests.kit.requirements import real_etcd, requires
 from tests.kit.toolchains import go_program
 from tests.transfer.random_keyspace import RandomKeyspace
@@ -101,7 +101,7 @@ def test_an_export_imports_as_it_was(seed: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("version", [OLDER, pytest.param(NEWER, marks=pytest.mark.long)])
+@pytest.mark.parametrize("version", [OLDER_ETCD, pytest.param(NEWER_ETCD, marks=pytest.mark.long)])
 @pytest.mark.parametrize("seed", seeds(quick=1))
 def test_etcd_serves_and_compacts_an_export(seed, version, tmp_path, capsys) -> None:
     requires(real_etcd(version))
@@ -109,7 +109,7 @@ def test_etcd_serves_and_compacts_an_export(seed, version, tmp_path, capsys) -> 
     snapshot = str(exported(model, tmp_path))
     usual = {lease for lease in model.leases if lease in ETCD_3_5_LEASE_IDS}
     assert ("do not load lease" in capsys.readouterr().err) == (usual != set(model.leases))
-    loaded = usual if version == OLDER else set(model.leases)
+    loaded = usual if version == OLDER_ETCD else set(model.leases)
     with Cluster(Etcd(version), 1, directory=tmp_path) as cluster:
         (server,) = cluster.members
         flags = [one for one in server.command if one.startswith(("--name", "--initial", "--data"))]

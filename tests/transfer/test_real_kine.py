@@ -108,7 +108,7 @@ def test_a_real_kine_database_round_trips(program: Path, tmp_path: Path) -> None
 def test_a_running_kine_is_imported_through_its_api(program: Path, tmp_path: Path, capsys) -> None:
     state, there = tmp_path / "state.db", tmp_path / "there.zip"
     with closing(KineWriter(state, seed=7)) as writer:
-        writer.play(900)  # several pages of keys
+        writer.write_random_rows(900)  # several pages of keys
     with running(program, state) as kine:
         revision = write(kine, b"/registry/gone", None, write(kine, b"/registry/gone", b"", 0))
         assert main(["import", "kine", f"http://{kine.address}", str(there)]) == 0

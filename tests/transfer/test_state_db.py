@@ -19,7 +19,7 @@ from dqlite_py.transfer import keyspace as made
 from dqlite_py.transfer import kine
 from dqlite_py.transfer.bolt import MAGIC
 from tests.kit.requirements import MOUNTS, requires
-from tests.transfer.kine_writer import EVENT_TTL_S, KineWriter, listed
+from tests.transfer.kine_writer import EVENT_TTL_S, KineWriter, list_at_revision
 from tests.transfer.reading import keyspace, refusal
 
 ROWS, COMPACTED = 3000, 1200
@@ -30,14 +30,14 @@ EVENT = "/registry/events/default/event-"
 def played(tmp_path: Path) -> KineWriter:
     """A database in use, compacted once, with changes since."""
     writer = KineWriter(tmp_path / "state.db", seed=11)
-    writer.play(COMPACTED + 500)
+    writer.write_random_rows(COMPACTED + 500)
     writer.compact(COMPACTED)
-    writer.play(ROWS)
+    writer.write_random_rows(ROWS)
     yield writer
     writer.close()
 
 
-def kept(session: apsw.Connection, revision: int) -> list[tuple]:
+def list_keyspace(session: apsw.Connection, revision: int) -> list[tuple]:
     """Return what the keyspace lists at a revision, as ``listed`` does."""
     ttls = dict(leases.load_leases(session))
     bound = store.row_id_bound(revision)
@@ -63,7 +63,7 @@ def test_every_revision_reads_as_it_would_from_kine(played, tmp_path, capsys) ->
     source = tmp_path / "state.db"
     assert main(["import", "kine", str(source), str(tmp_path / "out.zip")]) == 0
     told = capsys.readouterr().out
-    assert f"{played.live()} keys" in told
+    assert f"{played.live_key_count()} keys" in told
     assert f"revision {ROWS}" in told
     assert f"compacted at {COMPACTED}" in told
 
@@ -71,8 +71,8 @@ def test_every_revision_reads_as_it_would_from_kine(played, tmp_path, capsys) ->
         assert store.current_revision(session) == ROWS
         assert store.get_meta(session, store.META_COMPACT_FINISHED, 0) == COMPACTED
         for revision in (COMPACTED, COMPACTED + 1, 2000, ROWS - 1, ROWS):
-            expected = list(listed(played.connection, revision))
-            assert kept(session, revision) == as_etcd(expected), revision
+            expected = list(list_at_revision(played.connection, revision))
+            assert list_keyspace(session, revision) == as_etcd(expected), revision
 
 
 def test_versions_are_counted_and_keys_are_attached_to_leases(played, tmp_path) -> None:
@@ -93,7 +93,7 @@ def test_versions_are_counted_and_keys_are_attached_to_leases(played, tmp_path) 
         assert (marker.version, marker.value) == (int(version), value)
 
         hanging = set(leases.all_attached_keys(session))
-        events = {key.encode() for key, *_ in kept(session, ROWS) if key.startswith(EVENT)}
+        events = {key.encode() for key, *_ in list_keyspace(session, ROWS) if key.startswith(EVENT)}
         assert hanging == events
         assert {ttl_s for _, ttl_s in leases.load_leases(session)} == {EVENT_TTL_S}
 
@@ -135,8 +135,10 @@ def test_the_database_may_be_in_use_and_gets_no_side_files(played, tmp_path) -> 
 
 
 def test_an_import_and_export_look_the_same_to_kine(played, tmp_path) -> None:
-    played.delete(next(name for name, *_ in listed(played.connection, ROWS) if "pods" in name))
-    played.gap()  # the newest revision is not a key change
+    played.delete(
+        next(name for name, *_ in list_at_revision(played.connection, ROWS) if "pods" in name)
+    )
+    played.add_gap_row()  # the newest revision is not a key change
     there, back = tmp_path / "there.zip", tmp_path / "back.db"
     assert main(["import", "kine", str(tmp_path / "state.db"), str(there)]) == 0
     assert main(["export", "kine", str(there), str(back)]) == 0
@@ -152,8 +154,8 @@ def test_an_import_and_export_look_the_same_to_kine(played, tmp_path) -> None:
             expected = played.connection.execute(query).fetchall()
             assert returned.execute(query).fetchall() == expected
         for revision in (COMPACTED, ROWS):
-            expected = list(listed(played.connection, revision))
-            assert list(listed(returned, revision)) == expected
+            expected = list(list_at_revision(played.connection, revision))
+            assert list(list_at_revision(returned, revision)) == expected
 
 
 def test_keys_that_changed_together_get_revisions_of_their_own(tmp_path) -> None:

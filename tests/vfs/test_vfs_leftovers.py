@@ -13,7 +13,7 @@ import pytest
 from dqlite_py.sqlite.database import Database
 from dqlite_py.vfs.frames import inject_frames
 from dqlite_py.vfs.wal import FIRST_REGION_FRAMES, FRAME_HEADER_BYTES, WRITE_LOCK
-from tests.kit.replicated import assert_equal, create, execute, replicate, statement, travelled
+from tests.kit.replicated import assert_equal, create, execute, replicate, round_tripped, statement
 from tests.kit.slow_reader import SlowReader
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
@@ -87,7 +87,7 @@ def test_leftovers_of_an_aborted_spill_never_count(tmp_path: Path) -> None:
     batch = execute(follower, INSERT).batch
     assert batch is not None
     follower.set_committed(follower.position())
-    leader.inject_commit(travelled(batch))
+    leader.inject_commit(round_tripped(batch))
     assert_equal(leader, follower)
     leader.close()
     follower.close()

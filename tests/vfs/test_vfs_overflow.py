@@ -26,8 +26,8 @@ from tests.kit.replicated import (
     create,
     execute,
     image,
+    round_tripped,
     statement,
-    travelled,
 )
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
@@ -54,8 +54,8 @@ def parts_of(found: FrameBatch | LargeCommit | None, pages: int) -> list[FrameBa
 
 def follow(follower: Database, parts: list[FrameBatch]) -> None:
     for part in parts[:-1]:
-        follower.stage_frames(travelled(part))
-    follower.inject_commit(travelled(parts[-1]))
+        follower.stage_frames(round_tripped(part))
+    follower.inject_commit(round_tripped(parts[-1]))
 
 
 @pytest.mark.parametrize("small_cache", [False, True])
@@ -70,9 +70,9 @@ def test_a_large_commit_becomes_visible_with_its_last_batch(
         before, parts = image(follower), parts_of(outcome.batch, 7)
         assert (len(parts) > 1) == (job is FILL)
         for part in parts[:-1]:
-            follower.stage_frames(travelled(part))
+            follower.stage_frames(round_tripped(part))
             assert image(follower) == before
-        follower.inject_commit(travelled(parts[-1]))
+        follower.inject_commit(round_tripped(parts[-1]))
         assert_equal(leader, follower)
     for each in (leader, follower):
         assert each.has_overflow_frames
@@ -101,7 +101,7 @@ def test_any_history_gives_equal_bytes(tmp_path: Path, seed: int) -> None:
         parts = parts_of(outcome.batch, random.randint(1, 9))
         if random.random() < 0.2:  # its last batch never arrives
             for part in parts[:-1]:
-                follower.stage_frames(travelled(part))
+                follower.stage_frames(round_tripped(part))
             leader.rollback_to_committed()
             follower.discard_staged_frames()
             continue
@@ -149,7 +149,7 @@ def test_a_later_write_discards_an_unfinished_large_commit(tmp_path: Path) -> No
         assert each.checkpoint().complete  # so the first batch restarts the WAL
     before = image(follower)
     for part in parts_of(execute(leader, FILL).batch, 7)[:-1]:
-        follower.stage_frames(travelled(part))
+        follower.stage_frames(round_tripped(part))
     assert not follower.restart_wal()  # that would remove the staged frames
     leader.rollback_to_committed()
     assert image(leader) == image(follower) == before

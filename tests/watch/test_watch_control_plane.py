@@ -10,11 +10,11 @@ from dqlite_py.errors import ServerStopped
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.hub import WatchLimits
 from dqlite_py.watch.stream import TOO_MANY_WATCHERS_CANCEL_REASON, WATCHER_OVERHEAD_BYTES
-from tests.kit.watch_world import EVERYTHING, World, watching
+from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
 from tests.kit.watching import WatchClient
 
 
-async def write_for_ever(world: World) -> None:
+async def write_for_ever(world: WatchHarness) -> None:
     """Commit a revision in every event loop iteration, so that the hub is never idle."""
     while True:
         world.store.commit((b"k", b"v"))
@@ -22,7 +22,7 @@ async def write_for_ever(world: World) -> None:
 
 
 def test_a_watcher_catches_up_under_constant_writes() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         # A read takes two loop iterations, during which new revisions appear.
         world.replica.delay_s = lambda: 0.0
         for _ in range(100):
@@ -43,7 +43,7 @@ def test_a_watcher_catches_up_under_constant_writes() -> None:
 
 
 def test_no_events_follow_a_cancellation_during_a_history_read() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         for _ in range(100):
             world.store.commit((b"k", b"v"))
         await world.quiet()
@@ -60,7 +60,7 @@ def test_no_events_follow_a_cancellation_during_a_history_read() -> None:
 
 
 def test_a_progress_request_gets_a_response_under_constant_writes() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"other")
         await client.received(1)
@@ -80,7 +80,7 @@ def test_a_progress_request_gets_a_response_under_constant_writes() -> None:
 
 
 def test_progress_covers_every_watcher_of_the_stream() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         for _ in range(3000):
             world.store.commit((b"behind", b"v"))
         await world.quiet()
@@ -105,7 +105,7 @@ def test_progress_covers_every_watcher_of_the_stream() -> None:
 
 
 def test_compacting_at_the_newest_revision_does_not_affect_synced_watchers() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k", prev_kv=True)
         await client.received(1)
@@ -121,7 +121,7 @@ def test_compacting_at_the_newest_revision_does_not_affect_synced_watchers() -> 
 
 
 def test_compacting_at_the_newest_revision_cancels_unsynced_watchers() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         for value in (b"2", b"3", b"4"):
             world.store.commit((b"k", value))
         await world.quiet()
@@ -137,7 +137,7 @@ def test_compacting_at_the_newest_revision_cancels_unsynced_watchers() -> None:
 def test_clients_that_do_not_read_stay_within_their_outbox_limit() -> None:
     limits = WatchLimits(max_queued_bytes=100_000, stream_min_bytes=1000)
 
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         for _ in range(500):
             world.store.commit((b"k", bytes(400)))
         await world.quiet()
@@ -158,7 +158,7 @@ def test_clients_that_do_not_read_stay_within_their_outbox_limit() -> None:
 
 
 def test_watchers_are_refused_while_the_memory_limit_is_reached() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         for _ in range(4):
             client.create(b"key")
@@ -176,7 +176,7 @@ def test_an_unauthorized_watch_is_created_and_cancelled_with_the_reason() -> Non
     def refusal(request: rpc.WatchCreateRequest) -> str:
         return "no" if request.key == b"secret" else ""
 
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client(refusal=refusal)
         client.create(b"secret", b"a")  # also an empty range, but authorization is checked first
         client.create(b"open")
@@ -189,7 +189,7 @@ def test_an_unauthorized_watch_is_created_and_cancelled_with_the_reason() -> Non
 
 
 def test_a_stream_blocked_on_its_client_ends_when_the_hub_stops() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = WatchClient(world.hub)
         client.open.clear()
         client.create(b"k")
@@ -204,7 +204,7 @@ def test_a_stream_blocked_on_its_client_ends_when_the_hub_stops() -> None:
 
 
 def test_each_stream_is_notified_once_an_interval_whenever_it_was_opened() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         clients = []
         for _ in range(20):
             client = world.client()

@@ -14,11 +14,11 @@ from dqlite_py.watch.stream import (
     DUPLICATE_ID_CANCEL_REASON,
     EMPTY_RANGE_CANCEL_REASON,
 )
-from tests.kit.watch_world import EVERYTHING, World, watching
+from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
 
 
 def test_created_comes_first_and_live_events_one_response_a_revision() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"a", b"c")
         await client.received(1)
@@ -42,7 +42,7 @@ def test_created_comes_first_and_live_events_one_response_a_revision() -> None:
 
 
 def test_a_start_in_the_past_replays_history_and_then_continues_live() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         for number in range(2500):
             world.store.commit((b"k", b"%d" % number))
         await world.quiet()
@@ -60,7 +60,7 @@ def test_a_start_in_the_past_replays_history_and_then_continues_live() -> None:
 
 
 def test_a_start_in_the_future_gets_nothing_earlier() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k", start_revision=4, progress_notify=True)
         client.ask_progress()
@@ -75,7 +75,7 @@ def test_a_start_in_the_future_gets_nothing_earlier() -> None:
 
 
 def test_a_compacted_start_is_created_and_then_cancelled() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         for value in (b"2", b"3", b"4"):
             world.store.commit((b"k", value))
         world.store.compact(3)
@@ -105,7 +105,7 @@ def test_a_compacted_start_is_created_and_then_cancelled() -> None:
 def test_an_invalid_watch_is_created_and_cancelled_in_one_response(
     request_fields: dict[str, object], reason: str
 ) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"x", watch_id=7)
         client.create(**request_fields)  # type: ignore[arg-type]
@@ -117,7 +117,7 @@ def test_an_invalid_watch_is_created_and_cancelled_in_one_response(
 
 
 def test_ids_are_assigned_in_order_skip_used_ones_and_can_be_reused() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k", watch_id=1)
         for _ in range(2):
@@ -141,7 +141,7 @@ def test_ids_are_assigned_in_order_skip_used_ones_and_can_be_reused() -> None:
 
 
 def test_filters_leave_no_empty_responses() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k", filters=[rpc.WatchCreateRequest.NOPUT])
         client.create(b"k", filters=[rpc.WatchCreateRequest.NODELETE])
@@ -158,7 +158,7 @@ def test_filters_leave_no_empty_responses() -> None:
 
 
 def test_prev_kv_is_sent_only_if_requested_and_never_for_a_new_key() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k", prev_kv=True)
         client.create(b"k")
@@ -177,7 +177,7 @@ def test_prev_kv_is_sent_only_if_requested_and_never_for_a_new_key() -> None:
 
 
 def test_prev_kv_is_omitted_at_or_below_the_compact_revision() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         for value in (b"2", b"3", b"4"):
             world.store.commit((b"k", value))
         world.store.compact(3)
@@ -193,7 +193,7 @@ def test_prev_kv_is_omitted_at_or_below_the_compact_revision() -> None:
 
 
 def test_large_responses_are_fragmented_only_if_requested() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(*EVERYTHING, fragment=True)
         client.create(*EVERYTHING)
@@ -212,7 +212,7 @@ def test_large_responses_are_fragmented_only_if_requested() -> None:
 
 
 def test_progress_is_sent_to_idle_synced_watchers_that_requested_it() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k", progress_notify=True)
         client.create(b"k")
@@ -231,7 +231,7 @@ def test_progress_is_sent_to_idle_synced_watchers_that_requested_it() -> None:
 
 
 def test_requested_progress_follows_all_events_up_to_its_revision() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.ask_progress()  # no watchers, so no response
         client.create(b"k")
@@ -247,7 +247,7 @@ def test_requested_progress_follows_all_events_up_to_its_revision() -> None:
 
 
 def test_a_progress_request_is_ignored_while_a_watcher_is_unsynced() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         world.store.commit((b"k", b"v"))
         await world.quiet()
         client = world.client()

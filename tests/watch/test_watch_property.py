@@ -59,7 +59,7 @@ STEPS = st.one_of(
 )
 
 
-class Story:
+class WatchScenario:
     """One scenario: a hub with its clients, and a method for each kind of step."""
 
     def __init__(self, steps: list[Any], seed: int) -> None:
@@ -187,7 +187,7 @@ class Story:
 )
 @given(st.lists(STEPS, min_size=5, max_size=80), st.integers(0, 1000))
 def test_any_scenario_matches_the_model(steps: list[Any], seed: int) -> None:
-    story = Story(steps, seed)
+    story = WatchScenario(steps, seed)
     run_virtual(story.main)
     story.check()
 
@@ -197,7 +197,7 @@ def test_long_scenarios_match_the_model(seed: int) -> None:
     """Long scenarios reach states that short ones do not, and must produce some events."""
     rng = random.Random(seed)
     steps = [draw(rng) for _ in range(400)]
-    story = Story(steps, seed)
+    story = WatchScenario(steps, seed)
     run_virtual(story.main)
     events, progress = story.check()
     assert events > 100

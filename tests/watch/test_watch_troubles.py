@@ -17,12 +17,12 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.watch.hub import WatchLimits
-from tests.kit.watch_world import EVERYTHING, World, watching
+from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
 from tests.kit.watching import WatchClient
 
 
 def test_a_client_that_does_not_read_blocks_no_others_and_uses_little_memory() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         stuck, quick = world.client(), world.client()
         for client in (stuck, quick):
             client.create(*EVERYTHING)
@@ -43,7 +43,7 @@ def test_a_client_that_does_not_read_blocks_no_others_and_uses_little_memory() -
 
 
 def test_falling_behind_a_compaction_cancels() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(*EVERYTHING)
         await client.received(1)
@@ -64,7 +64,7 @@ def test_falling_behind_a_compaction_cancels() -> None:
 
 
 def test_an_installed_snapshot_cancels_watchers_that_missed_its_history() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k")
         client.create(b"k", start_revision=60)
@@ -87,7 +87,7 @@ def test_an_installed_snapshot_cancels_watchers_that_missed_its_history() -> Non
 
 @pytest.mark.parametrize("trouble", [NoLeader, ReadInterrupted, ReadOvertaken, TooManyRequests])
 def test_transient_read_errors_are_retried(trouble: type[DqliteError]) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         world.store.commit((b"k", b"2"))
         await world.quiet()
         client = world.client()
@@ -104,7 +104,7 @@ def test_transient_read_errors_are_retried(trouble: type[DqliteError]) -> None:
 
 
 def test_a_permanent_read_error_ends_only_that_stream() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         world.store.commit((b"k", b"2"))
         await world.quiet()
         healthy = world.client()
@@ -123,7 +123,7 @@ def test_a_permanent_read_error_ends_only_that_stream() -> None:
 
 
 def test_history_is_not_read_without_synced_watchers() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         for _ in range(10):
             world.store.commit((b"k", b"v"))
             await world.quiet()
@@ -133,7 +133,7 @@ def test_history_is_not_read_without_synced_watchers() -> None:
 
 
 def test_the_end_of_requests_does_not_end_the_stream() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k")
         client.finish_requests()
@@ -145,7 +145,7 @@ def test_the_end_of_requests_does_not_end_the_stream() -> None:
 
 
 def test_streams_end_when_the_hub_stops_and_free_their_watchers() -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         client = world.client()
         client.create(b"k")
         await client.received(1)
@@ -164,7 +164,7 @@ def test_streams_end_when_the_hub_stops_and_free_their_watchers() -> None:
 def test_catching_up_is_scheduled_as_a_separate_client(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: WatchHarness) -> None:
         askers, read = [], world.replica.read
 
         async def noted(query: Any) -> Any:

@@ -38,7 +38,9 @@ async def send_backup(
     An error after the first byte aborts the response.
     """
     form = options.params.get("fmt", "").lower()
-    tables = [name for one in options.params.get("tables", "").split(",") if (name := one.strip())]
+    tables = [
+        name for table in options.params.get("tables", "").split(",") if (name := table.strip())
+    ]
     if tables and form != "sql":
         raise GrpcError(Code.INVALID_ARGUMENT, "tables applies only to a SQL dump: add fmt=sql")
     if options.is_enabled("vacuum") and form == "sql":

@@ -425,9 +425,9 @@ async def _status(context: _RequestContext) -> None:
 
 async def _nodes(context: _RequestContext) -> None:
     members = await cluster_info.list_nodes(context.run)
-    nodes = [one for one in members if one["voter"] or context.options.is_enabled("nonvoters")]
+    nodes = [node for node in members if node["voter"] or context.options.is_enabled("nonvoters")]
     is_list = context.options.params.get("ver") == "2"  # version 1 returns an object keyed by id
-    await context.send_json({"nodes": nodes} if is_list else {one["id"]: one for one in nodes})
+    await context.send_json({"nodes": nodes} if is_list else {node["id"]: node for node in nodes})
 
 
 async def _leader(context: _RequestContext) -> None:

@@ -120,7 +120,7 @@ def _fill_statement(statement: pb.Statement, item: Any) -> None:
     named: dict[str, Any] = {}
     for value in item[1:]:
         if isinstance(value, dict):
-            named.update((name.lstrip(":@$"), one) for name, one in value.items())
+            named.update((name.lstrip(":@$"), pair) for name, pair in value.items())
         else:
             positional.append(value)
     if positional and named:

@@ -242,7 +242,7 @@ class DatabaseLoader:
         """
         scratch = self._scratch
         size_bytes = len(await scratch.run(upload.peek, itemized_bytes_max + 1))
-        steps = _for_replica(_steps(upload, itemized=size_bytes <= itemized_bytes_max))
+        steps = _require_replicable(_steps(upload, itemized=size_bytes <= itemized_bytes_max))
         script = HttpScriptRunner(self._run, self._options, self._results, scratch.executor, steps)
         with suppress(_NeedsCopy):
             await script.run_atomically(error_alone=True)
@@ -328,7 +328,7 @@ def _steps(upload: UploadedBody, *, itemized: bool) -> Iterator[ScriptStep]:
         yield ScriptStep("", ends_string=True)
 
 
-def _for_replica(steps: Iterator[ScriptStep]) -> Iterator[ScriptStep]:
+def _require_replicable(steps: Iterator[ScriptStep]) -> Iterator[ScriptStep]:
     """Yield the steps; raise _NeedsCopy for one that enables writable_schema or is too long."""
     for step in steps:
         if (

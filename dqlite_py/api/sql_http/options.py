@@ -124,8 +124,8 @@ def _check_names(params: Mapping[str, str], supported: frozenset[str]) -> None:
         raise GrpcError(Code.INVALID_ARGUMENT, "a database is named by database=NAME, not db")
     for name in params:
         if name not in supported:
-            meant = nearest(name, sorted(supported))
-            remedy = f"write {meant}" if meant else "remove it from the URL"
+            suggestion = nearest(name, sorted(supported))
+            remedy = f"write {suggestion}" if suggestion else "remove it from the URL"
             text = f"the option {name!r} is not supported for this request: {remedy}"
             raise GrpcError(Code.INVALID_ARGUMENT, text)
 

@@ -247,7 +247,7 @@ class HttpScriptRunner:
         have no ``control``; see ``adapt_to_url_transaction``.
         """
         try:
-            await self._in_transaction(self._until_error)
+            await self._in_transaction(self._run_until_error)
         except _Aborted as aborted:
             self._void_buffered()
             if error_alone:
@@ -257,7 +257,7 @@ class HttpScriptRunner:
             self._buffered.append(_BufferedResult(aborted.error, self._timing()))
         await self._flush_buffered()
 
-    async def _until_error(self, stream: bidi_call.InProcessBidiCall) -> None:
+    async def _run_until_error(self, stream: bidi_call.InProcessBidiCall) -> None:
         while (step := await self._steps.peek()) is not None:
             error = (
                 step.error or (await self._execute(stream, self._steps.leading_plain_steps()))[0]

@@ -232,7 +232,7 @@ class GrpcClientConnection:
     def _match_template(self, data: bytes, template: ResponseTemplate) -> bytes | None:
         """Return the message if ``data`` is one complete response that matches the template."""
         headers, trailers, opening, ending = template
-        stream_id, known = self._stream_id, self._decoder.block_cache
+        stream_id, block_cache = self._stream_id, self._decoder.block_cache
         begins, ends = opening.size, len(data) - ending.size
         length = ends - begins
         flow_bytes = length + MESSAGE_PREFIX.size
@@ -249,8 +249,8 @@ class GrpcClientConnection:
                 ending.pack(0, len(trailers), frames.HEADERS, TRAILER_FLAGS, stream_id, trailers)
             )
             or self._framer.is_mid_frame
-            or headers not in known  # otherwise the HPACK table may have changed
-            or trailers not in known
+            or headers not in block_cache  # otherwise the HPACK table may have changed
+            or trailers not in block_cache
         ):  # fmt: skip
             return None
         self._acknowledge_data(flow_bytes)
@@ -266,9 +266,9 @@ class GrpcClientConnection:
             code = Code.UNAVAILABLE if http_status in {"429", "502", "503", "504"} else Code.UNKNOWN
             raise GrpcError(code, f"no answer of gRPC's, HTTP status {http_status}")
         if int(status) != Code.OK:
-            known = int(status) in Code.__members__.values()
+            is_known = int(status) in Code.__members__.values()
             text = unquote(self._fields.get(b"grpc-message", b"").decode("ascii", "replace"))
-            raise GrpcError(Code(int(status)) if known else Code.UNKNOWN, text)
+            raise GrpcError(Code(int(status)) if is_known else Code.UNKNOWN, text)
         if len(self._blocks) == 2:
             headers, trailers = self._blocks
             ending = Struct(f"{_HEAD}{len(trailers)}s")
@@ -301,10 +301,12 @@ class GrpcClientConnection:
     def on_reset(self, stream_id: int, code: int) -> None:
         """Fail the current call if the server resets it before the response is complete."""
         if stream_id == self._stream_id and not self.call_ended:
-            known = code in ErrorCode.__members__.values()
+            is_known = code in ErrorCode.__members__.values()
             self.was_reset = True
             status = (
-                STATUS_BY_RESET_CODE.get(ErrorCode(code), Code.INTERNAL) if known else Code.INTERNAL
+                STATUS_BY_RESET_CODE.get(ErrorCode(code), Code.INTERNAL)
+                if is_known
+                else Code.INTERNAL
             )
             self._end(status, f"the server gave the call up ({code})")
 

@@ -553,16 +553,16 @@ class H2Connection:
         call: StreamHandler = stream.handler
         call.on_body(b"", ended=True)
 
-    def _on_unknown_stream(self, stream_id: int, what: str) -> None:
+    def _on_unknown_stream(self, stream_id: int, frame_type: str) -> None:
         """Handle a frame for a stream that is not open: idle, closed, or reset by this side."""
         if stream_id > self.last_stream_id or not stream_id & 1:
-            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"{what} on an idle stream")
-        if what == "HEADERS" and self._history.was_skipped(stream_id):
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"{frame_type} on an idle stream")
+        if frame_type == "HEADERS" and self._history.was_skipped(stream_id):
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "a stream out of turn")
         if self._history.was_reset(stream_id):
             self._empty_frames.charge(self.last_received_s)  # it crossed our RST_STREAM
             return
-        raise H2ConnectionError(ErrorCode.STREAM_CLOSED, f"{what} on a closed stream")
+        raise H2ConnectionError(ErrorCode.STREAM_CLOSED, f"{frame_type} on a closed stream")
 
     def _end_locally(self, stream: H2Stream) -> None:
         stream.local_ended = True

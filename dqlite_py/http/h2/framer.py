@@ -148,10 +148,10 @@ class FrameParser:
 
     def _check_preface(self, data: bytes) -> bool:
         """Return whether the preface is complete; raise H2ConnectionError if it is wrong."""
-        known = min(len(data), len(frames.PREFACE))
-        if data[:known] != frames.PREFACE[:known]:
+        length = min(len(data), len(frames.PREFACE))
+        if data[:length] != frames.PREFACE[:length]:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "not an HTTP/2 connection preface")
-        return known == len(frames.PREFACE)
+        return length == len(frames.PREFACE)
 
     def _check_frame_order(self, kind: int, flags: int, stream_id: int) -> None:
         if not self.has_peer_settings:

@@ -234,7 +234,12 @@ class Checkpointer:
                 # Dropped databases count too: a replay needs their entries until their base moves.
                 try:
                     await self._changes.trim_log(
-                        min([index, *map(_max_trim_index, self._databases.with_open_files)])
+                        min(
+                            [
+                                index,
+                                *map(_max_trim_index, self._databases.databases_with_open_files),
+                            ]
+                        )
                     )
                 except DiskFull as error:
                     shortages.append(error)
@@ -438,7 +443,7 @@ class _DatabaseCheckpoint:
         self.taken_s = 0.0  # set when the checkpoint ends
         self.future: asyncio.Future[CheckpointResult] | None = None
         self._hold = hosted.db.pin_committed()
-        hosted.partial_indexes_at_base = list(hosted.partial_indexes or ())
+        hosted.part_indexes_at_base = list(hosted.partial_indexes or ())
 
     def start(self, clock: Clock, confirm_base: Callable[[HostedDatabase], None]) -> None:
         """Queue the checkpoint on the database's checkpoint thread.

@@ -154,11 +154,11 @@ class ClusterTime:
 
     def _voters(self) -> list[Member]:
         """Return the voters, except those whose version is known to send no clock readings."""
-        introductions = self._transport.peer_infos()
+        peer_infos = self._transport.peer_infos()
         older = {
             peer
-            for peer, introduction in introductions.items()
-            if introduction.protocol_version < FeatureVersion.WALL_CLOCKS
+            for peer, peer_info in peer_infos.items()
+            if peer_info.protocol_version < FeatureVersion.WALL_CLOCKS
         }
         members = self._history.latest.catalog.members
         return [member for member in members if not member.is_learner and member.id not in older]

@@ -43,7 +43,7 @@ class CommitStamper:
         self.format_gate.is_format_in_use |= state is not None
 
     @property
-    def all_members_support(self) -> bool:
+    def all_members_read_stamps(self) -> bool:
         """Whether an entry was stamped after the last member was added.
 
         That proves that all members read stamps, even those that are unreachable now.
@@ -113,7 +113,7 @@ class CommitStamper:
         The state may be newer than the catalog. That is harmless, because a member applies all
         entries in between before it leads.
         """
-        state = StampState(self._committed_us, self.all_members_support)
+        state = StampState(self._committed_us, self.all_members_read_stamps)
         return replace(catalog, stamp_state=state if self.format_gate.is_format_in_use else None)
 
 

@@ -217,10 +217,8 @@ class DatabaseExporter:
                     self._storage.term(index),
                     self._env.history.version_at(index).catalog,
                 )
-                present = self._databases.listed_in(catalog)
-                begun = [
-                    one.partial_indexes_at_base[0] for one in present if one.partial_indexes_at_base
-                ]
+                present = self._databases.databases_in_catalog(catalog)
+                begun = [one.part_indexes_at_base[0] for one in present if one.part_indexes_at_base]
                 size_bytes = sum(one.db.size_bytes for one in present)
                 await worker.run(partial(self._prepare, directory, size_bytes))
                 for hosted in present:

@@ -330,7 +330,7 @@ class SnapshotInstaller:
             catalog = catalogs.decode(header.catalog)
             old_generation = self._databases.generation
             self._leadership.detach_all_databases()
-            for hosted in self._databases.with_open_files:
+            for hosted in self._databases.databases_with_open_files:
                 await hosted.wait_for_rollback()
             await self._databases.close()
             manifest = LogManifest(

@@ -205,10 +205,10 @@ class SnapshotSender:
     async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile]:
         """Copy all databases of a catalog into ``directory``. Raises CopyRefused or DiskFailed."""
         # No checkpoint runs while the lock is held, so the files do not change.
-        present = self._databases.listed_in(wanted)
+        present = self._databases.databases_in_catalog(wanted)
         try:
             copies = [await self._copy(hosted, directory) for hosted in present]
-            begun = [hosted for hosted in present if hosted.partial_indexes_at_base]
+            begun = [hosted for hosted in present if hosted.part_indexes_at_base]
             copies += [await self._copy_parts(hosted, directory) for hosted in begun]
         except OSError as error:
             raise copy_error_from(directory, error) from error
@@ -246,7 +246,7 @@ class SnapshotSender:
                 file.pwrite(data, size_bytes)
             digest.update(data)
 
-        for index in hosted.partial_indexes_at_base:
+        for index in hosted.part_indexes_at_base:
             data = pack_part(index, read_part(index, hosted.snapshot_parts, self._storage))
             await self._env.file_worker.run(partial(write, data))
             size_bytes += len(data)

@@ -154,29 +154,29 @@ class PeerView:
 
         The lowest version is assumed for a member that has not connected since this one started.
         """
-        introductions = self.transport.peer_infos()
+        peer_infos = self.transport.peer_infos()
         others = [one.id for one in self.catalog.members if one.id != self.member_id]
-        heard = [introductions[one].protocol_version for one in others if one in introductions]
+        heard = [peer_infos[one].protocol_version for one in others if one in peer_infos]
         all_heard = len(heard) == len(others)
         return min([self._own_versions.highest, *heard]) if all_heard else self._own_versions.lowest
 
     def members_older_than(self, version: int) -> list[Member]:
         """Return the other members that are not known to support this peer protocol version."""
-        introductions = self.transport.peer_infos()
+        peer_infos = self.transport.peer_infos()
         return [
             one
             for one in self.catalog.members
             if one.id != self.member_id
-            and (one.id not in introductions or introductions[one.id].protocol_version < version)
+            and (one.id not in peer_infos or peer_infos[one.id].protocol_version < version)
         ]
 
     def has_member_older_than(self, version: int) -> bool:
         """Return whether any member reported a version below ``version`` when it last connected."""
-        introductions = self.transport.peer_infos()
+        peer_infos = self.transport.peer_infos()
         return any(
-            introductions[one.id].protocol_version < version
+            peer_infos[one.id].protocol_version < version
             for one in self.catalog.members
-            if one.id in introductions
+            if one.id in peer_infos
         )
 
     def why_not_ready(self) -> NotReadyReason:

@@ -127,7 +127,7 @@ class DatabaseSet:
 
     def find_by_path(self, path: str) -> HostedDatabase | None:
         """Return the database whose file is, or should be, at ``path``; None if there is none."""
-        for hosted in self.with_open_files:
+        for hosted in self.databases_with_open_files:
             if path in (hosted.db.path, self.file_path(self.generation, hosted.record)):
                 return hosted
         return None
@@ -477,17 +477,21 @@ class DatabaseSet:
         self._dropped.append(hosted)
 
     @property
-    def with_open_files(self) -> list[HostedDatabase]:
+    def databases_with_open_files(self) -> list[HostedDatabase]:
         """All databases whose files are open, including dropped ones that are not closed yet."""
         return [*self.hosted, *self._dropped]
 
-    def listed_in(self, catalog: Catalog) -> list[HostedDatabase]:
+    def databases_in_catalog(self, catalog: Catalog) -> list[HostedDatabase]:
         """Return the databases that ``catalog`` lists, including any that were dropped since.
 
         The caller must have held the checkpointer's lock since that catalog was current.
         """
         wanted = {record.creation_index for record in catalog.databases}
-        return [hosted for hosted in self.with_open_files if hosted.record.creation_index in wanted]
+        return [
+            hosted
+            for hosted in self.databases_with_open_files
+            if hosted.record.creation_index in wanted
+        ]
 
     async def close_dropped(self, hosted: HostedDatabase, index: int) -> None:
         """Close the database that was dropped at ``index``, and free its disk space.

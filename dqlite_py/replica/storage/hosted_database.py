@@ -141,7 +141,7 @@ class HostedDatabase:
         # The log indexes of the parts of an incomplete multi-part transaction; None if there is
         # none.
         self.partial_indexes: list[int] | None = None
-        self.partial_indexes_at_base: list[int] = []  # the same, when the last checkpoint began
+        self.part_indexes_at_base: list[int] = []  # the same, when the last checkpoint began
         self.snapshot_parts: SnapshotPartsFile | None = None  # parts that precede the log
         self.speculation: deque[SpeculativeBatch] = deque()
         self.damage, self._limits = FileDamage(), limits

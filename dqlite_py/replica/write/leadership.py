@@ -103,7 +103,7 @@ class Leadership:
             has_older=peer_view.has_member_older_than(FeatureVersion.PAGE_DELTAS),
         )
         # Stamps matter most while a member is down, so earlier stamps count as proof of support.
-        all_support = version >= FeatureVersion.WALL_CLOCKS or self.stamper.all_members_support
+        all_support = version >= FeatureVersion.WALL_CLOCKS or self.stamper.all_members_read_stamps
         self.stamper.format_gate.update(
             now_s,
             all_support=all_support and self._env.applied.index >= self._joining_index,

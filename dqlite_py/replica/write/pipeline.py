@@ -165,7 +165,7 @@ class WritePipeline:
         size_bytes: int,
         deadline_s: float | None = None,
         *,
-        is_step: bool = False,
+        is_maintenance_step: bool = False,
     ) -> Promise[Any]:
         """Queue a command, and return a promise that resolves once its result is committed.
 
@@ -177,7 +177,7 @@ class WritePipeline:
         """
         if not self.term:
             raise NotLeader
-        queue = self._steps if is_step else self._queue
+        queue = self._steps if is_maintenance_step else self._queue
         promise = queue.add(command, size_bytes, deadline_s)
         if self._executing is None and not self._run_scheduled:
             if self._hosted.speculation or self._batch_delay.expected_commands > 1:

@@ -106,7 +106,7 @@ class LeaderRouter:
                 raise NotLeader
             return self._write(command, deadline_s)
         size_bytes, is_step = command.size_bytes, command.is_maintenance_step
-        promise = pipeline.submit(command, size_bytes, deadline_s, is_step=is_step)
+        promise = pipeline.submit(command, size_bytes, deadline_s, is_maintenance_step=is_step)
         if not is_leader_bound:
             promise.retry_on(_NO_EFFECT, partial(self._write, command, deadline_s))
         return promise
@@ -129,7 +129,9 @@ class LeaderRouter:
         pipeline = self._leadership.primary_pipeline
         if pipeline is None:
             raise NotLeader
-        return pipeline.submit(command, size_bytes, deadline_s, is_step=command.is_maintenance_step)
+        return pipeline.submit(
+            command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step
+        )
 
     async def _forward(self, leader_id: int, command: Any, deadline_s: float) -> Any:
         payload = self._machine.encode_command(command)

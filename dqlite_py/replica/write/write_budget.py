@@ -81,9 +81,9 @@ class WriteBudget:
             and size_bytes > max(quota_bytes, self._start_bytes) + intent.quota_exempt_bytes
         ):
             return _full(f"the database may have {quota_bytes} bytes")
-        return self.spend_space(written_bytes, size_bytes, deletes=intent.only_deletes)
+        return self.check_free_space(written_bytes, size_bytes, deletes=intent.only_deletes)
 
-    def spend_space(
+    def check_free_space(
         self, written_bytes: int, size_bytes: int, *, deletes: bool = False
     ) -> StatementError | None:
         """(writer) Like ``check_usage``, but check only the free space and not the quota."""

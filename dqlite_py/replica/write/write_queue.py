@@ -418,7 +418,7 @@ class InteractiveTransaction:
         """(writer) Reserve disk space for a replacement of this size; raises RequestRefused."""
         budget = self._hosted.db.budget
         if isinstance(budget, WriteBudget) and (
-            refusal := budget.spend_space(size_bytes, size_bytes)
+            refusal := budget.check_free_space(size_bytes, size_bytes)
         ):
             raise refusal
 

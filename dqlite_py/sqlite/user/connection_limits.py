@@ -48,7 +48,7 @@ class ConnectionLimits:
         self.too_deep_objects: frozenset[str] = frozenset()  # tables and views; see ``nesting``
         self._unmeasured_bytes = 0
         self._is_restricted = False
-        self.supervised: SupervisedStatement | None = None
+        self.supervised_statement: SupervisedStatement | None = None
         self.statement_limits = DEFAULT_LIMITS  # of the running or the last statement
 
     def refresh_schema(self, token: int) -> None:
@@ -73,7 +73,7 @@ class ConnectionLimits:
         self,
         sql: str,
         runs: Sequence[Any],
-        touched: TableAccess,
+        table_access: TableAccess,
         deadline: StatementDeadline | None,
     ) -> bool:
         """Start supervising a statement, and return whether a cached program may be used for it.
@@ -82,40 +82,45 @@ class ConnectionLimits:
         used. SQLite would recompile it with different views and triggers after the limits were
         chosen.
         """
-        if not touched.is_analyzed:
-            touched.costly_calls, touched.is_analyzed = CostlyCalls.find_in(sql), True
-        allowance = DEFAULT_LIMITS
-        if (calls := touched.costly_calls) is not None:
+        if not table_access.are_costly_calls_known:
+            table_access.costly_calls, table_access.are_costly_calls_known = (
+                CostlyCalls.find_in(sql),
+                True,
+            )
+        limits = DEFAULT_LIMITS
+        if (calls := table_access.costly_calls) is not None:
             for parameters in runs or [()]:
-                allowance = allowance.merge(calls.limits_for(parameters))
-            self.functions.install(allowance.replaced_functions)
-        self.statement_limits = allowance
-        self.supervised = STATEMENT_SUPERVISOR.start(self._connection, deadline)
-        return not self._schema or touched.schema_token == self._schema_token
+                limits = limits.merge(calls.limits_for(parameters))
+            self.functions.install(limits.replaced_functions)
+        self.statement_limits = limits
+        self.supervised_statement = STATEMENT_SUPERVISOR.start(self._connection, deadline)
+        return not self._schema or table_access.schema_token == self._schema_token
 
     def supervise_internal_work(self, deadline: StatementDeadline | None) -> SupervisedStatement:
         """Supervise the server's own work on an untrusted file, as in a restore, until ``end``."""
-        self.supervised = STATEMENT_SUPERVISOR.start(self._connection, deadline)
-        return self.supervised
+        self.supervised_statement = STATEMENT_SUPERVISOR.start(self._connection, deadline)
+        return self.supervised_statement
 
     def restrict_for_all_tables(self) -> None:
         """Lower the length limits for statements that compute any index or generated column."""
-        touched = TableAccess()
-        touched.evaluates_any_table = True
+        table_access = TableAccess()
+        table_access.evaluates_any_table = True
         self.statement_limits = DEFAULT_LIMITS
-        self.lower_length_limits(touched)
+        self.lower_length_limits(table_access)
 
-    def lower_length_limits(self, touched: TableAccess) -> None:
+    def lower_length_limits(self, table_access: TableAccess) -> None:
         """Lower the length limits for a statement that is compiled and about to run."""
         if self._schema:
-            touched.schema_token = self._schema_token
+            table_access.schema_token = self._schema_token
             self.statement_limits = self._schema.limits_for(
-                self.statement_limits, touched.object_names, any_table=touched.evaluates_any_table
+                self.statement_limits,
+                table_access.object_names,
+                any_table=table_access.evaluates_any_table,
             )
-        allowance, self._is_restricted = self.statement_limits, True
-        self._connection.limit(_PATTERN_LENGTH, allowance.max_pattern_bytes)
-        if allowance.max_value_bytes != MAX_VALUE_BYTES:
-            self._connection.limit(_LENGTH, allowance.max_value_bytes)
+        limits, self._is_restricted = self.statement_limits, True
+        self._connection.limit(_PATTERN_LENGTH, limits.max_pattern_bytes)
+        if limits.max_value_bytes != MAX_VALUE_BYTES:
+            self._connection.limit(_LENGTH, limits.max_value_bytes)
 
     def largest_constant_bytes(self, sql: str, runs: Sequence[Any], threshold_bytes: int) -> int:
         """Return the size of the statement's largest literal or parameter.
@@ -134,9 +139,9 @@ class ConnectionLimits:
 
     def end(self) -> None:
         """Stop supervising the statement and restore the default limits. Idempotent."""
-        if self.supervised is not None:
-            STATEMENT_SUPERVISOR.finish(self.supervised)
-            self.supervised = None
+        if self.supervised_statement is not None:
+            STATEMENT_SUPERVISOR.finish(self.supervised_statement)
+            self.supervised_statement = None
         self.restore_length_limits()
         self.functions.end_statement()
 

@@ -86,7 +86,7 @@ class StatementLimits(NamedTuple):
     replaced_functions: frozenset[str] = frozenset()  # built-in functions to replace
     literal_bytes: int = 0  # of the longest literal in a view
     # Replaces ``max_value_bytes`` if the statement uses an FTS5 table.
-    full_text_bytes: int = MAX_VALUE_BYTES
+    max_full_text_value_bytes: int = MAX_VALUE_BYTES
 
     def merge(self, other: StatementLimits) -> StatementLimits:
         """Return the limits for a statement that needs both these limits and ``other``."""
@@ -97,7 +97,7 @@ class StatementLimits(NamedTuple):
             max(self.max_pattern_bytes, other.max_pattern_bytes),
             self.replaced_functions | other.replaced_functions,
             max(self.literal_bytes, other.literal_bytes),
-            min(self.full_text_bytes, other.full_text_bytes),
+            min(self.max_full_text_value_bytes, other.max_full_text_value_bytes),
         )
 
     def explain_error(self, message: str) -> str:
@@ -177,10 +177,12 @@ def _limits_for_call(name: str, size_bytes: int | None) -> StatementLimits:
         return StatementLimits(_PATTERN_PRODUCT // pattern_bytes, pattern_bytes)
     if name == _MATCH:
         if size_bytes is None:
-            return StatementLimits(full_text_bytes=_COMPUTED_QUERY_BYTES)
+            return StatementLimits(max_full_text_value_bytes=_COMPUTED_QUERY_BYTES)
         is_short = size_bytes <= _FULL_TEXT_QUERY_BYTES
         return (
-            DEFAULT_LIMITS if is_short else StatementLimits(full_text_bytes=_FULL_TEXT_QUERY_BYTES)
+            DEFAULT_LIMITS
+            if is_short
+            else StatementLimits(max_full_text_value_bytes=_FULL_TEXT_QUERY_BYTES)
         )
     product = _PATCH_PRODUCT if name in _PATCHES else _SHAPE_BYTES**2
     value_bytes = isqrt(product) if size_bytes is None else product // max(1, size_bytes)
@@ -315,7 +317,7 @@ class SchemaCosts:
             allowance = allowance.merge(self._by_name.get(name, DEFAULT_LIMITS))
         if allowance is DEFAULT_LIMITS or self._fts5_tables.isdisjoint(names):
             return allowance
-        return allowance.merge(StatementLimits(allowance.full_text_bytes))
+        return allowance.merge(StatementLimits(allowance.max_full_text_value_bytes))
 
 
 def _limits_for_definition(sql: str) -> StatementLimits:

@@ -237,7 +237,7 @@ class StatementRunner:
     ) -> ExecutionResult:
         connection, authorizer, result = self._connection, self._authorizer, ExecutionResult()
         counts = _COUNTED.match(sql) is not None
-        start, questions = authorizer.state.total_changes(), authorizer.call_count
+        start, calls_before = authorizer.state.total_changes(), authorizer.call_count
         connection.set_progress_handler(self._should_stop, _PROGRESS_CHECK_STEPS, id=self)
         authorizer.should_stop = self._should_stop
         cursor = connection.cursor()
@@ -271,7 +271,7 @@ class StatementRunner:
             connection.set_progress_handler(None, id=self)
             authorizer.limits.end()
             authorizer.limits.trim_caches(
-                start_bytes if authorizer.call_count != questions else None
+                start_bytes if authorizer.call_count != calls_before else None
             )
         if result.may_have_written:
             result.written_tables = self.table_access().written_tables
@@ -305,7 +305,7 @@ class StatementRunner:
         authorizer = self._authorizer
         authorizer.begin(sql, runs[0] if runs else ())
         can_cache = authorizer.limits.begin(sql, runs, authorizer.table_access, self._deadline)
-        self._execution = authorizer.limits.supervised
+        self._execution = authorizer.limits.supervised_statement
         cursor.exec_trace = self._make_tracer(result, runs)
         for parameters in runs or [()]:
             authorizer.reset_write_count()

@@ -70,7 +70,7 @@ class TableAccess:
     object_names: set[str] = field(default_factory=set)  # tables, views and triggers, in lower case
     evaluates_any_table: bool = False  # it may compute indexes or columns of unnamed tables
     costly_calls: CostlyCalls | None = None
-    is_analyzed: bool = False  # ``costly_calls`` is known
+    are_costly_calls_known: bool = False  # ``costly_calls`` is known
     schema_token: int | None = None  # of the schema for which ``object_names`` is complete
 
     def record(

@@ -20,7 +20,7 @@ from tests.interop.clients.reporting import (
     run_async,
     watch,
 )
-from tests.interop.scenarios import READ_BACK_BYTES, Counts
+from tests.interop.scenarios import READ_BACK_BYTES, RepeatCounts
 
 TIMEOUT_S = 60.0
 
@@ -33,7 +33,7 @@ def _bytes(message: Any) -> bytes:
 class Client:
     """The scenarios, implemented with grpcio's asyncio API."""
 
-    def __init__(self, channel: grpc.aio.Channel, counts: Counts) -> None:
+    def __init__(self, channel: grpc.aio.Channel, counts: RepeatCounts) -> None:
         self._channel = channel
         self._counts = counts
 

@@ -17,14 +17,14 @@ from tests.interop.clients.reporting import (
     run,
     watch,
 )
-from tests.interop.scenarios import READ_BACK_BYTES, Counts
-from tests.kit.etcd_client import EtcdClient, Refused, Stream, translated
+from tests.interop.scenarios import READ_BACK_BYTES, RepeatCounts
+from tests.kit.etcd_client import EtcdClient, RpcFailed, Stream, to_rpc_failed
 
 
 class Client:
     """The scenarios; the streams of one client share its connection."""
 
-    def __init__(self, endpoint: str, counts: Counts) -> None:
+    def __init__(self, endpoint: str, counts: RepeatCounts) -> None:
         self._counts = counts
         self._client = EtcdClient(endpoint)
         self._channel = self._client._channel
@@ -121,14 +121,14 @@ class Client:
     def _refusal(self, request: Any) -> str:
         try:
             self._client.call(request)
-        except Refused as refused:
+        except RpcFailed as refused:
             return f"{refused.code} {refused.text}"
         return "OK"
 
     def _unknown_method(self) -> str:
         try:
             self._client.raw("/etcdserverpb.KV/Nonsense", b"")
-        except Refused as refused:
+        except RpcFailed as refused:
             return refused.code
         return "OK"
 
@@ -143,8 +143,8 @@ def end_of(call: Any) -> str:
         for _ in call:
             pass
     except grpc.RpcError as error:
-        return translated(error).code
-    except Refused as refused:
+        return to_rpc_failed(error).code
+    except RpcFailed as refused:
         return refused.code
     return "OK"
 

@@ -21,7 +21,7 @@ from tests.interop.clients.reporting import (
     run_async,
     watch,
 )
-from tests.interop.scenarios import READ_BACK_BYTES, Counts
+from tests.interop.scenarios import READ_BACK_BYTES, RepeatCounts
 
 TIMEOUT_S = 60.0
 
@@ -29,7 +29,7 @@ TIMEOUT_S = 60.0
 class Client:
     """The scenarios, implemented with grpclib."""
 
-    def __init__(self, channel: Channel, counts: Counts) -> None:
+    def __init__(self, channel: Channel, counts: RepeatCounts) -> None:
         self._channel = channel
         self._counts = counts
 

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.interop.scenarios import MESSAGE_LIMIT_BYTES, Counts
+from tests.interop.scenarios import MESSAGE_LIMIT_BYTES, RepeatCounts
 
 Seen = dict[str, Any]
 MARGIN_BYTES = 30  # more than tags and lengths take
 
 
-def orders() -> tuple[str, list[str], Counts]:
+def orders() -> tuple[str, list[str], RepeatCounts]:
     """Return the endpoint, the scenario names and the counts from the command line."""
     parser = argparse.ArgumentParser()
     parser.add_argument("endpoint")
@@ -25,7 +25,7 @@ def orders() -> tuple[str, list[str], Counts]:
     parser.add_argument("concurrent", type=int)
     given = parser.parse_args()
     names: list[str] = given.scenarios.split(",")
-    return given.endpoint, names, Counts(given.sequential, given.concurrent)
+    return given.endpoint, names, RepeatCounts(given.sequential, given.concurrent)
 
 
 def report(name: str, seen: Seen) -> None:
