@@ -80,8 +80,8 @@ check: $(DEV)
 LOWEST := build/lowest
 LOWEST_EXTRAS := speed,s3,encryption,regexp,sqlalchemy,django,postgresql,mysql
 # Together, these tests use every dependency.
-LOWEST_TESTS ?= tests/auth/test_signed_tokens.py tests/auth/test_auth_changes.py \
-	tests/backup/test_archive.py tests/backup/test_restore.py tests/backup/test_schedule.py \
+LOWEST_TESTS ?= tests/auth/test_jwt_tokens.py tests/auth/test_auth_changes.py \
+	tests/backup/test_snapshot_file.py tests/backup/test_restore.py tests/backup/test_schedule.py \
 	$(wildcard tests/backup/test_encrypt*.py) tests/backup/test_s3.py \
 	tests/changes/test_change_log.py tests/cli/test_commands_on_servers.py \
 	tests/cli/test_config_file.py tests/cli/test_manual.py tests/cli/test_shell.py \

@@ -20,7 +20,7 @@ import grpc
 
 import dqlite_py
 from bench import load, over_http
-from bench.caller import BlockingGrpcClient
+from bench.blocking_client import BlockingGrpcClient
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import Switch
 from bench.report import Result

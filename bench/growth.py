@@ -20,10 +20,10 @@ from typing import Any
 
 import grpc
 
-from bench.beside import LatencyProbeProcess
-from bench.caller import BlockingGrpcClient, ResponseSummary
+from bench.blocking_client import BlockingGrpcClient, ResponseSummary
 from bench.counters import machine_cpu_s
 from bench.failures import CannotMeasure
+from bench.latency_probe import LatencyProbeProcess
 from bench.measure import cpu_s
 from bench.scenarios import FAILURES, leader_first
 from dqlite_py.pb import rpc_pb2 as rpc

@@ -18,7 +18,7 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from bench.caller import BlockingGrpcClient
+from bench.blocking_client import BlockingGrpcClient
 from bench.wire import (
     ACK,
     BIG_WINDOW_BYTES,

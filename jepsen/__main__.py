@@ -10,7 +10,7 @@ from types import FrameType
 
 import click
 
-from jepsen.catching import results_table, run_control
+from jepsen.control_runs import results_table, run_control
 from jepsen.controls import CONTROLS
 from jepsen.matrix import PARALLEL, Matrix, all_valid, outcome_line, select_cells
 from jepsen.matrix import summary as table_of

@@ -14,9 +14,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from jepsen.cell import CellRunner
+from jepsen.cell_runner import CellRunner
 from jepsen.nemesis import all_nemeses
-from jepsen.nodes.equipment import NO_BACKUPS, NO_CERTIFICATES, WRITES_LOST
+from jepsen.nodes.node_setup import NO_BACKUPS, NO_CERTIFICATES, WRITES_LOST
 from jepsen.run import Options, last_commit, results_directory
 from jepsen.workloads import TLS, all_workloads, find_workload, under_tls
 

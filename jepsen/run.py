@@ -19,21 +19,21 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from jepsen.availability import availability, operation_counts
 from jepsen.checkers.result import Result
 from jepsen.history import HistoryWriter, pair_events
-from jepsen.measure import availability, operation_counts
+from jepsen.invalid_clients import check_invalid_clients
 from jepsen.nemesis import all_nemeses
-from jepsen.nemesis.calm import NoFault
 from jepsen.nemesis.nemesis import Nemesis
+from jepsen.nemesis.no_fault import NoFault
 from jepsen.net.network import Network, choose_network
 from jepsen.nodes.certificates import Certificates
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.equipment import NO_BACKUPS, WRITES_LOST, NemesisNeeds, NodeSetup, why_cannot_run
 from jepsen.nodes.ledger import ResourceLedger
+from jepsen.nodes.node_setup import NO_BACKUPS, WRITES_LOST, NemesisNeeds, NodeSetup, why_cannot_run
 from jepsen.nodes.process import NotReady
 from jepsen.nodes.products import Product, Settings, find_product
 from jepsen.report.page import write_report
-from jepsen.strangers import check_invalid_clients
 from jepsen.workloads import find_workload, under_tls
 from jepsen.workloads.session import Session
 from jepsen.workloads.workload import RunSize, Workload

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from jepsen.availability import fault_periods, recovery_times_s
 from jepsen.history import INFO, Operation, pair_events, read_history
 from jepsen.matrix import Cell, outcome_line, select_cells
-from jepsen.measure import fault_periods, recovery_times_s
 from jepsen.nodes.machine import describe_machine
 from jepsen.workloads import all_workloads
 

@@ -12,9 +12,9 @@ from jepsen.nemesis.kill import Kill, KillAll, KillMajority, KillOne
 from jepsen.nemesis.member import MemberChurn
 from jepsen.nemesis.nemesis import Nemesis, names
 from jepsen.nemesis.partition import REPLACED_S, DeposedLeader, Halves, IsolatedLeader, OneWay
-from jepsen.net.grudges import isolated
+from jepsen.net.partitions import isolated
 from jepsen.nodes.backups import Backups, CommandFailed, set_reachable
-from jepsen.nodes.equipment import NemesisNeeds
+from jepsen.nodes.node_setup import NemesisNeeds
 
 OFFSETS_S = (-3600, -60, -20, -7, 7, 20, 60, 3600)
 BASE_TIMEOUT_S = 60.0

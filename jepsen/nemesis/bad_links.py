@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis, names
-from jepsen.nodes.equipment import NemesisNeeds
+from jepsen.nodes.node_setup import NemesisNeeds
 
 LOSS_PERCENT = (5, 15, 30)
 

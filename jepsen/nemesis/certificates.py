@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from jepsen.nemesis.kill import KillOne
-from jepsen.nodes.equipment import NemesisNeeds
+from jepsen.nodes.node_setup import NemesisNeeds
 
 
 class RenewedCertificates(KillOne):

@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nodes.clock import WallClock
-from jepsen.nodes.equipment import NemesisNeeds
+from jepsen.nodes.node_setup import NemesisNeeds
 
 JUMPS_S = (-3600, -60, -2, 2, 60, 3600)
 SPEEDS = (0.5, 0.9, 1.1, 2.0, 5.0)

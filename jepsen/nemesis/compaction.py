@@ -10,7 +10,7 @@ from jepsen.client import RpcFailed
 from jepsen.nemesis.kill import KillOne
 from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.equipment import NemesisNeeds, NodeSetup
+from jepsen.nodes.node_setup import NemesisNeeds, NodeSetup
 from jepsen.nodes.process import NodeProcess
 
 PERIOD_S = 0.2

@@ -19,9 +19,9 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.checkers.prefix import CUT
 from jepsen.client import RpcFailed
 from jepsen.nemesis.nemesis import Nemesis, names
-from jepsen.net.grudges import isolated
+from jepsen.net.partitions import isolated
 from jepsen.nodes.cluster import STATUS_TIMEOUT_S
-from jepsen.nodes.equipment import NemesisNeeds
+from jepsen.nodes.node_setup import NemesisNeeds
 from jepsen.nodes.process import REPOSITORY, NodeProcess, NotReady
 from jepsen.nodes.products import SECRET
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from jepsen.nemesis.kill import Kill
 from jepsen.nemesis.nemesis import Nemesis, names
-from jepsen.nodes.equipment import NemesisNeeds, fill_disk
+from jepsen.nodes.node_setup import NemesisNeeds, fill_disk
 from jepsen.nodes.process import NodeProcess
 
 SYNC_DELAYS_MS = (20, 100, 500)

@@ -12,7 +12,7 @@ from jepsen.nemesis.nemesis import Nemesis
 from jepsen.nemesis.partition import Halves, IsolatedLeader, OneWay
 from jepsen.nemesis.pause import PauseAny, PauseLeader
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.equipment import NemesisNeeds, NodeSetup
+from jepsen.nodes.node_setup import NemesisNeeds, NodeSetup
 
 KINDS = (
     KillOne,

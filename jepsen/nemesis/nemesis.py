@@ -6,7 +6,7 @@ from random import Random
 from typing import Any, ClassVar
 
 from jepsen.nodes.cluster import Cluster
-from jepsen.nodes.equipment import NemesisNeeds, NodeSetup, RecordAction
+from jepsen.nodes.node_setup import NemesisNeeds, NodeSetup, RecordAction
 from jepsen.nodes.process import NodeProcess
 
 

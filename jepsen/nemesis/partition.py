@@ -6,8 +6,8 @@ import time
 from typing import Any
 
 from jepsen.nemesis.nemesis import Nemesis
-from jepsen.net import grudges
-from jepsen.nodes.equipment import NemesisNeeds
+from jepsen.net import partitions
+from jepsen.nodes.node_setup import NemesisNeeds
 
 LONG_S = 30.0  # longer than any timeout after which a member must end its streams
 REPLACED_S = 4.0  # long enough for the other members to elect a leader and accept writes
@@ -16,7 +16,7 @@ REPLACED_S = 4.0  # long enough for the other members to elect a leader and acce
 class Partition(Nemesis):
     """Cuts the links that ``links_to_cut`` returns, and later heals the network."""
 
-    def links_to_cut(self) -> list[grudges.DirectedLink]:
+    def links_to_cut(self) -> list[partitions.DirectedLink]:
         """Return the directed links to cut."""
         raise AssertionError("a kind of partition chooses")
 
@@ -34,9 +34,9 @@ class IsolatedLeader(Partition):
 
     name = "partition-leader"
 
-    def links_to_cut(self) -> list[grudges.DirectedLink]:
+    def links_to_cut(self) -> list[partitions.DirectedLink]:
         leader = self.cluster.leader() or self.random.choice(self.cluster.nodes)
-        return grudges.isolated(leader.name, self.cluster.names)
+        return partitions.isolated(leader.name, self.cluster.names)
 
 
 class DeposedLeader(IsolatedLeader):
@@ -50,7 +50,7 @@ class DeposedLeader(IsolatedLeader):
     def start(self) -> Any:
         leader = self.cluster.leader() or self.random.choice(self.cluster.nodes)
         leader.pause()
-        self.cluster.network.cut(grudges.isolated(leader.name, self.cluster.names))
+        self.cluster.network.cut(partitions.isolated(leader.name, self.cluster.names))
         time.sleep(REPLACED_S)
         leader.resume()
         return [leader.name]
@@ -61,10 +61,10 @@ class LongPartition(Partition):
 
     name = "partition-long"
 
-    def links_to_cut(self) -> list[grudges.DirectedLink]:
+    def links_to_cut(self) -> list[partitions.DirectedLink]:
         names = self.cluster.names
-        both_ways = grudges.isolated(self.random.choice(names), names)
-        return self.random.choice([both_ways, grudges.one_way(names, self.random)])
+        both_ways = partitions.isolated(self.random.choice(names), names)
+        return self.random.choice([both_ways, partitions.one_way(names, self.random)])
 
     def start(self) -> Any:
         cut = super().start()
@@ -77,8 +77,8 @@ class Halves(Partition):
 
     name = "partition-halves"
 
-    def links_to_cut(self) -> list[grudges.DirectedLink]:
-        return grudges.halves(self.cluster.names, self.random)
+    def links_to_cut(self) -> list[partitions.DirectedLink]:
+        return partitions.halves(self.cluster.names, self.random)
 
 
 class OneWay(Partition):
@@ -86,8 +86,8 @@ class OneWay(Partition):
 
     name = "partition-one-way"
 
-    def links_to_cut(self) -> list[grudges.DirectedLink]:
-        return grudges.one_way(self.cluster.names, self.random)
+    def links_to_cut(self) -> list[partitions.DirectedLink]:
+        return partitions.one_way(self.cluster.names, self.random)
 
 
 class Bridge(Partition):
@@ -96,8 +96,8 @@ class Bridge(Partition):
     name = "partition-bridge"
     needs = NemesisNeeds(members=5)
 
-    def links_to_cut(self) -> list[grudges.DirectedLink]:
-        return grudges.bridge(self.cluster.names, self.random)
+    def links_to_cut(self) -> list[partitions.DirectedLink]:
+        return partitions.bridge(self.cluster.names, self.random)
 
 
 class Ring(Partition):
@@ -106,5 +106,5 @@ class Ring(Partition):
     name = "partition-ring"
     needs = NemesisNeeds(members=5)
 
-    def links_to_cut(self) -> list[grudges.DirectedLink]:
-        return grudges.ring(self.cluster.names, self.random)
+    def links_to_cut(self) -> list[partitions.DirectedLink]:
+        return partitions.ring(self.cluster.names, self.random)

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from jepsen.nodes.equipment import fill_disk, free_bytes
 from jepsen.nodes.ledger import ResourceLedger
+from jepsen.nodes.node_setup import fill_disk, free_bytes
 from jepsen.nodes.process import NodeProcess
 from jepsen.noisy.accounts import ROOT
 from jepsen.noisy.memory import MemoryCgroup, NoCgroup, take_peak_bytes

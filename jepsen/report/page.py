@@ -11,8 +11,8 @@ from typing import Any
 from jepsen.checkers.result import truncate
 from jepsen.edn import write_edn
 from jepsen.history import Event, Operation, pair_events
-from jepsen.report.figures import run_stats
 from jepsen.report.plots import AVAILABILITY_FILE, LATENCY_FILE, can_plot, write_plots
+from jepsen.report.stats import run_stats
 from jepsen.report.timeline import draw_timeline, operations_near
 
 REPORT_FILE = "report.html"

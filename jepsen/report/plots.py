@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from jepsen.availability import SECOND_NS, fault_periods
 from jepsen.history import FAIL, INFO, OK, Event, Operation
-from jepsen.measure import SECOND_NS, fault_periods
 
 LATENCY_FILE = "latency.png"
 AVAILABILITY_FILE = "availability.png"

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
+from jepsen.checkers.atomicity import check_atomicity
 from jepsen.checkers.result import Result
-from jepsen.checkers.whole import check_atomicity
 from jepsen.controls import SMALL_PARTS
 from jepsen.history import Event, Operation
 from jepsen.workloads.driver_append import DriverAppends

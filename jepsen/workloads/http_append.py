@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jepsen.workloads.over_http import HttpDatabase
+from jepsen.workloads.http_database import HttpDatabase
 from jepsen.workloads.sql_append import SqlAppends
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.web import BodyReadError, WebRequest
-from tests.api.gateway_site import FakeGateway
+from tests.api.fake_gateway import FakeGateway
 from tests.kit.fake_transport import settle
 from tests.kit.web_client import RecordedResponse
 

@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.api.error_codes import Code
 from dqlite_py.http.web import BodyReadError
-from tests.api.gateway_site import FakeGateway, run_with_gateway
+from tests.api.fake_gateway import FakeGateway, run_with_gateway
 from tests.kit.fake_transport import settle
 from tests.kit.web_client import RecordedResponse, chunks_of, request
 

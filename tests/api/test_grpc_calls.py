@@ -31,7 +31,7 @@ from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.pb import health_pb2, kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.sqlite.supervisor import OutOfMemory
-from tests.api.no_users import gate_without_auth
+from tests.api.disabled_auth import gate_without_auth
 from tests.kit.fake_replica import FakeReplica
 
 TIMEOUT_S = 10.0

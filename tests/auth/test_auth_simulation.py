@@ -29,7 +29,7 @@ from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.kv.service import AuthCommandWriter
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, others_than, run_virtual
+from tests.kit.sim_scenarios import isolate, others_than, run_virtual
 from tests.kit.users import grant, grant_role
 
 STEPS = 60

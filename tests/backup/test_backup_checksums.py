@@ -15,8 +15,8 @@ from dqlite_py.journal import base_index
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.vfs.checksums import StreamingChecksums
-from tests.backup.test_archive import keyspace, table
 from tests.backup.test_restore import ORIGIN, beginning
+from tests.backup.test_snapshot_file import keyspace, table
 
 
 def test_a_copy_that_was_damaged_before_it_is_packed_makes_no_snapshot(tmp_path: Path) -> None:

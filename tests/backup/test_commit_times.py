@@ -14,7 +14,7 @@ from dqlite_py.backup.snapshot_file import SnapshotRefused
 from dqlite_py.raft import Entry, EntryKind
 from dqlite_py.replica.core import entries
 from tests.backup.archives import rewind_to
-from tests.backup.test_parts_of_changes import BASE, CLUSTER, other_database_entry, save
+from tests.backup.test_multi_entry_replay import BASE, CLUSTER, other_database_entry, save
 
 
 def write(index: int, unix_s: int, *, is_stepped: bool = False) -> Entry:

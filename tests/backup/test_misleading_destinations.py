@@ -17,7 +17,7 @@ from dqlite_py.backup.retention import RetentionPolicy
 from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cli.main import main
-from tests.backup.test_parts_of_changes import (
+from tests.backup.test_multi_entry_replay import (
     BASE,
     CLUSTER,
     other_database_entry,

@@ -24,8 +24,8 @@ from tests.backup.archives import (
     wait_archived,
     wait_recoverable,
 )
+from tests.backup.fake_member import write_empty_snapshot
 from tests.backup.history_model import damage_file
-from tests.backup.posed_member import write_empty_snapshot
 from tests.kit.processes import Cluster, ServerProcess, eventually
 from tests.kit.products import Dqlite, Options
 

@@ -35,7 +35,7 @@ from dqlite_py.journal.datadir import RESTORE_DIRECTORY, DataDir
 from dqlite_py.kv import store
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.system.disk import OsDisk
-from tests.backup.test_archive import keyspace, table
+from tests.backup.test_snapshot_file import keyspace, table
 
 ORIGIN = SnapshotOrigin("1.2.3", 0xABC, index=70, term=3, unix_time_s=1_700_000_000.0)
 KILLED = 9

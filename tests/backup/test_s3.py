@@ -22,7 +22,7 @@ from dqlite_py.cli.main import main
 from jepsen.nodes.bucket import BUCKET, HOST, BucketServer, why_no_bucket
 from tests.backup.destination_model import Crash, DestinationModel, new_key
 from tests.backup.s3_proxy import FAULTS, FaultInjectingProxy
-from tests.backup.test_archive import ORIGIN, keyspace
+from tests.backup.test_snapshot_file import ORIGIN, keyspace
 from tests.docs.pages import DOCS, code_blocks
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, run

@@ -15,7 +15,7 @@ from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, S
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig, load
 from dqlite_py.errors import DiskFailed, InvalidSetting, TooManyRequests
-from tests.backup.posed_member import (
+from tests.backup.fake_member import (
     CLUSTER,
     NOON_S,
     FakeBackupMember,

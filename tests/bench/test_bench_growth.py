@@ -7,7 +7,7 @@ import pytest
 
 from bench import __main__ as command
 from bench import growth
-from bench.caller import BlockingGrpcClient
+from bench.blocking_client import BlockingGrpcClient
 from bench.failures import CannotMeasure
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.processes import Cluster

@@ -21,7 +21,7 @@ from dqlite_py.sqlite.user.change_log import (
 )
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
-from tests.changes.replica_of_feed import apply_changes
+from tests.changes.feed_copy import apply_changes
 
 
 class LoggingWriter:

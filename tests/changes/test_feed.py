@@ -14,7 +14,7 @@ from dqlite_py.errors import OutcomeUnknown, ServerStopped
 from dqlite_py.sql import feed
 from dqlite_py.sql.feed import FeedReader
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, run_scenario
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, outcome_of, run_scenario
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute
 
 

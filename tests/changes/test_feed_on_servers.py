@@ -19,7 +19,7 @@ import pytest
 import dqlite_py
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
-from tests.changes.replica_of_feed import apply_changes
+from tests.changes.feed_copy import apply_changes
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite, Options
 from tests.kit.sql_client import SqlClient

@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.sql import machine
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import leader_of, run_scenario
+from tests.kit.sim_scenarios import leader_of, run_scenario
 from tests.kit.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query
 
 QUOTA_BYTES = 1 << 20

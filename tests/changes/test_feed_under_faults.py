@@ -16,9 +16,9 @@ from dqlite_py.client.feed import AsyncFeed
 from dqlite_py.client.transport import CallFailed
 from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
-from tests.changes.sim_wire import SimChangesStream, open_feed
+from tests.changes.sim_transport import SimChangesStream, open_feed
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     block_inbound,
     isolate,
     leader_of,

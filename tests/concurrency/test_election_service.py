@@ -11,7 +11,7 @@ from dqlite_py import errors
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.concurrency.lock_site import SETTLE_S, SingleMemberLocks, on_one_member
+from tests.concurrency.lock_fixtures import SETTLE_S, SingleMemberLocks, on_one_member
 
 
 def text_of(raised: pytest.ExceptionInfo[GrpcError]) -> str:

@@ -11,7 +11,7 @@ from dqlite_py.api.routes import CallContext
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import lock_pb2 as lock
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.concurrency.lock_site import SETTLE_S, SingleMemberLocks, on_one_member
+from tests.concurrency.lock_fixtures import SETTLE_S, SingleMemberLocks, on_one_member
 
 
 def test_the_key_has_the_etcd_format_and_locking_again_returns_immediately() -> None:

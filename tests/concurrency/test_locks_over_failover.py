@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.concurrency.lock_site import EXPIRY_WAIT_S, LockCluster, on_three_members
+from tests.concurrency.lock_fixtures import EXPIRY_WAIT_S, LockCluster, on_three_members
 
 
 async def soon(work: Awaitable[Any]) -> Any:

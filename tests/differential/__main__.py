@@ -14,12 +14,12 @@ import time
 from pathlib import Path
 
 from tests.differential.accepted import ACCEPTED
-from tests.differential.drawing import sequences
 from tests.differential.methods import COMPARED_METHODS
 from tests.differential.pair import ServerPair
 from tests.differential.search import EXAMPLES_PER_ROUND, MAX_FINDINGS, DifferenceSearch, Finding
 from tests.differential.servers import Servers
 from tests.differential.steps import read_steps
+from tests.differential.strategies import sequences
 from tests.kit.products import MODULES, NEWER_ETCD, OLDER_ETCD, VERSIONS, EtcdVersion, etcd_binary
 from tests.kit.toolchains import NotBuilt
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.differential.accepted_users import ACCEPTED_AUTH
-from tests.differential.answers import UNKNOWN_LEASE
-from tests.differential.meant import AcceptedDifference, Mismatch
+from tests.differential.accepted_auth import ACCEPTED_AUTH
+from tests.differential.accepted_types import AcceptedDifference, Mismatch
 from tests.differential.methods import METHODS
+from tests.differential.responses import UNKNOWN_LEASE
 from tests.differential.watches import UNWATCHED
 from tests.kit.products import NEWER_ETCD, OLDER_ETCD
 

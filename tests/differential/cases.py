@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from tests.differential.drawing import AUTH_SETUP
 from tests.differential.steps import Step, read_steps
+from tests.differential.strategies import AUTH_SETUP
 
 CASES_DIRECTORY = Path(__file__).parent / "cases"
 

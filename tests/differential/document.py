@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from tests.conformance.etcdctl_commands import NOT_COMPARED as NOT_COMPARED_COMMANDS
 from tests.differential.accepted import ACCEPTED
-from tests.differential.answers import SINCE_3_6, TYPE_ONLY_FIELDS
-from tests.differential.meant import AcceptedDifference
+from tests.differential.accepted_types import AcceptedDifference
 from tests.differential.methods import METHODS, NOT_COMPARED
+from tests.differential.responses import SINCE_3_6, TYPE_ONLY_FIELDS
 
 HEAD = """# Where this server differs from etcd
 

@@ -10,9 +10,9 @@ from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.differential.accepted import AcceptedDifference, Mismatch, find_accepted
-from tests.differential.answers import differences, normalize_response
-from tests.differential.cleaning import ResetFailed, reset_servers, root_token
 from tests.differential.methods import METHODS
+from tests.differential.reset import ResetFailed, reset_servers, root_token
+from tests.differential.responses import differences, normalize_response
 from tests.differential.side import BLOCKING_CALLS, CallResult, ObservedState, Side
 from tests.differential.steps import Step, build_message
 from tests.differential.watches import FENCE, WatchStreams, wait_until

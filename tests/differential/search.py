@@ -11,8 +11,8 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from hypothesis.errors import FlakyFailure
 
-from tests.differential.cleaning import ResetFailed
 from tests.differential.pair import Difference, ServerPair
+from tests.differential.reset import ResetFailed
 from tests.differential.shrinking import shrink_steps
 from tests.differential.steps import Step
 

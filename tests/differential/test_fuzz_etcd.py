@@ -13,13 +13,13 @@ import pytest
 
 from tests.differential import cases
 from tests.differential.accepted import ACCEPTED
-from tests.differential.drawing import sequences
-from tests.differential.meant import AcceptedDifference
+from tests.differential.accepted_types import AcceptedDifference
 from tests.differential.methods import COMPARED_METHODS
 from tests.differential.pair import ServerPair
 from tests.differential.search import DifferenceSearch
 from tests.differential.servers import Servers
 from tests.differential.steps import Step
+from tests.differential.strategies import sequences
 from tests.kit.products import OLDER_ETCD, VERSIONS
 from tests.kit.requirements import real_etcd, requires
 

@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.differential.answers import to_plain
+from tests.differential.responses import to_plain
 from tests.differential.side import Side
 from tests.differential.steps import Step
 from tests.kit.etcd_client import RpcFailed, to_rpc_failed

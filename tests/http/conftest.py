@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.http.grpc_site import UNARY_FORMS, Echo
+from tests.http.grpc_harness import UNARY_FORMS, Echo
 
 
 @pytest.fixture(params=UNARY_FORMS)

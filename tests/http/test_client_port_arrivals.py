@@ -11,7 +11,7 @@ import pytest
 
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.grpc.service import Code
-from tests.http.grpc_site import (
+from tests.http.grpc_harness import (
     LARGE_BUDGET_LIMITS,
     WIDE_WINDOWS,
     Echo,

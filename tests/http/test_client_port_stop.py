@@ -29,8 +29,8 @@ from dqlite_py.http.grpc.service import (
 )
 from dqlite_py.http.h2_protocol import H2Config
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.grpc_site import PortHarness, serving
-from tests.http.noted_calls import CallRecorder
+from tests.http.call_recorder import CallRecorder
+from tests.http.grpc_harness import PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 

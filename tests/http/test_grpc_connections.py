@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.http.grpc.service import Code
 from dqlite_py.http.h2.settings import H2Limits
-from tests.http.grpc_site import Echo, H2Peer, PortHarness, serving
+from tests.http.grpc_harness import Echo, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 

@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.http.grpc import timeout
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, MethodKind
-from tests.http.grpc_site import Echo, H2Peer, PortHarness, serving
+from tests.http.grpc_harness import Echo, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 

@@ -26,7 +26,7 @@ from dqlite_py.http.grpc.service import (
     MethodKind,
 )
 from dqlite_py.http.h2.settings import H2Limits
-from tests.http.grpc_site import LIMITS, WIDE_WINDOWS, Echo, H2Peer, PortHarness, serving
+from tests.http.grpc_harness import LIMITS, WIDE_WINDOWS, Echo, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.h1_site import Http1Harness, get, hello, serving
+from tests.http.h1_harness import Http1Harness, get, hello, serving
 from tests.kit.fake_transport import settle
 
 

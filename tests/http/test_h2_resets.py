@@ -9,8 +9,8 @@ import pytest
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.h2.settings import H2Limits
 from dqlite_py.http.h2_protocol import SLICE_BYTES, THROTTLED_SLICE_BYTES
-from tests.http.conversation import H2Harness
-from tests.http.grpc_site import Echo, PortHarness, PortTransport, serving
+from tests.http.grpc_harness import Echo, PortHarness, PortTransport, serving
+from tests.http.h2_harness import H2Harness
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 

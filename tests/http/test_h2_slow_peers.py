@@ -21,8 +21,8 @@ from dqlite_py.http.grpc.service import (
 from dqlite_py.http.h2_protocol import PAUSE_READING_BUFFER_BYTES, H2Config, H2Protocol, H2Timeouts
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import WebRequest, WebResponse
-from tests.http.conversation import H2Harness
-from tests.http.noted_calls import CallRecorder
+from tests.http.call_recorder import CallRecorder
+from tests.http.h2_harness import H2Harness
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport, settle
 

@@ -11,7 +11,7 @@ from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2_protocol import H2Timeouts
 from dqlite_py.http.h2_web import DISCARD_BODY_TIMEOUT_S
 from dqlite_py.http.web import BUDGET_EXHAUSTED_MESSAGE
-from tests.http.grpc_site import LARGE_BUDGET_LIMITS, CallResponse, H2Peer, PortHarness, serving
+from tests.http.grpc_harness import LARGE_BUDGET_LIMITS, CallResponse, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 

@@ -9,7 +9,7 @@ import pytest
 
 from dqlite_py.http.grpc.call import MAX_EAGERLY_STARTED_STREAMS
 from dqlite_py.http.grpc.service import CallContext, GrpcMethod, MethodKind, SendResponse
-from tests.http.grpc_site import CallResponse, H2Peer, PortHarness, serving
+from tests.http.grpc_harness import CallResponse, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import settle
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.http.conversation import H2Harness
+from tests.http.h2_harness import H2Harness
 from tests.kit import raw_h2 as h2
 
 

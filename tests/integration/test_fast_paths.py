@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import dqlite_py
-from bench.caller import BlockingGrpcClient
+from bench.blocking_client import BlockingGrpcClient
 from bench.fast_path_switch import PATCHES, Switch
 from bench.fast_paths import SwitchableDqlite, Switches
 from dqlite_py.pb import rpc_pb2 as rpc

@@ -15,7 +15,7 @@ from tests.kit.etcd_client import EtcdClient, RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.scraping import scrape
 from tests.kit.workload import WriteOutcomes, Writers, read_all
-from tests.rqlite.asking import send_request
+from tests.rqlite.http_client import send_request
 
 pytestmark = pytest.mark.process
 

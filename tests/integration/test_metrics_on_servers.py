@@ -42,7 +42,7 @@ OPTIONS = Options(
 )
 # Tested elsewhere: these last only milliseconds, so a scrape would see them by chance.
 BRIEF = {
-    "etcd_disk_defrag_inflight": "tests/api/test_finished_calls.py",
+    "etcd_disk_defrag_inflight": "tests/api/test_dispatch.py",
     "etcd_server_snapshot_apply_in_progress_total": "tests/replica/test_replica_counters.py",
     "etcd_mvcc_db_open_read_transactions": "tests/sqlite/test_sqlite_readers.py",
 }

@@ -12,8 +12,8 @@ import pytest
 from dqlite_py.backup import snapshot_file
 from dqlite_py.backup.restore import KUBERNETES_REVISION_BUMP
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.backup.test_archive import keyspace
 from tests.backup.test_disasters import run_snapshot, snapshot
+from tests.backup.test_snapshot_file import keyspace
 from tests.kit.etcd_client import RpcFailed
 from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import Dqlite, Options

@@ -13,7 +13,7 @@ from typing import IO
 import pytest
 
 from jepsen.nodes.clock import SOURCE, WallClock
-from jepsen.nodes.library import compile_library
+from jepsen.nodes.preload import compile_library
 
 READER = """
 import sys, time, datetime, threading

@@ -17,7 +17,7 @@ from jepsen.client import RpcFailed
 from jepsen.history import FAIL, INFO
 from jepsen.matrix import EXCLUDED_PAIRS, select_cells
 from jepsen.nemesis import all_nemeses
-from jepsen.net import grudges
+from jepsen.net import partitions
 from jepsen.nodes import ledger as ledgers
 from jepsen.nodes.ledger import ResourceLedger
 from jepsen.nodes.products import DEBIAN_ETCD
@@ -30,26 +30,26 @@ SEEDS = range(20)
 IMPORTS_TESTS = re.compile(r"^\s*(from|import) tests\b", re.MULTILINE)
 
 
-def sees(pairs: list[grudges.DirectedLink], name: str, names: list[str]) -> set[str]:
+def sees(pairs: list[partitions.DirectedLink], name: str, names: list[str]) -> set[str]:
     """Return the members that ``name`` reaches in both directions, including itself."""
     return {o for o in names if (name, o) not in pairs and (o, name) not in pairs}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_halves_leave_one_majority(seed: int) -> None:
-    pairs = grudges.halves(FIVE, Random(seed))
+    pairs = partitions.halves(FIVE, Random(seed))
     assert sorted(len(sees(pairs, name, FIVE)) for name in FIVE) == [2, 2, 3, 3, 3]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_on_a_bridge_one_member_sees_all(seed: int) -> None:
-    pairs = grudges.bridge(FIVE, Random(seed))
+    pairs = partitions.bridge(FIVE, Random(seed))
     assert sorted(len(sees(pairs, name, FIVE)) for name in FIVE) == [3, 3, 3, 3, 5]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_on_a_ring_each_member_reaches_a_different_majority(seed: int) -> None:
-    pairs = grudges.ring(FIVE, Random(seed))
+    pairs = partitions.ring(FIVE, Random(seed))
     views = [frozenset(sees(pairs, name, FIVE)) for name in FIVE]
     assert {len(view) for view in views} == {3}
     assert len(set(views)) == 5
@@ -57,7 +57,7 @@ def test_on_a_ring_each_member_reaches_a_different_majority(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_one_way_cuts_one_direction_only(seed: int) -> None:
-    pairs = grudges.one_way(FIVE, Random(seed))
+    pairs = partitions.one_way(FIVE, Random(seed))
     assert len(pairs) == 4
     assert not {(target, source) for source, target in pairs} & set(pairs)
 

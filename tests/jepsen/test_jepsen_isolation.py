@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from jepsen.checkers.atomicity import check_atomicity
 from jepsen.checkers.isolation import group_transactions
 from jepsen.checkers.list_append import check_list_append
-from jepsen.checkers.whole import check_atomicity
 from jepsen.history import FAIL, INFO, OK
 from tests.kit.jepsen_log import HistoryBuilder
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from jepsen import cell as cell_module
+from jepsen import cell_runner as cell_module
 from jepsen import matrix as matrix_module
 from jepsen.matrix import CORE_PAIRS, Cell, Matrix, select_cells
 from jepsen.nemesis import all_nemeses

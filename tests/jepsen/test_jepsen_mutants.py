@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from jepsen.checkers.atomicity import check_atomicity
 from jepsen.checkers.isolation import group_transactions
 from jepsen.checkers.leases import check_leases
 from jepsen.checkers.linearizable import check_membership, check_registers
@@ -23,7 +24,6 @@ from jepsen.checkers.read_write import check_read_write
 from jepsen.checkers.result import Result
 from jepsen.checkers.set_full import check_sets
 from jepsen.checkers.watches import check_watches
-from jepsen.checkers.whole import check_atomicity
 from jepsen.checkers.whole_store import check_store
 from jepsen.history import Event, Operation, pair_events
 from jepsen.workloads.driver_large import SMALL_ROWS

@@ -11,8 +11,8 @@ import pytest
 from jepsen.checkers.linearizable import check_registers
 from jepsen.history import INFO, NEMESIS, OK, Event, pair_events
 from jepsen.report import page, plots
-from jepsen.report.figures import fault_stats, latencies_ms, quantile_of
 from jepsen.report.page import write_report
+from jepsen.report.stats import fault_stats, latencies_ms, quantile_of
 from tests.kit.jepsen_world import FaultRates, registers, renumber, simulate
 from tests.kit.requirements import require_module
 

@@ -21,7 +21,7 @@ from dqlite_py.journal.datadir import DataDir, MemberIdentity
 from tests.journal.test_journal_crash import CHANGES, script
 from tests.kit.disk import PowerCut, SimulatedDisk, failing_sync
 from tests.kit.log_model import DIRECTORY, ModeledLog, random_step
-from tests.kit.sim_scenes import LoseAllUnsynced
+from tests.kit.sim_scenarios import LoseAllUnsynced
 
 SUMS = "/db/one.sums"
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from tests.kit.disk import SECTOR_BYTES, SimulatedDisk
-from tests.kit.sim_scenes import LoseAllUnsynced
+from tests.kit.sim_scenarios import LoseAllUnsynced
 
 CONTENT = b"abcdefgh" * (3 * SECTOR_BYTES // 8)
 PATH = "/d/file"

@@ -28,7 +28,7 @@ from typing import Final, NoReturn
 
 import pytest
 
-from jepsen.nodes.library import NoCompiler
+from jepsen.nodes.preload import NoCompiler
 from jepsen.nodes.released import NotInClone
 from tests.kit.machines import why_namespaces_unavailable
 from tests.kit.products import OLDER_ETCD, EtcdVersion, under_test, why_etcd_unavailable

@@ -22,11 +22,11 @@ from jepsen.nodes import released
 from tests.kit.pki import Authority
 from tests.kit.products import EarlierDqlite
 from tests.kit.toolchains import NotBuilt
+from tests.kubernetes.apiserver_stats import EARLY, Latency
 from tests.kubernetes.datastore import Datastore, dqlite_datastore, etcd_datastore, newest_etcd
-from tests.kubernetes.day import SHORT, STEPS, StepResult, WorkloadRun, WorkloadSize
-from tests.kubernetes.figures import EARLY, Latency
-from tests.kubernetes.plane import ControlPlane
+from tests.kubernetes.local_control_plane import ControlPlane
 from tests.kubernetes.programs import Programs, programs
+from tests.kubernetes.workload import SHORT, STEPS, StepResult, WorkloadRun, WorkloadSize
 
 BUILD_MINUTES = 180.0
 PAGE = Path(__file__).resolve().parents[2] / "docs/kubernetes.md"

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from tests.kubernetes.asking import MERGE, ApiClient, ApiError
+from tests.kubernetes.api_client import MERGE, ApiClient, ApiError
 
 RENEW_S = 10.0  # as kubelets do
 RETRY_S = 1.0

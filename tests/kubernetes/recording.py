@@ -26,9 +26,12 @@ from tests.kit.pki import Authority
 from tests.kit.ports import free_ports
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kubernetes.__main__ import say
-from tests.kubernetes.asking import MERGE
+from tests.kubernetes.api_client import MERGE
 from tests.kubernetes.datastore import etcd_datastore, newest_etcd
-from tests.kubernetes.day import (
+from tests.kubernetes.local_control_plane import ControlPlane
+from tests.kubernetes.programs import programs
+from tests.kubernetes.replay import FILE, WATCH, RecordedCall, Replayer, merge_parts, types
+from tests.kubernetes.workload import (
     DEFAULT,
     STEPS,
     WorkloadRun,
@@ -41,9 +44,6 @@ from tests.kubernetes.day import (
     run_parallel,
     upgrade_datastore,
 )
-from tests.kubernetes.plane import ControlPlane
-from tests.kubernetes.programs import programs
-from tests.kubernetes.recorded import FILE, WATCH, RecordedCall, Replayer, merge_parts, types
 
 TINY = WorkloadSize(2, 4, 4, 2, 16, 3, 1, 20, 2, 4, page=7)
 LEFT_OUT = (upgrade_datastore, add_api_server, restart_api_servers, kill_leader, replace_member)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.kit.processes import Cluster
 from tests.kit.products import under_test
-from tests.kubernetes.recorded import Replayer, read_recorded_calls
+from tests.kubernetes.replay import Replayer, read_recorded_calls
 
 
 @pytest.mark.process

@@ -10,8 +10,8 @@ import sys
 import time
 from pathlib import Path
 
-from tests.mutants.agreement import disagreements
 from tests.mutants.catalogue import CATALOGUE
+from tests.mutants.consistency import disagreements
 from tests.mutants.gate import Verdict, gate
 from tests.mutants.invariants import INVARIANTS
 from tests.mutants.mutant import Mutant

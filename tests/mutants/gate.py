@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from tests.mutants.agreement import IndexOfTests
+from tests.mutants.consistency import IndexOfTests
 from tests.mutants.mutant import SOURCES, Mutant, MutatedFile, Sources
 
 TEST_TIMEOUT_S: Final = 120  # per test, because a mutant can make a test hang

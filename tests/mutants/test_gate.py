@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutants.agreement import disagreements
+from tests.mutants.consistency import disagreements
 from tests.mutants.gate import Verdict, gate
 from tests.mutants.invariants import Invariant
 from tests.mutants.mutant import Mutant, NotApplicable, Sources

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 from random import Random
 
 import dqlite_py
-from tests.changes.replica_of_feed import apply_changes
+from tests.changes.feed_copy import apply_changes
 from tests.programs.contents import TABLES, assert_same, contents, typed
 from tests.programs.generator import COMMIT, ROLLBACK, WORDS, Step, StepGenerator, run_step
 

@@ -21,7 +21,7 @@ from dqlite_py.replica.consensus.cluster_time import (
 from tests.kit.loop import SimClock
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import isolate, leader_of, others_than, run_scenario
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, run_scenario
 
 EPOCH_S = 1_700_000_000.0  # the true time when a virtual loop starts
 NEXT_PING_S = 1.5

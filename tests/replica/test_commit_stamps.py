@@ -17,7 +17,7 @@ from dqlite_py.replica.core import entries
 from dqlite_py.replica.core.entries import CommitStamp, FramesEntry
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import JoiningReplica, join, peer_url
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     isolate,
     leader_of,
     others_than,

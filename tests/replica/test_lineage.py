@@ -17,7 +17,7 @@ from jepsen.nodes import released
 from jepsen.nodes.released import FIRST, SECOND
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import leader_of, put_many, run_scenario, settle_follower
+from tests.kit.sim_scenarios import leader_of, put_many, run_scenario, settle_follower
 
 LINEAGE = 0xFEDC_BA98_7654_3210, 1 << 40
 MEMBERS = tuple(Member(number, f"n{number}", ("http://peer",), (), False) for number in (1, 2))

@@ -16,7 +16,7 @@ from typing import Any
 from dqlite_py.errors import DiskFailed, OutcomeUnknown, RequestRefused
 from dqlite_py.raft import Message, MessageKind, Role
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     LoseAllUnsynced,
     assert_identical,
     get,

@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.raft import Message, MessageKind, Role
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     LoseAllUnsynced,
     assert_identical,
     get,

@@ -18,7 +18,7 @@ from dqlite_py.errors import (
 )
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     get,
     isolate,

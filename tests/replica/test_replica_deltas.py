@@ -17,7 +17,7 @@ from dqlite_py.vfs.frames import has_deltas
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import JoiningReplica, join
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     get,
     leader_of,
@@ -27,7 +27,7 @@ from tests.kit.sim_scenes import (
     run_scenario,
     settle_follower,
 )
-from tests.replica.test_replica_healing import damage, wait_until_repaired
+from tests.replica.test_replica_repair import damage, wait_until_repaired
 
 WAITING = replace(SMALL_LIMITS, downgrade_window_s=60.0)
 

@@ -17,7 +17,7 @@ from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.replica.contract import DatabaseCopy
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import leader_of, others_than, put, put_many, run_scenario
+from tests.kit.sim_scenarios import leader_of, others_than, put, put_many, run_scenario
 
 
 async def content(copy: DatabaseCopy) -> bytes:

@@ -10,7 +10,7 @@ from pathlib import Path
 from dqlite_py.errors import DiskFailed, LeaderChanged
 from dqlite_py.raft import Message, MessageKind
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     isolate,
     leader_of,
@@ -21,7 +21,7 @@ from tests.kit.sim_scenes import (
     run_scenario,
     slow_down,
 )
-from tests.simulation.sizes import TIGHT_LIMITS
+from tests.simulation.random_limits import TIGHT_LIMITS
 
 
 def test_an_append_repeated_after_a_failed_write_is_not_acknowledged(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from dqlite_py.errors import CopyRefused, DqliteError, Fatal
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.disk import PowerCut, no_space
 from tests.kit.sim_cluster import SMALL_LIMITS, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     get,
     leader_of,

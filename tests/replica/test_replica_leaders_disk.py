@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dqlite_py.errors import ServerStopped
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     get,
     leader_of,

@@ -26,7 +26,7 @@ from dqlite_py.sqlite.database import CheckpointResult
 from tests.kit.disk import SimulatedDisk
 from tests.kit.loop import SimClock
 from tests.kit.sim_cluster import SMALL_STORAGE, SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     LoseAllUnsynced,
     assert_identical,
     isolate,

@@ -20,7 +20,7 @@ from dqlite_py.errors import (
 )
 from tests.kit.disk import SimulatedDisk
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     get,
     leader_of,

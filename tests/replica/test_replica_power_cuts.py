@@ -12,9 +12,9 @@ import pytest
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import JoiningReplica, peer_url
-from tests.kit.sim_scenes import assert_identical, others_than, put_many, run_scenario
+from tests.kit.sim_scenarios import assert_identical, others_than, put_many, run_scenario
 from tests.replica.test_replica_databases import create_database, write
-from tests.simulation.sizes import TIGHT_LIMITS
+from tests.simulation.random_limits import TIGHT_LIMITS
 
 LAST = 300  # disk operations in a join
 

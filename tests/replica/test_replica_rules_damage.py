@@ -12,7 +12,7 @@ import pytest
 
 from dqlite_py.errors import CorruptFile, DiskFailed, DqliteError, StartRefused
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     get,
     leader_of,

@@ -21,7 +21,7 @@ from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.sqlite.database import Database
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.sim_cluster import SMALL_LIMITS, SMALL_STORAGE, SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     LateResultWorker,
     LateStartWorker,
     LoseAllUnsynced,

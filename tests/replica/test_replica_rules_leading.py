@@ -13,7 +13,7 @@ from dqlite_py.raft import Entry, Message, MessageKind, Role
 from dqlite_py.replica.core import entries
 from tests.kit.loop import SimWorker
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     block_inbound,
     frames_entry,

@@ -19,7 +19,7 @@ from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import SqlConnection
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     LateResultWorker,
     assert_identical,
     get,

@@ -19,7 +19,7 @@ from dqlite_py.replica.consensus.member_changes import decode_change_context
 from dqlite_py.replica.contract import Member
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join, peer_url
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     get,
     isolate,

@@ -18,7 +18,7 @@ from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     get,
     isolate,

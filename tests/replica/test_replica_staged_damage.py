@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dqlite_py.errors import CorruptFile
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     get,
     leader_of,

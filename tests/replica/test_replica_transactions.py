@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.errors import LeaderChanged, NotLeader, StatementFailed, TransactionEnded
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     isolate,
     leader_of,

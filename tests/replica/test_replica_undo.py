@@ -16,7 +16,7 @@ import pytest
 from dqlite_py.errors import DiskFailed, Fatal, NoSoundCopy
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     LoseAllUnsynced,
     assert_identical,
     get,
@@ -26,7 +26,7 @@ from tests.kit.sim_scenes import (
 )
 from tests.replica.test_replica_databases import create_database, rows, write
 from tests.replica.test_replica_deltas import deltas_in, with_deltas
-from tests.replica.test_replica_healing import damage
+from tests.replica.test_replica_repair import damage
 
 # Checkpoints run only when a test requests them.
 PATIENT = replace(SMALL_LIMITS, wal_soft_limit_bytes=1 << 21, checkpoint_interval_entries=10_000)

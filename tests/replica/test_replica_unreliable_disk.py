@@ -14,7 +14,7 @@ from dqlite_py.raft import Message
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from tests.kit.disk import failing_sync
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     leader_of,
     others_than,
@@ -22,7 +22,7 @@ from tests.kit.sim_scenes import (
     run_scenario,
     settle_follower,
 )
-from tests.replica import test_replica_parts as parts
+from tests.replica import test_replica_multi_part as parts
 from tests.replica.test_replica_deltas import with_deltas
 from tests.replica.test_replica_staged_damage import leave_one_behind
 from tests.replica.test_replica_undo import PATIENT, cut_power

@@ -19,7 +19,7 @@ from dqlite_py.replica.witness import WitnessCallRouter, WitnessLogLimits, open_
 from tests.kit.disk import SimulatedDisk
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import CLUSTER_ID, SimCluster, SimReplica
-from tests.kit.sim_scenes import get, leader_of, others_than, put, put_many, slow_down
+from tests.kit.sim_scenarios import get, leader_of, others_than, put, put_many, slow_down
 from tests.kit.sim_witness import SimWitness, SimWitnessCluster
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.sim_cluster import SMALL_LIMITS
-from tests.kit.sim_scenes import leader_of, run_scenario
+from tests.kit.sim_scenarios import leader_of, run_scenario
 from tests.kit.sql_cluster import NAME, SqlCluster
 
 Request = pb.RestoreRequest

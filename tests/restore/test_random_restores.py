@@ -14,7 +14,7 @@ from dqlite_py.errors import OutcomeUnknown, RequestRefused, ServerStopped, Stat
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.copy.scrubber import find_btree_damage
 from dqlite_py.sql.restore import UPLOAD_IDLE_TIMEOUT_S
-from tests.kit.sim_scenes import isolate, leader_of, others_than
+from tests.kit.sim_scenarios import isolate, leader_of, others_than
 from tests.kit.sql_cluster import NAME, SimTransaction, execute, query, run_query_request, statement
 from tests.restore.files import connect, integrity_problems, observable_contents, random_file
 from tests.restore.scenes import (

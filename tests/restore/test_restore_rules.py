@@ -18,7 +18,7 @@ from dqlite_py.sqlite.user.restore import PREPARED_FILE, UPLOAD_FILE, RestoreIma
 from dqlite_py.sqlite.user.statements import StatementError
 from tests.kit.disk import SimulatedDisk
 from tests.kit.scratch import DIRECTORY, scratch_files
-from tests.kit.sim_scenes import assert_identical, leader_of, others_than
+from tests.kit.sim_scenarios import assert_identical, leader_of, others_than
 from tests.kit.sql_cluster import NAME, SimTransaction, execute, query
 from tests.restore.files import create_database_file
 from tests.restore.scenes import (

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from tests.kit.processes import Cluster
-from tests.rqlite.asking import send_request
+from tests.rqlite.http_client import send_request
 
 _numbers = count()
 

@@ -20,7 +20,7 @@ from tests.kit.memory import peak_bytes, reset_peak
 from tests.kit.processes import Cluster, eventually, run
 from tests.kit.requirements import MOUNTS, requires
 from tests.programs.contents import assert_same, contents
-from tests.rqlite.asking import HttpResponse, download, query_rows, send_request
+from tests.rqlite.http_client import HttpResponse, download, query_rows, send_request
 from tests.rqlite.test_rqlite_model import changing_leaders
 
 pytestmark = pytest.mark.process

@@ -11,7 +11,7 @@ from dqlite_py.api.sql_http.json_codec import parse_statements
 from dqlite_py.api.sql_http.script_parser import TransactionNesting
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.transaction_control import TransactionControl
-from tests.rqlite.asking import send_request
+from tests.rqlite.http_client import send_request
 
 
 def test_high_parameter_numbers_take_no_memory() -> None:

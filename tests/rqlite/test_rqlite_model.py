@@ -15,7 +15,7 @@ import pytest
 from dqlite_py.api.sql_http.response import OUTCOME_UNKNOWN_MESSAGE
 from dqlite_py.api.sql_http.scripts import LEFT_OPEN_MESSAGE
 from tests.kit.processes import Cluster, eventually
-from tests.rqlite.asking import HttpResponse, send_request
+from tests.rqlite.http_client import HttpResponse, send_request
 
 pytestmark = pytest.mark.process
 

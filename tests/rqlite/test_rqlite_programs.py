@@ -17,7 +17,7 @@ import pytest
 from tests.kit.ports import free_ports
 from tests.kit.processes import eventually, run, spawn
 from tests.kit.toolchains import conda_programs, go_program
-from tests.rqlite.asking import OPENER, query_rows
+from tests.rqlite.http_client import OPENER, query_rows
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

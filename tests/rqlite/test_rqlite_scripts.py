@@ -16,7 +16,7 @@ from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE
 from jepsen.nodes import released
 from tests.kit.processes import Cluster
 from tests.kit.released import released_server, runs_as
-from tests.rqlite.asking import HttpResponse, query_rows, send_request
+from tests.rqlite.http_client import HttpResponse, query_rows, send_request
 
 pytestmark = pytest.mark.process
 

@@ -16,7 +16,7 @@ from dqlite_py.cli.main import main
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.processes import Cluster
 from tests.kit.users import READ, UserClient, enable_auth_with_users, grant
-from tests.rqlite.asking import OPENER, HttpResponse, send_request
+from tests.rqlite.http_client import OPENER, HttpResponse, send_request
 
 pytestmark = pytest.mark.process
 

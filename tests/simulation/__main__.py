@@ -14,9 +14,9 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from tests.simulation.course import SeedResult
 from tests.simulation.coverage import COVERAGE_EVENTS, Coverage
-from tests.simulation.orders import SeedJob, run_job
+from tests.simulation.jobs import SeedJob, run_job
+from tests.simulation.runner import SeedResult
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 

@@ -30,9 +30,9 @@ from dqlite_py.sqlite.checkpoint import CheckpointResult
 from tests.kit.disk import PowerCut
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import get, leader_of
+from tests.kit.sim_scenarios import get, leader_of
 from tests.simulation.churn import READING, Churn, UnexpectedStop
-from tests.simulation.sizes import KIB, TIGHT_LIMITS
+from tests.simulation.random_limits import KIB, TIGHT_LIMITS
 
 _STOPS_WITHIN_S = 1.0
 _MAX_WAITS = 14  # awaits within one checkpoint

@@ -21,8 +21,8 @@ from dqlite_py.errors import DiskFailed, DqliteError, Fatal
 from tests.kit.disk import PowerCut
 from tests.kit.loop import quick_jobs, run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import assert_identical, put
-from tests.simulation.sizes import TIGHT_LIMITS, limits_of
+from tests.kit.sim_scenarios import assert_identical, put
+from tests.simulation.random_limits import TIGHT_LIMITS, limits_of
 
 NAMES = ("app", "app-1.2", "x.y")
 CLIENTS = 6

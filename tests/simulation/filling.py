@@ -19,7 +19,7 @@ from dqlite_py.pb import rpc_pb2
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import assert_identical, leader_of, put, run_scenario
+from tests.kit.sim_scenarios import assert_identical, leader_of, put, run_scenario
 from tests.kit.sql_cluster import (
     SimTransaction,
     SqlCluster,

@@ -21,7 +21,7 @@ from dqlite_py.replica.witness import WitnessLogLimits
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import get, put
+from tests.kit.sim_scenarios import get, put
 from tests.kit.sim_witness import SimWitness, prepare_witness_cluster
 from tests.simulation.checkpoints import run_seeds
 

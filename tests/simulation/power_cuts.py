@@ -24,10 +24,10 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.disk import PowerCut
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS
-from tests.kit.sim_scenes import put
+from tests.kit.sim_scenarios import put
 from tests.simulation.checkpoints import RepairFreeCluster, RepairFreeMember, run_seeds
 from tests.simulation.churn import MAKE, READING, UnexpectedStop
-from tests.simulation.sizes import KIB
+from tests.simulation.random_limits import KIB
 
 _ROUNDS = 20
 _NAME = "app"

@@ -27,7 +27,7 @@ from dqlite_py.replica.core.catalog import PRIMARY_DATABASE
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import assert_identical, isolate, leader_of, others_than
+from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, others_than
 from tests.simulation.consensus import require
 
 KEPT = ("kept-a", "kept-b", "kept-c")  # databases that are never dropped, and slow to copy

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.course import simulate
+from tests.simulation.runner import simulate
 
 
 def run(seed: int, folder: Path, virtual_seconds: float, operations: int) -> tuple[object, ...]:

@@ -16,7 +16,7 @@ from dqlite_py.raft import Role
 from tests.kit.loop import run_virtual
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     LoseAllUnsynced,
     assert_identical,
     get,

@@ -34,7 +34,13 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.version import CLUSTER_VERSION
 from tests.kit.served_cluster import ServedCluster, ServedReplica, cluster_token
 from tests.kit.sim_cluster import CLUSTER_ID, SMALL_LIMITS
-from tests.kit.sim_scenes import leader_of, others_than, outcome_of, run_scenario, settle_follower
+from tests.kit.sim_scenarios import (
+    leader_of,
+    others_than,
+    outcome_of,
+    run_scenario,
+    settle_follower,
+)
 from tests.kit.users import add_user, grant, grant_role
 
 LIMITS = replace(SMALL_LIMITS, max_learners=8)

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.replica.copy import log_retention
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     leader_of,
     put_many,

@@ -22,7 +22,7 @@ from tests.simulation.consensus import RaftSafetyChecker, Violation
 from tests.simulation.coverage import Coverage
 from tests.simulation.history import History
 from tests.simulation.member import MemberGone, SimServer
-from tests.simulation.sizes import limits_of
+from tests.simulation.random_limits import limits_of
 
 T = TypeVar("T")
 

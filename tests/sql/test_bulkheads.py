@@ -21,7 +21,7 @@ from dqlite_py.sql import admission, inline_query, writer_shares
 from dqlite_py.sql.restore import MAX_UPLOADS
 from dqlite_py.sqlite import transaction_memory
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
-from tests.kit.sim_scenes import isolate, leader_of, others_than, put, put_many, slow_down
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, put_many, slow_down
 from tests.kit.sql_cluster import (
     NAME,
     SimTransaction,
@@ -31,7 +31,7 @@ from tests.kit.sql_cluster import (
     run_query_request,
     statement,
 )
-from tests.sql.test_sql_short import InlineQueryCounter, read
+from tests.sql.test_sql_inline_queries import InlineQueryCounter, read
 from tests.sql.test_sql_streams import LOCAL, MANY, collect_responses, play_sql, rows_of
 
 ANN, BOB = Caller("ann", 1), Caller("bob", 1)
@@ -63,7 +63,7 @@ def assert_nothing_is_held(member: SqlReplica) -> None:
     now, new = member.sql.admission, admission.SqlAdmission()
     for kind in ("request", "feed", "write_result", "buffered_row", "unspooled_row"):
         name = f"{kind}_quota"
-        assert getattr(now, name).free == getattr(new, name).free, name
+        assert getattr(now, name).free_capacity == getattr(new, name).free_capacity, name
 
 
 def test_queries_on_the_keyspace_do_not_use_the_readers_of_key_lists(tmp_path: Path) -> None:

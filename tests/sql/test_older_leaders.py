@@ -12,7 +12,7 @@ from dqlite_py.errors import OutcomeUnknown, PeerFailed
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import leader_of, others_than
+from tests.kit.sim_scenarios import leader_of, others_than
 from tests.kit.sql_cluster import SimTransaction, execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 

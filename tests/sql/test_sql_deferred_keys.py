@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import leader_of
+from tests.kit.sim_scenarios import leader_of
 from tests.kit.sql_cluster import execute
 from tests.sql.test_sql_service import play_sql
 

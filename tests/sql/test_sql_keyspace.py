@@ -16,7 +16,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.keyspace import _json
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import isolate, leader_of, others_than, outcome_of, put, run_scenario
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, outcome_of, put, run_scenario
 from tests.kit.sql_cluster import SqlCluster, SqlReplica, run_query_request, statement
 
 

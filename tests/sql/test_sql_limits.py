@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import leader_of
+from tests.kit.sim_scenarios import leader_of
 from tests.kit.sql_cluster import SimTransaction, execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 

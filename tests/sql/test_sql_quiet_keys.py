@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py.sql import idempotency
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import leader_of, put_many
+from tests.kit.sim_scenarios import leader_of, put_many
 from tests.kit.sql_cluster import execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 

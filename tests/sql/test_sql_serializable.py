@@ -17,7 +17,7 @@ from dqlite_py.sqlite.user.statements import SQLITE_BUSY_SNAPSHOT
 from jepsen.checkers.list_append import check_list_append
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenes import assert_identical, leader_of, others_than
+from tests.kit.sim_scenarios import assert_identical, leader_of, others_than
 from tests.kit.sql_cluster import (
     NAME,
     SimTransaction,

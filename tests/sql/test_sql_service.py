@@ -16,7 +16,7 @@ from dqlite_py.replica.storage.read_scheduler import MAX_READ_ATTEMPTS
 from dqlite_py.sql import idempotency, machine, result_stream
 from dqlite_py.sql.idempotency import InvalidKey, KeyForgotten
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     block_inbound,
     isolate,

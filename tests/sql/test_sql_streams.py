@@ -14,7 +14,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import result_stream
 from dqlite_py.sql.result_stream import ResultStream
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import isolate, leader_of, others_than, run_scenario
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, run_scenario
 from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, plain, statement
 
 MANY = 20_000

@@ -12,7 +12,7 @@ from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenes import (
+from tests.kit.sim_scenarios import (
     assert_identical,
     block_inbound,
     isolate,

@@ -14,9 +14,9 @@ from dqlite_py.cli.main import main
 from dqlite_py.cli.top import render_overview
 from dqlite_py.status.findings import ClusterView
 from dqlite_py.status.overview import build_overview
-from tests.kit.posing_servers import FakeStatus, fake_status_servers
-from tests.status import posed
-from tests.status.posed import MIB, NOW_S
+from tests.kit.fake_status_servers import FakeStatus, fake_status_servers
+from tests.status import fake_reports
+from tests.status.fake_reports import MIB, NOW_S
 
 HEALTHY = DestinationHealth("/backups", archive_interval_s=10, archived_unix_s=NOW_S - 4)
 
@@ -24,7 +24,7 @@ HEALTHY = DestinationHealth("/backups", archive_interval_s=10, archived_unix_s=N
 def overview(*members: BackupHealth, data_bytes: int = MIB, redacted: bool = False) -> Any:
     """Return what the status page shows of members with these health records."""
     names = [f"n{number}" for number in range(1, len(members) + 1)]
-    reports = {number: posed.report(names, number) for number in range(1, len(members) + 1)}
+    reports = {number: fake_reports.report(names, number) for number in range(1, len(members) + 1)}
     for report, health in zip(reports.values(), members, strict=True):
         described = report.server.description
         described.backup_destinations.extend(assess_backups_at(health, data_bytes, NOW_S))

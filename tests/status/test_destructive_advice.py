@@ -12,8 +12,8 @@ from dqlite_py.cli.main import main
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, diagnose_cluster
 from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON, PEER_UNREACHABLE_REASON
-from tests.kit.posing_servers import FakeStatus, fake_status_servers
-from tests.status import posed
+from tests.kit.fake_status_servers import FakeStatus, fake_status_servers
+from tests.status import fake_reports
 
 DEAD = (CONNECTION_REFUSED_REASON, "no connection (No route to host)", "no such host (not known)")
 # These show a running process or, for the last, only a failed peer connection.
@@ -41,14 +41,16 @@ def advice(reports: list[ServerReport], failures: dict[int, str]) -> str:
         UnreachableServer(f"10.0.0.{number}:2379", reason) for number, reason in failures.items()
     )
     view = ClusterView(0.0, tuple(reports), failed)
-    return "\n".join(finding.text for finding in diagnose_cluster(view, view, posed.NOW_S))
+    return "\n".join(finding.text for finding in diagnose_cluster(view, view, fake_reports.NOW_S))
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
     random, recommended = Random(seed), set()
     for _ in range(300):
-        members = posed.members([f"n{number}" for number in range(1, random.randint(2, 6) + 1)])
+        members = fake_reports.members(
+            [f"n{number}" for number in range(1, random.randint(2, 6) + 1)]
+        )
         up = {1} | {member.ID for member in members if random.random() < 0.55}
         last = members[-1]
         kind = random.choice(["server", "server", "witness", "learner", "never started"])
@@ -79,8 +81,10 @@ def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
 
 
 def test_an_expired_peer_certificate_is_named_instead_of_a_reset() -> None:
-    survivor = server_report(1, posed.members(["n1", "n2", "n3"]), {1}, leader=0)
-    survivor.description.files.add(port="peer", kind="server", name="n1", ends_s=posed.NOW_S - 1)
+    survivor = server_report(1, fake_reports.members(["n1", "n2", "n3"]), {1}, leader=0)
+    survivor.description.files.add(
+        port="peer", kind="server", name="n1", ends_s=fake_reports.NOW_S - 1
+    )
     text = advice([survivor], {2: CONNECTION_REFUSED_REASON, 3: CONNECTION_REFUSED_REASON})
     assert "renew" in text
     assert "peer certificate" in text
@@ -88,7 +92,7 @@ def test_an_expired_peer_certificate_is_named_instead_of_a_reset() -> None:
 
 
 def test_the_survivor_with_the_longest_log_is_named_for_a_reset() -> None:
-    members = posed.members(["n1", "n2", "n3", "n4", "n5"])
+    members = fake_reports.members(["n1", "n2", "n3", "n4", "n5"])
     survivors = [server_report(number, members, {1, 2}, leader=0) for number in (1, 2)]
     survivors[1].description.last_log_index = 101
     failures = dict.fromkeys((3, 4, 5), CONNECTION_REFUSED_REASON)

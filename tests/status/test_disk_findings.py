@@ -9,20 +9,20 @@ import pytest
 from dqlite_py.pb.admin_pb2 import DiskSpace
 from dqlite_py.status.findings import ClusterView
 from dqlite_py.status.overview import build_overview
-from tests.status import posed
+from tests.status import fake_reports
 
-MIB = posed.MIB
+MIB = fake_reports.MIB
 
 
 def shown(available_mib: int, *errors: str) -> dict[str, Any]:
     """Return the overview of n1, which has a second-hand report about the disk of n2."""
-    report = posed.report(["n1", "n2"], 1, errors=errors)
+    report = fake_reports.report(["n1", "n2"], 1, errors=errors)
     for member_id, mib in ((1, 900), (2, available_mib)):
         disk = DiskSpace(member_id=member_id, available_bytes=mib * MIB, capacity_bytes=1000 * MIB)
         disk.sql_floor_bytes, disk.keys_floor_bytes = 64 * MIB, 32 * MIB
         report.server.description.disks.append(disk)
     sight = ClusterView(0.0, (report.server,), ())
-    return build_overview(sight, sight, {1: report}, 1, posed.NOW_S)
+    return build_overview(sight, sight, {1: report}, 1, fake_reports.NOW_S)
 
 
 @pytest.mark.parametrize(

@@ -11,24 +11,28 @@ from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, diagnose_cluster
 from dqlite_py.status.overview import build_overview
 from dqlite_py.status.samples import RETAINED_SAMPLES
-from tests.status import posed
+from tests.status import fake_reports
 
 
-def of_one(hour: dict[str, posed.Line], now: dict[str, float], **status: int) -> dict[str, str]:
+def of_one(
+    hour: dict[str, fake_reports.Line], now: dict[str, float], **status: int
+) -> dict[str, str]:
     """Return the findings of a single-member cluster, as a map from problem to remedy."""
-    one = posed.report(["n1"], 1, hour, now, **status)
+    one = fake_reports.report(["n1"], 1, hour, now, **status)
     sight = ClusterView(0.0, (one.server,), ())
-    found = build_overview(sight, sight, {1: one}, 1, posed.NOW_S)["findings"]
+    found = build_overview(sight, sight, {1: one}, 1, fake_reports.NOW_S)["findings"]
     return {each["what"]: each["remedy"] for each in found}
 
 
 def test_a_lost_witness_is_reported_with_its_consequence() -> None:
-    one = posed.report(["n1", "n2"], 1).server
+    one = fake_reports.report(["n1", "n2"], 1).server
     witness = rpc_pb2.Member(ID=3, name="w", peerURLs=["http://10.0.0.3:2380"], isWitness=True)
     one.description.others.append(admin_pb2.SeenMember(id=3, connected=False))
     sight = ClusterView(0.0, (replace(one, members=(*one.members, witness)),), ())
     (text,) = [
-        each.text for each in diagnose_cluster(sight, sight, posed.NOW_S) if "w (" in each.text
+        each.text
+        for each in diagnose_cluster(sight, sight, fake_reports.NOW_S)
+        if "w (" in each.text
     ]
     what, _, remedy = text.rpartition(": ")
     assert what.endswith("the witness, is gone: no server may be lost until it is back")
@@ -36,7 +40,7 @@ def test_a_lost_witness_is_reported_with_its_consequence() -> None:
 
 
 def test_a_healthy_cluster_has_no_findings_and_an_hour_of_history_per_tile() -> None:
-    now = posed.cluster_overview()
+    now = fake_reports.cluster_overview()
     assert now["findings"] == []
     assert {one["name"]: one["value"] for one in now["figures"]} == {
         "Writes": "23/s",
@@ -58,13 +62,13 @@ def test_the_slow_call_tile_names_the_period_that_it_covers() -> None:
         """Return the tile's value and note, given each member's number of samples."""
         reports = {}
         for member_id, (name, count) in enumerate(counted.items(), 1):
-            line: posed.Line = [None] * (RETAINED_SAMPLES - count) + [
+            line: fake_reports.Line = [None] * (RETAINED_SAMPLES - count) + [
                 float(at) for at in range(count)
             ]
-            reports[member_id] = posed.report([*counted], member_id, {"slow_calls": line})
+            reports[member_id] = fake_reports.report([*counted], member_id, {"slow_calls": line})
             assert reports[member_id].server.member_id == member_id, name
         sight = ClusterView(0.0, tuple(one.server for one in reports.values()), ())
-        figures = build_overview(sight, sight, reports, 1, posed.NOW_S)["figures"]
+        figures = build_overview(sight, sight, reports, 1, fake_reports.NOW_S)["figures"]
         ((value, note),) = [
             (one["value"], one["note"]) for one in figures if one["name"] == "Slow calls"
         ]
@@ -77,20 +81,22 @@ def test_the_slow_call_tile_names_the_period_that_it_covers() -> None:
 
 
 def test_each_plot_ends_at_the_current_value() -> None:
-    hour: dict[str, posed.Line] = {
+    hour: dict[str, fake_reports.Line] = {
         "sql_bytes": [348.0] * RETAINED_SAMPLES,
         "watchers": [1.0] * RETAINED_SAMPLES,
     }
-    one = posed.report(["n1"], 1, hour, {"sql_bytes": 356, "watchers": 3, "databases": 1})
+    one = fake_reports.report(["n1"], 1, hour, {"sql_bytes": 356, "watchers": 3, "databases": 1})
     sight = ClusterView(0.0, (one.server,), ())
-    figures = build_overview(sight, sight, {1: one}, 1, posed.NOW_S)["figures"]
+    figures = build_overview(sight, sight, {1: one}, 1, fake_reports.NOW_S)["figures"]
     lines = {each["name"]: (each["value"], each["note"], *each["hour"][-1:]) for each in figures}
     assert lines["SQL databases"] == ("1", "356 B in all", 356)
     assert lines["Watchers"][::2] == ("3", 3)
 
 
 def test_lag_appears_only_in_the_history_of_the_lagging_member() -> None:
-    lag = {one["name"]: one["figures"][0]["hour"] for one in posed.cluster_overview()["members"]}
+    lag = {
+        one["name"]: one["figures"][0]["hour"] for one in fake_reports.cluster_overview()["members"]
+    }
     assert {name for name, hour in lag.items() if any(hour)} == {"shop-3"}
     assert [at for at, value in enumerate(lag["shop-3"]) if value] == list(range(120, 135))
 
@@ -104,7 +110,7 @@ def test_lag_appears_only_in_the_history_of_the_lagging_member() -> None:
     ],
 )
 def test_warnings_come_with_a_remedy(
-    hour: dict[str, posed.Line],
+    hour: dict[str, fake_reports.Line],
     now: dict[str, float],
     status: dict[str, int],
     what: str,
@@ -117,7 +123,7 @@ def test_warnings_come_with_a_remedy(
 
 
 def test_the_terminal_view_fits_eighty_columns() -> None:
-    text = [text for _, text in render_overview(posed.cluster_overview(trouble=True), 80)]
+    text = [text for _, text in render_overview(fake_reports.cluster_overview(trouble=True), 80)]
     assert text[0] == "2 things are wrong"
     assert "shop-3 (10.0.0.3:2379): the others can not reach it" in text
     assert any(line.startswith("Watchers") and "717" in line for line in text)

@@ -22,7 +22,7 @@ from tests.kit.requirements import Requirement
 from tests.kit.scraping import page
 from tests.kit.users import UserClient, enable_auth_with_users
 from tests.status.chromium import CHROMIUM, Chromium
-from tests.status.posed import cluster_overview
+from tests.status.fake_reports import cluster_overview
 
 pytestmark = pytest.mark.process
 

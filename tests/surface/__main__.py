@@ -14,7 +14,7 @@ from typing import Final
 
 from tests.surface.reasons import load
 from tests.surface.recorder import DIRECTORY_VARIABLE, LOG_FILE
-from tests.surface.seen import read_recording, stale_exemptions, uncovered
+from tests.surface.recording import read_recording, stale_exemptions, uncovered
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 # The quickest tests that together cover everything. Dropping one shows what only it covered.
@@ -33,7 +33,7 @@ TESTS: Final = (
     "tests/http/test_grpc_messages.py",
     "tests/http/test_grpc_metadata.py",
     "tests/http/test_grpc_wire_texts.py",
-    "tests/integration/test_answers_in_parts.py",
+    "tests/integration/test_chunked_responses.py",
     "tests/integration/test_auth_cluster.py",
     "tests/integration/test_auth_tls.py",
     "tests/integration/test_damaged_page.py::test_a_single_server_with_a_damaged_page_exits_with_the_remedy",
@@ -41,7 +41,7 @@ TESTS: Final = (
     "tests/integration/test_every_call_is_served.py",
     "tests/integration/test_flags_on_servers.py::test_a_server_accepts_a_typical_etcd_command_line",
     "tests/integration/test_json_clients.py",
-    "tests/integration/test_limits_of_a_member.py",
+    "tests/integration/test_resource_limits.py",
     "tests/integration/test_locks_on_servers.py",
     "tests/integration/test_lost_majority.py::test_an_uncommitted_removal_does_not_block_a_reset",
     "tests/integration/test_lost_majority.py::test_a_write_forwarded_to_a_dying_leader_has_an_unknown_outcome",
@@ -49,7 +49,7 @@ TESTS: Final = (
     "tests/integration/test_member_calls.py",
     "tests/integration/test_odd_requests.py",
     "tests/integration/test_sql_calls.py",
-    "tests/integration/test_upkeep_on_servers.py",
+    "tests/integration/test_maintenance_on_servers.py",
     "tests/integration/test_witness.py::test_every_member_list_marks_the_witness",
     "tests/rqlite/test_sql_over_http.py",
     "tests/status/test_status_page.py",
@@ -58,7 +58,7 @@ TESTS: Final = (
 
 def record(tests: Sequence[str], folder: Path) -> Path:
     """Run the tests and return the recording; raises CalledProcessError if one fails."""
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.surface.running", *tests]
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.surface.plugin", *tests]
     subprocess.run(
         command, cwd=ROOT, env={**os.environ, DIRECTORY_VARIABLE: str(folder)}, check=True
     )

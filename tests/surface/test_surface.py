@@ -22,7 +22,7 @@ from tests.surface.recorder import (
     Recorder,
     with_recorder,
 )
-from tests.surface.seen import Recording, read_recording, stale_exemptions, uncovered
+from tests.surface.recording import Recording, read_recording, stale_exemptions, uncovered
 from tests.surface.texts import ErrorText, texts, texts_from_table, texts_in_source
 
 PUT = "/etcdserverpb.KV/Put"

@@ -1,0 +1,165 @@
+"""The requirements of a nemesis, and the setup of members that satisfies them."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import subprocess
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from jepsen.client import Login
+from jepsen.nodes import backups, released
+from jepsen.nodes.certificates import Certificates
+from jepsen.nodes.clock import SOURCE as CLOCK_SOURCE
+from jepsen.nodes.clock import WallClock
+from jepsen.nodes.ledger import ResourceLedger
+from jepsen.nodes.lossy_disk import SOURCE as DISK_SOURCE
+from jepsen.nodes.lossy_disk import LossyDisk
+from jepsen.nodes.preload import NoCompiler, compile_library
+from jepsen.nodes.process import NodeProcess
+from jepsen.nodes.products import Product
+
+SMALL_DISK_BYTES = 192 * 1024 * 1024
+BLOCK_BYTES = 4096
+NO_CERTIFICATES = "without TLS there are no certificates"
+WRITES_LOST = "it loses acknowledged writes, and only `prefix` and `rewind` know which may be gone"
+NO_BACKUPS = "it is about archived changes, which only `rewind` has"
+
+
+@dataclass(frozen=True)
+class NemesisNeeds:
+    """Requirements of a nemesis on the cluster and on the machine."""
+
+    members: int = 3
+    disk_shim: bool = False
+    clock_shim: bool = False
+    small_disk: bool = False
+    packets: bool = False
+    certificates: bool = False
+    snapshot_count: int | None = None
+    released: str = ""  # the commit of the release that members start on, if any
+    loses_writes: bool = False  # the nemesis loses acknowledged writes, as disaster recovery does
+    backups: bool = False  # members archive their changes in a shared directory
+
+    def combined_with(self, other: NemesisNeeds) -> NemesisNeeds:
+        """Return the combined requirements of both."""
+        counts = [c for c in (self.snapshot_count, other.snapshot_count) if c is not None]
+        return NemesisNeeds(
+            members=max(self.members, other.members),
+            disk_shim=self.disk_shim or other.disk_shim,
+            clock_shim=self.clock_shim or other.clock_shim,
+            small_disk=self.small_disk or other.small_disk,
+            packets=self.packets or other.packets,
+            certificates=self.certificates or other.certificates,
+            snapshot_count=min(counts) if counts else None,
+            released=self.released or other.released,
+            loses_writes=self.loses_writes or other.loses_writes,
+            backups=self.backups or other.backups,
+        )
+
+
+def why_cannot_run(
+    needs: NemesisNeeds, product: Product, *, can_lose_packets: bool, secure: bool
+) -> str | None:
+    """Return why a nemesis cannot run here, or None if it can."""
+    if (needs.disk_shim or needs.clock_shim) and not product.uses_libc:
+        return f"{product.name} makes its system calls without libc, where nothing can be preloaded"
+    if needs.certificates and not secure:
+        return NO_CERTIFICATES
+    if needs.small_disk and os.geteuid() != 0:
+        return "a small disk is a mount, which only root can make"
+    if needs.packets and not can_lose_packets:
+        return "packets can be lost only between network namespaces"
+    if needs.released:
+        if product.name != "dqlite":
+            return f"there is no released version of {product.name} here"
+        try:
+            released.source(needs.released)
+        except released.NotInClone as reason:
+            return str(reason)
+    sources = [DISK_SOURCE] * needs.disk_shim + [CLOCK_SOURCE] * needs.clock_shim
+    try:
+        for source in sources:
+            compile_library(source)
+    except NoCompiler as reason:
+        return str(reason)
+    return None
+
+
+@dataclass
+class NodeSetup:
+    """Sets up each member with the disks, clocks and certificates that a run needs."""
+
+    needs: NemesisNeeds
+    ledger: ResourceLedger
+    certificates: Certificates | None = None
+    login: Login | None = None
+    disks: dict[str, LossyDisk] = field(default_factory=dict)
+    clocks: dict[str, WallClock] = field(default_factory=dict)
+
+    def prepare(self, node: NodeProcess) -> None:
+        """Prepare a member before its first start."""
+        node.login = self.login
+        if self.needs.released:
+            node.environment.update(released.environment(self.needs.released))
+        if self.certificates is not None:
+            node.address = replace(node.address, secure=True)
+            node.flags = self.certificates.issue(node.name, node.address.host)
+            node.credentials = self.certificates.credentials()
+            node.client_files = self.certificates.client_files()
+        if self.needs.backups:
+            node.flags = [*node.flags, *backups.attach(node.address)]
+        if self.needs.small_disk:
+            mount_small_disk(node.address.data_dir, self.ledger)
+        preload: list[str] = []
+        if self.needs.disk_shim:
+            disk = LossyDisk(node.address.data_dir)
+            self.disks[node.name] = disk
+            environment = disk.environment()
+            preload.append(environment.pop("LD_PRELOAD"))
+            node.environment.update(environment)
+            node.after_kill = disk.after_kill
+        if self.needs.clock_shim:
+            clock = WallClock(node.address.directory)
+            self.clocks[node.name] = clock
+            environment = clock.environment()
+            preload.append(environment.pop("LD_PRELOAD"))
+            node.environment.update(environment)
+        if preload:
+            node.environment["LD_PRELOAD"] = ":".join(preload)
+
+
+def mount_small_disk(directory: Path, ledger: ResourceLedger) -> None:
+    """Mount a file system of bounded size on a data directory."""
+    directory.mkdir(parents=True, exist_ok=True)
+    ledger.add("mounts", str(directory))
+    command = ["mount", "-t", "tmpfs", "-o", f"size={SMALL_DISK_BYTES}", "jepsen", str(directory)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise RuntimeError(f"no small disk: {done.stderr.strip()}")
+
+
+def free_bytes(directory: Path) -> int:
+    """Return the free space of the file system that holds a directory."""
+    return shutil.disk_usage(directory).free
+
+
+def fill_disk(path: Path) -> None:
+    """Extend a file until its file system has no free block."""
+    with path.open("ab") as file:
+        step_bytes = free_bytes(path.parent)
+        while step_bytes >= BLOCK_BYTES:
+            try:
+                os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, step_bytes)
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+                step_bytes //= 2
+            step_bytes = min(step_bytes, free_bytes(path.parent))
+
+
+RecordAction = Callable[[str, object], None]
+"""A callback by which a nemesis records an action in the history: its name and its detail."""

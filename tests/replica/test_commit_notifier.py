@@ -1,0 +1,135 @@
+"""Commit notifications wait for an append to carry them, unless the leader is idle."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+
+from dqlite_py.replica.consensus.commit_pacing import CommitNotifier
+from tests.kit.loop import run_virtual
+from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
+from tests.kit.sim_scenarios import get, leader_of, others_than, put, run_scenario
+
+DELAY_S = 0.005
+LONG_S = 1.0
+
+
+def told_at(
+    scene: Callable[[CommitNotifier], Awaitable[None]], start_s: float | None = None
+) -> list[float]:
+    """Run a scenario, and return the times since its start at which followers were notified."""
+
+    async def main() -> list[float]:
+        loop = asyncio.get_running_loop()
+        began_s, told = loop.time(), list[float]()
+        await scene(CommitNotifier(lambda: told.append(loop.time() - began_s), DELAY_S))
+        await asyncio.sleep(LONG_S)
+        return told
+
+    return run_virtual(main) if start_s is None else run_virtual(main, start_s=start_s)
+
+
+def test_an_isolated_commit_is_sent_immediately() -> None:
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
+        await asyncio.sleep(DELAY_S * 2)
+        news.schedule_notification()
+
+    first_s, second_s = told_at(scene)
+    assert first_s == 0.0
+    assert DELAY_S * 2 <= second_s < DELAY_S * 2.1
+
+
+def test_a_commit_soon_after_another_is_delayed_briefly() -> None:
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
+        await asyncio.sleep(DELAY_S / 2)
+        news.schedule_notification()
+        await asyncio.sleep(DELAY_S / 2)
+        news.schedule_notification()  # a newer commit does not extend the delay
+
+    first_s, second_s = told_at(scene)
+    assert first_s == 0.0
+    assert DELAY_S * 1.5 <= second_s < DELAY_S * 1.6
+
+
+def test_an_append_replaces_the_notification() -> None:
+    async def scene(news: CommitNotifier) -> None:
+        for _ in range(10):
+            news.schedule_notification()
+            await asyncio.sleep(DELAY_S / 3)
+            news.cancel_notification()
+
+    assert told_at(scene) == [0.0]
+
+
+def test_a_commit_after_an_append_gets_the_full_delay() -> None:
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
+        await asyncio.sleep(DELAY_S * 0.5)
+        news.schedule_notification()
+        await asyncio.sleep(DELAY_S * 0.8)
+        news.cancel_notification()
+        news.schedule_notification()
+
+    _, second_s = told_at(scene)
+    assert DELAY_S * 2.3 <= second_s < DELAY_S * 2.4
+
+
+def test_no_notification_is_sent_after_stop() -> None:
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
+        news.schedule_notification()
+        news.stop()
+
+    assert told_at(scene) == [0.0]
+
+
+def test_float_rounding_does_not_make_the_timer_fire_forever() -> None:
+    # At such a time, adding the delay and subtracting it again gives an earlier time.
+    moments = (random.Random(number).uniform(0.0, 100.0) for number in range(100_000))
+    start_s = next(at_s for at_s in moments if (at_s + DELAY_S) - DELAY_S < at_s)
+
+    async def scene(news: CommitNotifier) -> None:
+        news.schedule_notification()
+        news.schedule_notification()
+
+    assert len(told_at(scene, start_s)) == 2
+
+
+def test_requests_through_a_follower_do_not_wait_for_the_delay(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        follower = others_than(cluster, leader_of(cluster))[0]
+        async with asyncio.timeout(20 * SMALL_LIMITS.tick_interval_s / 2):  # faster than heartbeats
+            for _ in range(20):
+                await put(follower, b"k")
+                assert await get(follower, b"k", serializable=True) == b"x"
+                await put(leader_of(cluster), b"other")
+                assert await get(follower, b"other") == b"x"
+
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))
+
+
+def test_a_follower_read_does_not_wait_for_a_commit_that_it_has_not_acknowledged(
+    tmp_path: Path,
+) -> None:
+    """The follower's acknowledgement is still in flight, so heartbeats cannot carry the commit."""
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        follower = others_than(cluster, leader)[0]
+        loop = asyncio.get_running_loop()
+        slowest_s = 0.0
+        for _ in range(200):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(put(leader, b"k"))
+                began_s = loop.time()
+                await asyncio.sleep(0.0005)
+                await get(follower, b"k")
+                slowest_s = max(slowest_s, loop.time() - began_s)
+        assert slowest_s < SMALL_LIMITS.tick_interval_s / 2
+
+    run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))

@@ -1,0 +1,129 @@
+"""A member's diagnostics: why it is not ready, its peers' versions, and its statistics."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS
+from dqlite_py.replica.contract import Member
+from dqlite_py.replica.core.catalog import Catalog
+from dqlite_py.replica.network.peer_events import (
+    MAX_TRACKED_REJECTIONS,
+    REJECTION_LOG_QUIET_S,
+    RejectionLogLimiter,
+)
+from dqlite_py.replica.network.reachability import PeerView
+from tests.kit.replica_env import partial_env
+from tests.kit.sim_cluster import SimCluster, SimReplica
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, run_scenario
+
+
+async def wait_for_reason(cluster: SimCluster, member: SimReplica, *words: str) -> None:
+    """Wait until the member's reason for not being ready contains these words."""
+
+    def told() -> bool:
+        why = member.replica.why_not_ready()
+        return all(word in f"{why.reason} {why.remedy}" for word in words)
+
+    await cluster.wait_for(told, " ".join(words))
+
+
+def test_a_member_names_the_peers_that_it_waits_for(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        follower, other = others_than(cluster, leader)
+        await wait_for_reason(cluster, follower, f"{leader.name} (", "has not answered yet")
+        await leader.crash()
+        await wait_for_reason(cluster, follower, f"{leader.name} (", "can not be reached")
+        isolate(cluster, follower)
+        words = "a majority of 3 voters is needed", f"{leader.name} (", f"{other.name} ("
+        await wait_for_reason(cluster, follower, *words, f"{other.name}=URL")
+        cluster.network.heal()
+        await leader.start()
+
+    run_scenario(tmp_path, scene)
+
+
+@pytest.mark.parametrize(
+    ("learns", "leader_id", "inbound", "reason", "remedy"),
+    [
+        (
+            True,
+            2,
+            {2},
+            "the leader n2 (2) has not made this member a voter yet",
+            "`dqlite-py status`",
+        ),
+        (False, 0, (), "no other member connects to this one, which is listed at http://a:1", "up"),
+        (False, 0, {2}, "no leader has been elected yet", "log"),
+    ],
+)
+def test_a_member_that_reaches_its_peers_explains_why_it_is_not_ready(
+    learns: bool, leader_id: int, inbound: Collection[int], reason: str, remedy: str
+) -> None:
+    own = Member(1, "n1", ("http://a:1",), (), learns)
+    members = own, Member(2, "n2", ("http://b:1",), (), is_learner=False)
+    around: Any = SimpleNamespace(
+        leader_id=leader_id,
+        latest=SimpleNamespace(catalog=Catalog(1, members)),
+        connected_peers=lambda: frozenset((2,)),
+        inbound_members=lambda: frozenset(inbound),
+    )
+    wait = PeerView(
+        partial_env(history=around), around, around, around, SUPPORTED_VERSIONS
+    ).why_not_ready()
+    assert wait.reason == reason
+    assert remedy in wait.remedy
+
+
+def test_a_member_knows_the_versions_of_its_peers(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster).replica
+        ids = {member.id for member in leader.members()}
+        await cluster.wait_for(
+            lambda: not leader.members_older_than(SUPPORTED_VERSIONS.highest), "all are heard"
+        )
+        assert {
+            one.id for one in leader.members_older_than(SUPPORTED_VERSIONS.highest + 1)
+        } == ids - {leader.member_id}
+        versions = leader.sqlite_versions()
+        assert versions.keys() == ids
+        assert len(set(versions.values())) == 1
+
+    run_scenario(tmp_path, scene)
+
+
+def test_a_member_exposes_its_statistics(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        others = {member.replica.member_id for member in others_than(cluster, leader)}
+        figures = leader.replica.stats
+        before_bytes = figures.log_bytes_written
+        await put(leader, b"k", bytes(1000))
+        assert figures.log_bytes_written > before_bytes
+        assert figures.counters.damaged_pages == 0
+        assert (
+            figures.timed_out_reads,
+            figures.retried_read_rounds,
+            figures.reads_in_progress,
+        ) == (0, 0, 0)
+        assert figures.peer_counters().keys() == figures.connected_peers() == others
+
+    run_scenario(tmp_path, scene)
+
+
+def test_rejections_are_logged_once_per_burst_in_bounded_memory() -> None:
+    strangers = RejectionLogLimiter()
+    assert strangers.should_log("10.0.0.1", "another cluster", 0.0)
+    assert not strangers.should_log("10.0.0.1", "another cluster", 1.0)
+    assert strangers.should_log("10.0.0.1", "no secret", 1.0)
+    assert strangers.should_log("10.0.0.1", "another cluster", 2.0 + REJECTION_LOG_QUIET_S)
+    for number in range(2 * MAX_TRACKED_REJECTIONS):
+        assert strangers.should_log(f"10.0.1.{number}", "no secret", 70.0)
+    assert len(strangers._last_s) == MAX_TRACKED_REJECTIONS
+    assert not strangers.should_log(f"10.0.1.{number}", "no secret", 71.0)

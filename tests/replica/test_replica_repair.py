@@ -1,0 +1,645 @@
+"""A damaged page is detected and never served, and its file is repaired from another member."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import apsw
+import pytest
+
+from dqlite_py.errors import CopyRefused, DamagedPage, NoSoundCopy, SnapshotDamaged
+from dqlite_py.replica.copy.scrubber import find_btree_damage
+from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
+from dqlite_py.replica.core.limits import ReplicaLimits
+from dqlite_py.replica.storage import hosted_database
+from dqlite_py.vfs.checksums import UNKNOWN_CHECKSUM
+from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
+from tests.kit.sim_join import join
+from tests.kit.sim_scenarios import (
+    assert_identical,
+    get,
+    leader_of,
+    others_than,
+    put,
+    put_many,
+    run_scenario,
+    slow_down,
+)
+from tests.replica.test_replica_databases import create_database, rows, write
+
+QUIET = SMALL_LIMITS
+# The log keeps the entries that created the databases.
+LONG_LOG = replace(QUIET, catch_up_entries=1 << 20, catch_up_bytes=1 << 30)
+
+
+def file_of(member: SimReplica, name: str) -> str:
+    """Return the path of a database's file, whether the member runs or not."""
+    (path,) = [
+        path
+        for path in member.disk.files()
+        if path.startswith(f"{member.path}/db/") and path.endswith(".sqlite") and f"/{name}" in path
+    ]
+    return path
+
+
+def damage(member: SimReplica, name: str = "etcd", page: int = 0) -> int:
+    """Flip a bit in ``page`` of a database file, by default the last; return the page number."""
+    path = file_of(member, name)
+    size_bytes = len(member.disk.files()[path])
+    page_size = QUIET.page_size
+    page = page or size_bytes // page_size
+    member.disk.flip(path, (page - 1) * page_size + 700)
+    return page
+
+
+def wait_until_repaired(member: SimReplica) -> int:
+    return member.parts.counters.repaired_databases
+
+
+async def fill_database(cluster: SimCluster) -> SimReplica:
+    leader = leader_of(cluster)
+    await put_many(leader, "k", 60, 900)
+    await cluster.settle()
+    for member in cluster.members:
+        await member.replica.checkpoint()
+    return leader_of(cluster)
+
+
+@pytest.mark.parametrize("leads", [False, True])
+def test_the_scrubber_finds_a_damaged_page_and_the_file_is_repaired(
+    tmp_path: Any, leads: bool
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        victim = leader if leads else others_than(cluster, leader)[0]
+        damage(victim)
+        await victim.parts.scrubber.scrub_all()
+        await cluster.wait_for(
+            lambda: wait_until_repaired(victim), "the damaged file to be replaced"
+        )
+        assert victim.stopped_by is None
+        assert (leader_of(cluster) is victim) is False
+        await put(leader_of(cluster), b"after", b"1")
+        await victim.parts.scrubber.scrub_all()
+        assert victim.parts.counters.damaged_pages == 1
+        kept = victim.disk.listdir(f"{victim.path}/damaged")
+        assert [name.partition("-")[2] for name in kept] == ["etcd.sqlite"]
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        (
+            "CREATE TABLE doc (id INTEGER PRIMARY KEY, body)",
+            "CREATE VIRTUAL TABLE words USING fts4(content='doc', body)",
+            "INSERT INTO doc VALUES (1, 'not indexed yet')",
+        ),
+        (
+            "CREATE TABLE lot (number CHECK (abs(random() % 1000) >= number))",
+            "INSERT OR IGNORE INTO lot VALUES (0), (100), (300), (500)",
+        ),
+    ],
+)
+def test_rows_that_violate_application_constraints_are_not_damage(
+    tmp_path: Any, statements: tuple[str, ...]
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        (member,) = cluster.members
+        await create_database(cluster)
+        for statement in statements:
+            await write(member, "app", statement)
+        for _ in range(5):  # pages that no checkpoint has written have no checksums yet
+            await member.parts.scrubber.scrub_all()
+        assert member.stopped_by is None
+        assert wait_until_repaired(member) == 0
+
+    run_scenario(tmp_path, scene, limits=QUIET, size=1)
+
+
+def test_a_broken_btree_is_damage_regardless_of_the_rows(tmp_path: Path) -> None:
+    path = tmp_path / "file"
+    with closing(apsw.Connection(str(path))) as session:
+        session.execute("CREATE TABLE t (a CHECK (a > 0)); PRAGMA ignore_check_constraints=ON")
+        session.execute("INSERT INTO t VALUES (-1)")
+        assert find_btree_damage(session) == ""
+    content = bytearray(path.read_bytes())
+    content[4096 + 3 : 4096 + 5] = b"\x7f\xff"  # the cell count of the table's page
+    path.write_bytes(content)
+    with closing(apsw.Connection(str(path))) as session:
+        assert "page 2" in find_btree_damage(session)
+
+
+def test_writes_continue_during_a_repair_and_none_is_lost(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        victim = others_than(cluster, leader)[0]
+        damage(victim)
+        found = asyncio.create_task(victim.parts.scrubber.scrub_all())
+        count = 0
+        while not wait_until_repaired(victim):
+            await put(leader, b"during-%d" % count, b"x" * 3000)
+            count += 1
+            assert count < 5000
+        await found
+        for number in range(count):
+            assert await get(victim, b"during-%d" % number) == b"x" * 3000
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_a_read_of_a_damaged_page_waits_for_the_repair(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await create_database(cluster)
+        await write(leader, "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
+        await cluster.settle()
+        for member in cluster.members:
+            await member.replica.checkpoint()
+            await member.crash()
+            if member is cluster.members[1]:
+                damage(member, "app")
+            await member.start()
+        await cluster.settle()
+        victim = cluster.members[1]
+        assert await rows(victim, "app") == await rows(cluster.members[0], "app")
+        assert wait_until_repaired(victim) == 1
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_a_damaged_first_page_is_repaired_at_start(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        await leader.crash()
+        damage(leader, page=1)
+        await leader.start()
+        await cluster.wait_for(
+            lambda: wait_until_repaired(leader), "the damaged file to be replaced"
+        )
+        await cluster.settle()
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_damage_is_detected_after_the_checksum_file_was_damaged(
+    tmp_path: Any,
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        victim = others_than(cluster, await fill_database(cluster))[0]
+        await victim.replica.checkpoint()
+        sums = file_of(victim, "etcd").removesuffix(".sqlite") + ".sums"
+        await victim.crash()
+        victim.disk.flip(sums, 30)
+        await victim.start()
+        await cluster.settle()
+        await victim.crash()
+        damage(victim)
+        await victim.start()
+        await cluster.settle()
+        await victim.parts.scrubber.scrub_all()
+        await cluster.wait_for(
+            lambda: wait_until_repaired(victim), "the damaged file to be replaced"
+        )
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+@pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
+def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(
+    tmp_path: Any, limits: ReplicaLimits
+) -> None:
+    """The result is like a torn checkpoint, or the damaged file, which is detected again."""
+
+    async def scene(cluster: SimCluster) -> None:
+        victim = others_than(cluster, await fill_database(cluster))[0]
+        operations = 0
+        while True:
+            operations += 1
+            await put_many(leader_of(cluster), f"{operations}-", 4, 900)
+            await cluster.settle()
+            await victim.replica.checkpoint()
+            exchange = victim.parts.databases.replace_damaged_file
+
+            async def cut(*fields: Any, left: int = operations, exchange: Any = exchange) -> Any:
+                victim.disk.cut_power_at = victim.disk.changes + left
+                fresh = await exchange(*fields)
+                victim.disk.cut_power_at = None
+                return fresh
+
+            victim.parts.databases.replace_damaged_file = cut  # type: ignore[method-assign]
+            before = wait_until_repaired(victim)
+            damage(victim, page=5)
+            await victim.parts.scrubber.scrub_all()
+            await cluster.wait_for(
+                lambda before=before: (
+                    victim.stopped_by is not None or wait_until_repaired(victim) > before
+                ),
+                "the end of the exchange",
+            )
+            if victim.stopped_by is None:
+                break
+            await victim.crash()
+            await victim.start()
+            await cluster.settle()
+            await victim.parts.scrubber.scrub_all()
+            await cluster.wait_for(
+                lambda: not any(one.damage.page_numbers for one in victim.parts.databases.hosted),
+                "a whole file",
+            )
+            await assert_identical(cluster)
+        assert operations > 10
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=limits)
+
+
+@pytest.mark.parametrize("of", ["etcd", "all", "app"])
+def test_a_copy_that_meets_damage_waits_for_the_repair(tmp_path: Any, of: str) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await write(
+            await create_database(cluster), "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))"
+        )
+        victim = others_than(cluster, await fill_database(cluster))[0]
+        damage(victim, "app" if of == "app" else "etcd")
+        makes: dict[str, Callable[[], Awaitable[Any]]] = {
+            "etcd": victim.replica.copy_primary,
+            "all": victim.replica.copy_all,
+            "app": partial(victim.replica.databases.copy, "app"),
+        }
+        copy = await makes[of]()
+        assert wait_until_repaired(victim) == 1
+        copy.close()
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_a_copy_reports_the_damage_if_no_repair_happens(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        victim, *others = others_than(cluster, await fill_database(cluster))
+        page = damage(victim)
+        for member in [*others, leader_of(cluster)]:
+            member.disk.free = 0  # so that they refuse to make a copy
+        with pytest.raises(DamagedPage) as caught:
+            await victim.replica.copy_primary()
+        assert caught.value.page == page
+        assert victim.stopped_by is None
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_a_member_that_regains_leadership_during_a_repair_transfers_it_again(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        victim, other = others_than(cluster, await fill_database(cluster))
+        arrives = asyncio.Event()
+        fetch = victim.parts.repairer._fetch
+
+        async def late(*fields: Any) -> Any:
+            await arrives.wait()
+            return await fetch(*fields)
+
+        victim.parts.repairer._fetch = late  # type: ignore[method-assign]
+        damage(victim)
+        await victim.parts.scrubber.scrub_all()
+        for _ in range(2):
+            await leader_of(cluster).replica.transfer_leadership(victim.number)
+            await put(other, b"after", b"1")
+            assert leader_of(cluster) is not victim
+        assert not wait_until_repaired(victim)
+        arrives.set()
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_a_source_that_was_damaged_is_retried(tmp_path: Any) -> None:
+    """Both other members report damage, but never in the same round."""
+
+    async def scene(cluster: SimCluster) -> None:
+        victim, *others = others_than(cluster, await fill_database(cluster))
+        others.append(leader_of(cluster))
+        worn, busy = SnapshotDamaged(detail="page 5"), CopyRefused()
+        answers = dict(
+            zip((one.number for one in others), ([worn, busy], [busy, worn]), strict=True)
+        )
+        fetch = victim.parts.repairer._fetch
+
+        async def asked(member_id: int, *fields: Any) -> Any:
+            if answers[member_id]:
+                raise answers[member_id].pop(0)
+            return await fetch(member_id, *fields)
+
+        victim.parts.repairer._fetch = asked  # type: ignore[method-assign]
+        damage(victim)
+        await victim.parts.scrubber.scrub_all()
+        await cluster.wait_for(
+            lambda: wait_until_repaired(victim) or victim.stopped_by, "another file"
+        )
+        assert victim.stopped_by is None
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_a_snapshot_detects_damage_on_the_leader(tmp_path: Any) -> None:
+    """The leader does not send the damaged page. Another member takes over and sends its own."""
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        behind = others_than(cluster, leader)[0]
+        await behind.crash()
+        await put_many(leader, "more", 80, 900)
+        for member in others_than(cluster, behind):
+            await member.replica.checkpoint()
+        damage(leader)
+        await behind.start()
+        await cluster.wait_for(lambda: behind.snapshots_received, "a snapshot", 120.0)
+        await cluster.wait_for(lambda: wait_until_repaired(leader), "another file")
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_a_write_that_meets_damage_is_executed_by_the_next_leader(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        await leader.crash()
+        damage(leader, page=3)
+        await leader.start()
+        await leader.replica.transfer_leadership(leader.number)
+        for number in range(60):
+            await put(leader, b"k%d" % number, b"new")
+        for number in range(60):
+            assert await get(leader, b"k%d" % number) == b"new"
+        assert wait_until_repaired(leader) == 1
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+@pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
+@pytest.mark.parametrize("offset", [None, 17])
+def test_a_missing_or_invalid_file_is_repaired(
+    tmp_path: Any, offset: int | None, limits: ReplicaLimits
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        victim = others_than(cluster, await fill_database(cluster))[0]
+        await victim.crash()
+        path = file_of(victim, "etcd")
+        if offset is None:
+            victim.disk.unlink(path)
+        else:
+            victim.disk.flip(path, offset, 0xFF)  # the page size
+        await victim.start()
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
+        await put(leader_of(cluster), b"after", b"1")
+        assert await get(victim, b"after") == b"1"
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=limits)
+
+
+@pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
+@pytest.mark.parametrize("offset", [None, 17])
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_damaged_file_is_tolerated_if_the_log_drops_its_database(
+    tmp_path: Any, offset: int | None, limits: ReplicaLimits, size: int
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await create_database(cluster)
+        await write(leader, "app", "INSERT INTO t VALUES(1, 2)")
+        if size > 1:
+            await put_many(leader, "k", 40, 10)  # more than the short log retains
+        await cluster.settle()
+        for member in cluster.members:
+            await member.replica.checkpoint()
+        first = leader.first_index
+        await leader.replica.databases.drop("app")
+        await put(leader, b"after", b"1")
+        await cluster.settle()
+        await leader.crash()
+        assert leader.first_index == first
+        path = file_of(leader, "app")
+        if offset is None:
+            leader.disk.unlink(path)
+        else:
+            leader.disk.flip(path, offset, 0xFF)
+        for _ in range(2):
+            await leader.start()
+            await cluster.wait_for(lambda: cluster.leader, "a leader")
+            await cluster.settle()
+            assert await get(leader, b"after") == b"1"
+            await leader.crash()
+        await leader.start()
+        await cluster.wait_for(lambda: cluster.leader, "a leader")
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=limits, size=size)
+
+
+def test_a_single_server_with_damage_stops_with_a_remedy(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        (member,) = cluster.members
+        await fill_database(cluster)
+        damage(member)
+        await member.parts.scrubber.scrub_all()
+        await asyncio.wait_for(member.stopped.wait(), 5)
+        assert isinstance(member.stopped_by, NoSoundCopy)
+        assert "snapshot" in str(member.stopped_by)
+        await member.crash()
+
+    run_scenario(tmp_path, scene, limits=QUIET, size=1)
+
+
+def test_a_single_server_with_a_lost_file_stops_although_its_log_has_the_creation(
+    tmp_path: Any,
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        (member,) = cluster.members
+        await fill_database(cluster)
+        await member.crash()
+        member.disk.unlink(file_of(member, "etcd"))
+        await member.start()
+        await asyncio.wait_for(member.stopped.wait(), 5)
+        assert isinstance(member.stopped_by, NoSoundCopy)
+        assert "snapshot" in str(member.stopped_by)
+        await member.crash()
+
+    run_scenario(tmp_path, scene, limits=LONG_LOG, size=1)
+
+
+def test_a_member_stops_with_a_remedy_if_all_copies_are_damaged(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        for number, member in enumerate(cluster.members):
+            damage(member, page=5 + number)
+        await leader.parts.scrubber.scrub_all()
+        ended = await cluster.wait_for(
+            lambda: [one.stopped_by for one in cluster.members if one.stopped_by], "an end"
+        )
+        assert isinstance(ended[0], NoSoundCopy)
+        for member in cluster.members:
+            await member.crash()
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_a_joiner_is_not_a_source_for_a_repair(tmp_path: Any) -> None:
+    """The joiner waits for a snapshot of the damaged file, so the server must not wait for it."""
+
+    async def scene(cluster: SimCluster) -> None:
+        (member,) = cluster.members
+        await fill_database(cluster)
+        damage(member)
+        joiner = await join(cluster, member)
+        ended = await cluster.wait_for(lambda: member.stopped_by, "the end")
+        assert isinstance(ended, NoSoundCopy)
+        await member.crash()
+        await joiner.crash()
+
+    run_scenario(tmp_path, scene, limits=QUIET, size=1)
+
+
+def test_a_member_without_space_requests_no_copy(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        victim = others_than(cluster, await fill_database(cluster))[0]
+        damage(victim)
+        await victim.parts.scrubber.scrub_all()
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
+        folder = f"{victim.path}/damaged"
+        assert len(victim.disk.listdir(folder)) == 1
+        victim.disk.free, free_bytes = 0, victim.disk.free
+        copies = [one for one in cluster.members if one.disk.exists(f"{one.path}/export")]
+        for one in copies:
+            one.disk.rmtree(f"{one.path}/export")
+        damage(victim)
+        await victim.parts.scrubber.scrub_all()
+        await cluster.wait_for(lambda: not victim.disk.listdir(folder), "room to be made")
+        await asyncio.sleep(30)
+        assert not any(one.disk.exists(f"{one.path}/export") for one in cluster.members)
+        assert wait_until_repaired(victim) == 1
+        victim.disk.free = free_bytes
+        await cluster.wait_for(lambda: wait_until_repaired(victim) == 2, "another file")
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_writes_during_a_long_repair_do_not_accumulate_in_memory(tmp_path: Any) -> None:
+    """A file that SQLite cannot open cannot be checkpointed."""
+
+    async def scene(cluster: SimCluster) -> None:
+        victim = others_than(cluster, await fill_database(cluster))[0]
+        leader_of(cluster).replica.retain_log_after(0)  # so that no snapshot replaces the file
+        await victim.crash()
+        damage(victim, page=1)
+        # Enough for keys, but not for a copy.
+        victim.disk.free, free_bytes = SMALLEST_FLOORS.temporary_bytes, victim.disk.free
+        await victim.start()
+        for number in range(6):
+            await put_many(leader_of(cluster), f"more-{number}-", 60, 3000)
+            index = leader_of(cluster).replica.applied_index
+            await cluster.wait_for(
+                lambda index=index: victim.replica.applied_index >= index, "it to follow"
+            )
+        assert victim.parts.databases.wal_bytes < QUIET.wal_hard_limit_bytes / 2
+        victim.disk.free = free_bytes
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_new_checksums_of_a_large_file_are_stored_during_the_scrub(
+    tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hosted_database, "MAX_UNSAVED_CHECKSUMS", 8)
+
+    async def scene(cluster: SimCluster) -> None:
+        member = others_than(cluster, await fill_database(cluster))[0]
+        await member.crash()
+        path = file_of(member, "etcd").removesuffix(".sqlite") + ".sums"
+        member.disk.unlink(path)  # the first release wrote no checksums
+        await member.start()
+        await cluster.settle()
+        etcd = member.parts.databases.hosted[0]
+        for first in range(1, 40, 4):
+            assert await etcd.check_pages(first, 4) == 4
+            assert len(etcd.db.checksums.unsaved_pages) <= 8
+        await member.crash()
+        await member.start()
+        known = list(member.parts.databases.hosted[0].db.checksums.checksums)
+        assert UNKNOWN_CHECKSUM not in known[:32]
+        assert len(known) >= 32
+        await cluster.settle()
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_two_damaged_members_are_repaired_from_the_third(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await fill_database(cluster)
+        victims = cluster.members[:2]
+        for number, member in enumerate(victims):
+            damage(member, page=5 + number)
+        for member in victims:
+            await member.parts.scrubber.scrub_all()
+        await cluster.wait_for(lambda: all(map(wait_until_repaired, victims)), "other files")
+        await put(leader_of(cluster), b"after", b"1")
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_dropping_a_database_deletes_its_partial_download(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await create_database(cluster)
+        await write(leader, "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
+        await cluster.settle()
+        for member in cluster.members:
+            await member.replica.checkpoint()
+        victim = others_than(cluster, leader_of(cluster))[0]
+        for member in others_than(cluster, victim):
+            member.disk.free = 0  # so that they refuse to make a copy
+        damage(victim, "app")
+        await victim.parts.scrubber.scrub_all()
+        folder = f"{victim.path}/healing"
+        await cluster.wait_for(lambda: victim.disk.exists(folder), "the copy to begin")
+        assert victim.disk.listdir(folder)
+        await leader_of(cluster).replica.databases.drop("app")
+        await cluster.wait_for(lambda: not victim.disk.listdir(folder), "the copy to go")
+
+    run_scenario(tmp_path, scene, limits=QUIET)
+
+
+def test_a_slow_leader_does_not_count_as_damaged(tmp_path: Any) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        (victim,) = others_than(cluster, leader)
+        assert victim.first_index > 1
+        as_usual = slow_down(leader, "files", 20.0)  # every chunk times out
+        damage(victim)
+        await victim.parts.scrubber.scrub_all()
+        await asyncio.sleep(120.0)
+        assert victim.stopped_by is None
+        assert not wait_until_repaired(victim)
+        as_usual()
+        await cluster.wait_for(
+            lambda: wait_until_repaired(victim), "the damaged file to be replaced", 300.0
+        )
+        await assert_identical(cluster)
+
+    run_scenario(tmp_path, scene, limits=QUIET, size=2)

@@ -1,0 +1,293 @@
+"""Inline execution of short queries on the event loop, on simulated clusters."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count, repeat
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from dqlite_py.auth.refusals import UserEmpty
+from dqlite_py.auth.state import AuthState
+from dqlite_py.client.values import decode_rows
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql import inline_query
+from tests.kit.sim_cluster import SimCluster
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, run_scenario
+from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, statement
+
+ALL = "SELECT a FROM t"
+
+
+def play_sql(folder: Path, scene: Any) -> None:
+    async def with_row(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await leader.replica.databases.create(NAME)
+        await execute(leader, "CREATE TABLE t(a INTEGER PRIMARY KEY)")
+        await execute(leader, "INSERT INTO t VALUES (1)")
+        await scene(cluster)
+
+    run_scenario(folder, with_row, kind=SqlCluster)
+
+
+async def read(member: Any, sql: str = ALL, **fields: Any) -> pb.QueryResponse:
+    assert isinstance(member, SqlReplica)
+    fields = {"database": NAME, "packs_rows": True, "statement": statement(sql), **fields}
+    return await member.sql.query_unary(pb.QueryRequest(**fields), None)
+
+
+def rows(response: pb.QueryResponse) -> list[Any]:
+    return [row[0] for row in decode_rows(response)]
+
+
+class InlineQueryCounter:
+    """Counts the queries that a member has tried inline, and those that completed there."""
+
+    def __init__(self, member: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.attempted = self.completed = 0
+        databases = member.replica.databases
+        read_now = databases.read_inline
+
+        def counting(*arguments: Any) -> Any:
+            self.attempted += 1
+            found = read_now(*arguments)
+            self.completed += found is not None and found[0] is not None
+            return found
+
+        monkeypatch.setattr(databases, "read_inline", counting)
+
+
+@pytest.mark.parametrize("consistency", [pb.LOCAL, pb.LINEARIZABLE])
+def test_a_query_that_has_been_short_runs_on_the_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, consistency: pb.Consistency
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        counted = InlineQueryCounter(leader, monkeypatch)
+        first = await read(leader, consistency=consistency)
+        assert counted.attempted == 0, "nobody knows yet what it takes"
+        assert await read(leader, consistency=consistency) == first
+        assert (counted.attempted, counted.completed) == (1, 1)
+        version = (await execute(leader, "INSERT INTO t VALUES (2)")).version
+        response = await read(leader, consistency=consistency)
+        assert (rows(response), response.version) == ([1, 2], version)
+        assert list(response.tables.names) == ["t"]
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_query_that_runs_long_inline_goes_back_to_the_threads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    many = """SELECT count(*) FROM
+        (WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {}) SELECT x FROM r),
+        (SELECT max(a) FROM t)""".format("(SELECT max(a) FROM t)")
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        counted = InlineQueryCounter(leader, monkeypatch)
+        for _ in range(2):
+            assert rows(await read(leader, many)) == [1]
+        assert (counted.attempted, counted.completed) == (1, 1)
+        await execute(leader, "INSERT INTO t VALUES (20000)")
+        for _ in range(3):
+            response = await read(leader, many)
+            assert response.unfinished or rows(response) == [20000]
+        assert (counted.attempted, counted.completed) == (2, 1)
+
+    play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize("reads_disk", [True, False])
+def test_a_slow_query_loses_its_eligibility_only_if_it_read_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reads_disk: bool
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        assert isinstance(leader, SqlReplica)
+        blocks = count() if reads_disk else repeat(0)
+        monkeypatch.setattr(
+            inline_query.resource, "getrusage", lambda _: SimpleNamespace(ru_inblock=next(blocks))
+        )
+        seconds = count()
+        monkeypatch.setattr(leader.sql._inline, "_now_s", lambda: float(next(seconds)))
+        await read(leader)
+        counted = InlineQueryCounter(leader, monkeypatch)
+        for _ in range(4):
+            assert rows(await read(leader)) == [1]
+        assert counted.completed == (
+            2 if reads_disk else 4
+        )  # the first measurement has no baseline
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_result_from_before_the_read_barrier_is_used_only_if_still_current(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        old = leader_of(cluster)
+        assert rows(await read(old)) == [1]
+        isolate(cluster, old)
+        others = others_than(cluster, old)
+        await cluster.wait_for(
+            lambda: any(one.replica.is_leader for one in others), "another one leads"
+        )
+        await execute(others[0], "INSERT INTO t VALUES (2)")
+        counted = InlineQueryCounter(old, monkeypatch)
+        asked = asyncio.ensure_future(read(old))
+        await cluster.wait_for(lambda: counted.completed, "it has found the old state")
+        assert not asked.done()
+        cluster.network.heal()
+        assert rows(await asked) == [1, 2]
+
+    play_sql(tmp_path, scene)
+
+
+def test_an_inline_query_reports_sqlites_error(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        before = await read(leader)
+        await execute(leader, "DROP TABLE t")
+        assert rows(before) == [1]
+        assert (await read(leader)).error.message == "no such table: t"
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_query_that_is_slow_on_a_thread_never_runs_inline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # This is one uninterruptible step of SQLite's VM, like count(*) on a large table.
+    one_step = "SELECT length(hex(zeroblob(20000000)))"
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        counted = InlineQueryCounter(leader, monkeypatch)
+        for _ in range(3):
+            assert rows(await read(leader, one_step)) == [40000000]
+        assert counted.attempted == 0
+
+    play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize("asked", ["length(hex(zeroblob(?)))", "length(?)"])
+def test_large_values_are_not_handled_inline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str
+) -> None:
+    small, large = (1, 1_000_000) if "zeroblob" in asked else ("a", "a" * 1_000_000)
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        counted = InlineQueryCounter(leader, monkeypatch)
+        for _ in range(2):
+            await read(leader, statement=statement(f"SELECT {asked}", [small]))
+        assert (counted.attempted, counted.completed) == (1, 1)
+        for _ in range(2):
+            response = await read(leader, statement=statement(f"SELECT {asked}", [large]))
+            assert rows(response)[0] >= 1_000_000
+        assert (counted.attempted, counted.completed) == (2, 1)
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_large_result_is_marked_unfinished(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wide = """WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT ?)
+        SELECT x, hex(zeroblob(10000)) FROM r"""
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        counted = InlineQueryCounter(leader, monkeypatch)
+        for _ in range(2):
+            assert rows(await read(leader, statement=statement(wide, [1]))) == [1]
+        assert (await read(leader, statement=statement(wide, [20]))).unfinished
+        assert (counted.attempted, counted.completed) == (2, 1)
+
+    play_sql(tmp_path, scene)
+
+
+def test_eligibility_is_tracked_per_database(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await leader.replica.databases.create("other")
+        counted = InlineQueryCounter(leader, monkeypatch)
+        await read(leader, "SELECT 1")
+        await read(leader, "SELECT 1", database="other")
+        assert counted.attempted == 0
+        await read(leader, "SELECT 1", database="other")
+        assert counted.attempted == 1
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_read_is_authorized_if_auth_is_enabled_during_its_barrier(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        old = leader_of(cluster)
+        assert rows(await read(old)) == [1]
+        isolate(cluster, old)
+        counted = InlineQueryCounter(old, monkeypatch)
+        asked = asyncio.ensure_future(read(old))
+        await cluster.wait_for(lambda: counted.completed, "it has found the rows")
+        assert not asked.done()
+        old.machine.auth._install(AuthState(enabled=True))  # as if the log entry had been applied
+        cluster.network.heal()
+        with pytest.raises(UserEmpty):
+            await asked
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_query_needs_a_new_trial_run_after_its_database_has_grown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count = "SELECT count(*) FROM t"  # one uninterruptible step
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        counted = InlineQueryCounter(leader, monkeypatch)
+        for _ in range(2):
+            assert rows(await read(leader, count)) == [1]
+        assert counted.attempted == 1
+        many = "WITH RECURSIVE r(x) AS (SELECT 2 UNION ALL SELECT x + 1 FROM r LIMIT 9999)"
+        await execute(leader, f"{many} INSERT INTO t SELECT x FROM r")
+        assert rows(await read(leader, count)) == [10_000]
+        assert counted.attempted == 1
+        assert rows(await read(leader, count)) == [10_000]
+        assert counted.attempted == 2
+
+    play_sql(tmp_path, scene)
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT type FROM pragma_table_list ORDER BY name",
+        "SELECT ncol FROM pragma_table_list ORDER BY name",
+        "SELECT name FROM pragma_module_list WHERE name GLOB 'fts*' ORDER BY name",
+        "SELECT name FROM pragma_table_info('v')",
+        "SELECT name FROM pragma_table_xinfo('search')",
+    ],
+)
+def test_a_repeated_query_describes_views_and_virtual_tables_alike(
+    tmp_path: Path, sql: str
+) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        for _ in range(3):  # so that the loop's connection loads the schema after its restrictions
+            await read(leader)
+        await execute(leader, "CREATE VIRTUAL TABLE search USING fts5(body)")
+        await execute(leader, "CREATE VIEW v AS SELECT * FROM t")
+        first = rows(await read(leader, sql))
+        assert first
+        assert [rows(await read(leader, sql)) for _ in range(3)] == [first] * 3
+
+    play_sql(tmp_path, scene)
