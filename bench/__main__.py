@@ -95,13 +95,9 @@ def measure(arguments: argparse.Namespace, chosen: list[Product], results: Resul
         if "check-perf" in only:
             result = attempt(partial(check_perf, product, arguments.check_load))
             results["check_perf"][product.name] = result
-            log_progress(
-                f"{product.name}: check perf: {result.get('verdicts') or result['failed']}"
-            )
+            log_progress(f"{product.name}: check perf: {result.get('verdicts') or result['failed']}")
     if "pysyncobj" in only:
-        run_recording_failure(
-            "pysyncobj", "puts", results, partial(measure_pysyncobj_puts, arguments, results)
-        )
+        run_recording_failure("pysyncobj", "puts", results, partial(measure_pysyncobj_puts, arguments, results))
     results["took_s"] = round(time.monotonic() - began)
 
 
@@ -199,9 +195,7 @@ def run(arguments: argparse.Namespace) -> int:
     ):
         unknown = set(given.split(",")) - set(known)
         if unknown:
-            log_progress(
-                f"{flag}: there is no {', '.join(sorted(unknown))}, only {', '.join(known)}"
-            )
+            log_progress(f"{flag}: there is no {', '.join(sorted(unknown))}, only {', '.join(known)}")
             return 2
     try:
         chosen = products.select_products(arguments.products, arguments.python, arguments.earlier)
@@ -217,9 +211,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def run_sql(arguments: argparse.Namespace) -> int:
-    results = result_header(
-        f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, rows of 100 bytes"
-    )
+    results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, rows of 100 bytes")
     try:
         sql.measure(arguments.rounds, arguments.seconds, results, log_progress)
     finally:
@@ -229,8 +221,7 @@ def run_sql(arguments: argparse.Namespace) -> int:
 
 def run_http(arguments: argparse.Namespace) -> int:
     results = result_header(
-        f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, rows of 100 bytes,"
-        " values of 256"
+        f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, rows of 100 bytes, values of 256"
     )
     try:
         run_recording_failure(
@@ -276,23 +267,17 @@ def run_rewind(arguments: argparse.Namespace) -> int:
     size = rewind.ArchiveSize(arguments.megabytes << 20, arguments.files, arguments.writes)
     results = result_header(f"one server, SeaweedFS, up to {arguments.writes} writes a file")
     try:
-        run_recording_failure(
-            "rewind", "archive", results, partial(rewind.measure, size, results, log_progress)
-        )
+        run_recording_failure("rewind", "archive", results, partial(rewind.measure, size, results, log_progress))
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
 
 
 def run_links(arguments: argparse.Namespace) -> int:
-    results = result_header(
-        f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, values of 256 bytes"
-    )
+    results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, values of 256 bytes")
     members = [int(count) for count in arguments.members.split(",")]
     apart_ms = [float(time_ms) for time_ms in arguments.round_trips.split(",")]
-    work = partial(
-        links.measure, members, apart_ms, arguments.rounds, arguments.seconds, results, log_progress
-    )
+    work = partial(links.measure, members, apart_ms, arguments.rounds, arguments.seconds, results, log_progress)
     results["links"] = []
     try:
         run_recording_failure("links", "puts", results, work)
@@ -304,9 +289,7 @@ def run_links(arguments: argparse.Namespace) -> int:
 def run_fast_paths(arguments: argparse.Namespace) -> int:
     results = result_header(f"one server, {arguments.rounds} rounds")
     names = arguments.only or list(PATCHES)
-    work = partial(
-        fast_paths.measure, names, arguments.rounds, arguments.scale, results, log_progress
-    )
+    work = partial(fast_paths.measure, names, arguments.rounds, arguments.scale, results, log_progress)
     try:
         run_recording_failure("fast paths", "workloads", results, work)
     finally:
@@ -353,9 +336,7 @@ def add_run_arguments(subparser: argparse.ArgumentParser, results: Path) -> None
         default=[],
         help="another interpreter with the server's packages, also measured; may be repeated",
     )
-    subparser.add_argument(
-        "--earlier", type=Path, help="a checkout of an earlier version, also measured"
-    )
+    subparser.add_argument("--earlier", type=Path, help="a checkout of an earlier version, also measured")
     subparser.add_argument("--only", default=",".join(SCENARIOS), help="scenarios, comma-separated")
     subparser.add_argument("--out", type=Path, default=results)
 
@@ -363,24 +344,16 @@ def add_run_arguments(subparser: argparse.ArgumentParser, results: Path) -> None
 def add_growth_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run_growth)
     subparser.add_argument("--steps", default="", help="how titles of steps begin: load,compaction")
-    subparser.add_argument(
-        "--keys", default="10000,100000", help="numbers of keys, comma-separated"
-    )
-    subparser.add_argument(
-        "--million", action="store_true", help="and 1,000,000, half an hour more"
-    )
-    subparser.add_argument(
-        "--megabytes", type=int, default=100, help="of values of 1 MB, at the end"
-    )
+    subparser.add_argument("--keys", default="10000,100000", help="numbers of keys, comma-separated")
+    subparser.add_argument("--million", action="store_true", help="and 1,000,000, half an hour more")
+    subparser.add_argument("--megabytes", type=int, default=100, help="of values of 1 MB, at the end")
     subparser.add_argument("--out", type=Path, default=results)
 
 
 def add_rewind_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run_rewind)
     subparser.add_argument("--megabytes", type=int, default=1024, help="size of the cluster")
-    subparser.add_argument(
-        "--files", type=int, default=1440, help="archive files, one for each minute"
-    )
+    subparser.add_argument("--files", type=int, default=1440, help="archive files, one for each minute")
     subparser.add_argument("--writes", type=int, default=240, help="writes in each minute")
     subparser.add_argument("--out", type=Path, default=results)
 
@@ -389,9 +362,7 @@ def add_fast_path_arguments(subparser: argparse.ArgumentParser, results: Path) -
     subparser.set_defaults(command=run_fast_paths)
     subparser.add_argument("--only", nargs="+", choices=list(PATCHES), help="fast paths to measure")
     subparser.add_argument("--rounds", type=int, default=21)
-    subparser.add_argument(
-        "--scale", type=float, default=1.0, help="factor on the requests per sample"
-    )
+    subparser.add_argument("--scale", type=float, default=1.0, help="factor on the requests per sample")
     subparser.add_argument("--out", type=Path, default=results)
 
 
@@ -400,9 +371,7 @@ def build_parser() -> argparse.ArgumentParser:
     commands = top.add_subparsers(required=True)
     results = Path(__file__).parent / "results"
     add_run_arguments(commands.add_parser("run", help="measure and write a report"), results)
-    subparser = commands.add_parser(
-        "sql", help="measure SQL beside plain sqlite3 and write a report"
-    )
+    subparser = commands.add_parser("sql", help="measure SQL beside plain sqlite3 and write a report")
     subparser.set_defaults(command=run_sql)
     subparser.add_argument("--rounds", type=int, default=5)
     subparser.add_argument("--seconds", type=float, default=0.4, help="each load")
@@ -412,30 +381,22 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.add_argument("--rounds", type=int, default=5)
     subparser.add_argument("--seconds", type=float, default=1.0, help="each load")
     subparser.add_argument("--out", type=Path, default=results)
-    subparser = commands.add_parser(
-        "growth", help="measure with many keys beside etcd, write a report"
-    )
+    subparser = commands.add_parser("growth", help="measure with many keys beside etcd, write a report")
     add_growth_arguments(subparser, results)
     subparser = commands.add_parser("transfers", help="move data in and out of three servers")
     subparser.set_defaults(command=run_transfers)
     subparser.add_argument("--megabytes", type=int, default=1024)
-    subparser.add_argument(
-        "--elsewhere", type=Path, help="a folder on another disk, for two servers"
-    )
+    subparser.add_argument("--elsewhere", type=Path, help="a folder on another disk, for two servers")
     subparser.add_argument("--out", type=Path, default=results)
     add_rewind_arguments(commands.add_parser("rewind", help="rewind a day from a bucket"), results)
-    subparser = commands.add_parser(
-        "links", help="measure puts with members apart, and with more of them"
-    )
+    subparser = commands.add_parser("links", help="measure puts with members apart, and with more of them")
     subparser.set_defaults(command=run_links)
     subparser.add_argument("--members", default="3,1,5,7", help="how many, comma-separated")
     subparser.add_argument("--round-trips", default="1,10,50,100", help="ms between three members")
     subparser.add_argument("--rounds", type=int, default=3)
     subparser.add_argument("--seconds", type=float, default=1.0, help="each load")
     subparser.add_argument("--out", type=Path, default=results)
-    add_fast_path_arguments(
-        commands.add_parser("fast-paths", help="measure each fast path"), results
-    )
+    add_fast_path_arguments(commands.add_parser("fast-paths", help="measure each fast path"), results)
     subparser = commands.add_parser("report", help="write the report of a run again from its JSON")
     subparser.set_defaults(command=run_report)
     subparser.add_argument("file", type=Path)

@@ -65,11 +65,7 @@ def hash_in_batches(connection: apsw.Connection) -> Iterator[int]:
     start = 0
     while start < store.UNBOUNDED_ID:
         batch = bulk_encoding.encode_rows_for_hash(
-            connection,
-            start,
-            store.UNBOUNDED_ID,
-            limit=2 * BATCH_ROWS,
-            max_bytes=bulk_encoding.MAX_KEY_VALUE_BYTES,
+            connection, start, store.UNBOUNDED_ID, limit=2 * BATCH_ROWS, max_bytes=bulk_encoding.MAX_KEY_VALUE_BYTES
         )
         assert batch is not None
         yield batch.row_count

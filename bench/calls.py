@@ -155,8 +155,7 @@ class TracedCluster:
         self._started(stack, nodes[1])
         self.join = recorder.record(lambda: self._started(stack, nodes[2]))
         self.channels = [
-            stack.enter_context(grpc.insecure_channel(url.removeprefix("http://")))
-            for url in self.clients
+            stack.enter_context(grpc.insecure_channel(url.removeprefix("http://"))) for url in self.clients
         ]
         time.sleep(1.0)
 
@@ -189,12 +188,8 @@ class TracedCluster:
             nonlocal revision
             key = b"/registry/pods/one"
             request = rpc_pb2.TxnRequest(
-                compare=[
-                    rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.MOD, mod_revision=revision)
-                ],
-                success=[
-                    rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=b"v" * 256))
-                ],
+                compare=[rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.MOD, mod_revision=revision)],
+                success=[rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=b"v" * 256))],
                 failure=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))],
             )
             answer = txn(request)
@@ -232,9 +227,7 @@ class TracedCluster:
         ending = threading.Event()
 
         def wanted() -> Iterator[rpc_pb2.WatchRequest]:
-            yield rpc_pb2.WatchRequest(
-                create_request=rpc_pb2.WatchCreateRequest(key=b"/registry/key")
-            )
+            yield rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"/registry/key"))
             ending.wait()
 
         events = watch(wanted())

@@ -65,9 +65,7 @@ def parse_peer_sockets(text: str) -> list[PeerSocket]:
         figures = next(lines, "")
         local, remote = line.split()[2:4]
         inode, sent = re.search(r"\bino:(\d+)", line), re.search(r"\bbytes_sent:(\d+)", figures)
-        sockets.append(
-            PeerSocket((local, remote), int(inode[1]) if inode else 0, int(sent[1]) if sent else 0)
-        )
+        sockets.append(PeerSocket((local, remote), int(inode[1]) if inode else 0, int(sent[1]) if sent else 0))
     return sockets
 
 
@@ -77,9 +75,7 @@ def read_peer_sockets(ports: Iterable[int]) -> list[PeerSocket]:
         raise CannotMeasure("ss is not installed (Debian: apt install iproute2)")
     either = " or ".join(f"sport = :{port} or dport = :{port}" for port in ports)
     command = ["ss", "-tineH", "state", "established", f"( {either} )"]
-    done = subprocess.run(
-        command, capture_output=True, text=True, timeout=SS_TIMEOUT_S, check=False
-    )
+    done = subprocess.run(command, capture_output=True, text=True, timeout=SS_TIMEOUT_S, check=False)
     if done.returncode:
         raise CannotMeasure(f"ss: exit {done.returncode}: {done.stderr.strip()}")
     return parse_peer_sockets(done.stdout)
@@ -176,9 +172,7 @@ def costs_per_call(
     found: dict[str, Any] = {
         "cpu_s_per_1000": round(1000 * members_s / done, 4),
         "leader_cpu_s_per_1000": round(1000 * (after.leader_cpu_s - before.leader_cpu_s) / done, 4),
-        "others_cpu_percent": round(
-            max(0.0, 100 * others_s / (elapsed_s * (os.cpu_count() or 1))), 1
-        ),
+        "others_cpu_percent": round(max(0.0, 100 * others_s / (elapsed_s * (os.cpu_count() or 1))), 1),
         "rss_mb": [rss_mb(pid) for pid in pids],
         "peer_bytes_per_call": round(sent / done, 1),
         "peer_bytes_of_leader_per_call": round(sent_by_leader / done, 1),

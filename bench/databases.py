@@ -54,9 +54,7 @@ def measure(cluster: Cluster, count: int, seconds: float) -> dict[str, float]:
     command = [sys.executable, "-m", "bench.databases", str(seconds), *urls]
     programs = [subprocess.Popen(command, stdout=subprocess.PIPE) for _ in range(CLIENT_PROCESSES)]
     done = sum(int(program.communicate()[0]) for program in programs)
-    cost_us = {
-        one.name: 1e6 * (cpu_s(one.pid) - before[one.name]) / done for one in cluster.members
-    }
+    cost_us = {one.name: 1e6 * (cpu_s(one.pid) - before[one.name]) / done for one in cluster.members}
     own_us = cost_us.pop(leader.name)
     others_us = sum(cost_us.values()) / max(1, len(cost_us))
     return {"per_s": done / seconds, "leader_us": own_us, "follower_us": others_us}

@@ -51,16 +51,9 @@ async def _general_write(run: Any, *_: object) -> Any:
     return run
 
 
-def _encode_with_protobuf(
-    key: bytes, created: int, modified: int, version: int, lease: int, value: bytes
-) -> bytes:
+def _encode_with_protobuf(key: bytes, created: int, modified: int, version: int, lease: int, value: bytes) -> bytes:
     return kv_pb2.KeyValue(
-        key=key,
-        create_revision=created,
-        mod_revision=modified,
-        version=version,
-        value=value,
-        lease=lease,
+        key=key, create_revision=created, mod_revision=modified, version=version, value=value, lease=lease
     ).SerializeToString()
 
 
@@ -68,9 +61,7 @@ def _unbatched_range(
     self: KvService, request: rpc_pb2.RangeRequest, caller: Caller | None = None
 ) -> Awaitable[rpc_pb2.RangeResponse]:
     validation.validate_range(request)
-    return self._range(
-        request, caller, None if request.serializable else self._replica.read_barrier()
-    )
+    return self._range(request, caller, None if request.serializable else self._replica.read_barrier())
 
 
 PATCHES = {

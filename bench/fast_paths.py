@@ -70,9 +70,7 @@ def _repeated(request: Callable[[], object]) -> SendRequests:
 @contextmanager
 def _http_select(server: ServerProcess) -> Iterator[SendRequests]:
     address = server.address.client
-    with closing(
-        over_http.HttpSqlConnection(address, autocommit=True, consistency="local")
-    ) as connection:
+    with closing(over_http.HttpSqlConnection(address, autocommit=True, consistency="local")) as connection:
         yield _repeated(partial(connection.execute, SELECT, (7,)))
 
 
@@ -116,11 +114,7 @@ def _concurrent_http_inserts(server: ServerProcess) -> Iterator[SendRequests]:
 def _pipelined(kind: str, concurrency: int, server: ServerProcess) -> Iterator[SendRequests]:
     """Keep ``concurrency`` unary etcd calls on rotating keys in flight."""
     address = server.address
-    requests = (
-        load.UpdateTxnGenerator(address.client, 1)
-        if kind == "txn"
-        else load.RequestGenerator(kind, 1)
-    )
+    requests = load.UpdateTxnGenerator(address.client, 1) if kind == "txn" else load.RequestGenerator(kind, 1)
     block = header_block(METHODS[kind], address.client)
 
     async def send(count: int) -> int:
@@ -224,9 +218,7 @@ class SwitchableDqlite(Dqlite):
     def socket_path(own: Address) -> str:
         return str(own.directory / "switch.sock")
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         python, flag, _module, *rest = super().command(own, everyone, options, secret)
         return [python, flag, "bench.fast_path_switch", self.socket_path(own), *rest]
 
@@ -278,9 +270,7 @@ def _load_data(server: ServerProcess) -> None:
             connection.execute(statement)
 
 
-def measure(
-    names: Sequence[str], rounds: int, scale: float, results: Result, log: Callable[[str], None]
-) -> None:
+def measure(names: Sequence[str], rounds: int, scale: float, results: Result, log: Callable[[str], None]) -> None:
     """Add the samples of the named fast paths to ``results``; ``scale`` multiplies their length."""
     rows = results["fast_paths"] = []
     quiet = Options(extra=("--warning-unary-request-duration=0s",))

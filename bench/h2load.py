@@ -61,9 +61,7 @@ def parse_h2load_output(output: str, log: str) -> H2loadResult:
     )
 
 
-def command(
-    member: ServerProcess, kind: str, streams: int, seconds: float, scratch: Path
-) -> list[str]:
+def command(member: ServerProcess, kind: str, streams: int, seconds: float, scratch: Path) -> list[str]:
     """Return h2load's command line for one connection with ``streams`` requests in flight."""
     return [
         "h2load",
@@ -86,9 +84,7 @@ def count_failures(member: ServerProcess, kind: str, message: bytes, seen: H2loa
     return max(seen.not_2xx, round(seen.done - seen.response_bytes / answer_bytes))
 
 
-def run(
-    members: Sequence[ServerProcess], kind: str, concurrency: int, seconds: float
-) -> dict[str, Any]:
+def run(members: Sequence[ServerProcess], kind: str, concurrency: int, seconds: float) -> dict[str, Any]:
     """Spread ``concurrency`` streams over the members, one h2load each, and merge the results.
 
     Raises CannotMeasure if h2load is missing or fails.

@@ -51,10 +51,7 @@ def blocks_with_timeouts() -> list[bytes]:
     """
     encoder, draw = hpack.Encoder(), random.Random(1)
     timeouts = (b"%du" % draw.randrange(4_990_000, 5_000_000) for _ in range(BLOCKS))
-    return [
-        encoder.encode([*GO_BEFORE_TIMEOUT, (b"grpc-timeout", timeout), *GO_AFTER_TIMEOUT])
-        for timeout in timeouts
-    ]
+    return [encoder.encode([*GO_BEFORE_TIMEOUT, (b"grpc-timeout", timeout), *GO_AFTER_TIMEOUT]) for timeout in timeouts]
 
 
 def library_decoder() -> Decode:

@@ -66,16 +66,12 @@ def _puts(machine: Machine, concurrency: int, seconds: float) -> Result:
     return found
 
 
-def _measure_point(
-    machines: Machines, round_trip_ms: float, seconds: float, log: LogProgress
-) -> Result:
+def _measure_point(machines: Machines, round_trip_ms: float, seconds: float, log: LogProgress) -> Result:
     leader = _leader(machines)
     point: Result = {"members": len(machines.all), "round_trip_ms": round_trip_ms}
     for concurrency in CONCURRENCIES:
         point[str(concurrency)] = _puts(leader, concurrency, seconds)
-    rates = ", ".join(
-        f"{point[str(concurrency)]['per_s']:g}/s at {concurrency}" for concurrency in CONCURRENCIES
-    )
+    rates = ", ".join(f"{point[str(concurrency)]['per_s']:g}/s at {concurrency}" for concurrency in CONCURRENCIES)
     log(f"{point['members']} members, {round_trip_ms:g} ms: {rates}")
     return point
 

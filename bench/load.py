@@ -95,9 +95,7 @@ def read_mod_revisions(endpoint: str) -> dict[bytes, int]:
     found: dict[bytes, int] = {}
     with BlockingGrpcClient(endpoint, TIMEOUT_S) as caller:
         for first in range(0, KEY_COUNT, KEYS_PER_PAGE):
-            asked = rpc.RangeRequest(
-                key=rotating_key(first), range_end=b"bench0", limit=KEYS_PER_PAGE, keys_only=True
-            )
+            asked = rpc.RangeRequest(key=rotating_key(first), range_end=b"bench0", limit=KEYS_PER_PAGE, keys_only=True)
             answered = caller.call(METHODS["range"], asked.SerializeToString())
             kvs = rpc.RangeResponse.FromString(answered.first_message).kvs
             found |= {one.key: one.mod_revision for one in kvs}
@@ -259,9 +257,7 @@ async def generate(arguments: argparse.Namespace) -> dict[str, Any]:
         block = header_block(METHODS[arguments.kind], endpoint)
         seed = arguments.seed + number
         requests = (
-            UpdateTxnGenerator(endpoint, seed)
-            if arguments.kind == "txn"
-            else RequestGenerator(arguments.kind, seed)
+            UpdateTxnGenerator(endpoint, seed) if arguments.kind == "txn" else RequestGenerator(arguments.kind, seed)
         )
         make = partial(LoadConnection, block, requests, concurrency)
         _, connection = await loop.create_connection(make, host, int(port))

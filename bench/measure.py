@@ -37,14 +37,10 @@ def idle_cpu_percent(cluster: Cluster, seconds: float) -> list[float]:
     pids = list(cluster.pids().values())
     before = [cpu_s(pid) for pid in pids]
     time.sleep(seconds)
-    return [
-        round(100 * (cpu_s(pid) - old) / seconds, 2) for pid, old in zip(pids, before, strict=True)
-    ]
+    return [round(100 * (cpu_s(pid) - old) / seconds, 2) for pid, old in zip(pids, before, strict=True)]
 
 
-def spread_concurrency(
-    members: Sequence[ServerProcess], concurrency: int
-) -> list[tuple[ServerProcess, int]]:
+def spread_concurrency(members: Sequence[ServerProcess], concurrency: int) -> list[tuple[ServerProcess, int]]:
     """Divide ``concurrency`` among the members; the first members get the remainder.
 
     The leader is always listed first, so a single stream goes to the leader for every product.
@@ -69,18 +65,11 @@ def run_generator(module: str, arguments: Sequence[str], timeout_s: float) -> di
     return found
 
 
-def run_load(
-    members: Sequence[ServerProcess], kind: str, concurrency: int, seconds: float
-) -> dict[str, Any]:
+def run_load(members: Sequence[ServerProcess], kind: str, concurrency: int, seconds: float) -> dict[str, Any]:
     """Keep ``concurrency`` calls on rotating keys in flight on the members for ``seconds``."""
     endpoints = ",".join(member.address.client for member in members)
     return run_generator(
         "bench.load",
-        [
-            f"--endpoints={endpoints}",
-            f"--kind={kind}",
-            f"--concurrency={concurrency}",
-            f"--seconds={seconds}",
-        ],
+        [f"--endpoints={endpoints}", f"--kind={kind}", f"--concurrency={concurrency}", f"--seconds={seconds}"],
         seconds + GRACE_S,
     )

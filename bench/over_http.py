@@ -74,9 +74,7 @@ class HttpSqlConnection:
     def __enter__(self) -> HttpSqlConnection:
         return self
 
-    def __exit__(
-        self, _kind: type[BaseException] | None, _error: object, _trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, _kind: type[BaseException] | None, _error: object, _trace: TracebackType | None) -> None:
         """Do nothing: every request has already been committed."""
 
 
@@ -135,9 +133,7 @@ LOADS = {
 }
 
 
-def measure(
-    rounds: int, seconds: float, results: dict[str, Any], log: Callable[[str], None]
-) -> None:
+def measure(rounds: int, seconds: float, results: dict[str, Any], log: Callable[[str], None]) -> None:
     """Run each load ``rounds`` times, reversing their order every other round."""
     found = results["over_http"] = {title: [] for title in LOADS}
     quiet = Options(extra=("--warning-unary-request-duration=0s",))
@@ -145,16 +141,11 @@ def measure(
         body = Path(stack.enter_context(TemporaryDirectory(prefix="dqlite-bench-")), "body")
         clusters = {
             is_etcds: stack.enter_context(cluster).start()
-            for is_etcds, cluster in (
-                (False, Cluster(Dqlite(), options=quiet)),
-                (True, Cluster(Etcd())),
-            )
+            for is_etcds, cluster in ((False, Cluster(Dqlite(), options=quiet)), (True, Cluster(Etcd())))
         }
         leaders = {is_etcds: one.wait_leader() for is_etcds, one in clusters.items()}
         address = leaders[False].address.client
-        with closing(
-            HttpSqlConnection(address, autocommit=True, consistency="local")
-        ) as connection:
+        with closing(HttpSqlConnection(address, autocommit=True, consistency="local")) as connection:
             for statement in SCHEMA:
                 connection.execute(statement)
         everyone = [pid for one in clusters.values() for pid in one.pids().values()]
@@ -183,15 +174,11 @@ def _background_cpu_s(ours: Iterable[int]) -> float:
     return busy_s - sum(map(cpu_s, ours)) - sum(os.times()[:4])
 
 
-def _run_h2load(
-    address: str, load: HttpLoad, body: Path, seconds: float, pids: Iterable[int]
-) -> dict[str, float]:
+def _run_h2load(address: str, load: HttpLoad, body: Path, seconds: float, pids: Iterable[int]) -> dict[str, float]:
     options = [f"--duration={round(1000 * seconds)}ms", f"--data={body}", *load.options]
     command = ["h2load", *options, f"http://{address}{load.path}"]
     before_s = sum(map(cpu_s, pids))
-    done = subprocess.run(
-        command, capture_output=True, text=True, check=False, timeout=seconds + GRACE_S
-    )
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=seconds + GRACE_S)
     seen = parse_h2load_output(done.stdout, "")
     if seen.not_2xx or not seen.done:
         raise CannotMeasure(f"{load.path}: {seen.not_2xx} of {seen.done} requests failed")
@@ -222,9 +209,7 @@ def markdown(results: dict[str, Any]) -> str:
             own, theirs = ([one.get(name) for one in each] for each in (rounds, peer))
             ratio = ratio_to_peer(own, theirs)
             cells += [format_cell(own, digits), "-" if ratio is None else f"{ratio:.2f}"]
-        lines.append(
-            f"| {' | '.join(cells)} | {format_cell([one.get('mb_per_s') for one in rounds], 1)} |"
-        )
+        lines.append(f"| {' | '.join(cells)} | {format_cell([one.get('mb_per_s') for one in rounds], 1)} |")
     if results["failed"]:
         lines += ["", "## What failed", "", *(f"- {line}" for line in results["failed"])]
     return "\n".join(lines) + "\n"

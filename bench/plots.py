@@ -54,9 +54,7 @@ def write_plots(results: Result, folder: Path, stem: str) -> list[str]:
     return names
 
 
-def _plot(
-    results: Result, path: Path, panels: list[tuple[str, str]], what: tuple[str, str, bool]
-) -> None:
+def _plot(results: Result, path: Path, panels: list[tuple[str, str]], what: tuple[str, str, bool]) -> None:
     """Draw one panel per kind of call and generator, with the products at each concurrency."""
     from matplotlib import pyplot
 
@@ -73,9 +71,7 @@ def _plot(
     pyplot.close(drawing)
 
 
-def _draw(
-    results: Result, axis: Any, kind: str, generator: str, what: tuple[str, str, bool]
-) -> None:
+def _draw(results: Result, axis: Any, kind: str, generator: str, what: tuple[str, str, bool]) -> None:
     name, label, logarithmic = what
     widths = [width for k, g, width in labels_of(results) if (k, g) == (kind, generator)]
     products = results["products"]
@@ -86,14 +82,8 @@ def _draw(
             continue
         places = [widths.index(width) for width in found]
         middle = [each[1] for each in found.values()]
-        spread = [
-            [each[1] - each[0] for each in found.values()],
-            [each[2] - each[1] for each in found.values()],
-        ]
-        style = {
-            "color": COLOURS.get(product, OTHER_COLOUR),
-            "label": titles_of(results)[product],
-        }
+        spread = [[each[1] - each[0] for each in found.values()], [each[2] - each[1] for each in found.values()]]
+        style = {"color": COLOURS.get(product, OTHER_COLOUR), "label": titles_of(results)[product]}
         if logarithmic:  # bars have no meaningful base on a logarithmic axis
             axis.errorbar(places, middle, spread, marker="o", capsize=3, linewidth=1, **style)
         else:
@@ -107,9 +97,7 @@ def _draw(
     axis.legend(fontsize=7)
 
 
-def _medians(
-    results: Result, product: str, group: tuple[str, str], name: str
-) -> dict[int, tuple[float, float, float]]:
+def _medians(results: Result, product: str, group: tuple[str, str], name: str) -> dict[int, tuple[float, float, float]]:
     """Return the minimum, median and maximum over the rounds for each concurrency."""
     kind, generator = group
     found = {}

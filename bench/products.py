@@ -37,9 +37,7 @@ class NewerEtcd(Etcd):
     def __init__(self) -> None:
         super().__init__(NEWER_ETCD)
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         try:
             etcd_binary("etcd", NEWER_ETCD, build=True)
         except NotBuilt as missing:
@@ -56,9 +54,7 @@ class DqliteOnOtherPython(Dqlite):
         self.version = version_of(self.python)
         self.name = f"dqlite-{self.version}"
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         return [self.python, *super().command(own, everyone, options, secret)[1:]]
 
 
@@ -66,16 +62,13 @@ def version_of(python: str) -> str:
     """Return an interpreter's version. Raises CannotMeasure if it cannot run the server."""
     command = [python, "-c", f"import dqlite_py.server.server; {PRINT_VERSION_CODE}"]
     try:
-        done = subprocess.run(
-            command, capture_output=True, text=True, timeout=START_S, cwd=REPOSITORY, check=False
-        )
+        done = subprocess.run(command, capture_output=True, text=True, timeout=START_S, cwd=REPOSITORY, check=False)
     except OSError as error:
         raise CannotMeasure(f"--python {python}: {error.strerror}") from None
     if done.returncode:
         reason = done.stderr.strip().rpartition("\n")[2]
         raise CannotMeasure(
-            f"--python {python} can not run the server ({reason}):"
-            f" {python} -m pip install -e '.[speed]'"
+            f"--python {python} can not run the server ({reason}): {python} -m pip install -e '.[speed]'"
         )
     return done.stdout.strip()
 
@@ -116,10 +109,6 @@ def titles(products: Sequence[Product]) -> dict[str, str]:
     }
     found = {}
     for one in products:
-        on = (
-            f"dqlite_py, Python {one.version}"
-            if isinstance(one, DqliteOnOtherPython)
-            else known[one.name]
-        )
+        on = f"dqlite_py, Python {one.version}" if isinstance(one, DqliteOnOtherPython) else known[one.name]
         found[one.name] = on
     return found

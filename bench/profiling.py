@@ -178,9 +178,7 @@ def find_py_spy() -> str:
 
 def run_under_load(command: Sequence[str], leader: ServerProcess, workload: ProfiledLoad) -> Result:
     """Run a profiler command that exits by itself, under a load that lasts slightly longer."""
-    process = subprocess.Popen(
-        list(command), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    )
+    process = subprocess.Popen(list(command), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     try:
         found = run_load([leader], workload.kind, workload.concurrency, workload.seconds + 1)
         output, _ = process.communicate(timeout=GRACE_S)
@@ -224,9 +222,7 @@ def python_profile(
     return build_profile(samples, us), threads, found["per_s"]
 
 
-def perf_library_shares(
-    leader: ServerProcess, workload: ProfiledLoad, scratch: Path
-) -> list[tuple[str, float]]:
+def perf_library_shares(leader: ServerProcess, workload: ProfiledLoad, scratch: Path) -> list[tuple[str, float]]:
     """Return the share of each shared library in percent; raise CannotMeasure without perf."""
     if shutil.which("perf") is None:
         raise CannotMeasure("perf is not installed (Debian: apt install linux-perf)")

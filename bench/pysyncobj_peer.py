@@ -57,10 +57,7 @@ def serve(arguments: argparse.Namespace) -> None:
     store = Store(own, [other for other in everyone if other != own], conf)
     if lead:
         deadline = time.monotonic() + READY_TIMEOUT_S
-        while (
-            not (store.isReady() and store.getStatus()["leader"] == store.selfNode)
-            and time.monotonic() < deadline
-        ):
+        while not (store.isReady() and store.getStatus()["leader"] == store.selfNode) and time.monotonic() < deadline:
             time.sleep(0.02)
         print(json.dumps(put_for(store, arguments.concurrency, arguments.seconds)), flush=True)
         os._exit(0)

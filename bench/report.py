@@ -22,10 +22,7 @@ KIND_TITLES = {
     "range": "Linearizable Range, spread over the three members",
     "serializable": "Serializable Range, spread over the three members",
 }
-GENERATOR_TITLES = {
-    "rotating": "10,000 rotating keys, random values",
-    "h2load": "h2load, one key",
-}
+GENERATOR_TITLES = {"rotating": "10,000 rotating keys, random values", "h2load": "h2load, one key"}
 # Row label, key in the results, decimal digits, and whether the metric applies only to puts.
 METRICS = (
     ("calls/s", "per_s", 0, False),
@@ -194,8 +191,7 @@ def check_perf_rows(results: Result) -> Iterable[str]:
         size = next((one["load"] for one in found.values() if "load" in one), "?")
         for label, name, digits in (("writes/s", "per_s", 0), ("slowest, s", "slowest_s", 2)):
             series: dict[str, list[float | None]] = {
-                product: [found[product].get(name)] if product in found else []
-                for product in results["products"]
+                product: [found[product].get(name)] if product in found else [] for product in results["products"]
             }
             yield row(f"etcdctl check perf --load={size}: {label}", series, digits)
 
@@ -211,10 +207,7 @@ def failures(results: Result) -> list[str]:
     lines = list(results["failed"])
     for found in results["rounds"]:
         place = f"{found['product']}, round {found['round']}"
-        loads = [
-            (f"{point['generator']} {point['kind']} c={point['concurrency']}", point)
-            for point in found["points"]
-        ]
+        loads = [(f"{point['generator']} {point['kind']} c={point['concurrency']}", point) for point in found["points"]]
         for what, point in [*loads, *([("watch", found["watch"])] if "watch" in found else [])]:
             if "failed" in point:
                 lines.append(f"{place}: {what}: {point['failed']}")

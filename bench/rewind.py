@@ -100,11 +100,7 @@ class Archiver:
     """Makes a real server write a base snapshot and a day of changes into the bucket."""
 
     def __init__(
-        self,
-        server: ServerProcess,
-        bucket: BucketServer,
-        keyspace: KubernetesKeyspace,
-        progress: Callable[[str], None],
+        self, server: ServerProcess, bucket: BucketServer, keyspace: KubernetesKeyspace, progress: Callable[[str], None]
     ) -> None:
         self._server = server
         self._bucket = bucket
@@ -115,9 +111,7 @@ class Archiver:
         """Return the size of the archive, and the target time of the rewinds as ``until``."""
         for request in self._keyspace.initial_load():
             loaded = self._server.client.call(request, STEP_TIMEOUT_S).header.revision
-        self._server.client.call(
-            rpc.CompactionRequest(revision=loaded, physical=True), STEP_TIMEOUT_S
-        )
+        self._server.client.call(rpc.CompactionRequest(revision=loaded, physical=True), STEP_TIMEOUT_S)
         self._progress(f"loaded {len(self._keyspace.checksums):,} keys")
         self._restart_with_archiving()
         self._wait_until_recoverable(time.time())
@@ -155,18 +149,14 @@ class Archiver:
         environment = os.environ | self._bucket.environment()
         deadline = time.monotonic() + STEP_TIMEOUT_S
         while self._server.running and time.monotonic() < deadline:
-            listed = subprocess.run(
-                [*command, "-o", "json"], env=environment, capture_output=True, check=False
-            )
+            listed = subprocess.run([*command, "-o", "json"], env=environment, capture_output=True, check=False)
             if listed.returncode:
                 raise CannotMeasure(f"snapshot list failed: {listed.stderr.decode()}")
             ends = [datetime.fromisoformat(row["until"]) for row in json.loads(listed.stdout)]
             if ends and max(ends).timestamp() >= moment_s:
                 return
             time.sleep(POLL_S)
-        raise CannotMeasure(
-            f"the archive did not catch up: {self._server.log()[-STDERR_TAIL_BYTES:]!r}"
-        )
+        raise CannotMeasure(f"the archive did not catch up: {self._server.log()[-STDERR_TAIL_BYTES:]!r}")
 
     def _write_day(self, size: ArchiveSize) -> int:
         """Write until there are enough files; return the number of simulated minutes.
@@ -194,9 +184,7 @@ class Archiver:
         return sum(name.endswith(".changes") for name in _objects(self._bucket, PLAIN))
 
 
-def _write_minute(
-    client: EtcdClient, pool: ThreadPoolExecutor, keyspace: KubernetesKeyspace, writes: int
-) -> None:
+def _write_minute(client: EtcdClient, pool: ThreadPoolExecutor, keyspace: KubernetesKeyspace, writes: int) -> None:
     """Send changes from several threads; each key has one thread, which keeps its order."""
     queues: list[list[Any]] = [[] for _ in range(WRITERS)]
     for _ in range(writes):
@@ -215,9 +203,7 @@ def _objects(bucket: BucketServer, prefix: str) -> dict[str, int]:
     with closing(bucket.client()) as client:
         pages = client.get_paginator("list_objects_v2").paginate(Bucket=BUCKET, Prefix=f"{prefix}/")
         return {
-            item["Key"].removeprefix(f"{prefix}/"): item["Size"]
-            for page in pages
-            for item in page.get("Contents", ())
+            item["Key"].removeprefix(f"{prefix}/"): item["Size"] for page in pages for item in page.get("Contents", ())
         }
 
 
@@ -233,12 +219,8 @@ def _encrypt_copy(bucket: BucketServer, scratch: Path) -> Path:
         for name in _objects(bucket, PLAIN):
             target = outbox / f"{name}{encryption.ENCRYPTED_SUFFIX}"
             with closing(client.get_object(Bucket=BUCKET, Key=f"{PLAIN}/{name}")["Body"]) as body:
-                if name.endswith(
-                    snapshot_file.SNAPSHOT_SUFFIX
-                ):  # this also writes the snapshot's sidecar
-                    snapshot_file.store_chunks(
-                        str(target), body.iter_chunks(1 << 20), recipients=recipients
-                    )
+                if name.endswith(snapshot_file.SNAPSHOT_SUFFIX):  # this also writes the snapshot's sidecar
+                    snapshot_file.store_chunks(str(target), body.iter_chunks(1 << 20), recipients=recipients)
                 elif name.endswith(".changes"):
                     target.write_bytes(encryption.encrypt_bytes(body.read(), recipients))
             for path in list(outbox.iterdir()):
@@ -298,8 +280,7 @@ def markdown(results: Result) -> str:
         "|---|---:|---:|---:|---:|---:|---:|",
     ]
     row = (
-        "| {archive} | {taken_s:g} | {requests:,} | {downloaded_mb:,.0f} | {peak_mb:.0f} "
-        "| {keys:,} | {wrong_keys:,} |"
+        "| {archive} | {taken_s:g} | {requests:,} | {downloaded_mb:,.0f} | {peak_mb:.0f} | {keys:,} | {wrong_keys:,} |"
     )
     lines += map(row.format_map, results["rewinds"])
     if results["failed"]:

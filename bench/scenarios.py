@@ -70,9 +70,7 @@ def measure_loads(product: Product, plan: RoundPlan, log: LogProgress) -> Result
         fill(cluster.wait_leader().client, h2load.ONE_KEY)
         run_load([cluster.wait_leader()], "put", WARM_UP_CALLS, WARM_UP_S)
         for generator, kind, concurrency in planned_loads(plan):
-            measured = attempt(
-                partial(measure_point, cluster, generator, kind, concurrency, plan.seconds)
-            )
+            measured = attempt(partial(measure_point, cluster, generator, kind, concurrency, plan.seconds))
             labels = {"generator": generator, "kind": kind, "concurrency": concurrency}
             result["points"].append(labels | measured)
             log(f"{product.name}: {generator} {kind} c={concurrency}: {format_point(measured)}")
@@ -140,9 +138,7 @@ def leader_first(cluster: Cluster) -> list[ServerProcess]:
     return [leader, *(member for member in cluster.members if member is not leader)]
 
 
-def measure_point(
-    cluster: Cluster, generator: str, kind: str, concurrency: int, seconds: float
-) -> Result:
+def measure_point(cluster: Cluster, generator: str, kind: str, concurrency: int, seconds: float) -> Result:
     """Measure one load and its cost. Writes go to the leader, and reads to all members."""
     members = leader_first(cluster)
     pids = list(cluster.pids().values())
@@ -247,9 +243,7 @@ def first_acknowledged_put_s(members: Sequence[ServerProcess], value: bytes) -> 
     for thread in threads:
         thread.join()
     if not taken:
-        raise TimeoutError(
-            f"no put acknowledged within {FAILOVER_TIMEOUT_S} s of killing the leader"
-        )
+        raise TimeoutError(f"no put acknowledged within {FAILOVER_TIMEOUT_S} s of killing the leader")
     return min(taken)
 
 

@@ -28,13 +28,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from sqlalchemy import Engine, ForeignKey, StaticPool, create_engine, select
-from sqlalchemy.orm import (
-    DeclarativeBase,
-    Mapped,
-    mapped_column,
-    relationship,
-    selectinload,
-)
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship, selectinload
 from sqlalchemy.orm import Session as OrmSession
 
 import dqlite_py
@@ -386,9 +380,7 @@ def page_query_cpu_us(whole_page: Callable[[], object]) -> float:
     return median_us(whole_page, pages, time.thread_time) / PAGE_QUERIES
 
 
-def median_us(
-    step: Callable[[], object], times: int = 0, now_s: Callable[[], float] = time.perf_counter
-) -> float:
+def median_us(step: Callable[[], object], times: int = 0, now_s: Callable[[], float] = time.perf_counter) -> float:
     """Return the median duration of ``step`` in µs, which other programs barely affect."""
     taken_s = []
     for _ in range(times or REPETITIONS):
@@ -462,31 +454,21 @@ def driver_overhead_us(url: str) -> dict[str, float]:
         for line in dialled:
             line.replays = True
         return {
-            "driver, a read by key that is answered from memory": median_us(
-                lambda: ask().fetchall()
-            ),
-            "SQLAlchemy, a query of a page that is answered from memory": page_query_cpu_us(
-                whole_page
-            ),
+            "driver, a read by key that is answered from memory": median_us(lambda: ask().fetchall()),
+            "SQLAlchemy, a query of a page that is answered from memory": page_query_cpu_us(whole_page),
         }
 
 
 def lower_bounds_us() -> dict[str, float]:
     """Return the microseconds of an sqlite3 read, the driver alone, and loopback round trips."""
     found = {}
-    with (
-        TemporaryDirectory(prefix="dqlite-bench-") as directory,
-        sqlite3_file(Path(directory)) as connect,
-    ):
+    with TemporaryDirectory(prefix="dqlite-bench-") as directory, sqlite3_file(Path(directory)) as connect:
         fill(connect)
         with closing(connect(autocommit=True, consistency="local")) as connection:
             found["sqlite3, a read by key"] = median_us(partial(read_by_key, connection))
             whole_page = partial(render_page, engine_of(connection))
             found["SQLAlchemy with sqlite3, a query of a page"] = page_query_cpu_us(whole_page)
-    with (
-        TemporaryDirectory(prefix="dqlite-bench-") as directory,
-        Cluster(size=1, directory=Path(directory)) as one,
-    ):
+    with TemporaryDirectory(prefix="dqlite-bench-") as directory, Cluster(size=1, directory=Path(directory)) as one:
         url = f"dqlite://{one.start().wait_leader().address.client}/app?create=true"
         fill(partial(dqlite_py.connect, url))
         found |= driver_overhead_us(url)

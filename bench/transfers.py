@@ -155,10 +155,7 @@ class StepRunner:
         row["taken_s"] = round(time.monotonic() - began_s, 1)
         row["server_mb"] = [peak_bytes(one.pid) >> 20 for one in self._cluster.running()]
         if others:
-            row |= {
-                kind: latency_percentiles_ms(others.latencies_s[kind][start:])
-                for kind, start in before.items()
-            }
+            row |= {kind: latency_percentiles_ms(others.latencies_s[kind][start:]) for kind, start in before.items()}
             self._results["failed"] += [f"{name}: {one}" for one in others.refused[refused:]]
         self._results["steps"].append(row)
         self._log(str(row))
@@ -175,9 +172,7 @@ def wait_for_peak_mib(process: subprocess.Popen[bytes]) -> int:
     return max_bytes >> 20
 
 
-def measure(
-    size_bytes: int, results: Result, log: Callable[[str], None], elsewhere: Path | None = None
-) -> None:
+def measure(size_bytes: int, results: Result, log: Callable[[str], None], elsewhere: Path | None = None) -> None:
     """Run all steps with ``size_bytes`` of data, and add ``steps`` and ``failed`` to ``results``.
 
     The second and third server keep their data in ``elsewhere``, to imitate separate machines.
@@ -192,9 +187,7 @@ def measure(
     results["took_s"] = round(time.monotonic() - began_s)
 
 
-def _measure(
-    size_bytes: int, results: Result, log: Callable[[str], None], directory: Path, others: Path
-) -> None:
+def _measure(size_bytes: int, results: Result, log: Callable[[str], None], directory: Path, others: Path) -> None:
     state_db, dump = directory / "state.db", directory / "dump.sql"
     make_state_db(state_db, size_bytes // 2)
     results["rows"] = make_dump(dump, size_bytes // 2)
@@ -268,8 +261,7 @@ def markdown(results: Result) -> str:
     ]
     for row in results.get("steps", ()):
         waited = [
-            ", ".join(f"{one:g}" for one in row[kind].values()) if kind in row else "-"
-            for kind in ("put", "read")
+            ", ".join(f"{one:g}" for one in row[kind].values()) if kind in row else "-" for kind in ("put", "read")
         ]
         servers = ", ".join(map(str, row["server_mb"])) or "-"
         cells = [row["step"], f"{row['taken_s']:g}", f"{row['command_mb'] or '-'}", servers]

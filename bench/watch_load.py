@@ -273,9 +273,7 @@ class FanOutLoad:
                 watchers = WatcherConnection(endpoint, streams, self.progress)
                 self.watchers.append(watchers)
                 await loop.create_connection(lambda w=watchers: w, host, int(port))  # type: ignore[misc]
-        if not await self.until(
-            lambda: sum(each.created for each in self.watchers) == count, SETTLE_TIMEOUT_S
-        ):
+        if not await self.until(lambda: sum(each.created for each in self.watchers) == count, SETTLE_TIMEOUT_S):
             raise SystemExit(f"not all watches were confirmed {self.failure()}")
 
     async def work(self, leader: str, seconds: float) -> dict[str, Any]:
@@ -283,9 +281,7 @@ class FanOutLoad:
         loop = asyncio.get_running_loop()
         host, port = leader.rsplit(":", 1)
         seed = int.from_bytes(os.urandom(4), "big")
-        writer = PacedWriter(
-            header_block(METHODS["put"], leader), TimestampedPutGenerator(seed), self.writers
-        )
+        writer = PacedWriter(header_block(METHODS["put"], leader), TimestampedPutGenerator(seed), self.writers)
         writer.recording = True
         began, cpu_began = time.perf_counter(), time.process_time()
         self.writer = writer
@@ -294,15 +290,11 @@ class FanOutLoad:
         delivered, puts = self.total(), len(writer.latencies)
         took_s, cpu_s = time.perf_counter() - began, time.process_time() - cpu_began
         writer.stopping = True
-        level = await self.until(
-            lambda: writer.acknowledged == writer.sent == self.slowest(), SETTLE_TIMEOUT_S
-        )
+        level = await self.until(lambda: writer.acknowledged == writer.sent == self.slowest(), SETTLE_TIMEOUT_S)
         if self.failure() or writer.lost.done() or not delivered:
             raise SystemExit(self.failure() or "the writer's connection was lost or gave nothing")
         watches = sum(len(each.delivered) for each in self.watchers)
-        found = summarize_latencies(
-            [x for each in self.watchers for x in each.latencies], writer.errors, 1.0
-        )
+        found = summarize_latencies([x for each in self.watchers for x in each.latencies], writer.errors, 1.0)
         found |= {
             "done": delivered,
             "per_s": round(delivered / took_s, 1),

@@ -21,9 +21,7 @@ _QUOTED: Final = r"""(?>"(?>[^"]++|"")*+"|`(?>[^`]++|``)*+`|\[[^\]]*+\])"""
 _STRING: Final = r"'(?>[^']++|'')*+'"
 _NAME: Final = rf"(?>{_QUOTED}|{_STRING}|\w++)"
 _STATEFUL: Final = r"(?:select|in|returning|(?:total_)?changes|last_insert_rowid)\b"
-_TERM: Final = (
-    rf"[\d\s.,+*%|&~<>=!]++|{_STRING}|(?!{_STATEFUL})\w++|{_QUOTED}(?!{_BLANK}*+\()|{_BLANK}|[-/]"
-)
+_TERM: Final = rf"[\d\s.,+*%|&~<>=!]++|{_STRING}|(?!{_STATEFUL})\w++|{_QUOTED}(?!{_BLANK}*+\()|{_BLANK}|[-/]"
 
 
 def _parenthesized(depth: int) -> str:

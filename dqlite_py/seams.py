@@ -50,9 +50,7 @@ def delay_to_next_multiple(now_s: float, interval_s: float) -> float:
     cost.
     """
     left_s = interval_s - now_s % interval_s
-    return (
-        left_s if left_s > interval_s / 8 else left_s + interval_s
-    )  # a timer may fire slightly early
+    return left_s if left_s > interval_s / 8 else left_s + interval_s  # a timer may fire slightly early
 
 
 class Worker(Protocol):
@@ -216,7 +214,5 @@ class Network(Protocol):
     async def connect(self, address: str) -> Stream:
         """Open a stream to ``address``; raise ``ConnectionError`` or ``OSError`` on failure."""
 
-    async def listen(
-        self, addresses: Sequence[str], accept: Callable[[Stream], Awaitable[None]]
-    ) -> Callable[[], None]:
+    async def listen(self, addresses: Sequence[str], accept: Callable[[Stream], Awaitable[None]]) -> Callable[[], None]:
         """Run ``accept(stream)`` for each inbound connection; return a function to stop."""

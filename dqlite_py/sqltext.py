@@ -36,9 +36,7 @@ CREATE_TRIGGER = re.compile(
     rf"create{SPACE_OR_COMMENT}++(?:temp(?:orary)?{SPACE_OR_COMMENT}++)?trigger\b",
     re.DOTALL | re.IGNORECASE,
 )
-TRIGGER_END = re.compile(
-    rf"{SPACES_AND_COMMENTS}end{SPACES_AND_COMMENTS};", re.DOTALL | re.IGNORECASE
-)
+TRIGGER_END = re.compile(rf"{SPACES_AND_COMMENTS}end{SPACES_AND_COMMENTS};", re.DOTALL | re.IGNORECASE)
 _EMPTY = re.compile(rf"{SPACES_AND_COMMENTS};?", re.DOTALL)
 _ASCII_LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 QUOTED_OR_COMMENT = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?|--[^\n]*+|/\*.*?(?:\*/|\Z)"""

@@ -15,9 +15,7 @@ from dqlite_py import sqltext
 ControlVerb = Literal["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE", "ROLLBACK TO"]
 
 _MAX_CONTROL_WORDS: Final = 8
-TRANSACTION_CONTROL_START: Final = sqltext.statement_pattern(
-    r"(?:begin|commit|end|rollback|savepoint|release)\b"
-)
+TRANSACTION_CONTROL_START: Final = sqltext.statement_pattern(r"(?:begin|commit|end|rollback|savepoint|release)\b")
 # To SQLite, a dollar sign and every character beyond ASCII are parts of a word.
 _WORD: Final = r"[\w$\x80-\U0010ffff]"
 # The grammar applies to a statement's tokens, joined by NUL.
@@ -33,8 +31,7 @@ _SYNTAX: Final[dict[ControlVerb, str]] = {
 }
 _GRAMMAR: Final = {verb: re.compile(syntax, re.IGNORECASE) for verb, syntax in _SYNTAX.items()}
 TOKEN: Final = re.compile(
-    rf"(?P<numbered>\?\d*)|(?P<named>[:@$]{_WORD}+)|(?![\s\ufeff]){_WORD}+|{sqltext.TOKEN.pattern}",
-    re.DOTALL,
+    rf"(?P<numbered>\?\d*)|(?P<named>[:@$]{_WORD}+)|(?![\s\ufeff]){_WORD}+|{sqltext.TOKEN.pattern}", re.DOTALL
 )
 
 

@@ -115,9 +115,7 @@ def controls(time_limit_s: float, seed: int, faults: tuple[str, ...]) -> None:
 
 @main.command()
 @click.option("--phase", "phases", type=click.Choice(PHASES), multiple=True, help="Only these.")
-@click.option(
-    "--seconds", "phase_s", default=suite.Options.phase_s, show_default=True, help="Each."
-)
+@click.option("--seconds", "phase_s", default=suite.Options.phase_s, show_default=True, help="Each.")
 @click.option("--seed", default=0, show_default=True)
 @click.option("--product", type=click.Choice(["dqlite", "dqlite-released"]), default="dqlite")
 @click.option("--rate", "rate_per_s", default=suite.Options.rate_per_s, show_default=True)

@@ -88,8 +88,6 @@ def _recovery_s(stop_ns: int, operations: Sequence[Operation]) -> float | None:
     answered = [
         operation.completion.time_ns
         for operation in operations
-        if operation.is_ok
-        and operation.completion is not None
-        and operation.invocation.time_ns >= stop_ns
+        if operation.is_ok and operation.completion is not None and operation.invocation.time_ns >= stop_ns
     ]
     return (min(answered) - stop_ns) / SECOND_NS if answered else None

@@ -104,9 +104,7 @@ def run_command(options: Options, directory: Path) -> list[str]:
         "out": directory,
     }
     arguments = [f"--{name}={value}" for name, value in flags.items()]
-    arguments += ["--loopback"] * options.loopback + [
-        "--report" if options.report else "--no-report"
-    ]
+    arguments += ["--loopback"] * options.loopback + ["--report" if options.report else "--no-report"]
     return [sys.executable, "-m", "jepsen", "run", *arguments]
 
 

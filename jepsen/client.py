@@ -28,16 +28,8 @@ CHANNEL_OPTIONS = [
     ("grpc.max_reconnect_backoff_ms", 200),
 ]
 METHODS = {
-    method.input_type.full_name: (
-        f"/{service.full_name}/{method.name}",
-        GetMessageClass(method.output_type),
-    )
-    for file in (
-        rpc.DESCRIPTOR,
-        lock_pb2.DESCRIPTOR,
-        election_pb2.DESCRIPTOR,
-        sql_pb2.DESCRIPTOR,
-    )
+    method.input_type.full_name: (f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type))
+    for file in (rpc.DESCRIPTOR, lock_pb2.DESCRIPTOR, election_pb2.DESCRIPTOR, sql_pb2.DESCRIPTOR)
     for service in file.services_by_name.values()
     for method in service.methods
     if not method.client_streaming and not method.server_streaming
@@ -143,9 +135,7 @@ class EtcdClient:
         """Put one key; ``fields`` are those of PutRequest."""
         return self.call(rpc.PutRequest(key=key, value=value, **fields), timeout_s)
 
-    def range(
-        self, key: bytes, range_end: bytes = b"", *, timeout_s: float = TIMEOUT_S, **fields: Any
-    ) -> Any:
+    def range(self, key: bytes, range_end: bytes = b"", *, timeout_s: float = TIMEOUT_S, **fields: Any) -> Any:
         """Read a key or a range of keys; ``fields`` are those of RangeRequest."""
         return self.call(rpc.RangeRequest(key=key, range_end=range_end, **fields), timeout_s)
 
@@ -155,9 +145,7 @@ class EtcdClient:
 
     def revision(self, *, serializable: bool = False, timeout_s: float = 2.0) -> int:
         """Return the revision of the store, as a read observes it."""
-        response = self.range(
-            b"\0", b"\0", count_only=True, serializable=serializable, timeout_s=timeout_s
-        )
+        response = self.range(b"\0", b"\0", count_only=True, serializable=serializable, timeout_s=timeout_s)
         return int(response.header.revision)
 
     def keep_alive(self, lease: int, timeout_s: float = TIMEOUT_S) -> Any:

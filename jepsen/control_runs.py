@@ -29,9 +29,7 @@ class ControlResult:
         return self.verdict == "violation"
 
 
-def run_control(
-    control: Control, time_limit_s: float, seed: int, log: Callable[[str], None]
-) -> ControlResult:
+def run_control(control: Control, time_limit_s: float, seed: int, log: Callable[[str], None]) -> ControlResult:
     """Run the workload and nemesis of a control, and return whether and when it was detected."""
     log(f"{control.name}: {control.workload} under {control.nemesis}")
     outcome = execute(

@@ -298,9 +298,7 @@ def _small_parts() -> None:
 
     def lowered(**limits: Any) -> ReplicaLimits:
         return ReplicaLimits(
-            multi_part_threshold_bytes=SPLIT_THRESHOLD_BYTES,
-            max_part_frames_bytes=PART_BYTES,
-            **limits,
+            multi_part_threshold_bytes=SPLIT_THRESHOLD_BYTES, max_part_frames_bytes=PART_BYTES, **limits
         )
 
     _patch(server, server.ReplicaLimits, lowered)
@@ -320,11 +318,7 @@ CONTROLS = {
     control.name: control
     for control in (
         Control(
-            "stale-reads",
-            "linearizable reads skip the quorum check",
-            "register",
-            "partition-leader",
-            _stale_reads,
+            "stale-reads", "linearizable reads skip the quorum check", "register", "partition-leader", _stale_reads
         ),
         Control(
             "early-answer",
@@ -333,13 +327,7 @@ CONTROLS = {
             "partition-leader",
             _acknowledge_before_commit,
         ),
-        Control(
-            "no-fsync",
-            "the log is not synced before it is acknowledged",
-            "set",
-            "lost-writes",
-            _unsynced_log,
-        ),
+        Control("no-fsync", "the log is not synced before it is acknowledged", "set", "lost-writes", _unsynced_log),
         Control(
             "reordered-watch",
             "a watch response is sometimes sent after the next one",
@@ -347,13 +335,7 @@ CONTROLS = {
             "none",
             _reordered_watch,
         ),
-        Control(
-            "lease-kept",
-            "leases outlive their time by a minute",
-            "lease",
-            "none",
-            _late_lease_expiry,
-        ),
+        Control("lease-kept", "leases outlive their time by a minute", "lease", "none", _late_lease_expiry),
         Control(
             "double-apply",
             "the server retries writes of unknown outcome",
@@ -364,34 +346,12 @@ CONTROLS = {
             clients=36,
             rate_per_s=600.0,
         ),
+        Control("lock-for-all", "every lock request is granted at once", "lock", "none", _grant_every_lock),
         Control(
-            "lock-for-all",
-            "every lock request is granted at once",
-            "lock",
-            "none",
-            _grant_every_lock,
+            "late-revocation", "changes of users and roles take effect a second late", "auth", "none", _late_revocation
         ),
-        Control(
-            "late-revocation",
-            "changes of users and roles take effect a second late",
-            "auth",
-            "none",
-            _late_revocation,
-        ),
-        Control(
-            "open-door",
-            "clients need no certificate",
-            "register-tls",
-            "none",
-            _skip_client_certificates,
-        ),
-        Control(
-            "forgotten-keys",
-            "idempotency keys are forgotten",
-            "sql-append",
-            "none",
-            _forgotten_keys,
-        ),
+        Control("open-door", "clients need no certificate", "register-tls", "none", _skip_client_certificates),
+        Control("forgotten-keys", "idempotency keys are forgotten", "sql-append", "none", _forgotten_keys),
         Control(
             "early-commit",
             "SQL transactions are acknowledged before they are committed",
@@ -400,19 +360,9 @@ CONTROLS = {
             _acknowledge_before_commit,
         ),
         Control(
-            "ignored-version",
-            "conditional writes ignore the expected version",
-            "sql-bank",
-            "none",
-            _ignored_version,
+            "ignored-version", "conditional writes ignore the expected version", "sql-bank", "none", _ignored_version
         ),
-        Control(
-            "unguarded-reads",
-            "SERIALIZABLE does not validate reads",
-            "driver-append",
-            "none",
-            _unguarded_reads,
-        ),
+        Control("unguarded-reads", "SERIALIZABLE does not validate reads", "driver-append", "none", _unguarded_reads),
         Control(
             "unguarded-objects",
             "SERIALIZABLE does not validate the reads of ORM objects",
@@ -455,27 +405,9 @@ CONTROLS = {
             "none",
             _torn_transactions,
         ),
-        Control(
-            "archive-times",
-            "changes get the time at which they are archived",
-            "rewind",
-            "outage",
-            _archive_times,
-        ),
-        Control(
-            "own-clock",
-            "the leader stamps entries with its own clock",
-            "rewind",
-            "clock-skew",
-            _own_clock,
-        ),
-        Control(
-            "former-timeline",
-            "a rewind ignores that the cluster was reset",
-            "rewind",
-            "reset",
-            _former_timeline,
-        ),
+        Control("archive-times", "changes get the time at which they are archived", "rewind", "outage", _archive_times),
+        Control("own-clock", "the leader stamps entries with its own clock", "rewind", "clock-skew", _own_clock),
+        Control("former-timeline", "a rewind ignores that the cluster was reset", "rewind", "reset", _former_timeline),
     )
 }
 

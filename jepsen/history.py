@@ -216,9 +216,7 @@ class HistoryWriter:
     also stored in ``events``.
     """
 
-    def __init__(
-        self, path: str, *, keep: bool = True, clock_ns: Callable[[], int] = time.monotonic_ns
-    ) -> None:
+    def __init__(self, path: str, *, keep: bool = True, clock_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self.path = path
         self.events: list[Event] = []
         self._keep = keep
@@ -275,9 +273,7 @@ class HistoryWriter:
     ) -> Event:
         """Record the completion of an invocation; ``type`` is ok, fail or info."""
         fields.setdefault("node", invocation.node)
-        return self.record(
-            type, invocation.process, invocation.f, key=invocation.key, value=value, **fields
-        )
+        return self.record(type, invocation.process, invocation.f, key=invocation.key, value=value, **fields)
 
     def nemesis(self, f: str, nemesis: str, detail: Any = None) -> Event:
         """Record a nemesis event; ``f`` is start, stop, or the name of an action."""
@@ -296,10 +292,7 @@ class HistoryWriter:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
@@ -329,8 +322,6 @@ def to_json_line(event: Event) -> str:
 def write_history(events: Iterable[Event], path: str) -> None:
     """Write events to a JSON Lines file and sync it."""
     with open(path, "w", encoding="utf-8") as out:
-        out.writelines(
-            json.dumps(event.to_json(), separators=(",", ":")) + "\n" for event in events
-        )
+        out.writelines(json.dumps(event.to_json(), separators=(",", ":")) + "\n" for event in events)
         out.flush()
         os.fsync(out.fileno())

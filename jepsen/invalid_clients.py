@@ -16,9 +16,7 @@ from jepsen.nodes.process import NodeProcess
 TIMEOUT_S = 3.0
 
 
-def check_invalid_clients(
-    nodes: Iterable[NodeProcess], certificates: Certificates, history: HistoryWriter
-) -> Result:
+def check_invalid_clients(nodes: Iterable[NodeProcess], certificates: Certificates, history: HistoryWriter) -> Result:
     """Send a request to every member with each kind of invalid credentials.
 
     Every request that is served is a violation and is recorded in the history.

@@ -92,17 +92,13 @@ class Cell:
         return zlib.crc32(f"{of_matrix}.{self.name}".encode())
 
 
-def select_cells(
-    workloads: Iterable[str] = (), nemeses: Iterable[str] = (), *, core: bool = False
-) -> list[Cell]:
+def select_cells(workloads: Iterable[str] = (), nemeses: Iterable[str] = (), *, core: bool = False) -> list[Cell]:
     """Return the cells of the given workloads and nemeses (default: all), or only those in CORE."""
     asked_workloads = list(workloads) or all_workloads()
     pairs = [(w, n) for n in list(nemeses) or all_nemeses() for w in asked_workloads]
     if core:
         pairs = [pair for pair in CORE_PAIRS if pair in pairs]
-    return [
-        Cell(workload, nemesis, _exclusion_reason(workload, nemesis)) for workload, nemesis in pairs
-    ]
+    return [Cell(workload, nemesis, _exclusion_reason(workload, nemesis)) for workload, nemesis in pairs]
 
 
 def _exclusion_reason(workload: str, nemesis: str) -> str | None:
@@ -145,9 +141,7 @@ class Matrix:
         """
         (self.directory / "runs").mkdir(parents=True, exist_ok=True)
         wanted = list(chosen)
-        known = {
-            cell: outcome for cell in wanted if (outcome := self._stored_outcome(cell)) is not None
-        }
+        known = {cell: outcome for cell in wanted if (outcome := self._stored_outcome(cell)) is not None}
         todo = [cell for cell in wanted if cell not in known]
         Random(self.options.seed).shuffle(todo)
         progress = Progress(len(wanted), known.values(), self.parallel)
@@ -178,12 +172,7 @@ class Matrix:
         return None if again else outcome
 
     def _run(self, children: CellRunner, cell: Cell) -> dict[str, Any]:
-        options = replace(
-            self.options,
-            workload=cell.workload,
-            nemesis=cell.nemesis,
-            seed=cell.seed(self.options.seed),
-        )
+        options = replace(self.options, workload=cell.workload, nemesis=cell.nemesis, seed=cell.seed(self.options.seed))
         file = self.directory / f"{cell.name}.json"
         earlier = self._archive_earlier(cell, file)
         outcome = children.run(options, self.directory / "runs" / cell.name)

@@ -22,9 +22,7 @@ def recheck(file: Path, check_limit_s: float) -> dict[str, Any]:
     """
     outcome: dict[str, Any] = json.loads(file.read_text())
     events = read_history(outcome["history"])
-    scale = RunSize(
-        outcome["clients"], outcome["rate_per_s"], outcome["time_limit_s"], check_limit_s
-    )
+    scale = RunSize(outcome["clients"], outcome["rate_per_s"], outcome["time_limit_s"], check_limit_s)
     workload = find_workload(outcome["workload"])(Random(0), scale)
     results = [result.to_json() for result in workload.check(pair_events(events), events)]
     checkers = {result["checker"] for result in results}

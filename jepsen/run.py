@@ -121,11 +121,7 @@ class Run:
     """Sets up, drives and checks one run."""
 
     def __init__(
-        self,
-        options: Options,
-        directory: Path,
-        ledger: ResourceLedger,
-        progress: Callable[[str], None],
+        self, options: Options, directory: Path, ledger: ResourceLedger, progress: Callable[[str], None]
     ) -> None:
         self.options = options
         self.directory = directory
@@ -136,9 +132,7 @@ class Run:
         self._errors: list[str] = []
         self._results: list[Result] = []
         self._scale = RunSize(options.clients, options.rate_per_s, options.time_limit_s)
-        self._workload: Workload = find_workload(options.workload)(
-            Random(self._random.random()), self._scale
-        )
+        self._workload: Workload = find_workload(options.workload)(Random(self._random.random()), self._scale)
 
     def execute(self) -> dict[str, Any]:
         """Perform the run and return its outcome."""
@@ -161,19 +155,11 @@ class Run:
         self._ledger.add("folders", str(members))
         equipment = self._plan_setup(kind.needs, server, network, members)
         settings = Settings(
-            snapshot_count=kind.needs.snapshot_count or Settings().snapshot_count,
-            extra=self._workload.flags,
+            snapshot_count=kind.needs.snapshot_count or Settings().snapshot_count, extra=self._workload.flags
         )
         with (
             HistoryWriter(str(self.directory / "history.jsonl")) as history,
-            Cluster(
-                server,
-                network,
-                self._ledger,
-                members,
-                settings=settings,
-                prepare=equipment.prepare,
-            ) as cluster,
+            Cluster(server, network, self._ledger, members, settings=settings, prepare=equipment.prepare) as cluster,
         ):
             try:
                 cluster.start(kind.needs.members)
@@ -193,9 +179,7 @@ class Run:
             name = network.name
         return began | self._check_history(history, name, crashes, logs, began_s)
 
-    def _plan_setup(
-        self, needs: NemesisNeeds, server: Product, network: Network, members: Path
-    ) -> NodeSetup:
+    def _plan_setup(self, needs: NemesisNeeds, server: Product, network: Network, members: Path) -> NodeSetup:
         """Return the setup that the members need. Raises CannotRun."""
         if self._workload.needs_sql and not server.serves_sql:
             network.close()
@@ -212,9 +196,7 @@ class Run:
             network.close()
             raise CannotRun(f"{package} is not installed")
         secure = under_tls(self.options.workload)
-        reason = why_cannot_run(
-            needs, server, can_lose_packets=network.can_lose_packets, secure=secure
-        )
+        reason = why_cannot_run(needs, server, can_lose_packets=network.can_lose_packets, secure=secure)
         if reason is not None:
             network.close()
             raise CannotRun(reason)
@@ -223,21 +205,11 @@ class Run:
 
     def _run_clients(self, cluster: Cluster, history: HistoryWriter, nemesis: Nemesis) -> None:
         sessions = [
-            Session(
-                number,
-                self.options.clients,
-                cluster,
-                history,
-                Random(self._random.random()),
-                self._stopping,
-            )
+            Session(number, self.options.clients, cluster, history, Random(self._random.random()), self._stopping)
             for number in range(self.options.clients)
         ]
         self._workload.open(sessions[0])
-        threads = [
-            threading.Thread(target=self._client, args=(session,), daemon=True)
-            for session in sessions
-        ]
+        threads = [threading.Thread(target=self._client, args=(session,), daemon=True) for session in sessions]
         for thread in threads:
             thread.start()
         try:
@@ -250,9 +222,7 @@ class Run:
         if self._recover(cluster):
             self._workload.close(sessions[0])
             if nemesis.equipment.certificates is not None:
-                tls_result = check_invalid_clients(
-                    cluster.nodes, nemesis.equipment.certificates, history
-                )
+                tls_result = check_invalid_clients(cluster.nodes, nemesis.equipment.certificates, history)
                 self._results.append(tls_result)
         for session in sessions:
             session.close()
@@ -329,12 +299,7 @@ class Run:
         return [f"{node.name} {crash}" for node in cluster.all_nodes for crash in node.crashes]
 
     def _check_history(
-        self,
-        history: HistoryWriter,
-        network: str,
-        crashes: list[str],
-        bad_logs: list[str],
-        began_s: float,
+        self, history: HistoryWriter, network: str, crashes: list[str], bad_logs: list[str], began_s: float
     ) -> dict[str, Any]:
         operations = pair_events(history.events)
         ran_s = time.monotonic() - began_s
@@ -381,10 +346,7 @@ def cpu_s() -> dict[str, float]:
     """Return the CPU seconds used so far by this process and by its exited children."""
     own = resource.getrusage(resource.RUSAGE_SELF)
     children = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return {
-        "tester": round(own.ru_utime + own.ru_stime, 1),
-        "servers": round(children.ru_utime + children.ru_stime, 1),
-    }
+    return {"tester": round(own.ru_utime + own.ru_stime, 1), "servers": round(children.ru_utime + children.ru_stime, 1)}
 
 
 def verdict(results: list[dict[str, Any]], errors: list[str], crashes: list[str]) -> str:

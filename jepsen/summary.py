@@ -114,9 +114,7 @@ def _skipped_outcome(cell: Cell, reason: str) -> dict[str, Any]:
 
 def _values(ran: Iterable[Mapping[str, Any]], name: str) -> str:
     values = {each[name] for each in ran if name in each}
-    return ", ".join(
-        f"{each:g}" if isinstance(each, float) else f"{each}" for each in sorted(values)
-    )
+    return ", ".join(f"{each:g}" if isinstance(each, float) else f"{each}" for each in sorted(values))
 
 
 def _about(ran: Sequence[Mapping[str, Any]]) -> str:
@@ -161,10 +159,7 @@ def _grid(ran: Sequence[Mapping[str, Any]]) -> list[str]:
         whole = sum(each["operations"]["total"] for each in row if each is not None)
         shown = " | ".join(_cell(each) for each in row)
         rows.append(f"| `{nemesis}` | {shown} | {whole:,} |")
-    sums = [
-        sum(each["operations"]["total"] for each in ran if each["workload"] == workload)
-        for workload in workloads
-    ]
+    sums = [sum(each["operations"]["total"] for each in ran if each["workload"] == workload) for workload in workloads]
     rows.append(f"| all | {' | '.join(f'{each:,}' for each in sums)} | {sum(sums):,} |")
     return rows
 
@@ -228,8 +223,7 @@ def _left_out(outcomes: Iterable[Mapping[str, Any]]) -> list[str]:
     rows = []
     for reason, nemeses in reasons.items():
         named = [
-            f"{'everything' if len(found) == len(all_workloads()) else ', '.join(found)} "
-            f"under `{nemesis}`"
+            f"{'everything' if len(found) == len(all_workloads()) else ', '.join(found)} under `{nemesis}`"
             for nemesis, found in nemeses.items()
         ]
         rows.append(f"- {'; '.join(named)}: {reason}.")

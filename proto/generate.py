@@ -26,14 +26,7 @@ def generate(output: Path) -> None:
     names = sorted(str(path.relative_to(SOURCES)) for path in SOURCES.rglob("*.proto"))
     well_known = str(resources.files("grpc_tools") / "_proto")
     code = protoc.main(
-        [
-            "protoc",
-            f"-I{SOURCES}",
-            f"-I{well_known}",
-            f"--python_out={output}",
-            f"--mypy_out=quiet:{output}",
-            *names,
-        ]
+        ["protoc", f"-I{SOURCES}", f"-I{well_known}", f"--python_out={output}", f"--mypy_out=quiet:{output}", *names]
     )
     if code != 0:
         sys.exit(code)
@@ -56,9 +49,7 @@ def main(arguments: list[str]) -> int:
     with tempfile.TemporaryDirectory() as scratch:
         generate(Path(scratch))
         fresh, present = generated_files(Path(scratch)), generated_files(ROOT)
-    stale = sorted(
-        name for name in fresh.keys() | present.keys() if fresh.get(name) != present.get(name)
-    )
+    stale = sorted(name for name in fresh.keys() | present.keys() if fresh.get(name) != present.get(name))
     if stale:
         print("not current, run `python proto/generate.py`:", ", ".join(stale))
     return 1 if stale else 0

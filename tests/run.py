@@ -25,9 +25,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 SOURCE_DIRECTORIES: Final = ("dqlite_py", "tests", "jepsen", "bench")
 SERVER: Final = "dqlite_py/__main__.py"
 SERVER_LAUNCHER: Final = "tests/kit/products.py"
-SMOKE_TEST: Final = (
-    "tests/integration/test_start_and_stop.py"  # a smoke test, which always runs first
-)
+SMOKE_TEST: Final = "tests/integration/test_start_and_stop.py"  # a smoke test, which always runs first
 # It saturates the CPUs and forbids elections and timeouts, so no other test may run beside it.
 EXCLUSIVE_TEST: Final = "tests/jepsen/test_harness_noisy.py"
 TOOL_DIRECTORIES: Final = ("jepsen", "bench")
@@ -37,10 +35,7 @@ PROCESSES: Final = 4  # two per core on a small machine, since server tests wait
 
 def import_graph(sources: Mapping[str, str]) -> dict[str, set[str]]:
     """Return, for each Python file, the files among ``sources`` that it imports."""
-    by_module = {
-        path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): path
-        for path in sources
-    }
+    by_module = {path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): path for path in sources}
     return {
         path: {by_module[name] for name in _names(ast.parse(text)) if name in by_module} - {path}
         for path, text in sources.items()
@@ -138,9 +133,7 @@ def run_all(sources: Mapping[str, str], options: Sequence[str]) -> int:
     passed = json.loads(PASSED_DIGESTS_FILE.read_text()) if PASSED_DIGESTS_FILE.exists() else {}
     left_out = tuple(f"tests/{tool}/" for tool in TOOL_DIRECTORIES if passed.get(tool) == now[tool])
     tests = [path for path in sources if is_test(path) and not path.startswith(left_out)]
-    alone_code = (
-        run([EXCLUSIVE_TEST], "--numprocesses", "0", *options) if EXCLUSIVE_TEST in tests else 0
-    )
+    alone_code = run([EXCLUSIVE_TEST], "--numprocesses", "0", *options) if EXCLUSIVE_TEST in tests else 0
     tests = [path for path in tests if path != EXCLUSIVE_TEST]
     code = run(sorted(tests, key=lambda path: "pytest.mark.process" not in sources[path]), *options)
     code = code or alone_code

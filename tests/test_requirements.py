@@ -11,9 +11,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 MAY_SKIP_DIRECTLY = {"tests/conftest.py", "tests/kit/requirements.py", "tests/test_requirements.py"}
-DIRECT_SKIP = re.compile(
-    r"pytest\.(skip|xfail)\b|mark\.skip|importorskip|SkipTest|from pytest import.*\bskip\b"
-)
+DIRECT_SKIP = re.compile(r"pytest\.(skip|xfail)\b|mark\.skip|importorskip|SkipTest|from pytest import.*\bskip\b")
 SAMPLE_TESTS = """
 import pytest
 from tests.kit.requirements import not_applicable, program, require_program

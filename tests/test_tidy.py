@@ -71,10 +71,7 @@ def test_names_come_from_the_field() -> None:
 
 
 def test_annotations_are_lazy() -> None:
-    code = {
-        path: [node for node in tree.body if not _is_docstring(node)]
-        for path, tree in parsed().items()
-    }
+    code = {path: [node for node in tree.body if not _is_docstring(node)] for path, tree in parsed().items()}
     assert [path for path, nodes in code.items() if nodes and not _is_lazy(nodes[0])] == []
 
 

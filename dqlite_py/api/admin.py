@@ -10,14 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dqlite_py.api import backup_health
-from dqlite_py.api.routes import (
-    Access,
-    CallContext,
-    Route,
-    SendResponse,
-    make_route,
-    send_with_timeout,
-)
+from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, send_with_timeout
 from dqlite_py.backup.health import BackupHealth
 from dqlite_py.backup.saver import SnapshotSaver
 from dqlite_py.pb import admin_pb2 as pb
@@ -54,9 +47,7 @@ class AdminHandlers:
             )
         ]
 
-    async def _describe(
-        self, _request: pb.DescribeRequest, call: CallContext
-    ) -> pb.DescribeResponse:
+    async def _describe(self, _request: pb.DescribeRequest, call: CallContext) -> pb.DescribeResponse:
         """Return the state of this member for which etcd's Status has no fields."""
         replica = self.replica
         described = pb.DescribeResponse(
@@ -64,11 +55,7 @@ class AdminHandlers:
             others=_peer_messages(replica),
             files=[
                 pb.DatedFile(
-                    port=item.port,
-                    kind=item.kind,
-                    name=item.name,
-                    begins_s=item.not_before_s,
-                    ends_s=item.not_after_s,
+                    port=item.port, kind=item.kind, name=item.name, begins_s=item.not_before_s, ends_s=item.not_after_s
                 )
                 for item in self.list_certificates()
             ],
@@ -83,9 +70,7 @@ class AdminHandlers:
             backup_health.redact_backup_details(described)
         return described
 
-    async def _overview(
-        self, _request: pb.OverviewRequest, call: CallContext
-    ) -> pb.OverviewResponse:
+    async def _overview(self, _request: pb.OverviewRequest, call: CallContext) -> pb.OverviewResponse:
         """Return the data of the status page, for display in a terminal."""
         return pb.OverviewResponse(json=json.dumps(await self.get_overview(not call.is_restricted)))
 
@@ -97,10 +82,7 @@ class AdminHandlers:
         versions, leader_id = self.replica.sqlite_versions(), self.replica.leader_id
         # SQLite versions format numbers as text differently, so an index on such text can look
         # damaged to another version. Index problems count only with the leader's version.
-        has_leader_version = versions.get(leader_id, "") in {
-            "",
-            versions.get(self.replica.member_id, ""),
-        }
+        has_leader_version = versions.get(leader_id, "") in {"", versions.get(self.replica.member_id, "")}
         return pb.CheckResponse(
             databases=[
                 pb.CheckedDatabase(
@@ -120,9 +102,7 @@ class AdminHandlers:
             applied_index=self.replica.applied_index,
         )
 
-    async def _snapshot(
-        self, _request: pb.SnapshotRequest, send: SendResponse, _call: CallContext
-    ) -> None:
+    async def _snapshot(self, _request: pb.SnapshotRequest, send: SendResponse, _call: CallContext) -> None:
         """Stream a snapshot of all databases. Raises NotRead if the client stalls."""
         await send(pb.SnapshotResponse(member=self.member_name))
         async with aclosing(self.saver.stream_snapshot()) as chunks:
@@ -149,10 +129,7 @@ def _disk_messages(replica: Replica) -> list[pb.DiskSpace]:
 def _peer_messages(replica: Replica) -> list[pb.SeenMember]:
     """Return the other members as this one sees them, ordered by id."""
     versions, connected = replica.member_versions(), replica.stats.connected_peers()
-    sqlite, timeouts_ms = (
-        replica.sqlite_versions(),
-        replica.stats.recommended_election_timeouts_ms(),
-    )
+    sqlite, timeouts_ms = (replica.sqlite_versions(), replica.stats.recommended_election_timeouts_ms())
     return [
         pb.SeenMember(
             id=member.id,

@@ -94,12 +94,8 @@ AUDIT_EVENTS: Final[Mapping[str, AuditEvent | None]] = {
     "Auth/UserAdd": AuditEvent("user.add", _USER_FIELDS),
     "Auth/UserDelete": AuditEvent("user.delete", _USER_FIELDS),
     "Auth/UserChangePassword": AuditEvent("user.change-password", _USER_FIELDS),
-    "Auth/UserGrantRole": AuditEvent(
-        "user.grant-role", _copy_fields(target_user="user", role="role")
-    ),
-    "Auth/UserRevokeRole": AuditEvent(
-        "user.revoke-role", _copy_fields(target_user="name", role="role")
-    ),
+    "Auth/UserGrantRole": AuditEvent("user.grant-role", _copy_fields(target_user="user", role="role")),
+    "Auth/UserRevokeRole": AuditEvent("user.revoke-role", _copy_fields(target_user="name", role="role")),
     "Auth/RoleAdd": AuditEvent("role.add", _copy_fields(role="name")),
     "Auth/RoleDelete": AuditEvent("role.delete", _copy_fields(role="role")),
     "Auth/RoleGrantPermission": AuditEvent("role.grant-permission", _permission_fields),
@@ -107,12 +103,10 @@ AUDIT_EVENTS: Final[Mapping[str, AuditEvent | None]] = {
         "role.revoke-permission", lambda request: {"role": request.role, **_key_range(request)}
     ),
     "Cluster/MemberAdd": AuditEvent(
-        "member.add",
-        lambda request: {"peer_urls": _join_urls(request.peerURLs), "learner": request.isLearner},
+        "member.add", lambda request: {"peer_urls": _join_urls(request.peerURLs), "learner": request.isLearner}
     ),
     "Cluster/MemberUpdate": AuditEvent(
-        "member.update",
-        lambda request: {**_member_fields(request), "peer_urls": _join_urls(request.peerURLs)},
+        "member.update", lambda request: {**_member_fields(request), "peer_urls": _join_urls(request.peerURLs)}
     ),
     "Cluster/MemberRemove": AuditEvent("member.remove", _member_fields),
     "Cluster/MemberPromote": AuditEvent("member.promote", _member_fields),
@@ -123,9 +117,7 @@ AUDIT_EVENTS: Final[Mapping[str, AuditEvent | None]] = {
         lambda request: {"member_name": request.name, "peer_urls": _join_urls(request.peer_urls)},
         lambda response: AuditOutcome.FAILED if response.refusal else AuditOutcome.OK,
     ),
-    "Maintenance/MoveLeader": AuditEvent(
-        "leader.move", lambda request: {"member": f"{request.targetID:x}"}
-    ),
+    "Maintenance/MoveLeader": AuditEvent("leader.move", lambda request: {"member": f"{request.targetID:x}"}),
     "Maintenance/Alarm": AuditEvent("alarm.change", _alarm_fields),
     "Maintenance/Defragment": AuditEvent("member.defragment"),
     "Maintenance/Downgrade": AuditEvent("cluster.downgrade", _downgrade_fields),
@@ -153,16 +145,7 @@ LOAD_EVENT: Final = AuditEvent("database.load")
 class AuditTrail:
     """The audit record of one call. The access gate adds the authenticated user to it."""
 
-    __slots__ = (
-        "_audit",
-        "_auth_cache",
-        "_client",
-        "_denial",
-        "_path",
-        "has_own_event",
-        "request",
-        "user",
-    )
+    __slots__ = ("_audit", "_auth_cache", "_client", "_denial", "_path", "has_own_event", "request", "user")
 
     def __init__(self, audit: AuditLog, auth_cache: AuthCache, path: str, client: str) -> None:
         self._audit = audit
@@ -176,11 +159,7 @@ class AuditTrail:
 
     def record_denial(self, error: BaseException) -> None:
         """Log ``error`` if it is an access denial that no other audit line covers."""
-        if (
-            self.has_own_event
-            or error is self._denial
-            or self.outcome_of_error(error) is not AuditOutcome.DENIED
-        ):
+        if self.has_own_event or error is self._denial or self.outcome_of_error(error) is not AuditOutcome.DENIED:
             return
         self._denial = error
         fields: AuditFields = {"method": _method(self._path), "reason": _reason(error)}
@@ -201,19 +180,13 @@ class AuditTrail:
         is_unknown = isinstance(error, OutcomeUnknown | asyncio.CancelledError)
         return AuditOutcome.UNKNOWN if is_unknown else AuditOutcome.FAILED
 
-    def record(
-        self, event: str, outcome: AuditOutcome, fields: AuditFields, is_change: bool = False
-    ) -> None:
+    def record(self, event: str, outcome: AuditOutcome, fields: AuditFields, is_change: bool = False) -> None:
         """Write one line to the audit log, with this call's user and client address."""
         user, client = self.user, self._client
         self._audit.record(event, outcome, user=user, client=client, is_change=is_change, **fields)
 
     def record_end(
-        self,
-        event: AuditEvent,
-        fields: AuditFields,
-        outcome: AuditOutcome | None,
-        error: BaseException | None,
+        self, event: AuditEvent, fields: AuditFields, outcome: AuditOutcome | None, error: BaseException | None
     ) -> None:
         """Log the end of an audited call.
 

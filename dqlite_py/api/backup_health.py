@@ -30,15 +30,11 @@ def assess_backups(backups: BackupHealth, replica: Replica) -> list[BackupDestin
     """Return the current state of each backup destination of this member."""
     if not backups.destinations:
         return []
-    data_bytes = replica.db_size_bytes + sum(
-        database.size_bytes for database in replica.databases.list_databases()
-    )
+    data_bytes = replica.db_size_bytes + sum(database.size_bytes for database in replica.databases.list_databases())
     return assess_backups_at(backups, data_bytes, time.time())
 
 
-def assess_backups_at(
-    backups: BackupHealth, data_bytes: int, now_unix_s: float
-) -> list[BackupDestination]:
+def assess_backups_at(backups: BackupHealth, data_bytes: int, now_unix_s: float) -> list[BackupDestination]:
     """Return the state of each backup destination at the given time.
 
     ``data_bytes`` is the total size of the databases; a larger cluster gets more time for a
@@ -50,9 +46,7 @@ def assess_backups_at(
     ]
 
 
-def _assess(
-    setting: str, health: DestinationHealth, data_bytes: int, now_unix_s: float
-) -> BackupDestination:
+def _assess(setting: str, health: DestinationHealth, data_bytes: int, now_unix_s: float) -> BackupDestination:
     delay_s = max(now_unix_s - health.snapshot_due_unix_s, 0) if health.snapshot_due_unix_s else 0
     attempt_s = max(health.snapshot_duration_s, data_bytes / SLOW_SNAPSHOT_BYTES_PER_S)
     lag_s = max(now_unix_s - health.archived_unix_s, 0) if health.archive_interval_s else 0
@@ -65,8 +59,7 @@ def _assess(
         snapshot_error=_encodable(health.snapshot_error),
         archive_interval_s=health.archive_interval_s,
         archive_lag_s=lag_s,
-        archive_overdue=lag_s
-        > ARCHIVE_GRACE_INTERVALS * health.archive_interval_s + ARCHIVE_GRACE_S,
+        archive_overdue=lag_s > ARCHIVE_GRACE_INTERVALS * health.archive_interval_s + ARCHIVE_GRACE_S,
         archive_error=_encodable(health.archive_error),
         retention_error=_encodable(health.retention_error),
     )

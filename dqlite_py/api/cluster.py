@@ -20,16 +20,12 @@ class _ClusterHandlers:
         self._replica = replica
         self._headers = headers
 
-    async def member_list(
-        self, request: rpc.MemberListRequest, _call: CallContext
-    ) -> rpc.MemberListResponse:
+    async def member_list(self, request: rpc.MemberListRequest, _call: CallContext) -> rpc.MemberListResponse:
         if request.linearizable:
             await self._replica.read_barrier()
         return self._headers.fill(rpc.MemberListResponse(members=self._members()))
 
-    async def member_add(
-        self, request: rpc.MemberAddRequest, _call: CallContext
-    ) -> rpc.MemberAddResponse:
+    async def member_add(self, request: rpc.MemberAddRequest, _call: CallContext) -> rpc.MemberAddResponse:
         validate_peer_urls(request.peerURLs)
         added = await self._replica.add_member(list(request.peerURLs), is_learner=request.isLearner)
         members = self._replica.members()
@@ -40,15 +36,11 @@ class _ClusterHandlers:
         )
         return self._headers.fill(response)
 
-    async def member_remove(
-        self, request: rpc.MemberRemoveRequest, _call: CallContext
-    ) -> rpc.MemberRemoveResponse:
+    async def member_remove(self, request: rpc.MemberRemoveRequest, _call: CallContext) -> rpc.MemberRemoveResponse:
         await self._replica.remove_member(request.ID)
         return self._headers.fill(rpc.MemberRemoveResponse(members=self._members()))
 
-    async def member_update(
-        self, request: rpc.MemberUpdateRequest, _call: CallContext
-    ) -> rpc.MemberUpdateResponse:
+    async def member_update(self, request: rpc.MemberUpdateRequest, _call: CallContext) -> rpc.MemberUpdateResponse:
         try:
             validate_peer_urls(request.peerURLs)
         except MemberBadUrls:
@@ -59,9 +51,7 @@ class _ClusterHandlers:
         await self._replica.update_member(request.ID, peer_urls=list(request.peerURLs))
         return self._headers.fill(rpc.MemberUpdateResponse(members=self._members()))
 
-    async def member_promote(
-        self, request: rpc.MemberPromoteRequest, _call: CallContext
-    ) -> rpc.MemberPromoteResponse:
+    async def member_promote(self, request: rpc.MemberPromoteRequest, _call: CallContext) -> rpc.MemberPromoteResponse:
         await self._replica.promote_member(request.ID)
         return self._headers.fill(rpc.MemberPromoteResponse(members=self._members()))
 
@@ -101,9 +91,4 @@ def _is_peer_url(url: str) -> bool:
         return False
     if parts.scheme in {"unix", "unixs"}:
         return bool(parts.netloc or parts.path)
-    return (
-        parts.scheme in {"http", "https"}
-        and parts.hostname is not None
-        and port is not None
-        and parts.path == ""
-    )
+    return parts.scheme in {"http", "https"} and parts.hostname is not None and port is not None and parts.path == ""

@@ -11,14 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from dqlite_py.api.error_codes import Code, grpc_status_of
-from dqlite_py.api.routes import (
-    Access,
-    CallContext,
-    Route,
-    SendResponse,
-    as_message_list,
-    make_route,
-)
+from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, as_message_list, make_route
 from dqlite_py.concurrency.elections import ElectionService
 from dqlite_py.concurrency.locks import KeyspaceClient, LockService, LockWaitQueue, WatchCallback
 from dqlite_py.errors import DqliteError
@@ -48,9 +41,7 @@ def routes(route_table: RouteTable) -> list[Route]:
     wait_queue = LockWaitQueue()
     locks, elections = LockService(wait_queue), ElectionService(wait_queue)
 
-    async def observe(
-        request: election.LeaderRequest, send: SendResponse, caller: CallContext
-    ) -> None:
+    async def observe(request: election.LeaderRequest, send: SendResponse, caller: CallContext) -> None:
         try:
             await elections.observe(InProcessClient(route_table, caller), request, send)
         except DqliteError as error:
@@ -69,9 +60,7 @@ def routes(route_table: RouteTable) -> list[Route]:
     return [make_route(path, handler, Access.PUBLIC) for path, handler in handlers.items()]
 
 
-def _make_handler(
-    route_table: RouteTable, handler: Handler
-) -> Callable[[Any, CallContext], Awaitable[Any]]:
+def _make_handler(route_table: RouteTable, handler: Handler) -> Callable[[Any, CallContext], Awaitable[Any]]:
     async def call(request: Any, caller: CallContext) -> Any:
         try:
             return await handler(InProcessClient(route_table, caller), request)
@@ -100,15 +89,11 @@ class InProcessClient:
     def __init__(self, route_table: Mapping[str, Route], caller: CallContext) -> None:
         metadata = {k: v for k, v in caller.metadata.items() if k != REQUIRE_LEADER_KEY}
         self._routes = route_table
-        self._call = replace(
-            caller, metadata=metadata, time_to_deadline_s=None, accepts_lazy_message=False
-        )
+        self._call = replace(caller, metadata=metadata, time_to_deadline_s=None, accepts_lazy_message=False)
 
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
         """Read a range of keys."""
-        response: rpc.RangeResponse | ChunkedMessage = await self._invoke(
-            "/etcdserverpb.KV/Range", request
-        )
+        response: rpc.RangeResponse | ChunkedMessage = await self._invoke("/etcdserverpb.KV/Range", request)
         if isinstance(response, ChunkedMessage):  # a large response arrives encoded
             return rpc.RangeResponse.FromString(b"".join(response))
         return response
@@ -120,16 +105,12 @@ class InProcessClient:
 
     async def delete_range(self, request: rpc.DeleteRangeRequest) -> rpc.DeleteRangeResponse:
         """Delete a range of keys."""
-        response: rpc.DeleteRangeResponse = await self._invoke(
-            "/etcdserverpb.KV/DeleteRange", request
-        )
+        response: rpc.DeleteRangeResponse = await self._invoke("/etcdserverpb.KV/DeleteRange", request)
         return response
 
     async def grant(self, request: rpc.LeaseGrantRequest) -> rpc.LeaseGrantResponse:
         """Create a lease."""
-        response: rpc.LeaseGrantResponse = await self._invoke(
-            "/etcdserverpb.Lease/LeaseGrant", request
-        )
+        response: rpc.LeaseGrantResponse = await self._invoke("/etcdserverpb.Lease/LeaseGrant", request)
         return response
 
     async def watch(self, create: rpc.WatchCreateRequest, on_response: WatchCallback) -> None:

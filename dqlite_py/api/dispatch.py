@@ -68,9 +68,7 @@ class CallDispatcher:
         self.messages_received = dict.fromkeys(self._methods, 0)  # messages of client streams
         self.messages_sent = dict.fromkeys(self._methods, 0)  # messages of server streams
         self._finished = {path: [0] * len(Code) for path in self._methods}  # by status code
-        self.long_call_latency_s = {
-            path: Histogram(bounds) for path, bounds in LONG_CALL_BUCKETS_S.items()
-        }
+        self.long_call_latency_s = {path: Histogram(bounds) for path, bounds in LONG_CALL_BUCKETS_S.items()}
         timed = self._methods if observing.has_call_durations else ()
         self._handling_s = {path: Histogram(LATENCY_BUCKETS_S) for path in timed}
         self._slow_s = observing.slow_call_threshold_s
@@ -84,11 +82,7 @@ class CallDispatcher:
             self.long_call_latency_s[path].observe(taken_s)
         if self._handling_s:
             self._handling_s[path].observe(taken_s)
-        if (
-            taken_s > self._slow_s
-            and self._methods[path] is MethodKind.UNARY
-            and path != AUTHENTICATE_PATH
-        ):
+        if taken_s > self._slow_s and self._methods[path] is MethodKind.UNARY and path != AUTHENTICATE_PATH:
             self.slow_call_count += 1
             self._log_slow_call(path, code, taken_s, client)
 
@@ -166,18 +160,12 @@ class CallDispatcher:
                 yield f'{prefix}"{go_code_name(code)}"}} {count}\n'
         yield from self._family("grpc_server_started_total", "Calls begun.", self.calls_started)
         received = {
-            path: self.messages_received[path]
-            if kind is MethodKind.BIDI
-            else self.calls_started[path]
+            path: self.messages_received[path] if kind is MethodKind.BIDI else self.calls_started[path]
             for path, kind in self._methods.items()
         }
-        yield from self._family(
-            "grpc_server_msg_received_total", "Messages received from clients.", received
-        )
+        yield from self._family("grpc_server_msg_received_total", "Messages received from clients.", received)
         sent = {
-            path: self._finished[path][Code.OK]
-            if kind is MethodKind.UNARY
-            else self.messages_sent[path]
+            path: self._finished[path][Code.OK] if kind is MethodKind.UNARY else self.messages_sent[path]
             for path, kind in self._methods.items()
         }
         yield from self._family("grpc_server_msg_sent_total", "Messages sent to clients.", sent)

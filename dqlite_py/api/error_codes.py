@@ -20,10 +20,7 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     errors.OutcomeUnknown: (Code.UNAVAILABLE, "etcdserver: request timed out"),
     errors.LeaderChanged: (Code.UNAVAILABLE, "etcdserver: leader changed"),
     errors.RequestTimeout: (Code.UNAVAILABLE, "etcdserver: request timed out"),
-    errors.ConnectionLost: (
-        Code.UNAVAILABLE,
-        "etcdserver: request timed out, possibly due to connection lost",
-    ),
+    errors.ConnectionLost: (Code.UNAVAILABLE, "etcdserver: request timed out, possibly due to connection lost"),
     errors.ServerStopped: (Code.UNAVAILABLE, "etcdserver: server stopped"),
     errors.PeerFailed: (Code.UNAVAILABLE, "etcdserver: request timed out"),
     errors.TransferTimeout: (
@@ -38,10 +35,7 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     errors.NotLeader: (Code.FAILED_PRECONDITION, "etcdserver: not leader"),
     errors.TooManyRequests: (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"),
     errors.NotRead: (Code.ABORTED, "dqlite: the client did not read the snapshot for a minute"),
-    errors.CopyRefused: (
-        Code.RESOURCE_EXHAUSTED,
-        "dqlite: no room on the disk for a copy of the database",
-    ),
+    errors.CopyRefused: (Code.RESOURCE_EXHAUSTED, "dqlite: no room on the disk for a copy of the database"),
     errors.NoSpace: (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
     errors.CorruptCluster: (Code.DATA_LOSS, "etcdserver: corrupt cluster"),
     # The log names the file. The server stops if no member has an intact copy.
@@ -50,10 +44,7 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
         "dqlite: a file is damaged: docs/recovery.md says what to do, under 'A damaged page'",
     ),
     errors.NotCapable: (Code.FAILED_PRECONDITION, "etcdserver: not capable"),
-    errors.NotSupportedForLearner: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: rpc not supported for learner",
-    ),
+    errors.NotSupportedForLearner: (Code.FAILED_PRECONDITION, "etcdserver: rpc not supported for learner"),
     # user databases
     errors.DatabaseNotFound: (Code.NOT_FOUND, "dqlite: no such database"),
     errors.DatabaseExists: (Code.ALREADY_EXISTS, "dqlite: the database exists already"),
@@ -84,10 +75,7 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
         Code.OUT_OF_RANGE,
         "dqlite: no such position in this database: read the tables anew, and follow from now on",
     ),
-    feed.NotKept: (
-        Code.OUT_OF_RANGE,
-        "dqlite: what followed this position is not kept any more: read the tables anew",
-    ),
+    feed.NotKept: (Code.OUT_OF_RANGE, "dqlite: what followed this position is not kept any more: read the tables anew"),
     # keys and transactions
     errors.RequestTooLarge: (Code.INVALID_ARGUMENT, "etcdserver: request is too large"),
     errors.BatchTooLarge: (Code.INVALID_ARGUMENT, "etcdserver: request is too large"),
@@ -95,35 +83,14 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     errors.KeyNotFound: (Code.INVALID_ARGUMENT, "etcdserver: key not found"),
     errors.ValueProvided: (Code.INVALID_ARGUMENT, "etcdserver: value is provided"),
     errors.LeaseProvided: (Code.INVALID_ARGUMENT, "etcdserver: lease is provided"),
-    errors.TooManyOps: (
-        Code.INVALID_ARGUMENT,
-        "etcdserver: too many operations in txn request",
-    ),
-    errors.DuplicateKey: (
-        Code.INVALID_ARGUMENT,
-        "etcdserver: duplicate key given in txn request",
-    ),
+    errors.TooManyOps: (Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"),
+    errors.DuplicateKey: (Code.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"),
     errors.InvalidSortOption: (Code.INVALID_ARGUMENT, "etcdserver: invalid sort option"),
-    errors.InvalidClientApiVersion: (
-        Code.INVALID_ARGUMENT,
-        "etcdserver: invalid client api version",
-    ),
-    errors.Compacted: (
-        Code.OUT_OF_RANGE,
-        "etcdserver: mvcc: required revision has been compacted",
-    ),
-    errors.FutureRevision: (
-        Code.OUT_OF_RANGE,
-        "etcdserver: mvcc: required revision is a future revision",
-    ),
-    errors.StreamedOrder: (
-        Code.UNIMPLEMENTED,
-        "RangeStream does not support custom sort orders",
-    ),
-    errors.StreamedFilter: (
-        Code.UNIMPLEMENTED,
-        "RangeStream does not support revision filters",
-    ),
+    errors.InvalidClientApiVersion: (Code.INVALID_ARGUMENT, "etcdserver: invalid client api version"),
+    errors.Compacted: (Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"),
+    errors.FutureRevision: (Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"),
+    errors.StreamedOrder: (Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders"),
+    errors.StreamedFilter: (Code.UNIMPLEMENTED, "RangeStream does not support revision filters"),
     errors.WatchCanceled: (Code.CANCELLED, "etcdserver: watch canceled"),
     # locks and elections
     errors.SessionExpired: (Code.UNKNOWN, "mutex: session is expired"),
@@ -138,76 +105,37 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     errors.MemberNotFound: (Code.NOT_FOUND, "etcdserver: member not found"),
     errors.MemberExists: (Code.FAILED_PRECONDITION, "etcdserver: member ID already exist"),
     errors.PeerUrlExists: (Code.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists"),
-    errors.MemberBadUrls: (
-        Code.INVALID_ARGUMENT,
-        "etcdserver: given member URLs are invalid",
-    ),
+    errors.MemberBadUrls: (Code.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid"),
     errors.MemberNotEnoughStarted: (
         Code.FAILED_PRECONDITION,
         "etcdserver: re-configuration failed due to not enough started members",
     ),
-    errors.MemberNotLearner: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: can only promote a learner member",
-    ),
+    errors.MemberNotLearner: (Code.FAILED_PRECONDITION, "etcdserver: can only promote a learner member"),
     errors.LearnerNotReady: (
         Code.FAILED_PRECONDITION,
         "etcdserver: can only promote a learner member which is in sync with leader",
     ),
-    errors.TooManyLearners: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: too many learner members in cluster",
-    ),
+    errors.TooManyLearners: (Code.FAILED_PRECONDITION, "etcdserver: too many learner members in cluster"),
     errors.UnhealthyCluster: (Code.UNAVAILABLE, "etcdserver: unhealthy cluster"),
-    errors.ConfChangeInProgress: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: another re-configuration is in progress",
-    ),
-    errors.BadLeaderTransferee: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: bad leader transferee",
-    ),
+    errors.ConfChangeInProgress: (Code.FAILED_PRECONDITION, "etcdserver: another re-configuration is in progress"),
+    errors.BadLeaderTransferee: (Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee"),
     errors.ClusterIdMismatch: (Code.FAILED_PRECONDITION, "etcdserver: cluster ID mismatch"),
     # downgrades
     errors.UnknownAction: (Code.UNKNOWN, "etcdserver: unknown method"),  # etcd behaviour
-    errors.WrongDowngradeVersion: (
-        Code.INVALID_ARGUMENT,
-        "etcdserver: wrong downgrade target version format",
-    ),
-    errors.InvalidDowngradeTarget: (
-        Code.INVALID_ARGUMENT,
-        "etcdserver: invalid downgrade target version",
-    ),
-    errors.DowngradeInProgress: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: cluster has a downgrade job in progress",
-    ),
+    errors.WrongDowngradeVersion: (Code.INVALID_ARGUMENT, "etcdserver: wrong downgrade target version format"),
+    errors.InvalidDowngradeTarget: (Code.INVALID_ARGUMENT, "etcdserver: invalid downgrade target version"),
+    errors.DowngradeInProgress: (Code.FAILED_PRECONDITION, "etcdserver: cluster has a downgrade job in progress"),
     # users and roles
     refusals.AuthRefusal: (Code.PERMISSION_DENIED, "etcdserver: permission denied"),
-    refusals.RootUserNotExist: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: root user does not exist",
-    ),
-    refusals.RootRoleNotExist: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: root user does not have root role",
-    ),
-    refusals.UserAlreadyExists: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: user name already exists",
-    ),
+    refusals.RootUserNotExist: (Code.FAILED_PRECONDITION, "etcdserver: root user does not exist"),
+    refusals.RootRoleNotExist: (Code.FAILED_PRECONDITION, "etcdserver: root user does not have root role"),
+    refusals.UserAlreadyExists: (Code.FAILED_PRECONDITION, "etcdserver: user name already exists"),
     refusals.UserEmpty: (Code.INVALID_ARGUMENT, "etcdserver: user name is empty"),
     refusals.UserNotFound: (Code.FAILED_PRECONDITION, "etcdserver: user name not found"),
-    refusals.RoleAlreadyExists: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: role name already exists",
-    ),
+    refusals.RoleAlreadyExists: (Code.FAILED_PRECONDITION, "etcdserver: role name already exists"),
     refusals.RoleNotFound: (Code.FAILED_PRECONDITION, "etcdserver: role name not found"),
     refusals.RoleEmpty: (Code.INVALID_ARGUMENT, "etcdserver: role name is empty"),
-    refusals.WrongPassword: (
-        Code.INVALID_ARGUMENT,
-        "etcdserver: authentication failed, invalid user ID or password",
-    ),
+    refusals.WrongPassword: (Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"),
     refusals.NoPasswordUser: (
         Code.UNKNOWN,  # etcd behaviour
         "auth: authentication failed, password was given for no password user",
@@ -218,27 +146,12 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     ),
     refusals.PermissionNotGiven: (Code.INVALID_ARGUMENT, "etcdserver: permission not given"),
     refusals.PermissionDenied: (Code.PERMISSION_DENIED, "etcdserver: permission denied"),
-    refusals.RoleNotGranted: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: role is not granted to the user",
-    ),
-    refusals.PermissionNotGranted: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: permission is not granted to the role",
-    ),
-    refusals.AuthNotEnabled: (
-        Code.FAILED_PRECONDITION,
-        "etcdserver: authentication is not enabled",
-    ),
+    refusals.RoleNotGranted: (Code.FAILED_PRECONDITION, "etcdserver: role is not granted to the user"),
+    refusals.PermissionNotGranted: (Code.FAILED_PRECONDITION, "etcdserver: permission is not granted to the role"),
+    refusals.AuthNotEnabled: (Code.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"),
     refusals.InvalidAuthToken: (Code.UNAUTHENTICATED, "etcdserver: invalid auth token"),
-    refusals.InvalidAuthManagement: (
-        Code.INVALID_ARGUMENT,
-        "etcdserver: invalid auth management",
-    ),
-    refusals.AuthOldRevision: (
-        Code.INVALID_ARGUMENT,
-        "etcdserver: revision of auth store is old",
-    ),
+    refusals.InvalidAuthManagement: (Code.INVALID_ARGUMENT, "etcdserver: invalid auth management"),
+    refusals.AuthOldRevision: (Code.INVALID_ARGUMENT, "etcdserver: revision of auth store is old"),
     refusals.VerifyOnlyKey: (
         Code.UNKNOWN,  # etcd behaviour
         "auth: token signing attempted with verify-only key",

@@ -24,9 +24,7 @@ class ChangesHandler:
         self._feeds = feeds
         self._as_caller = as_caller
 
-    async def stream_changes(
-        self, request: pb.ChangesRequest, send: SendResponse, call: CallContext
-    ) -> None:
+    async def stream_changes(self, request: pb.ChangesRequest, send: SendResponse, call: CallContext) -> None:
         """Stream changes until the client disconnects.
 
         Raises NoLeader or RequestTimeout when this member cannot confirm that it is current, and
@@ -44,9 +42,7 @@ class ChangesHandler:
         finally:
             reader.close()
 
-    async def _stream_interval(
-        self, reader: FeedReader, send: SendResponse, call: CallContext
-    ) -> None:
+    async def _stream_interval(self, reader: FeedReader, send: SendResponse, call: CallContext) -> None:
         """Send changes for ``HEARTBEAT_INTERVAL_S``, or until this member loses its leader.
 
         The member has just caught up, so only the first read may result in a heartbeat.

@@ -18,15 +18,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from dqlite_py.api.audit import CURRENT_TRAIL, AuditTrail, needs_audit_trail, with_audit
-from dqlite_py.api.routes import (
-    ROOT_LEVELS,
-    Access,
-    CallContext,
-    FastPathHandler,
-    MethodKind,
-    Route,
-    SendResponse,
-)
+from dqlite_py.api.routes import ROOT_LEVELS, Access, CallContext, FastPathHandler, MethodKind, Route, SendResponse
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.grants import PermissionCheck, cancel_on_revocation
 from dqlite_py.auth.refusals import AuthOldRevision, AuthRefusal, UserEmpty
@@ -54,11 +46,7 @@ class AccessGate:
     """
 
     def __init__(
-        self,
-        auth: AuthService,
-        replica: ReplicaPort | None = None,
-        *,
-        election_timeout_s: float = 1.0,
+        self, auth: AuthService, replica: ReplicaPort | None = None, *, election_timeout_s: float = 1.0
     ) -> None:
         self._auth = auth
         self._replica = replica
@@ -75,9 +63,7 @@ class AccessGate:
         """Return the user that the call's client certificate logs in as, or None."""
         return self._auth.certificate_user(call.metadata, call.certificate_name)
 
-    async def run_as_caller(
-        self, call: CallContext, work: Callable[[Caller | None], Awaitable[T]]
-    ) -> T:
+    async def run_as_caller(self, call: CallContext, work: Callable[[Caller | None], Awaitable[T]]) -> T:
         """Authenticate the call and run ``work`` with the caller.
 
         This is for services that authorize each message of a stream.
@@ -87,9 +73,7 @@ class AccessGate:
         if self._auth.cache.is_auth_disabled:
             return await work(None)
         trail = CURRENT_TRAIL.get() or self._new_trail("", call)
-        return await self._run_with_auth_retry(
-            call, Access.SERVICE_AUTHORIZES, lambda known: work(known.caller), trail
-        )
+        return await self._run_with_auth_retry(call, Access.SERVICE_AUTHORIZES, lambda known: work(known.caller), trail)
 
     def guard_routes(self, routes: Iterable[Route]) -> list[Route]:
         """Return the routes with the gate's checks in front of each handler.
@@ -111,11 +95,7 @@ class AccessGate:
         ]
 
     def _guarded(self, route: Route) -> Callable[..., Awaitable[Any]]:
-        admitted = (
-            self._guard_unary(route)
-            if route.kind is MethodKind.UNARY
-            else self._guard_stream(route)
-        )
+        admitted = self._guard_unary(route) if route.kind is MethodKind.UNARY else self._guard_stream(route)
         if not needs_audit_trail(route):
             return admitted
         return with_audit(route, admitted, self._auth.audit, self._auth.cache)
@@ -125,11 +105,7 @@ class AccessGate:
 
     def _guard_fast_path(self, fast_path: FastPathHandler) -> FastPathHandler:
         """Restrict a route's fast path to calls that need none of the gate's checks."""
-        replica, auth_cache, versions = (
-            self._replica,
-            self._auth.cache,
-            self.unary_calls_by_api_version,
-        )
+        replica, auth_cache, versions = (self._replica, self._auth.cache, self.unary_calls_by_api_version)
 
         def admitted(message: bytes, call: CallContext) -> bytes | Awaitable[Any] | None:
             is_learner = replica is not None and not replica.is_leader and replica.is_learner
@@ -144,11 +120,7 @@ class AccessGate:
 
     def _guard_unary(self, route: Route) -> Callable[[Any, CallContext], Awaitable[Any]]:
         handler, access, learner_serves = route.handler, route.access, route.allowed_on_learner
-        replica, auth_cache, versions = (
-            self._replica,
-            self._auth.cache,
-            self.unary_calls_by_api_version,
-        )
+        replica, auth_cache, versions = (self._replica, self._auth.cache, self.unary_calls_by_api_version)
         is_public, is_strict = access is Access.PUBLIC, access is Access.ROOT_GATE_ONLY
         has_trail = needs_audit_trail(route)
 
@@ -173,21 +145,15 @@ class AccessGate:
             needed = access if isinstance(access, Access) else access(request)
             trail = (has_trail and CURRENT_TRAIL.get()) or self._new_trail(route.path, call)
             trail.request = request
-            return self._run_with_auth_retry(
-                call, needed, lambda known: handler(request, known), trail
-            )
+            return self._run_with_auth_retry(call, needed, lambda known: handler(request, known), trail)
 
         return admitted
 
-    def _guard_stream(
-        self, route: Route
-    ) -> Callable[[Any, SendResponse, CallContext], Awaitable[None]]:
+    def _guard_stream(self, route: Route) -> Callable[[Any, SendResponse, CallContext], Awaitable[None]]:
         handler, access = route.handler, route.access
         assert isinstance(access, Access), "a stream's access level cannot depend on its request"
 
-        async def admitted(
-            requests: AsyncIterator[Any] | Any, send: SendResponse, call: CallContext
-        ) -> None:
+        async def admitted(requests: AsyncIterator[Any] | Any, send: SendResponse, call: CallContext) -> None:
             self._check_metadata(call)
             version = call.metadata.get("client-api-version", UNKNOWN_API_VERSION)
             _count_api_version(self.streams_by_api_version, version)
@@ -199,18 +165,12 @@ class AccessGate:
             else:
                 await authorized(requests, send, call)
 
-        async def authorized(
-            requests: AsyncIterator[Any] | Any, send: SendResponse, call: CallContext
-        ) -> None:
+        async def authorized(requests: AsyncIterator[Any] | Any, send: SendResponse, call: CallContext) -> None:
             if access is Access.PUBLIC:
                 await handler(requests, send, call)
                 return
-            known = await self._authorize(
-                call, access, CURRENT_TRAIL.get() or self._new_trail(route.path, call)
-            )
-            async with cancel_on_revocation(
-                self.auth_cache, known.caller, _requirement(access, requests)
-            ):
+            known = await self._authorize(call, access, CURRENT_TRAIL.get() or self._new_trail(route.path, call))
+            async with cancel_on_revocation(self.auth_cache, known.caller, _requirement(access, requests)):
                 await handler(requests, send, known)
 
         return admitted
@@ -229,11 +189,7 @@ class AccessGate:
         return self._replica is None or self._replica.leader_id != 0
 
     async def _run_with_auth_retry(
-        self,
-        call: CallContext,
-        access: Access,
-        work: Callable[[CallContext], Awaitable[T]],
-        trail: AuditTrail,
+        self, call: CallContext, access: Access, work: Callable[[CallContext], Awaitable[T]], trail: AuditTrail
     ) -> T:
         """Authorize the call and run ``work``; retry if this member's auth state was stale.
 
@@ -261,34 +217,19 @@ class AccessGate:
         """Return the call with its authenticated caller; raise if access is denied."""
         auth = self._auth
         known = await (
-            auth.state_for_authorizing_change()
-            if access is Access.ROOT_GATE_ONLY
-            else auth.cache.committed_state()
+            auth.state_for_authorizing_change() if access is Access.ROOT_GATE_ONLY else auth.cache.committed_state()
         )
         if not known.enabled:
             return call
-        caller = (
-            await auth.identify_caller(call.metadata, call.certificate_name) or ANONYMOUS_CALLER
-        )
+        caller = await auth.identify_caller(call.metadata, call.certificate_name) or ANONYMOUS_CALLER
         trail.user = caller.name
-        if (
-            caller is ANONYMOUS_CALLER
-            and access not in _LOCAL_LEVELS
-            and not (await auth.linearizable_state()).enabled
-        ):
+        if caller is ANONYMOUS_CALLER and access not in _LOCAL_LEVELS and not (await auth.linearizable_state()).enabled:
             return call  # authentication was disabled, and this member had lagged
         if access in ROOT_LEVELS:
             # Use the latest state, so that a role revoked before this call no longer grants access.
-            state = await (
-                auth.cache.committed_state()
-                if access in _LOCAL_LEVELS
-                else auth.linearizable_state()
-            )
+            state = await (auth.cache.committed_state() if access in _LOCAL_LEVELS else auth.linearizable_state())
             if state.version != known.version:  # the token may have been revoked too
-                caller = (
-                    await auth.identify_caller(call.metadata, call.certificate_name)
-                    or ANONYMOUS_CALLER
-                )
+                caller = await auth.identify_caller(call.metadata, call.certificate_name) or ANONYMOUS_CALLER
             state.require_root(caller)
         elif access in _USER_LEVELS:
             state = await auth.cache.committed_state()

@@ -24,13 +24,7 @@ from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.grpc import timeout
 from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.http.grpc.service import GrpcError
-from dqlite_py.http.web import (
-    BUDGET_EXHAUSTED_MESSAGE,
-    BodyReadError,
-    BodyTooLarge,
-    WebRequest,
-    WebResponse,
-)
+from dqlite_py.http.web import BUDGET_EXHAUSTED_MESSAGE, BodyReadError, BodyTooLarge, WebRequest, WebResponse
 from dqlite_py.loop.executor import BoundedExecutor
 
 T = TypeVar("T")
@@ -131,10 +125,7 @@ OFFLOAD_THRESHOLD_BYTES = 64 * 1024
 METADATA_PREFIX = "grpc-metadata-"
 
 
-OK_HEADERS = [
-    ("content-type", JSON_CONTENT_TYPE),
-    ("grpc-metadata-content-type", "application/grpc"),
-]
+OK_HEADERS = [("content-type", JSON_CONTENT_TYPE), ("grpc-metadata-content-type", "application/grpc")]
 
 # The usual mapping of gRPC gateways. Any other code becomes 500.
 HTTP_STATUS_BY_CODE: Mapping[Code, HTTPStatus] = {
@@ -190,9 +181,7 @@ class JsonGateway:
         if method is None:
             await responder.send_error(Code.NOT_FOUND, "Not Found")
         elif request.method != "POST":
-            await responder.send_error(
-                Code.UNIMPLEMENTED, "Method Not Allowed", [("allow", "POST")]
-            )
+            await responder.send_error(Code.UNIMPLEMENTED, "Method Not Allowed", [("allow", "POST")])
         else:
             await self._call(method, request, responder)
 
@@ -204,9 +193,7 @@ class JsonGateway:
                 text = f"unknown method {name} for service {service}"
                 raise GrpcError(Code.UNIMPLEMENTED, text)
             responder.is_streaming = route.kind is not MethodKind.UNARY
-            self._authenticator.check_gateway_origin(
-                request, only_reads=method in READ_ONLY_METHODS
-            )
+            self._authenticator.check_gateway_origin(request, only_reads=method in READ_ONLY_METHODS)
             call = _call_from_headers(request)
             if route.kind is MethodKind.BIDI:
                 await self._call_bidi(route, call, request, responder)
@@ -232,9 +219,7 @@ class JsonGateway:
             raise GrpcError(Code.RESOURCE_EXHAUSTED, f"grpc: {text}")
         if route.kind is MethodKind.UNARY:
             result = await self._dispatcher.run(route, call, message)
-            await responder.send_unary(
-                route, b"".join(result) if type(result) is ChunkedMessage else result
-            )
+            await responder.send_unary(route, b"".join(result) if type(result) is ChunkedMessage else result)
         else:
             await self._dispatcher.run(
                 route, call, message, responder.make_sender(route, self._dispatcher.messages_sent)
@@ -246,9 +231,7 @@ class JsonGateway:
     ) -> None:
         """Run a bidirectional call, whose requests are the consecutive objects in the HTTP body."""
         max_bytes = JSON_SIZE_FACTOR * self._max_message_bytes
-        messages = _RequestStream(
-            request, route, max_bytes, self._offloader, self._dispatcher.messages_received
-        )
+        messages = _RequestStream(request, route, max_bytes, self._offloader, self._dispatcher.messages_received)
         try:
             await messages.prefetch()
             await self._dispatcher.run(
@@ -276,12 +259,7 @@ class _RequestStream:
     """The request messages of a bidirectional call, decoded as they arrive."""
 
     def __init__(
-        self,
-        request: WebRequest,
-        route: Route,
-        max_bytes: int,
-        offloader: _Offloader,
-        received: dict[str, int],
+        self, request: WebRequest, route: Route, max_bytes: int, offloader: _Offloader, received: dict[str, int]
     ) -> None:
         self._offloader = offloader
         self._objects = _split_objects(request, max_bytes)

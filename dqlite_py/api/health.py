@@ -15,16 +15,12 @@ def routes() -> list[Route]:
     Check raises UnknownService for another name. Watch sends the status once and stays open.
     """
 
-    async def check(
-        request: health_pb2.HealthCheckRequest, _call: CallContext
-    ) -> health_pb2.HealthCheckResponse:
+    async def check(request: health_pb2.HealthCheckRequest, _call: CallContext) -> health_pb2.HealthCheckResponse:
         if request.service:
             raise UnknownService
         return health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING)
 
-    async def watch(
-        request: health_pb2.HealthCheckRequest, send: SendResponse, _call: CallContext
-    ) -> None:
+    async def watch(request: health_pb2.HealthCheckRequest, send: SendResponse, _call: CallContext) -> None:
         known = not request.service
         response = health_pb2.HealthCheckResponse
         status = response.SERVING if known else response.SERVICE_UNKNOWN
@@ -32,7 +28,4 @@ def routes() -> list[Route]:
         await Event().wait()  # the status never changes; the client ends the call
 
     path = "/grpc.health.v1.Health/"
-    return [
-        make_route(path + "Check", check, Access.PUBLIC),
-        make_route(path + "Watch", watch, Access.PUBLIC),
-    ]
+    return [make_route(path + "Check", check, Access.PUBLIC), make_route(path + "Watch", watch, Access.PUBLIC)]

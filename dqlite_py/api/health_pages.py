@@ -103,14 +103,8 @@ class HealthPages:
         return PageResponse(text, 503 if reason else 200, JSON_CONTENT_TYPE)
 
     async def _version(self, _query: QueryParams) -> PageResponse:
-        versions = {
-            "etcdserver": SERVER_VERSION,
-            "etcdcluster": CLUSTER_VERSION,
-            "storage": STORAGE_VERSION,
-        }
-        return PageResponse(
-            json.dumps(versions, separators=(",", ":")).encode(), 200, JSON_CONTENT_TYPE
-        )
+        versions = {"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION, "storage": STORAGE_VERSION}
+        return PageResponse(json.dumps(versions, separators=(",", ":")).encode(), 200, JSON_CONTENT_TYPE)
 
     async def _cacerts(self, _query: QueryParams) -> PageResponse:
         """Serve the CA bundle of this port's certificate.
@@ -161,9 +155,7 @@ async def _error_text(attempt: Awaitable[None]) -> str:
     return ""
 
 
-def _check_pages(
-    root: str, checks: Mapping[str, HealthCheck], counts: HealthCheckStats
-) -> dict[str, PageHandler]:
+def _check_pages(root: str, checks: Mapping[str, HealthCheck], counts: HealthCheckStats) -> dict[str, PageHandler]:
     """Return a page at ``root`` that runs all ``checks``, and one page for each check."""
 
     async def all_checks_page(query: QueryParams) -> PageResponse:

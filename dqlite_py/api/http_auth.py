@@ -30,8 +30,7 @@ BASIC_AUTH_PREFIX = "basic "
 MAX_CACHED_LOGINS = 1000
 CROSS_ORIGIN_MESSAGE = "a page of another site may not ask here: name its origin in --cors"
 UNKNOWN_HOST_MESSAGE = (
-    "in a browser this server has to be called by its address, or by a name that it knows:"
-    " --host-whitelist='*,NAME'"
+    "in a browser this server has to be called by its address, or by a name that it knows: --host-whitelist='*,NAME'"
 )
 
 
@@ -50,9 +49,7 @@ class HttpAuthenticator:
     key that is private to this process.
     """
 
-    def __init__(
-        self, auth_service: AuthService, origins: Collection[str], hosts: Collection[str] = ()
-    ) -> None:
+    def __init__(self, auth_service: AuthService, origins: Collection[str], hosts: Collection[str] = ()) -> None:
         """``origins`` are the sites whose pages may send requests; "*" allows only gateway reads.
 
         ``hosts`` are this server's host names, in lower case.
@@ -87,11 +84,7 @@ class HttpAuthenticator:
         if message:
             reason = "ForeignOrigin" if message == CROSS_ORIGIN_MESSAGE else "UnknownHost"
             self.auth_service.audit.record(
-                "request",
-                AuditOutcome.DENIED,
-                client=request.client_address,
-                reason=reason,
-                origin=origin,
+                "request", AuditOutcome.DENIED, client=request.client_address, reason=reason, origin=origin
             )
             raise GrpcError(Code.PERMISSION_DENIED, message)
 
@@ -173,8 +166,7 @@ class HttpAuthenticator:
         header = request.headers.get("authorization", "")
         digest = self._digest(header[len(BASIC_AUTH_PREFIX) :].strip())
         return (
-            header[: len(BASIC_AUTH_PREFIX)].lower() == BASIC_AUTH_PREFIX
-            and self._logins.pop(digest, None) is not None
+            header[: len(BASIC_AUTH_PREFIX)].lower() == BASIC_AUTH_PREFIX and self._logins.pop(digest, None) is not None
         )
 
     def _digest(self, credentials: str) -> bytes:
@@ -204,10 +196,7 @@ class HttpAuthenticator:
             return False
         # A signed token embeds the auth revision, so it must be replaced after users or roles
         # change.
-        return (
-            caller is not None
-            and caller.revision >= (await self.auth_service.cache.committed_state()).revision
-        )
+        return caller is not None and caller.revision >= (await self.auth_service.cache.committed_state()).revision
 
 
 def _is_address(host: str) -> bool:
@@ -225,7 +214,5 @@ def _parse_basic_credentials(credentials: str) -> tuple[str, str]:
     except ValueError:
         colon = ""
     if not colon:
-        raise GrpcError(
-            Code.UNAUTHENTICATED, "the Basic credentials are not NAME:PASSWORD in base64"
-        )
+        raise GrpcError(Code.UNAUTHENTICATED, "the Basic credentials are not NAME:PASSWORD in base64")
     return name, password

@@ -12,16 +12,6 @@ def join_routes(service: JoinService) -> list[Route]:
     """Return the Join routes. A learner serves them too, because the leader makes the decision."""
     # No login is needed: a joiner proves that it knows the cluster token instead.
     return [
-        make_route(
-            JOIN_PATH_PREFIX + "Challenge",
-            service.challenge,
-            Access.PUBLIC,
-            allowed_on_learner=True,
-        ),
-        make_route(
-            JOIN_PATH_PREFIX + "Redeem",
-            service.redeem,
-            Access.PUBLIC,
-            allowed_on_learner=True,
-        ),
+        make_route(JOIN_PATH_PREFIX + "Challenge", service.challenge, Access.PUBLIC, allowed_on_learner=True),
+        make_route(JOIN_PATH_PREFIX + "Redeem", service.redeem, Access.PUBLIC, allowed_on_learner=True),
     ]

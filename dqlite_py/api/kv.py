@@ -24,9 +24,7 @@ def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
     def put(request: rpc.PutRequest, call: CallContext) -> Awaitable[rpc.PutResponse]:
         return headers.fill_when_done(service.put(request, call.caller))
 
-    def delete_range(
-        request: rpc.DeleteRangeRequest, call: CallContext
-    ) -> Awaitable[rpc.DeleteRangeResponse]:
+    def delete_range(request: rpc.DeleteRangeRequest, call: CallContext) -> Awaitable[rpc.DeleteRangeResponse]:
         return headers.fill_when_done(service.delete_range(request, call.caller))
 
     def txn(request: rpc.TxnRequest, call: CallContext) -> Awaitable[rpc.TxnResponse]:
@@ -48,9 +46,7 @@ def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
 
 def _range(path: str, service: KvService, headers: HeaderFiller) -> Route:
     async def read_range(request: rpc.RangeRequest, call: CallContext) -> RangeResult:
-        result = await service.range_encoded(
-            request, call.caller, allow_lazy=call.accepts_lazy_message
-        )
+        result = await service.range_encoded(request, call.caller, allow_lazy=call.accepts_lazy_message)
         headers.fill(result)
         return result if isinstance(result, rpc.RangeResponse) else result.serialize()
 
@@ -59,9 +55,7 @@ def _range(path: str, service: KvService, headers: HeaderFiller) -> Route:
             return read_range(request, call)
         return headers.fill_when_done(service.range(request, call.caller))
 
-    def read_single_key(
-        message: bytes, _call: CallContext
-    ) -> bytes | Awaitable[rpc.RangeResponse] | None:
+    def read_single_key(message: bytes, _call: CallContext) -> bytes | Awaitable[rpc.RangeResponse] | None:
         """Fast path for a Range of one key while authentication is off; synchronous if possible."""
         request = rpc.RangeRequest.FromString(message)
         if request.range_end:
@@ -83,9 +77,7 @@ def _range(path: str, service: KvService, headers: HeaderFiller) -> Route:
 
 
 def _range_stream(path: str, service: KvService, headers: HeaderFiller) -> Route:
-    async def range_stream(
-        request: rpc.RangeRequest, send: SendResponse, call: CallContext
-    ) -> None:
+    async def range_stream(request: rpc.RangeRequest, send: SendResponse, call: CallContext) -> None:
         async def send_chunk(chunk: EncodedRangeResponse) -> None:
             if chunk.has_header:  # the last chunk
                 headers.fill(chunk)

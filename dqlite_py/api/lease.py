@@ -39,9 +39,7 @@ class _PendingRenewal(NamedTuple):
         return rpc.LeaseKeepAliveResponse(header=header, ID=self.lease, TTL=result)
 
 
-async def _completed_batches(
-    renewals: asyncio.Queue[_PendingRenewal | None],
-) -> AsyncIterator[list[_PendingRenewal]]:
+async def _completed_batches(renewals: asyncio.Queue[_PendingRenewal | None]) -> AsyncIterator[list[_PendingRenewal]]:
     """Yield completed renewals in request order, batching those that are ready together."""
     ready: list[_PendingRenewal] = []
     while (renewal := await renewals.get()) is not None:
@@ -58,9 +56,7 @@ async def _completed_batches(
         yield ready
 
 
-def run_without_auth(
-    _call: CallContext, work: Callable[[Caller | None], Awaitable[Any]]
-) -> Awaitable[Any]:
+def run_without_auth(_call: CallContext, work: Callable[[Caller | None], Awaitable[Any]]) -> Awaitable[Any]:
     """Run ``work`` with no caller.
 
     This replaces ``AccessGate.run_as_caller`` where there is no authentication.
@@ -69,18 +65,13 @@ def run_without_auth(
 
 
 class _KeepAliveHandler:
-    def __init__(
-        self, service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller
-    ) -> None:
+    def __init__(self, service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller) -> None:
         self._service = service
         self._headers = headers
         self._as_caller = as_caller
 
     async def keep_alive(
-        self,
-        requests: AsyncIterator[rpc.LeaseKeepAliveRequest],
-        send: SendResponse,
-        call: CallContext,
+        self, requests: AsyncIterator[rpc.LeaseKeepAliveRequest], send: SendResponse, call: CallContext
     ) -> None:
         """Respond to each renewal request, in order (etcd behaviour).
 
@@ -92,9 +83,7 @@ class _KeepAliveHandler:
 
         async def renew(request: rpc.LeaseKeepAliveRequest) -> RenewalResult:
             try:
-                renewed: RenewalResult = await self._as_caller(
-                    call, partial(self._service.keep_alive, request)
-                )
+                renewed: RenewalResult = await self._as_caller(call, partial(self._service.keep_alive, request))
             except DqliteError as failure:
                 return failure  # raised later, after the responses to earlier requests
             finally:
@@ -108,9 +97,7 @@ class _KeepAliveHandler:
                     await renewals.put(_PendingRenewal(request.ID, *begun))
                     continue
                 await auth_slots.acquire()
-                await renewals.put(
-                    _PendingRenewal(request.ID, 0, group.create_task(renew(request)))
-                )
+                await renewals.put(_PendingRenewal(request.ID, 0, group.create_task(renew(request))))
             await renewals.put(None)
 
         try:
@@ -124,17 +111,13 @@ class _KeepAliveHandler:
     async def _send_batch(self, renewals: list[_PendingRenewal], send: SendResponse) -> None:
         responses: list[bytes] = []
         try:
-            responses.extend(
-                self._headers.fill(renewal.response()).SerializeToString() for renewal in renewals
-            )
+            responses.extend(self._headers.fill(renewal.response()).SerializeToString() for renewal in renewals)
         finally:
             if responses:
                 await send(responses)
 
 
-def routes(
-    service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller = run_without_auth
-) -> list[Route]:
+def routes(service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller = run_without_auth) -> list[Route]:
     """Return the routes of the Lease service. The handlers raise the errors of ``service``.
 
     ``as_caller`` authenticates each renewal separately, because a stream may outlive its token.
@@ -150,8 +133,6 @@ def routes(
         make_route(path + "LeaseRevoke", unary(service.revoke), Access.SERVICE_AUTHORIZES),
         # Each renewal is authorized separately.
         make_route(path + "LeaseKeepAlive", keep_alive, Access.PUBLIC),
-        make_route(
-            path + "LeaseTimeToLive", unary(service.time_to_live), Access.SERVICE_AUTHORIZES
-        ),
+        make_route(path + "LeaseTimeToLive", unary(service.time_to_live), Access.SERVICE_AUTHORIZES),
         make_route(path + "LeaseLeases", unary(service.leases), Access.SERVICE_AUTHORIZES),
     ]

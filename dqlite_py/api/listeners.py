@@ -14,12 +14,7 @@ from dqlite_py.api.routes import Route
 from dqlite_py.config import Endpoint, ServingConfig
 from dqlite_py.errors import StartRefused
 from dqlite_py.http.budget import RequestMemoryBudget
-from dqlite_py.http.client_port import (
-    ClientPort,
-    ClientPortConfig,
-    ListenerConfig,
-    enable_tcp_keepalive,
-)
+from dqlite_py.http.client_port import ClientPort, ClientPortConfig, ListenerConfig, enable_tcp_keepalive
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.grpc.service import GrpcLimits, GrpcService
 from dqlite_py.http.h1_limits import Http1Limits
@@ -59,8 +54,7 @@ class ClientPortServer:
         settings: ServingConfig | None = None,
     ) -> None:
         limits = GrpcLimits(
-            max_message_bytes=max_request_bytes + REQUEST_OVERHEAD_BYTES,
-            stream_queue_bytes=STREAM_QUEUE_BYTES,
+            max_message_bytes=max_request_bytes + REQUEST_OVERHEAD_BYTES, stream_queue_bytes=STREAM_QUEUE_BYTES
         )
         methods = {path.encode(): route for path, route in routes.items()}
         memory_bytes = memory_limit_bytes()
@@ -69,26 +63,19 @@ class ClientPortServer:
         service = GrpcService(methods, dispatcher, limits, budget)
         settings = settings or ServingConfig()
         h2 = H2Limits(
-            max_concurrent_streams=settings.max_concurrent_streams,
-            min_ping_interval_s=settings.ping_min_interval_s,
+            max_concurrent_streams=settings.max_concurrent_streams, min_ping_interval_s=settings.ping_min_interval_s
         )
-        times = H2Timeouts(
-            ping_interval_s=settings.ping_interval_s, ping_timeout_s=settings.ping_timeout_s
-        )
+        times = H2Timeouts(ping_interval_s=settings.ping_interval_s, ping_timeout_s=settings.ping_timeout_s)
         setting = H2Config(service, web, dispatcher.failed, h2, times, SQL_PATH_PREFIXES)
         self._reuse_port = settings.reuse_port
         self._port = ClientPort(
             ClientPortConfig(
-                setting,
-                ended,
-                connection_limits=connection_limits(open_files.descriptor_limit(), memory_bytes),
+                setting, ended, connection_limits=connection_limits(open_files.descriptor_limit(), memory_bytes)
             )
         )
         self.connections = self._port.connections
 
-    async def start(
-        self, endpoints: Sequence[Endpoint], tls: ssl.SSLContext | None, setting: str
-    ) -> list[int]:
+    async def start(self, endpoints: Sequence[Endpoint], tls: ssl.SSLContext | None, setting: str) -> list[int]:
         """Listen on every endpoint, and return the port numbers that were bound.
 
         Secure endpoints use ``tls``. Raises StartRefused, naming the flag ``setting``, if an
@@ -104,8 +91,7 @@ class ClientPortServer:
             for item in (item for bind in binds for item in bind.sockets):
                 item.close()
             raise StartRefused(
-                reason=f"cannot listen for clients on {error.filename}: {error.strerror}; "
-                f"choose another --{setting}"
+                reason=f"cannot listen for clients on {error.filename}: {error.strerror}; choose another --{setting}"
             ) from None
 
     async def _bind(
@@ -136,9 +122,7 @@ def connection_limits(files: int, memory_bytes: int) -> ConnectionLimits:
     take at most an eighth of ``memory_bytes``.
     """
     defaults = ConnectionLimits()
-    connections = min(
-        defaults.max_connections, files // 3, memory_bytes // 8 // IDLE_CONNECTION_BYTES
-    )
+    connections = min(defaults.max_connections, files // 3, memory_bytes // 8 // IDLE_CONNECTION_BYTES)
     return replace(
         defaults,
         max_connections=connections,
@@ -172,9 +156,7 @@ class HttpServer:
         self._open: dict[Http1Protocol, None] = {}
         self._stopped = False
 
-    async def start(
-        self, addresses: Sequence[str], owner: TaskStarter, tls: ssl.SSLContext | None = None
-    ) -> list[int]:
+    async def start(self, addresses: Sequence[str], owner: TaskStarter, tls: ssl.SSLContext | None = None) -> list[int]:
         """Listen on every ``host:port``, and return the port numbers that were bound.
 
         ``owner`` runs the connections' tasks, and ``tls`` encrypts the connections. The method may
@@ -189,8 +171,7 @@ class HttpServer:
             except OSError as error:
                 await self.stop()
                 raise StartRefused(
-                    reason=f"cannot listen for HTTP on {address}: {error.strerror}; choose "
-                    f"another --{self._setting}"
+                    reason=f"cannot listen for HTTP on {address}: {error.strerror}; choose another --{self._setting}"
                 ) from None
             for sock in sockets:
                 server = await loop.create_server(
@@ -217,18 +198,14 @@ class HttpServer:
     def _protocol(self, owner: TaskStarter, secure: bool) -> Http1Protocol:
         from dqlite_py.http.h1 import Http1Protocol  # imported late: it takes 0.5 MB of memory
 
-        return Http1Protocol(
-            self._handler, self._limits, owner, self._report, secure=secure, observer=self
-        )
+        return Http1Protocol(self._handler, self._limits, owner, self._report, secure=secure, observer=self)
 
     def admit(self, protocol: Http1Protocol) -> bool:
         """Register a new connection.
 
         Return False if the server has stopped, or is full of busy connections.
         """
-        if self._stopped or (
-            len(self._open) >= MAX_HTTP_CONNECTIONS and not self._evict_idle_connection()
-        ):
+        if self._stopped or (len(self._open) >= MAX_HTTP_CONNECTIONS and not self._evict_idle_connection()):
             return False
         self._open[protocol] = None
         return True
@@ -238,13 +215,9 @@ class HttpServer:
 
         The oldest connection that never sent a request goes first, then the longest idle.
         """
-        unused = next(
-            (connection for connection in self._open if not connection.has_made_request), None
-        )
+        unused = next((connection for connection in self._open if not connection.has_made_request), None)
         idle = [
-            (connection.idle_since_s, connection)
-            for connection in self._open
-            if connection.idle_since_s is not None
+            (connection.idle_since_s, connection) for connection in self._open if connection.idle_since_s is not None
         ]
         if unused is None and not idle:
             return False

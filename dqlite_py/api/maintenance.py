@@ -9,22 +9,9 @@ from typing import Final
 
 from dqlite_py.api.error_codes import STATUS_BY_ERROR
 from dqlite_py.api.header import HeaderFiller
-from dqlite_py.api.routes import (
-    Access,
-    CallContext,
-    Route,
-    SendResponse,
-    make_route,
-    send_with_timeout,
-)
+from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, send_with_timeout
 from dqlite_py.auth.state import ANONYMOUS_CALLER
-from dqlite_py.errors import (
-    BadLeaderTransferee,
-    NoLeader,
-    NotLeader,
-    RequestTimeout,
-    TransferTimeout,
-)
+from dqlite_py.errors import BadLeaderTransferee, NoLeader, NotLeader, RequestTimeout, TransferTimeout
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.maintenance import KeyspaceMaintenance
 from dqlite_py.kv.service import KvService
@@ -36,18 +23,13 @@ SNAPSHOT_BLOB_BYTES = 32 * 1024  # etcd behaviour
 
 
 WITNESS_GAP_WARNING: Final = (
-    "a server lacks more than the witness keeps: do not stop the one that leads before the other "
-    "has caught up"
+    "a server lacks more than the witness keeps: do not stop the one that leads before the other has caught up"
 )
 WITNESS_UNKNOWN_WARNING: Final = (
     "a server has not told the witness what it has, and may lack more than that keeps: see that "
     "both servers run, and do not stop the one that leads before the other has caught up"
 )
-WARNINGS_BY_WITNESS_COVERAGE: Final = {
-    True: (),
-    False: (WITNESS_GAP_WARNING,),
-    None: (WITNESS_UNKNOWN_WARNING,),
-}
+WARNINGS_BY_WITNESS_COVERAGE: Final = {True: (), False: (WITNESS_GAP_WARNING,), None: (WITNESS_UNKNOWN_WARNING,)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,12 +55,7 @@ class MaintenanceHandlers:
             make_route(path + "HashKV", self._hash_kv, Access.ROOT_LOCAL),
             make_route(path + "Alarm", self._alarm, _alarm_access),
             make_route(path + "MoveLeader", self._move_leader, Access.ROOT),
-            make_route(
-                path + "Snapshot",
-                self._snapshot,
-                Access.ROOT_LOCAL,
-                allowed_on_learner=True,
-            ),
+            make_route(path + "Snapshot", self._snapshot, Access.ROOT_LOCAL, allowed_on_learner=True),
             make_route(path + "Hash", self._hash, Access.ROOT_LOCAL),
             make_route(path + "Defragment", self._defragment, Access.ROOT_LOCAL),
             make_route(path + "Downgrade", self._downgrade, Access.ROOT_GATE_ONLY),
@@ -112,9 +89,7 @@ class MaintenanceHandlers:
     async def _alarm(self, request: rpc.AlarmRequest, call: CallContext) -> rpc.AlarmResponse:
         return self.headers.fill(await self.service.alarm(request, call.caller or ANONYMOUS_CALLER))
 
-    async def _move_leader(
-        self, request: rpc.MoveLeaderRequest, _call: CallContext
-    ) -> rpc.MoveLeaderResponse:
+    async def _move_leader(self, request: rpc.MoveLeaderRequest, _call: CallContext) -> rpc.MoveLeaderResponse:
         self._require_leader()
         if request.targetID == 0:  # to the replica, 0 would mean "any suitable member"
             raise BadLeaderTransferee
@@ -134,20 +109,14 @@ class MaintenanceHandlers:
     async def _hash(self, _request: rpc.HashRequest, _call: CallContext) -> rpc.HashResponse:
         return self.headers.fill(await self.maintenance.hash_database())
 
-    async def _defragment(
-        self, _request: rpc.DefragmentRequest, _call: CallContext
-    ) -> rpc.DefragmentResponse:
+    async def _defragment(self, _request: rpc.DefragmentRequest, _call: CallContext) -> rpc.DefragmentResponse:
         await self.maintenance.defragment()
         return rpc.DefragmentResponse()  # without a header (etcd behaviour)
 
-    async def _downgrade(
-        self, request: rpc.DowngradeRequest, _call: CallContext
-    ) -> rpc.DowngradeResponse:
+    async def _downgrade(self, request: rpc.DowngradeRequest, _call: CallContext) -> rpc.DowngradeResponse:
         return self.headers.fill(await self.maintenance.downgrade(request))
 
-    async def _snapshot(
-        self, _request: rpc.SnapshotRequest, send: SendResponse, _call: CallContext
-    ) -> None:
+    async def _snapshot(self, _request: rpc.SnapshotRequest, send: SendResponse, _call: CallContext) -> None:
         """Stream the keyspace's database file in chunks, then its SHA-256 (as in etcd 3.6).
 
         Raises NotRead if the client reads no chunk for a minute.

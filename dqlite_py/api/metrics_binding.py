@@ -9,13 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from dqlite_py.api import backup_health
-from dqlite_py.api.dispatch import (
-    DEFRAGMENT_PATH,
-    HASH_KV_PATH,
-    HASH_PATH,
-    SNAPSHOT_PATH,
-    CallDispatcher,
-)
+from dqlite_py.api.dispatch import DEFRAGMENT_PATH, HASH_KV_PATH, HASH_PATH, SNAPSHOT_PATH, CallDispatcher
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.health_pages import HealthPages
@@ -48,9 +42,7 @@ _WRITE_METHODS = {
         *(f"Role{verb}" for verb in ("Add", "Delete", "GrantPermission", "RevokePermission")),
     ),
 }
-WRITE_PATHS = tuple(
-    f"/etcdserverpb.{name}/{one}" for name, every in _WRITE_METHODS.items() for one in every
-)
+WRITE_PATHS = tuple(f"/etcdserverpb.{name}/{one}" for name, every in _WRITE_METHODS.items() for one in every)
 # The write may or may not have committed.
 UNKNOWN_OUTCOME_CODES = (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE)
 
@@ -147,9 +139,7 @@ def _consensus(replica: Replica, dispatcher: CallDispatcher) -> MetricGetters:
         "etcd_server_proposals_committed_total": lambda: replica.status().commit_index,
         "etcd_server_proposals_applied_total": lambda: replica.applied_index,
         "etcd_server_proposals_pending": lambda: stats.pending_writes,
-        "etcd_server_proposals_failed_total": lambda: dispatcher.finished_count(
-            WRITE_PATHS, UNKNOWN_OUTCOME_CODES
-        ),
+        "etcd_server_proposals_failed_total": lambda: dispatcher.finished_count(WRITE_PATHS, UNKNOWN_OUTCOME_CODES),
         "etcd_server_read_indexes_failed_total": lambda: stats.timed_out_reads,
         "etcd_server_slow_read_indexes_total": lambda: stats.retried_read_rounds,
         "etcd_server_slow_apply_total": lambda: counters.slow_applies,
@@ -177,18 +167,12 @@ def _store(sources: MetricSources) -> MetricGetters:
         "etcd_mvcc_range_total": ranges,
         "etcd_debugging_mvcc_range_total": ranges,
         "etcd_debugging_mvcc_total_put_size_in_bytes": lambda: machine.operation_counts.put_bytes,
-        "etcd_mvcc_hash_duration_seconds": lambda: sources.dispatcher.long_call_latency_s[
-            HASH_PATH
-        ],
-        "etcd_mvcc_hash_rev_duration_seconds": lambda: sources.dispatcher.long_call_latency_s[
-            HASH_KV_PATH
-        ],
+        "etcd_mvcc_hash_duration_seconds": lambda: sources.dispatcher.long_call_latency_s[HASH_PATH],
+        "etcd_mvcc_hash_rev_duration_seconds": lambda: sources.dispatcher.long_call_latency_s[HASH_KV_PATH],
         "etcd_debugging_mvcc_current_revision": lambda: machine.revision,
         "etcd_debugging_mvcc_compact_revision": lambda: machine.compact_revision,
         "etcd_debugging_mvcc_db_compaction_last": lambda: compactions.last_ended_s,
-        "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds": (
-            lambda: compactions.duration_ms
-        ),
+        "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds": (lambda: compactions.duration_ms),
     }
 
 
@@ -224,22 +208,14 @@ def _leases(sources: MetricSources) -> MetricGetters:
 
 
 def _disk(sources: MetricSources) -> MetricGetters:
-    stats, dispatcher, space = (
-        sources.replica.stats,
-        sources.dispatcher,
-        sources.replica.space_report,
-    )
+    stats, dispatcher, space = (sources.replica.stats, sources.dispatcher, sources.replica.space_report)
     return {
         "etcd_disk_wal_fsync_duration_seconds": lambda: sources.counters.wal_fsync_s,
         "etcd_disk_wal_write_bytes_total": lambda: stats.log_bytes_written,
         "etcd_disk_backend_commit_duration_seconds": lambda: stats.counters.checkpoint_s,
-        "etcd_disk_backend_defrag_duration_seconds": lambda: dispatcher.long_call_latency_s[
-            DEFRAGMENT_PATH
-        ],
+        "etcd_disk_backend_defrag_duration_seconds": lambda: dispatcher.long_call_latency_s[DEFRAGMENT_PATH],
         "etcd_disk_defrag_inflight": lambda: dispatcher.in_flight_count(DEFRAGMENT_PATH) > 0,
-        "etcd_disk_backend_snapshot_duration_seconds": lambda: dispatcher.long_call_latency_s[
-            SNAPSHOT_PATH
-        ],
+        "etcd_disk_backend_snapshot_duration_seconds": lambda: dispatcher.long_call_latency_s[SNAPSHOT_PATH],
         "etcd_snap_db_fsync_duration_seconds": lambda: stats.counters.snapshot_fsync_s,
         "etcd_snap_db_save_total_duration_seconds": lambda: stats.counters.snapshot_save_s,
         "dqlite_disk_free_bytes": lambda: space().free_bytes,
@@ -257,9 +233,7 @@ def _disk(sources: MetricSources) -> MetricGetters:
 def _peers(replica: Replica) -> MetricGetters:
     stats, own = replica.stats, f"{replica.member_id:x}"
 
-    def each(
-        choose: Callable[[int], float | Histogram], *before: str
-    ) -> Callable[[], MetricValues]:
+    def each(choose: Callable[[int], float | Histogram], *before: str) -> Callable[[], MetricValues]:
         return lambda: {(*before, f"{peer:x}"): choose(peer) for peer in stats.peer_counters()}
 
     def peer_counter(name: str, *before: str) -> Callable[[], MetricValues]:
@@ -280,9 +254,7 @@ def _peers(replica: Replica) -> MetricGetters:
 def _snapshots(stats: ReplicaStats) -> MetricGetters:
     counters = stats.counters
 
-    def by_member(
-        values: Mapping[int, float] | Mapping[int, Histogram],
-    ) -> Callable[[], MetricValues]:
+    def by_member(values: Mapping[int, float] | Mapping[int, Histogram]) -> Callable[[], MetricValues]:
         return lambda: {(f"{member_id:x}",): value for member_id, value in values.items()}
 
     name = "etcd_network_snapshot_"
@@ -301,9 +273,7 @@ def _scheduled_snapshots(backups: BackupHealth) -> MetricGetters:
 
     def stalest() -> DestinationHealth:
         return min(
-            backups.destinations,
-            key=lambda destination: destination.snapshot_unix_s,
-            default=DestinationHealth(""),
+            backups.destinations, key=lambda destination: destination.snapshot_unix_s, default=DestinationHealth("")
         )
 
     return {
@@ -329,9 +299,7 @@ def _backups(backups: BackupHealth, replica: Replica) -> MetricGetters:
     def failures() -> MetricValues:
         return {
             (setting, operation): count
-            for setting, health in zip(
-                backup_health.DESTINATION_SETTINGS, backups.destinations, strict=False
-            )
+            for setting, health in zip(backup_health.DESTINATION_SETTINGS, backups.destinations, strict=False)
             for operation, count in (
                 ("snapshot", health.snapshot_failures),
                 ("archive", health.archive_failures),
@@ -341,9 +309,7 @@ def _backups(backups: BackupHealth, replica: Replica) -> MetricGetters:
 
     def flags(field_suffix: str, *operations: str) -> Callable[[], MetricValues]:
         return lambda: {
-            (destination.setting, operation): bool(
-                getattr(destination, f"{operation}_{field_suffix}")
-            )
+            (destination.setting, operation): bool(getattr(destination, f"{operation}_{field_suffix}"))
             for destination in assessed()
             for operation in operations
         }
@@ -368,15 +334,8 @@ def _clients(sources: MetricSources) -> MetricGetters:
     clients, gate, counts = sources.client_server, sources.gate, sources.counters
 
     def requests() -> MetricValues:
-        kinds = (
-            ("unary", gate.unary_calls_by_api_version),
-            ("stream", gate.streams_by_api_version),
-        )
-        return {
-            (kind, version): count
-            for kind, versions in kinds
-            for version, count in versions.items()
-        }
+        kinds = (("unary", gate.unary_calls_by_api_version), ("stream", gate.streams_by_api_version))
+        return {(kind, version): count for kind, versions in kinds for version, count in versions.items()}
 
     return {
         "etcd_server_client_requests_total": requests,

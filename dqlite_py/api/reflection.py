@@ -14,21 +14,12 @@ from typing import Any
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import FileDescriptor
 
-from dqlite_py.api.routes import (
-    Access,
-    CallContext,
-    Route,
-    SendResponse,
-    make_route,
-)
+from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
 from dqlite_py.http.grpc.service import Code
 from dqlite_py.pb import reflection_v1_pb2, reflection_v1alpha_pb2
 
 METHOD_PATH_TEMPLATE = "/grpc.reflection.{}.ServerReflection/ServerReflectionInfo"
-PROTO_BY_VERSION: dict[str, ModuleType] = {
-    "v1": reflection_v1_pb2,
-    "v1alpha": reflection_v1alpha_pb2,
-}
+PROTO_BY_VERSION: dict[str, ModuleType] = {"v1": reflection_v1_pb2, "v1alpha": reflection_v1alpha_pb2}
 
 
 def routes(paths: Iterable[str]) -> list[Route]:
@@ -39,12 +30,7 @@ def routes(paths: Iterable[str]) -> list[Route]:
     own = [METHOD_PATH_TEMPLATE.format(version) for version in PROTO_BY_VERSION]
     services = sorted({path.split("/")[1] for path in (*paths, *own)})
     return [
-        make_route(
-            METHOD_PATH_TEMPLATE.format(version),
-            _handler(pb, services),
-            Access.PUBLIC,
-            allowed_on_learner=True,
-        )
+        make_route(METHOD_PATH_TEMPLATE.format(version), _handler(pb, services), Access.PUBLIC, allowed_on_learner=True)
         for version, pb in PROTO_BY_VERSION.items()
     ]
 
@@ -53,9 +39,7 @@ def _handler(pb: Any, services: list[str]) -> Callable[..., Any]:
     async def reflect(requests: AsyncIterator[Any], send: SendResponse, _call: CallContext) -> None:
         sent: set[str] = set()  # each dependency is sent once per stream
         async for request in requests:
-            response = pb.ServerReflectionResponse(
-                valid_host=request.host, original_request=request
-            )
+            response = pb.ServerReflectionResponse(valid_host=request.host, original_request=request)
             try:
                 _fill_response(request, response, services, sent)
             except KeyError:
@@ -116,6 +100,4 @@ def _add_file(file: FileDescriptor, response: Any, sent: set[str]) -> None:
     collect(file)
     sent.update(files)
     files_response = response.file_descriptor_response
-    files_response.file_descriptor_proto.extend(
-        descriptor.serialized_pb for descriptor in files.values()
-    )
+    files_response.file_descriptor_proto.extend(descriptor.serialized_pb for descriptor in files.values())

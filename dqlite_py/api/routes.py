@@ -47,9 +47,7 @@ STALL_TIMEOUT_S: Final = 60.0  # how long a client may leave a message of a stre
 class RunAsCaller(Protocol):
     """The signature of ``gate.AccessGate.run_as_caller``."""
 
-    def __call__(
-        self, call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /
-    ) -> Awaitable[Any]:
+    def __call__(self, call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /) -> Awaitable[Any]:
         """Run ``work`` as the authenticated caller; retry if users or roles changed meanwhile."""
 
 
@@ -112,9 +110,7 @@ def make_route(
         request_type=request_type,
         response_type=GetMessageClass(descriptor.output_type),
         access=access,
-        allowed_on_learner=allowed_on_learner
-        if callable(allowed_on_learner)
-        else lambda _request: allowed_on_learner,
+        allowed_on_learner=allowed_on_learner if callable(allowed_on_learner) else lambda _request: allowed_on_learner,
     )
 
 

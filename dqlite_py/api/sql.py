@@ -26,12 +26,7 @@ from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sql.access import (
-    may_read,
-    require_query_permission,
-    require_read_permission,
-    require_write_permission,
-)
+from dqlite_py.sql.access import may_read, require_query_permission, require_read_permission, require_write_permission
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.redaction import redact
 from dqlite_py.sql.service import SqlService
@@ -71,9 +66,7 @@ class _SqlHandlers:
         current = Caller(caller.name, state.revision)
         return database != KEYSPACE_DATABASE and not may_read(state, current, database)
 
-    async def interrupt(
-        self, request: pb.InterruptRequest, call: CallContext
-    ) -> pb.InterruptResponse:
+    async def interrupt(self, request: pb.InterruptRequest, call: CallContext) -> pb.InterruptResponse:
         await self._service.interrupt(request.database, request.idempotency_key, call.caller)
         return pb.InterruptResponse()
 
@@ -84,9 +77,7 @@ class _SqlHandlers:
         """
         await self._as_caller(call, partial(self._query, request, send))
 
-    async def _query(
-        self, request: pb.QueryRequest, send: SendResponse, caller: Caller | None
-    ) -> None:
+    async def _query(self, request: pb.QueryRequest, send: SendResponse, caller: Caller | None) -> None:
         auth_cache = self._service.auth_cache
         first = auth_cache.state
 
@@ -131,9 +122,7 @@ class _SqlHandlers:
         finally:
             await transaction.abort()
 
-    async def backup(
-        self, request: pb.BackupRequest, send: SendResponse, call: CallContext
-    ) -> None:
+    async def backup(self, request: pb.BackupRequest, send: SendResponse, call: CallContext) -> None:
         """Stream a database file in chunks, with its SHA-256 in the last.
 
         Raises NotRead if the client stalls.
@@ -150,15 +139,11 @@ class _SqlHandlers:
                             data = chunk[at : at + BACKUP_CHUNK_BYTES]
                             left_bytes -= len(data)
                             sha256 = b"" if left_bytes else copy.sha256
-                            await send_with_timeout(
-                                send, pb.BackupResponse(data=data, sha256=sha256)
-                            )
+                            await send_with_timeout(send, pb.BackupResponse(data=data, sha256=sha256))
 
         await self._as_caller(call, download)
 
-    async def restore(
-        self, requests: AsyncIterator[pb.RestoreRequest], send: SendResponse, call: CallContext
-    ) -> None:
+    async def restore(self, requests: AsyncIterator[pb.RestoreRequest], send: SendResponse, call: CallContext) -> None:
         """Respond to each request in order, until the restore ends or the client disconnects."""
         upload, auth_cache = self._service.restores.create_proxy(), self._service.auth_cache
         is_committing = False
@@ -174,9 +159,7 @@ class _SqlHandlers:
                 raise
             if is_first and upload.is_open:
                 require = partial(require_write_permission, database=request.begin.database)
-                await revocation.enter_async_context(
-                    cancel_on_revocation(auth_cache, caller, require)
-                )
+                await revocation.enter_async_context(cancel_on_revocation(auth_cache, caller, require))
             return response
 
         try:
@@ -193,24 +176,16 @@ class _SqlHandlers:
         finally:
             await upload.abort()
 
-    async def create(
-        self, request: pb.CreateDatabaseRequest, _call: CallContext
-    ) -> pb.CreateDatabaseResponse:
+    async def create(self, request: pb.CreateDatabaseRequest, _call: CallContext) -> pb.CreateDatabaseResponse:
         return await self._service.create_database(request)
 
-    async def set_quota(
-        self, request: pb.SetQuotaRequest, _call: CallContext
-    ) -> pb.SetQuotaResponse:
+    async def set_quota(self, request: pb.SetQuotaRequest, _call: CallContext) -> pb.SetQuotaResponse:
         return await self._service.set_quota(request)
 
-    async def drop(
-        self, request: pb.DropDatabaseRequest, _call: CallContext
-    ) -> pb.DropDatabaseResponse:
+    async def drop(self, request: pb.DropDatabaseRequest, _call: CallContext) -> pb.DropDatabaseResponse:
         return await self._service.drop_database(request)
 
-    async def list_databases(
-        self, _request: pb.ListDatabasesRequest, call: CallContext
-    ) -> pb.ListDatabasesResponse:
+    async def list_databases(self, _request: pb.ListDatabasesRequest, call: CallContext) -> pb.ListDatabasesResponse:
         return await self._service.list_databases(call.caller)
 
 
@@ -221,9 +196,7 @@ def embedded_routes(service: SqlService, audit: AuditLog) -> dict[str, Route]:
     audited.
     """
 
-    async def as_named_caller(
-        call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /
-    ) -> Any:
+    async def as_named_caller(call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
         return await work(call.caller)
 
     return routes_by_path(
@@ -243,12 +216,7 @@ def routes(service: SqlService, as_caller: RunAsCaller) -> list[Route]:
         make_route(_SQL + "Execute", handlers.execute, Access.SERVICE_AUTHORIZES),
         make_route(_SQL + "Interrupt", handlers.interrupt, Access.SERVICE_AUTHORIZES),
         make_route(_SQL + "Query", handlers.query, Access.PUBLIC),
-        make_route(
-            _SQL + "Read",
-            handlers.read,
-            Access.SERVICE_AUTHORIZES,
-            fast_path=service.query_unary_encoded,
-        ),
+        make_route(_SQL + "Read", handlers.read, Access.SERVICE_AUTHORIZES, fast_path=service.query_unary_encoded),
         make_route(_SQL + "Transact", handlers.transact, Access.PUBLIC),
         make_route(_SQL + "Backup", handlers.backup, Access.PUBLIC),
         make_route(_SQL + "Restore", handlers.restore, Access.PUBLIC),

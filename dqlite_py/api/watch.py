@@ -16,25 +16,19 @@ from dqlite_py.watch.stream import allow_all_watches
 SMALLEST_KEY = b"\x00"  # etcd treats an empty key in a watch as this key
 
 
-def routes(
-    hub: WatchHub, make_authorizer: Callable[[CallContext], WatchAuthorizer] | None = None
-) -> list[Route]:
+def routes(hub: WatchHub, make_authorizer: Callable[[CallContext], WatchAuthorizer] | None = None) -> list[Route]:
     """Return the route of the Watch service, which sends responses that are already serialized.
 
     ``make_authorizer`` creates the permission check for a stream. Without it, every watch is
     allowed.
     """
 
-    async def watch(
-        requests: AsyncIterator[rpc.WatchRequest], send: SendResponse, call: CallContext
-    ) -> None:
+    async def watch(requests: AsyncIterator[rpc.WatchRequest], send: SendResponse, call: CallContext) -> None:
         if make_authorizer is None:
             await hub.watch(requests, send, allow_all_watches)
         else:
             authorizer = make_authorizer(call)
-            await hub.watch(
-                _AuthorizedRequests(requests, authorizer), send, authorizer.denial_reason
-            )
+            await hub.watch(_AuthorizedRequests(requests, authorizer), send, authorizer.denial_reason)
 
     return [make_route("/etcdserverpb.Watch/Watch", watch, Access.PUBLIC)]
 
@@ -42,9 +36,7 @@ def routes(
 class _AuthorizedRequests:
     """The requests of a watch stream; each create request is authorized before it is passed on."""
 
-    def __init__(
-        self, requests: AsyncIterator[rpc.WatchRequest], authorizer: WatchAuthorizer
-    ) -> None:
+    def __init__(self, requests: AsyncIterator[rpc.WatchRequest], authorizer: WatchAuthorizer) -> None:
         self._requests = requests
         self._authorizer = authorizer
 

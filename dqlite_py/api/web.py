@@ -128,9 +128,7 @@ class _WithHeaders:
         self._headers = headers
         self.write = response.write
 
-    async def start(
-        self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
-    ) -> None:
+    async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
         await self._response.start(status, [*self._headers, *headers], body_bytes=body_bytes)
 
 

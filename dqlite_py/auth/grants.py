@@ -23,11 +23,7 @@ class RevocableGrant:
     """
 
     def __init__(
-        self,
-        auth_cache: AuthCache,
-        caller: Caller | None,
-        require: PermissionCheck,
-        on_revoked: Callable[[], None],
+        self, auth_cache: AuthCache, caller: Caller | None, require: PermissionCheck, on_revoked: Callable[[], None]
     ) -> None:
         """``on_revoked`` runs once, soon after the revocation, unless the grant is closed first."""
         self.is_revoked = False
@@ -71,9 +67,7 @@ class RevocableGrant:
 
     def _same_password(self, before: AuthState, after: AuthState) -> bool:
         old, new = before.users.get(self._name), after.users.get(self._name)
-        return (
-            not after.enabled or old is None or (new is not None and old.password == new.password)
-        )
+        return not after.enabled or old is None or (new is not None and old.password == new.password)
 
 
 @asynccontextmanager

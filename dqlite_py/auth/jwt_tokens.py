@@ -58,11 +58,7 @@ class JwtTokens:
         """Return a new token. Raises VerifyOnlyKey if there is no private key."""
         if self._sign_key is None:
             raise VerifyOnlyKey
-        claims = {
-            "username": caller.name,
-            "revision": caller.revision,
-            "exp": int(self._wall_s() + self._ttl_s),
-        }
+        claims = {"username": caller.name, "revision": caller.revision, "exp": int(self._wall_s() + self._ttl_s)}
         return jwt.encode(claims, self._sign_key, algorithm=self._method)
 
     async def identify_caller(self, token: str) -> Caller:
@@ -149,7 +145,5 @@ def _public_key(pem: bytes) -> Any:
 
 
 def _spki(key: Any) -> bytes:
-    data: bytes = key.public_bytes(
-        serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
-    )
+    data: bytes = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return data

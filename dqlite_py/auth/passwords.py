@@ -52,9 +52,7 @@ class PasswordHasher:
             raise PasswordTooLong
         return base64.b64encode(await self._run((None,), partial(self._hash, plain))).decode()
 
-    async def check_password(
-        self, stored: bytes | None, password: str, *, client: str, user: str
-    ) -> bool:
+    async def check_password(self, stored: bytes | None, password: str, *, client: str, user: str) -> bool:
         """Return whether ``password`` matches the stored hash of ``user``.
 
         ``stored`` is None if there is no such user. That check takes as long as any other, and all
@@ -63,9 +61,7 @@ class PasswordHasher:
         if stored is None:
             return await self.run_credential_check(self._reject_slowly, client=client)
         plain = password.encode()[: MAX_PASSWORD_BYTES + 1]
-        return await self.run_credential_check(
-            partial(_matches, stored, plain), client, user, plain
-        )
+        return await self.run_credential_check(partial(_matches, stored, plain), client, user, plain)
 
     async def run_credential_check(
         self, check: Callable[[], bool], client: str, user: str = "", password: bytes = b""

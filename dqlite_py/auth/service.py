@@ -63,16 +63,12 @@ class AuthService:
         while True:
             serial = await self.cache.wait_until_stale()
             try:
-                self.cache.finish_reload(
-                    serial, await self._replica.read_committed(tables.load_state)
-                )
+                self.cache.finish_reload(serial, await self._replica.read_committed(tables.load_state))
             except (errors.RequestRefused, errors.OutcomeUnknown, errors.ReadInterrupted):
                 await asyncio.sleep(RELOAD_BACKOFF_S)
 
     # --- identifying callers ----------------------------------------------------------------------
-    async def identify_caller(
-        self, metadata: Mapping[str, str | bytes], certificate_name: str | None
-    ) -> Caller | None:
+    async def identify_caller(self, metadata: Mapping[str, str | bytes], certificate_name: str | None) -> Caller | None:
         """Return the caller of a request; None without credentials or with authentication off.
 
         A token takes precedence over the name in a verified client certificate. Raises
@@ -88,9 +84,7 @@ class AuthService:
         name = self.certificate_user(metadata, certificate_name)
         return None if name is None else Caller(name, state.revision)
 
-    def certificate_user(
-        self, metadata: Mapping[str, str | bytes], certificate_name: str | None
-    ) -> str | None:
+    def certificate_user(self, metadata: Mapping[str, str | bytes], certificate_name: str | None) -> str | None:
         """Return the user that a verified client certificate names, or None if it is not trusted.
 
         A request through a gateway is never trusted, because the certificate is the gateway's own
@@ -99,9 +93,7 @@ class AuthService:
         trusted = self._trusts_certificates and GATEWAY_METADATA_KEY not in metadata
         return certificate_name or None if trusted else None
 
-    async def authenticate(
-        self, request: rpc.AuthenticateRequest, client: str = ""
-    ) -> rpc.AuthenticateResponse:
+    async def authenticate(self, request: rpc.AuthenticateRequest, client: str = "") -> rpc.AuthenticateResponse:
         """Return a token for a correct password, and audit the attempt from address ``client``.
 
         Raises AuthNotEnabled, NoPasswordUser, WrongPassword or TooManyRequests. If users or roles
@@ -121,9 +113,7 @@ class AuthService:
         self.audit.record("login", user=request.name, client=client)
         return response
 
-    async def _authenticate(
-        self, request: rpc.AuthenticateRequest, client: str
-    ) -> rpc.AuthenticateResponse:
+    async def _authenticate(self, request: rpc.AuthenticateRequest, client: str) -> rpc.AuthenticateResponse:
         for _ in range(MAX_LOGIN_ATTEMPTS):
             state = await self.linearizable_state()
             if not state.enabled:
@@ -135,9 +125,7 @@ class AuthService:
             if user is not None and user.no_password:
                 raise refusals.NoPasswordUser
             stored = None if user is None else user.password
-            if not await self.passwords.check_password(
-                stored, request.password, client=client, user=request.name
-            ):
+            if not await self.passwords.check_password(stored, request.password, client=client, user=request.name):
                 raise refusals.WrongPassword
             try:
                 token = await self._tokens.issue_token(Caller(request.name, state.revision))
@@ -151,9 +139,7 @@ class AuthService:
         """Change users or roles. The change is durable on a quorum when this returns."""
         return await self._commands.change(request, caller)
 
-    async def user_add(
-        self, request: rpc.AuthUserAddRequest, caller: Caller | None
-    ) -> rpc.AuthUserAddResponse:
+    async def user_add(self, request: rpc.AuthUserAddRequest, caller: Caller | None) -> rpc.AuthUserAddResponse:
         """Add a user; only a hash of its password leaves this member."""
         hashed = rpc.AuthUserAddRequest(name=request.name, options=request.options)
         if not request.options.no_password:
@@ -185,13 +171,9 @@ class AuthService:
     async def status(self, _request: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
         """Return whether authentication is enabled. Needs no permission, as in etcd 3.7."""
         state = await self.linearizable_state()
-        return rpc.AuthStatusResponse(
-            header=self._header(), enabled=state.enabled, authRevision=state.revision
-        )
+        return rpc.AuthStatusResponse(header=self._header(), enabled=state.enabled, authRevision=state.revision)
 
-    async def user_get(
-        self, request: rpc.AuthUserGetRequest, caller: Caller | None
-    ) -> rpc.AuthUserGetResponse:
+    async def user_get(self, request: rpc.AuthUserGetRequest, caller: Caller | None) -> rpc.AuthUserGetResponse:
         """Return a user's roles. The caller must be root or that user."""
         state = await self.linearizable_state()
         try:
@@ -204,17 +186,13 @@ class AuthService:
             raise refusals.UserNotFound
         return rpc.AuthUserGetResponse(header=self._header(), roles=user.roles)
 
-    async def user_list(
-        self, _request: rpc.AuthUserListRequest, caller: Caller | None
-    ) -> rpc.AuthUserListResponse:
+    async def user_list(self, _request: rpc.AuthUserListRequest, caller: Caller | None) -> rpc.AuthUserListResponse:
         """Return the sorted names of all users. The caller must be root."""
         state = await self.linearizable_state()
         state.require_root(caller)
         return rpc.AuthUserListResponse(header=self._header(), users=sorted(state.users))
 
-    async def role_get(
-        self, request: rpc.AuthRoleGetRequest, caller: Caller | None
-    ) -> rpc.AuthRoleGetResponse:
+    async def role_get(self, request: rpc.AuthRoleGetRequest, caller: Caller | None) -> rpc.AuthRoleGetResponse:
         """Return a role's permissions. The caller must be root or have that role."""
         state = await self.linearizable_state()
         try:
@@ -235,9 +213,7 @@ class AuthService:
             )
         return response
 
-    async def role_list(
-        self, _request: rpc.AuthRoleListRequest, caller: Caller | None
-    ) -> rpc.AuthRoleListResponse:
+    async def role_list(self, _request: rpc.AuthRoleListRequest, caller: Caller | None) -> rpc.AuthRoleListResponse:
         """Return the sorted names of all roles. The caller must be root."""
         state = await self.linearizable_state()
         state.require_root(caller)
@@ -258,9 +234,7 @@ class AuthService:
         nothing that it has not applied, and a deposed leader cannot commit the change. So the
         leader can reject a change immediately, even without a quorum.
         """
-        return await (
-            self.cache.committed_state() if self._replica.is_leader else self.linearizable_state()
-        )
+        return await (self.cache.committed_state() if self._replica.is_leader else self.linearizable_state())
 
 
 def _strip_bearer(token: str | bytes) -> str:

@@ -11,12 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from dqlite_py.auth.refusals import (
-    AuthOldRevision,
-    PermissionDenied,
-    UserEmpty,
-    UserNotFound,
-)
+from dqlite_py.auth.refusals import AuthOldRevision, PermissionDenied, UserEmpty, UserNotFound
 from dqlite_py.pb import auth_pb2
 
 ROOT_NAME = "root"  # the user that must exist, and the role that may do everything
@@ -135,9 +130,7 @@ class AuthState:
         user = self.users.get(name)
         if user is None:
             raise PermissionDenied
-        if ROOT_NAME not in user.roles and not self._key_sets_of(name, user)[side].covers(
-            key, range_end
-        ):
+        if ROOT_NAME not in user.roles and not self._key_sets_of(name, user)[side].covers(key, range_end):
             raise PermissionDenied
 
     def _key_sets_of(self, name: str, user: User) -> tuple[KeySet, KeySet]:

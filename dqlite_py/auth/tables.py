@@ -155,9 +155,7 @@ def apply_change(session: SqlConnection, state: AuthState, request: Any) -> Auth
     return after
 
 
-def _enable(
-    _session: SqlConnection, state: AuthState, _request: rpc.AuthEnableRequest
-) -> AuthState:
+def _enable(_session: SqlConnection, state: AuthState, _request: rpc.AuthEnableRequest) -> AuthState:
     if state.enabled:
         return state
     root = state.users.get(ROOT_NAME)
@@ -168,18 +166,14 @@ def _enable(
     return replace(state, enabled=True)
 
 
-def _disable(
-    session: SqlConnection, state: AuthState, _request: rpc.AuthDisableRequest
-) -> AuthState:
+def _disable(session: SqlConnection, state: AuthState, _request: rpc.AuthDisableRequest) -> AuthState:
     if not state.enabled:
         return state
     _run(session, "DELETE FROM auth_tokens")
     return replace(state, enabled=False, revision=state.revision + 1)
 
 
-def _add_user(
-    session: SqlConnection, state: AuthState, request: rpc.AuthUserAddRequest
-) -> AuthState:
+def _add_user(session: SqlConnection, state: AuthState, request: rpc.AuthUserAddRequest) -> AuthState:
     name = request.name
     if not name:
         raise refusals.UserEmpty
@@ -190,9 +184,7 @@ def _add_user(
     return _with_user(session, state, name, User(password, no_password, ()))
 
 
-def _delete_user(
-    session: SqlConnection, state: AuthState, request: rpc.AuthUserDeleteRequest
-) -> AuthState:
+def _delete_user(session: SqlConnection, state: AuthState, request: rpc.AuthUserDeleteRequest) -> AuthState:
     name = request.name
     if state.enabled and name == ROOT_NAME:
         raise refusals.InvalidAuthManagement
@@ -204,9 +196,7 @@ def _delete_user(
     return _next_state(state, users=users)
 
 
-def _change_password(
-    session: SqlConnection, state: AuthState, request: rpc.AuthUserChangePasswordRequest
-) -> AuthState:
+def _change_password(session: SqlConnection, state: AuthState, request: rpc.AuthUserChangePasswordRequest) -> AuthState:
     name = request.name
     user = _user(state, name)
     password = b"" if user.no_password else _password(request.hashedPassword)
@@ -214,9 +204,7 @@ def _change_password(
     return _with_user(session, state, name, replace(user, password=password))
 
 
-def _grant_role(
-    session: SqlConnection, state: AuthState, request: rpc.AuthUserGrantRoleRequest
-) -> AuthState:
+def _grant_role(session: SqlConnection, state: AuthState, request: rpc.AuthUserGrantRoleRequest) -> AuthState:
     name, role = request.user, request.role
     user = _user(state, name)
     if role != ROOT_NAME and role not in state.roles:  # etcd behaviour: role root needs no record
@@ -227,9 +215,7 @@ def _grant_role(
     return _with_user(session, state, name, replace(user, roles=roles))
 
 
-def _revoke_role(
-    session: SqlConnection, state: AuthState, request: rpc.AuthUserRevokeRoleRequest
-) -> AuthState:
+def _revoke_role(session: SqlConnection, state: AuthState, request: rpc.AuthUserRevokeRoleRequest) -> AuthState:
     name, role = request.name, request.role
     if state.enabled and name == ROOT_NAME and role == ROOT_NAME:
         raise refusals.InvalidAuthManagement
@@ -239,9 +225,7 @@ def _revoke_role(
     return _with_user(session, state, name, _without_role(user, role))
 
 
-def _add_role(
-    session: SqlConnection, state: AuthState, request: rpc.AuthRoleAddRequest
-) -> AuthState:
+def _add_role(session: SqlConnection, state: AuthState, request: rpc.AuthRoleAddRequest) -> AuthState:
     name = request.name
     if not name:
         raise refusals.RoleEmpty
@@ -251,9 +235,7 @@ def _add_role(
     return _with_role(state, name, ())
 
 
-def _delete_role(
-    session: SqlConnection, state: AuthState, request: rpc.AuthRoleDeleteRequest
-) -> AuthState:
+def _delete_role(session: SqlConnection, state: AuthState, request: rpc.AuthRoleDeleteRequest) -> AuthState:
     name = request.role
     if state.enabled and name == ROOT_NAME:
         raise refusals.InvalidAuthManagement

@@ -125,9 +125,7 @@ class SimpleTokens:
             # Cache the token under the state from before the read, because a concurrent change of
             # users may have invalidated it.
             with bypass_backpressure():
-                user = await self._replica.read_committed(
-                    lambda session: tables.token_user(session, sha256)
-                )
+                user = await self._replica.read_committed(lambda session: tables.token_user(session, sha256))
             if user is None or user not in state.users:
                 self._cached.pop(sha256, None)
                 raise InvalidAuthToken

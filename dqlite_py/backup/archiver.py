@@ -69,9 +69,7 @@ class LogArchiver:
         while not stopping.is_set():
             await self._guarded_step(is_last=False)
             with suppress(TimeoutError):
-                await asyncio.wait_for(
-                    stopping.wait(), min(SAMPLE_INTERVAL_S, self._interval_s / 2)
-                )
+                await asyncio.wait_for(stopping.wait(), min(SAMPLE_INTERVAL_S, self._interval_s / 2))
         await self._guarded_step(is_last=True)
 
     async def _guarded_step(self, *, is_last: bool) -> None:
@@ -122,10 +120,7 @@ class LogArchiver:
         tail = next(filter(self._can_continue, listing.tails), None)
         position = None if tail is None else tail.last_index
         applied = self._replica.applied_index
-        if (
-            self._standby.update_role(listing.progress, position, applied, now_s)
-            and self._has_written
-        ):
+        if self._standby.update_role(listing.progress, position, applied, now_s) and self._has_written:
             self._health.archive_error = ""
             self._record_archived(listing.tails[-1].period, is_current=False)
         if tail is not None:
@@ -141,17 +136,12 @@ class LogArchiver:
 
         def is_own(name: str) -> bool:
             segment = segments.parse_name(name)
-            return segment is not None and (segment.member_name, segment.cluster_id) == (
-                node,
-                cluster_id,
-            )
+            return segment is not None and (segment.member_name, segment.cluster_id) == (node, cluster_id)
 
         if self._builder is None and not self._has_written:
             try:
                 for name in storage.remove_unfinished(location, is_own):
-                    log.info(
-                        "unfinished backup deleted", extra={"path": os.path.join(location, name)}
-                    )
+                    log.info("unfinished backup deleted", extra={"path": os.path.join(location, name)})
             except SnapshotRefused as error:  # the scheduler's check reports a missing permission
                 log.warning("unfinished backups not deleted", extra={"reason": error.reason})
         inventory = self._lister.list()
@@ -162,9 +152,7 @@ class LogArchiver:
             progress[segment.member_name] = max(newest, progress.get(segment.member_name, newest))
         tails = [chain.last_segment for chain in timeline.segment_chains()]
         lacks_base = bool(tails) and timeline.lacks_base_snapshot()
-        return _ArchiveListing(
-            timeline, tails, progress, lacks_base, inventory.is_forked(cluster_id)
-        )
+        return _ArchiveListing(timeline, tails, progress, lacks_base, inventory.is_forked(cluster_id))
 
     def _can_continue(self, tail: ArchiveSegment) -> bool:
         if self._builder is not None and self._builder.last_stored_index == tail.last_index:
@@ -180,14 +168,8 @@ class LogArchiver:
         if all(term for term, _ in (archived, own)) and archived != own:
             raise await self._mark_forked()
         # A builder that has written keeps its own period, which continues its own last segment.
-        is_current = (
-            self._builder is not None and self._builder.last_stored_index == tail.last_index
-        )
-        if not (
-            is_current
-            and self._standby.is_active
-            and tail.member_name == self._destination.member_name
-        ):
+        is_current = self._builder is not None and self._builder.last_stored_index == tail.last_index
+        if not (is_current and self._standby.is_active and tail.member_name == self._destination.member_name):
             until_ms = tail.period.until_ms if tail.period else None
             self._start_after(tail.last_index, own if own[0] else archived, until_ms)
 
@@ -212,9 +194,7 @@ class LogArchiver:
     async def _upload(self, *, is_last: bool) -> None:
         """Store everything that has been applied, and extend the covered period to the present."""
         assert self._builder is not None
-        is_current, sample = await self._sampler.take_sample(
-            _LAST_SAMPLE_S if is_last else SAMPLE_INTERVAL_S
-        )
+        is_current, sample = await self._sampler.take_sample(_LAST_SAMPLE_S if is_last else SAMPLE_INTERVAL_S)
         index = self._sampler.archivable_index
         if is_last:
             with suppress(ServerStopped):  # a removed member archives what it has
@@ -286,9 +266,7 @@ class LogArchiver:
             destination.base_snapshot_needed.set()  # the scheduler checks whether there is one
         if idle is not None and period is not None and idle.name != segment.name:
             try:
-                await run_in_backup_thread(
-                    lambda _: storage.unlink(os.path.join(destination.location, idle.name))
-                )
+                await run_in_backup_thread(lambda _: storage.unlink(os.path.join(destination.location, idle.name)))
             except SnapshotRefused as error:
                 self._health.retention_failures += 1
                 self._health.retention_error = error.reason
@@ -305,12 +283,7 @@ class LogArchiver:
 
 def _merged_period(idle: ArchiveSegment | None, batch: SegmentBatch) -> TimePeriod | None:
     """Return the combined period, if the batch directly continues a segment without entries."""
-    if (
-        idle is None
-        or idle.period is None
-        or batch.period is None
-        or idle.first_index != batch.first_index
-    ):
+    if idle is None or idle.period is None or batch.period is None or idle.first_index != batch.first_index:
         return None
     has_undated = any(change.unix_s is None for change in batch.changes[:1])
     if has_undated or batch.period.from_ms != idle.period.until_ms:

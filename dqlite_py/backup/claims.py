@@ -34,11 +34,7 @@ class UploadClaim:
     """One member's exclusive right to upload a snapshot. Methods raise SnapshotRefused."""
 
     def __init__(
-        self,
-        destination: BackupDestination,
-        cluster_id: int,
-        member_id: int,
-        now_s: Callable[[], float],
+        self, destination: BackupDestination, cluster_id: int, member_id: int, now_s: Callable[[], float]
     ) -> None:
         """``now_s`` is a monotonic clock."""
         self._place = destination.location
@@ -88,8 +84,7 @@ class UploadClaim:
         self._first_seen_s = {
             (name, size): self._first_seen_s.get((name, size), now_s)
             for name, size in inventory.other_files
-            if name.endswith(_SUFFIX if name.startswith(self._prefix) else self._suffix)
-            and name != self._name
+            if name.endswith(_SUFFIX if name.startswith(self._prefix) else self._suffix) and name != self._name
         }
         rivals = []
         for (name, _), seen_s in self._first_seen_s.items():

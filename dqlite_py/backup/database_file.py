@@ -29,9 +29,7 @@ _TOKEN_BYTES: Final = 64  # of memory, about, to analyze one token of a statemen
 class SupervisedConnection:
     """A connection under the limits for users' statements, because it may evaluate their views."""
 
-    def __init__(
-        self, connect: Callable[[], apsw.Connection], is_cancelled: Callable[[], bool]
-    ) -> None:
+    def __init__(self, connect: Callable[[], apsw.Connection], is_cancelled: Callable[[], bool]) -> None:
         self._connect = connect
         self._is_cancelled = is_cancelled
         self._connection: apsw.Connection | None = None
@@ -88,11 +86,7 @@ def vacuum_into(source: str, target: str, is_cancelled: Callable[[], bool]) -> N
 
 
 def apply_dump(
-    path: str,
-    dump: Iterable[str],
-    state: ConnectionState,
-    growth_bytes_max: int,
-    is_cancelled: Callable[[], bool],
+    path: str, dump: Iterable[str], state: ConnectionState, growth_bytes_max: int, is_cancelled: Callable[[], bool]
 ) -> None:
     """Run the statements of a dump on the file. Raises StatementError; the file is then useless.
 
@@ -123,13 +117,9 @@ def _apply(connection: apsw.Connection, sql: str, is_cancelled: Callable[[], boo
         _load_schema(connection)
         return
     tokens_max = STATEMENT_SUPERVISOR.budget_bytes // _TOKEN_BYTES
-    if len(sql) > MAX_STATEMENT_BYTES and any(
-        islice(TOKEN_PATTERN.finditer(sql), tokens_max, None)
-    ):
+    if len(sql) > MAX_STATEMENT_BYTES and any(islice(TOKEN_PATTERN.finditer(sql), tokens_max, None)):
         raise _too_big(f"a statement has more than {tokens_max} tokens: split it")
-    statements = StatementRunner(
-        connection, is_late=is_cancelled, max_result_bytes=0, savepoints=True
-    )
+    statements = StatementRunner(connection, is_late=is_cancelled, max_result_bytes=0, savepoints=True)
     try:
         statements.run(sql, consume=_discard)
         touched = statements.table_access()
@@ -145,9 +135,7 @@ def _load_schema(connection: apsw.Connection) -> None:
     guard.limits.supervise_internal_work(None)
     try:
         if schema_text_bytes(connection) > STATEMENT_SUPERVISOR.max_schema_bytes:
-            raise _too_big(
-                f"the schema has more than {STATEMENT_SUPERVISOR.max_schema_bytes >> 20} MiB"
-            )
+            raise _too_big(f"the schema has more than {STATEMENT_SUPERVISOR.max_schema_bytes >> 20} MiB")
         guard.refresh_schema(connection)
     except MemoryError:
         raise _too_big("the schema needs too much memory") from None

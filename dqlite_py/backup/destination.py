@@ -47,8 +47,7 @@ def newest_automatic_snapshot(timeline: Timeline, now_s: float) -> ListedSnapsho
     automatic = [
         snapshot
         for snapshot in timeline.snapshots
-        if snapshot.origin.trigger
-        or snapshot.file.series.startswith(f"{snapshot_names.SCHEDULED_PREFIX}-")
+        if snapshot.origin.trigger or snapshot.file.series.startswith(f"{snapshot_names.SCHEDULED_PREFIX}-")
     ]
     fresh = (snapshot for snapshot in automatic if not snapshot.origin.stale)
     return max(fresh, key=lambda snapshot: snapshot.recency_key(now_s), default=None)

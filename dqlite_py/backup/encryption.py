@@ -147,10 +147,7 @@ def _identities_in(path: str) -> list[Any]:
 
 def _read_key_file(path: str, kind: str) -> str:
     """Return the text of a key file in UTF-8 or UTF-16, with or without a byte order mark."""
-    with (
-        storage.refusing_os_errors(f"cannot read the {kind} file {path}"),
-        open(path, "rb") as file,
-    ):
+    with storage.refusing_os_errors(f"cannot read the {kind} file {path}"), open(path, "rb") as file:
         data = file.read(_MAX_KEY_FILE_BYTES + 1)
     if len(data) > _MAX_KEY_FILE_BYTES:
         raise SnapshotRefused(reason=f"{path} is too large to be a key file: check the path")
@@ -160,9 +157,7 @@ def _read_key_file(path: str, kind: str) -> str:
         encoding = {0: "utf-16-be", 1: "utf-16-le"}.get(data.find(0), "utf-8")
     text = data.decode(encoding, errors="replace").replace("\ufeff", "")
     if is_encrypted(text.lstrip()[:MAGIC_BYTES].encode()):
-        raise SnapshotRefused(
-            reason=f"the {kind} file {path} is itself encrypted: decrypt it with `age -d` first"
-        )
+        raise SnapshotRefused(reason=f"the {kind} file {path} is itself encrypted: decrypt it with `age -d` first")
     return text
 
 
@@ -202,9 +197,7 @@ def encrypt(chunks: Iterable[bytes], write: WriteFunction, recipients: AgeRecipi
         raise SnapshotRefused(reason=f"cannot encrypt the backup: {error}") from error
 
 
-def decrypt(
-    chunks: Iterable[bytes], write: WriteFunction, identities: AgeIdentities, what: str
-) -> None:
+def decrypt(chunks: Iterable[bytes], write: WriteFunction, identities: AgeIdentities, what: str) -> None:
     """Decrypt a stream in constant memory. Exceptions of ``chunks`` and ``write`` propagate.
 
     Raises KeyRequired if no identity matches. Damage is detected when it is reached, so the output
@@ -230,8 +223,7 @@ def require_identities(identities: AgeIdentities, what: str) -> None:
     """Raise KeyRequired for the encrypted file ``what`` if there are no identities."""
     if not identities:
         raise KeyRequired(
-            reason=f"{what} is encrypted: pass the private key file with --identity (for a server: "
-            "--restore-identity)"
+            reason=f"{what} is encrypted: pass the private key file with --identity (for a server: --restore-identity)"
         )
 
 

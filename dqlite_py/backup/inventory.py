@@ -17,12 +17,7 @@ from dqlite_py.backup import segments, snapshot_file, snapshot_names, storage
 from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, KeyRequired
 from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S
 from dqlite_py.backup.segments import ArchiveSegment, TimePeriod, to_ms
-from dqlite_py.backup.snapshot_file import (
-    SnapshotFileReader,
-    SnapshotOrigin,
-    SnapshotRefused,
-    SnapshotSummary,
-)
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, SnapshotRefused, SnapshotSummary
 from dqlite_py.backup.snapshot_names import SnapshotName
 from dqlite_py.backup.storage import FileMissing
 
@@ -115,11 +110,7 @@ class Timeline:
         Within one history, a higher term never has a lower index.
         """
         ends = [(snapshot.origin.index, snapshot.origin.term) for snapshot in self.snapshots]
-        ends += [
-            (segment.last_index, segment.last_term)
-            for segment in self.segments
-            if segment.last_term
-        ]
+        ends += [(segment.last_index, segment.last_term) for segment in self.segments if segment.last_term]
         return bool(ends) and max(ends)[1] < max(term for _, term in ends)
 
     def out_of_order_snapshot(self) -> ListedSnapshot | None:
@@ -127,14 +118,8 @@ class Timeline:
         last = self.last_index
         # Archived changes that continue a snapshot prove that it is of the same history.
         newest = [chain for chain in self.segment_chains() if chain.last_index == last]
-        dated = [
-            s
-            for s in self.snapshots
-            if s.has_trusted_time and not any(c.can_replay_on(s) for c in newest)
-        ]
-        ends_ms = [
-            segment_end_ms(segment) for segment in self.segments if segment.last_index == last
-        ]
+        dated = [s for s in self.snapshots if s.has_trusted_time and not any(c.can_replay_on(s) for c in newest)]
+        ends_ms = [segment_end_ms(segment) for segment in self.segments if segment.last_index == last]
         ends_ms += [to_ms(s.origin.unix_time_s) for s in self.snapshots if s.origin.index == last]
         limit_s = max(ends_ms, default=0) / 1000 + COMMIT_TIME_PRECISION_S
         return next((snapshot for snapshot in dated if snapshot.origin.unix_time_s > limit_s), None)
@@ -142,9 +127,7 @@ class Timeline:
     def lifetime(self) -> TimePeriod:
         """Return the period in which the files show that the cluster was running."""
         times = [moment for segment in self.segments for moment in segment.period or ()]
-        times += [
-            segment_end_ms(segment) for segment in self.segments if not segment.has_commit_times
-        ]
+        times += [segment_end_ms(segment) for segment in self.segments if not segment.has_commit_times]
         times += [to_ms(s.origin.unix_time_s) for s in self.snapshots if s.has_trusted_time]
         # The remaining times are a last resort: a clock may have been wrong, and a stale snapshot
         # may have been taken long after its cluster ended.
@@ -180,9 +163,7 @@ class Timeline:
         for snapshot in (snapshot for snapshot in self.snapshots if snapshot.has_trusted_time):
             origin, moment = snapshot.origin, to_ms(snapshot.origin.unix_time_s)
             if not any(w.first_index <= origin.index <= w.last_index for w in windows):
-                windows.append(
-                    RecoveryWindow(TimePeriod(moment, moment), origin.index, origin.index, snapshot)
-                )
+                windows.append(RecoveryWindow(TimePeriod(moment, moment), origin.index, origin.index, snapshot))
         return sorted(windows, key=lambda window: (window.first_index, window.period))
 
 
@@ -196,12 +177,8 @@ def _windows_of(chain: SegmentChain, base: ListedSnapshot) -> list[RecoveryWindo
     for period, first, last in _periods_after(chain.segments, base.origin):
         previous = windows[-1] if windows else None
         if previous and previous.period.from_ms <= period.from_ms <= previous.period.until_ms:
-            merged = TimePeriod(
-                previous.period.from_ms, max(previous.period.until_ms, period.until_ms)
-            )
-            windows[-1] = previous._replace(
-                period=merged, last_index=max(previous.last_index, last)
-            )
+            merged = TimePeriod(previous.period.from_ms, max(previous.period.until_ms, period.until_ms))
+            windows[-1] = previous._replace(period=merged, last_index=max(previous.last_index, last))
         else:
             windows.append(RecoveryWindow(period, first, last, base))
     return windows
@@ -217,15 +194,11 @@ def _repeated_periods(ordered: Sequence[ArchiveSegment]) -> list[TimePeriod]:
             continue
         own = runs[segment.member_name]
         follows = last_index.get(segment.member_name, 0) < segment.first_index
-        if own and not (
-            follows and period.from_ms < own[-1].until_ms - to_ms(COMMIT_TIME_PRECISION_S)
-        ):
+        if own and not (follows and period.from_ms < own[-1].until_ms - to_ms(COMMIT_TIME_PRECISION_S)):
             own[-1] = TimePeriod(own[-1].from_ms, max(own[-1].until_ms, period.until_ms))
         else:
             own.append(period)
-        last_index[segment.member_name] = max(
-            segment.last_index, last_index.get(segment.member_name, 0)
-        )
+        last_index[segment.member_name] = max(segment.last_index, last_index.get(segment.member_name, 0))
     for own in runs.values():
         for earlier, later in combinations(own, 2):
             overlap = TimePeriod(max(earlier[0], later[0]), min(earlier[1], later[1]))
@@ -242,9 +215,7 @@ def _without(window: RecoveryWindow, removed: TimePeriod) -> list[RecoveryWindow
     return [window._replace(period=part) for part in parts if part.from_ms <= part.until_ms]
 
 
-def _periods_after(
-    chain: Sequence[ArchiveSegment], base: SnapshotOrigin
-) -> list[tuple[TimePeriod, int, int]]:
+def _periods_after(chain: Sequence[ArchiveSegment], base: SnapshotOrigin) -> list[tuple[TimePeriod, int, int]]:
     """Return the periods that are covered from the base on, by time, with their index ranges."""
     base_ms = to_ms(base.unix_time_s)
     periods = []
@@ -333,9 +304,7 @@ class BackupLister:
             if not self._identities:
                 raise
         with SnapshotFileReader(path, self._identities) as opened:
-            return SnapshotSummary(
-                opened.manifest.origin, opened.manifest.revision, (), is_encrypted=True
-            )
+            return SnapshotSummary(opened.manifest.origin, opened.manifest.revision, (), is_encrypted=True)
 
 
 def _timelines(items: Iterable[ArchiveSegment | ListedSnapshot]) -> dict[int, Timeline]:

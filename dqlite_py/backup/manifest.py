@@ -59,11 +59,7 @@ class SavedDatabase:
     @property
     def zip_entry_name(self) -> str:
         """The database's path inside the ZIP file."""
-        return (
-            f"{PRIMARY_DATABASE}.sqlite"
-            if self.name == PRIMARY_DATABASE
-            else f"sql/{quote(self.name, '')}.sqlite"
-        )
+        return f"{PRIMARY_DATABASE}.sqlite" if self.name == PRIMARY_DATABASE else f"sql/{quote(self.name, '')}.sqlite"
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +88,7 @@ class SnapshotManifest:
         try:
             fields = json.loads(text)
             if fields["format"] > MANIFEST_FORMAT:
-                raise ValueError(
-                    f"its format is {fields['format']}, this version reads up to {MANIFEST_FORMAT}"
-                )
+                raise ValueError(f"its format is {fields['format']}, this version reads up to {MANIFEST_FORMAT}")
             origin = _origin_from_fields(fields)
             numbers = int(fields["revision"]), int(fields["compact_revision"])
             databases = tuple(map(_database_from_fields, fields["databases"]))

@@ -126,8 +126,7 @@ def _locked(data_dir: str) -> Iterator[None]:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
             raise DataDirInUse(
-                reason=f"a server is running on {data_dir}: stop it, or take the snapshot from "
-                "it with --endpoints"
+                reason=f"a server is running on {data_dir}: stop it, or take the snapshot from it with --endpoints"
             ) from None
         yield
 
@@ -136,9 +135,7 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
     """Turn the copy into a passive observer. Return the origin, with the index to wait for."""
     disk, record = OsDisk(), rollback.load_record(datadir)
     if record is not None and not record.is_done:
-        raise SnapshotRefused(
-            reason=f"a rollback of {original} was interrupted: repeat it, or start the server once"
-        )
+        raise SnapshotRefused(reason=f"a rollback of {original} was interrupted: repeat it, or start the server once")
     restore.install_staged(datadir, disk)
     reset.finish_interrupted_reset(datadir, disk)
     manifest = reset.load_manifest(datadir, disk)
@@ -146,9 +143,7 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
     identity = datadir.identity
     assert identity is not None
     if any(one.id == identity.member_id and one.is_witness for one in members):
-        raise SnapshotRefused(
-            reason=f"{original} is a witness's, which has no data: use a server's"
-        )
+        raise SnapshotRefused(reason=f"{original} is a witness's, which has no data: use a server's")
     is_alone = [one.id for one in members if not one.is_learner] == [identity.member_id]
     with closing(RaftStorage.open(disk, datadir.raft_path, manifest, create=False)) as storage:
         state = storage.initial_state()[0]
@@ -158,14 +153,10 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
     if commit <= 1 and not catalog.databases:
         raise SnapshotRefused(reason=f"{original} never received any data: use another member's")
     # Under an id that is not a member's, the replica never campaigns and so appends nothing.
-    observer = ids.derive_added_member_id(
-        (), 0, (*catalog.removed_member_ids, *(one.id for one in members))
-    )
+    observer = ids.derive_added_member_id((), 0, (*catalog.removed_member_ids, *(one.id for one in members)))
     datadir.identity = replace(identity, member_id=observer)
     origin = SnapshotOrigin(product, identity.cluster_id, commit, 0, written_s, stale=not is_alone)
-    return replace(
-        origin, parent_cluster_id=catalog.parent_cluster_id, branch_index=catalog.branch_index
-    )
+    return replace(origin, parent_cluster_id=catalog.parent_cluster_id, branch_index=catalog.branch_index)
 
 
 class _NoNetwork:
@@ -174,16 +165,12 @@ class _NoNetwork:
     async def connect(self, address: str) -> Stream:
         raise ConnectionRefusedError(f"an offline snapshot does not connect to {address}")
 
-    async def listen(
-        self, addresses: Sequence[str], accept: Callable[[Stream], Awaitable[None]]
-    ) -> Callable[[], None]:
+    async def listen(self, addresses: Sequence[str], accept: Callable[[Stream], Awaitable[None]]) -> Callable[[], None]:
         del addresses, accept
         return lambda: None
 
 
-async def _export(
-    datadir: DataDir, origin: SnapshotOrigin, path: str, recipients: AgeRecipients
-) -> SnapshotManifest:
+async def _export(datadir: DataDir, origin: SnapshotOrigin, path: str, recipients: AgeRecipients) -> SnapshotManifest:
     workers = ThreadWorkerFactory(asyncio.get_running_loop())
     world = ReplicaSeams(SystemClock(), workers, OsDisk(), _NoNetwork(), SystemRandom())
     settings = ReplicaSettings(
@@ -202,12 +189,7 @@ async def _export(
     finally:
         workers.close()
         await workers.wait_for_threads(_THREAD_JOIN_S)
-    origin = replace(
-        origin,
-        index=copy.index,
-        term=copy.term,
-        open_transaction_index=copy.partial_transaction_index,
-    )
+    origin = replace(origin, index=copy.index, term=copy.term, open_transaction_index=copy.partial_transaction_index)
     return snapshot_file.write_snapshot(path, origin, database_sources(copy), recipients=recipients)
 
 

@@ -9,13 +9,7 @@ import os
 from dataclasses import replace
 
 from dqlite_py.backup.segments import ArchivedEntry
-from dqlite_py.backup.snapshot_file import (
-    DatabaseSource,
-    SnapshotFileReader,
-    SnapshotOrigin,
-    SnapshotRefused,
-    Tick,
-)
+from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotOrigin, SnapshotRefused, Tick
 from dqlite_py.kv.commands import decode_kv_metadata
 from dqlite_py.replica.core import entries
 from dqlite_py.vfs import frames
@@ -44,9 +38,7 @@ class LogReplayer:
         for number, database in enumerate(base.manifest.databases):
             path = os.path.join(scratch, f"base-{number}.sqlite")
             base.extract(database, path, tick, durable=False)
-            source = DatabaseSource(
-                database.name, path, database.quota_bytes, database.creation_index
-            )
+            source = DatabaseSource(database.name, path, database.quota_bytes, database.creation_index)
             self._sources[database.creation_index or -number] = source
 
     @property
@@ -99,9 +91,7 @@ class LogReplayer:
             self._position = change.log_index, change.term, change.unix_s or self._position[2]
             self._has_reliable_time = change.unix_s is not None
 
-    def _apply_content(
-        self, index: int, content: entries.EntryContent | None, is_new: bool
-    ) -> None:
+    def _apply_content(self, index: int, content: entries.EntryContent | None, is_new: bool) -> None:
         if content is None:  # the first entry of a new leader voids unfinished transactions
             self._open_transactions.clear()
         elif isinstance(content, entries.TransactionPartEntry):
@@ -116,8 +106,7 @@ class LogReplayer:
     def _source(self, database: int) -> DatabaseSource:
         if database not in self._sources:
             raise SnapshotRefused(
-                reason=f"the entry after {self._position[0]} changes a database that the snapshot "
-                "does not have"
+                reason=f"the entry after {self._position[0]} changes a database that the snapshot does not have"
             )
         return self._sources[database]
 
@@ -145,9 +134,7 @@ class LogReplayer:
         if len(earlier) != part.number:
             if not is_new:  # it ended before the snapshot, while another one was under way
                 return
-            raise SnapshotRefused(
-                reason=f"entry {index} belongs to a transaction whose beginning was not archived"
-            )
+            raise SnapshotRefused(reason=f"entry {index} belongs to a transaction whose beginning was not archived")
         if part.number + 1 < part.total:
             with open(self._part_path(index), "wb") as file:
                 file.write(part.content.frames)
@@ -179,8 +166,7 @@ class LogReplayer:
             for number, image in batch.pages:
                 if not image:
                     raise SnapshotRefused(
-                        reason=f"page {number} of {source.name} is not the one that the next "
-                        "change was made on"
+                        reason=f"page {number} of {source.name} is not the one that the next change was made on"
                     )
                 file.seek((number - 1) * page_size)
                 file.write(image)

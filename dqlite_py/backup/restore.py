@@ -19,13 +19,7 @@ import apsw
 
 from dqlite_py.auth import tables
 from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities
-from dqlite_py.backup.snapshot_file import (
-    SavedDatabase,
-    SnapshotFileReader,
-    SnapshotRefused,
-    Tick,
-    ignore_progress,
-)
+from dqlite_py.backup.snapshot_file import SavedDatabase, SnapshotFileReader, SnapshotRefused, Tick, ignore_progress
 from dqlite_py.cluster.initial_state import InitialState, store_initial_state
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal import base_index
@@ -96,9 +90,7 @@ class RestoreSource:
     warn: Callable[[str], None] = log.warning
 
     @contextmanager
-    def open_snapshot(
-        self, scratch: str | None, tick: Tick = ignore_progress
-    ) -> Iterator[SnapshotFileReader]:
+    def open_snapshot(self, scratch: str | None, tick: Tick = ignore_progress) -> Iterator[SnapshotFileReader]:
         """Yield the state as a snapshot, and warn if it is stale. Blocks; raises SnapshotRefused.
 
         Temporary files go into ``scratch``, or else into the system's directory.
@@ -108,12 +100,7 @@ class RestoreSource:
         from dqlite_py.backup.targets import RecoveryTarget
 
         with rewind.open_at_target(
-            self.path,
-            self.target or RecoveryTarget(),
-            self.identities,
-            scratch,
-            tick,
-            self.warn,
+            self.path, self.target or RecoveryTarget(), self.identities, scratch, tick, self.warn
         ) as archive:
             if archive.manifest.origin.stale:
                 self.warn(
@@ -189,17 +176,11 @@ def stage_snapshot(
 def _require_free_space(archive: SnapshotFileReader, directory: str, disk: Disk) -> None:
     needed_bytes = sum(one.size_bytes for one in archive.manifest.databases)
     if disk.free_bytes(directory) < needed_bytes:
-        raise SnapshotRefused(
-            reason=f"{directory} has no room for the {needed_bytes} bytes of {archive.path}"
-        )
+        raise SnapshotRefused(reason=f"{directory} has no room for the {needed_bytes} bytes of {archive.path}")
 
 
 def _unpack(
-    archive: SnapshotFileReader,
-    database: SavedDatabase,
-    directory: str,
-    creation_index: int,
-    tick: Tick,
+    archive: SnapshotFileReader, database: SavedDatabase, directory: str, creation_index: int, tick: Tick
 ) -> DatabaseRecord:
     """Extract one database under the file name that a member uses, and return its record."""
     record = DatabaseRecord(database.name, creation_index, 0, database.quota_bytes)
@@ -240,9 +221,7 @@ def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
             ):
                 newest = max(saved, revisions.replaced_revision) + KUBERNETES_REVISION_BUMP
             if newest > saved:
-                compacted = store.get_meta(
-                    session, store.META_COMPACT_REVISION, store.NEVER_COMPACTED
-                )
+                compacted = store.get_meta(session, store.META_COMPACT_REVISION, store.NEVER_COMPACTED)
                 compaction.set_compact_revision(session, newest, compacted, newest)
     except apsw.Error as error:
         raise SnapshotRefused(reason=f"{path} is no keyspace of etcd's: {error}") from error
@@ -294,9 +273,7 @@ def restore_data_dir(
     The directory appears atomically. Raises SnapshotRefused, also if it exists and is not empty.
     """
     if os.path.lexists(data_dir) and not _is_empty(data_dir):
-        raise SnapshotRefused(
-            reason=f"{data_dir} is not empty: name a --data-dir that is new, nothing is overwritten"
-        )
+        raise SnapshotRefused(reason=f"{data_dir} is not empty: name a --data-dir that is new, nothing is overwritten")
     if os.path.ismount(data_dir):
         raise SnapshotRefused(
             reason=f"{data_dir} is a file system of its own, which can not be put in place whole: "

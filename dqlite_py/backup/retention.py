@@ -42,9 +42,7 @@ def expired_snapshots(
     """
     counts: Counter[str] = Counter()
     to_delete, previous = [], None
-    for snapshot in sorted(
-        snapshots, key=lambda snapshot: snapshot.recency_key(now_s), reverse=True
-    ):
+    for snapshot in sorted(snapshots, key=lambda snapshot: snapshot.recency_key(now_s), reverse=True):
         kind = _kind(snapshot)
         if previous is not None and _is_same_round(snapshot, previous):
             continue
@@ -84,8 +82,7 @@ def obsolete_segments(timeline: Timeline, bases: Sequence[ListedSnapshot]) -> li
     return [
         segment
         for segment in timeline.segments
-        if segment.last_index < first - 1
-        or (segment.last_index < first and segment_end_ms(segment) <= oldest_ms)
+        if segment.last_index < first - 1 or (segment.last_index < first and segment_end_ms(segment) <= oldest_ms)
     ]
 
 
@@ -102,9 +99,7 @@ def prune_automatic_backups(
     ``on_deleted`` is called with each path. Raises SnapshotRefused.
     """
     timeline = inventory.timeline(cluster_id)
-    series = {
-        snapshot_names.series_prefix(snapshot_names.SCHEDULED_PREFIX, member) for member in members
-    }
+    series = {snapshot_names.series_prefix(snapshot_names.SCHEDULED_PREFIX, member) for member in members}
     own = [s for s in timeline.snapshots if s.origin.trigger or s.file.series in series]
     to_delete = expired_snapshots(own, policy, now_s)
     # A snapshot that was saved by hand keeps its changes only until the schedule has moved on.
@@ -121,9 +116,7 @@ def prune_automatic_backups(
 def _reason_to_keep_segments(inventory: BackupInventory) -> str:
     """Return why no segment may be deleted; empty unless a backup's manifest is unreadable."""
     for file, error in inventory.unreadable:
-        is_automatic = file.series.startswith(
-            (f"{snapshot_names.SCHEDULED_PREFIX}-", f"{snapshot_names.BASE_PREFIX}-")
-        )
+        is_automatic = file.series.startswith((f"{snapshot_names.SCHEDULED_PREFIX}-", f"{snapshot_names.BASE_PREFIX}-"))
         if is_automatic or isinstance(error, KeyRequired):
             return (
                 "archived changes are kept, because it is unknown which of them a snapshot needs: "
@@ -195,17 +188,13 @@ def _expired_if_newest_is_good(
     return []
 
 
-def _delete_snapshots(
-    to_delete: Iterable[ListedSnapshot], on_deleted: Callable[[str], None]
-) -> None:
+def _delete_snapshots(to_delete: Iterable[ListedSnapshot], on_deleted: Callable[[str], None]) -> None:
     for snapshot in to_delete:
         snapshot_file.delete_snapshot(snapshot.file.path)
         on_deleted(snapshot.file.path)
 
 
-def _delete_segments(
-    location: str, to_delete: Iterable[ArchiveSegment], on_deleted: Callable[[str], None]
-) -> None:
+def _delete_segments(location: str, to_delete: Iterable[ArchiveSegment], on_deleted: Callable[[str], None]) -> None:
     for segment in to_delete:  # the oldest first, so that an interruption leaves no gap
         path = os.path.join(location, segment.name)
         storage.unlink(path)

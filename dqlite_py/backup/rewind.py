@@ -8,34 +8,12 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 
 from dqlite_py.backup import encryption, s3, scratch, snapshot_file, storage
-from dqlite_py.backup.encryption import (
-    NO_IDENTITIES,
-    NO_RECIPIENTS,
-    AgeIdentities,
-    AgeRecipients,
-    KeyRequired,
-)
-from dqlite_py.backup.inventory import (
-    BackupInventory,
-    BackupLister,
-    ListedSnapshot,
-    Timeline,
-    format_time,
-)
+from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
+from dqlite_py.backup.inventory import BackupInventory, BackupLister, ListedSnapshot, Timeline, format_time
 from dqlite_py.backup.replay import LogReplayer
 from dqlite_py.backup.segments import to_ms
-from dqlite_py.backup.snapshot_file import (
-    SnapshotFileReader,
-    SnapshotManifest,
-    SnapshotRefused,
-    Tick,
-)
-from dqlite_py.backup.targets import (
-    RecoveryTarget,
-    choose_timeline,
-    index_at_time,
-    unrecoverable_time_error,
-)
+from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotManifest, SnapshotRefused, Tick
+from dqlite_py.backup.targets import RecoveryTarget, choose_timeline, index_at_time, unrecoverable_time_error
 from dqlite_py.backup.timeline_reader import TimelineReader
 
 
@@ -135,9 +113,7 @@ def open_at_target(
         return
     with scratch.temporary_directory(scratch_parent or "") as directory:
         built = os.path.join(directory, f"recovered{snapshot_file.SNAPSHOT_SUFFIX}")
-        write_snapshot_at(
-            path, target, built, warn=warn, identities=identities, tick=tick, accepts_older=True
-        )
+        write_snapshot_at(path, target, built, warn=warn, identities=identities, tick=tick, accepts_older=True)
         with SnapshotFileReader(built) as snapshot:
             yield snapshot
 
@@ -159,12 +135,7 @@ def _require_only_damage(failures: list[SnapshotRefused]) -> None:
 
 @contextmanager
 def _best_state(
-    reader: TimelineReader,
-    target: RecoveryTarget,
-    last: int,
-    is_lenient: bool,
-    parent: str,
-    tick: Tick,
+    reader: TimelineReader, target: RecoveryTarget, last: int, is_lenient: bool, parent: str, tick: Tick
 ) -> Iterator[LogReplayer]:
     """Yield the target's state, built on the newest snapshot that is usable."""
     for base in reversed(reader.timeline.snapshots[:]):
@@ -186,18 +157,11 @@ def _best_state(
 
 def _reaches(reader: TimelineReader, base: ListedSnapshot, last: int) -> bool:
     chains = reader.timeline.segment_chains()
-    return base.origin.index == last or any(
-        c.can_replay_on(base) and c.last_index >= last for c in chains
-    )
+    return base.origin.index == last or any(c.can_replay_on(base) and c.last_index >= last for c in chains)
 
 
 def replay_from_snapshot(
-    reader: TimelineReader,
-    base: ListedSnapshot,
-    last: int,
-    revision: int | None,
-    directory: str,
-    tick: Tick,
+    reader: TimelineReader, base: ListedSnapshot, last: int, revision: int | None, directory: str, tick: Tick
 ) -> LogReplayer | None:
     """Unpack a snapshot and replay up to entry ``last``, ``revision`` or a gap, whichever is first.
 
@@ -250,15 +214,12 @@ def _unreachable(reader: TimelineReader, target: RecoveryTarget) -> SnapshotRefu
     why = (
         reader.failures[-1].reason
         if reader.failures
-        else "it has no snapshot from before that moment from which the changes continue "
-        "without a gap"
+        else "it has no snapshot from before that moment from which the changes continue without a gap"
     )
     return unrecoverable_time_error(reader.location, [reader.timeline], target.unix_s, why)
 
 
-def _unreachable_revision(
-    reader: TimelineReader, revision: int, why: str, nearest: list[int]
-) -> SnapshotRefused:
+def _unreachable_revision(reader: TimelineReader, revision: int, why: str, nearest: list[int]) -> SnapshotRefused:
     if len(nearest) < 2:
         later = (snapshot.summary.revision for snapshot in reader.timeline.snapshots)
         nearest = nearest + sorted(number for number in later if number > revision)[:1]

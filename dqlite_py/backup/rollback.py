@@ -80,11 +80,7 @@ def rollback_workspace(datadir: DataDir, disk: Disk) -> Iterator[str]:
 
 
 def prepare_rollback(
-    datadir: DataDir,
-    disk: Disk,
-    archive: SnapshotFileReader,
-    beginning: InitialState,
-    revisions: RevisionBump,
+    datadir: DataDir, disk: Disk, archive: SnapshotFileReader, beginning: InitialState, revisions: RevisionBump
 ) -> StagedDatabases:
     """Build the new member beside the old one, whose log and databases may be damaged. Blocks.
 
@@ -99,16 +95,13 @@ def prepare_rollback(
             )
     old = reset.load_manifest(datadir, disk)
     revisions = replace(
-        revisions,
-        replaced_revision=_revision_in(datadir.database_path(old.generation, PRIMARY_DATABASE)),
+        revisions, replaced_revision=_revision_in(datadir.database_path(old.generation, PRIMARY_DATABASE))
     )
     with closing(DataDir.open(disk, f"{work_path(datadir)}/new")) as new, _disk_errors(new.path):
         staged = restore.stage_snapshot(new, disk, archive, revisions, after_index=old.index)
         store_initial_state(new, disk, restore.with_staged_databases(beginning, staged))
         restore.install_staged(new, disk)
-        reset.record_former_clusters(
-            new, reset.former_cluster_ids(datadir) | {datadir.identity.cluster_id}
-        )
+        reset.record_former_clusters(new, reset.former_cluster_ids(datadir) | {datadir.identity.cluster_id})
         kept = f"{work_path(datadir)}/old"
         disk.mkdir(kept)
         for name in _COPIED_FILES:
@@ -149,9 +142,7 @@ def load_record(datadir: DataDir) -> RollbackRecord | None:
         return None
     try:
         cluster_id = int(fields["cluster_id"], 16)
-        return RollbackRecord(
-            cluster_id, fields["aside"], fields["request"], fields["report"], fields["done"]
-        )
+        return RollbackRecord(cluster_id, fields["aside"], fields["request"], fields["report"], fields["done"])
     except (ValueError, KeyError, TypeError) as error:
         path = f"{datadir.path}/{ROLLBACK_FILE}"
         raise CorruptFile(path=path, detail="its content is wrong") from error

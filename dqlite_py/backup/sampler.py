@@ -49,9 +49,7 @@ class CommitSampler:
         finally:
             self.archivable_index = replica.applied_index
         after = replica.cluster_time()
-        is_reliable = (
-            before.is_reliable and after.is_reliable and before.clock_steps == after.clock_steps
-        )
+        is_reliable = before.is_reliable and after.is_reliable and before.clock_steps == after.clock_steps
         if not is_reliable or after.unix_s - before.unix_s > SAMPLE_INTERVAL_S:
             return True, None
         sample = CommitSample(self.archivable_index, after.unix_s, before.unix_s, after.clock_steps)

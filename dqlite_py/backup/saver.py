@@ -12,12 +12,7 @@ from typing import Final
 
 from dqlite_py.backup import s3, snapshot_file, storage
 from dqlite_py.backup.encryption import AgeRecipients
-from dqlite_py.backup.snapshot_file import (
-    DatabaseSource,
-    SnapshotManifest,
-    SnapshotOrigin,
-    SnapshotRefused,
-)
+from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin, SnapshotRefused
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.loop.executor import BoundedExecutor
@@ -55,9 +50,7 @@ def _write(
 def database_sources(copy: ClusterCopy) -> list[DatabaseSource]:
     """Return the database files of a replica's copy, as input for a snapshot."""
     return [
-        DatabaseSource(
-            record.name, path, record.quota_bytes, record.creation_index, copy.sha256[path]
-        )
+        DatabaseSource(record.name, path, record.quota_bytes, record.creation_index, copy.sha256[path])
         for record, path in copy.files
     ]
 
@@ -96,17 +89,13 @@ class SnapshotSaver:
             while (chunk := await self._compressor.run(next, chunks, None)) is not None:
                 yield chunk
 
-    async def save(
-        self, path: str, trigger: str, recipients: AgeRecipients, *, stale: bool
-    ) -> SnapshotManifest:
+    async def save(self, path: str, trigger: str, recipients: AgeRecipients, *, stale: bool) -> SnapshotManifest:
         """Write a snapshot to ``path``. Pass ``stale`` if ``confirm_up_to_date`` returned False.
 
         Raises the errors of ``Replica.copy_all`` and ``snapshot_file.write_snapshot``.
         """
         async with self._saving, self._copied(stale=stale, trigger=trigger) as (origin, sources):
-            return await run_in_backup_thread(
-                partial(_write, path, origin, sources, recipients), _STALL_TIMEOUT_S
-            )
+            return await run_in_backup_thread(partial(_write, path, origin, sources, recipients), _STALL_TIMEOUT_S)
 
     @asynccontextmanager
     async def _copied(

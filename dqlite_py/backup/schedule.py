@@ -67,18 +67,14 @@ class SnapshotScheduler:
         while True:
             self._destination.base_snapshot_needed.clear()
             # Set during the first check too, so that a destination that hangs is reported.
-            self._health.snapshot_due_unix_s = (
-                self._health.snapshot_due_unix_s or self._clock.wall_s()
-            )
+            self._health.snapshot_due_unix_s = self._health.snapshot_due_unix_s or self._clock.wall_s()
             try:
                 await self._attempt()
             except Fatal:
                 raise
             except DqliteError as error:
                 self._report(error.reason if isinstance(error, SnapshotRefused) else str(error))
-                delay_s = min(
-                    MAX_BACKOFF_S, MIN_BACKOFF_S * 2 ** min(self._failures_in_a_row - 1, 10)
-                )
+                delay_s = min(MAX_BACKOFF_S, MIN_BACKOFF_S * 2 ** min(self._failures_in_a_row - 1, 10))
                 await self._wait(self._clock.now_s() + delay_s)
             else:
                 self._due_s, self._failures_in_a_row = None, 0
@@ -89,9 +85,7 @@ class SnapshotScheduler:
         self._failures_in_a_row += 1
         self._health.snapshot_failures += 1
         self._health.snapshot_error = reason
-        log.error(
-            "no snapshot saved", extra={"folder": self._destination.location, "reason": reason}
-        )
+        log.error("no snapshot saved", extra={"folder": self._destination.location, "reason": reason})
 
     async def _wait(self, retry_at_s: float | None) -> None:
         """Wait for the next scheduled time, for ``retry_at_s`` if set, else for a needed base."""
@@ -124,9 +118,7 @@ class SnapshotScheduler:
                 await run_in_backup_thread(self._check)
             except SnapshotRefused as error:  # a bucket that refuses deletes still takes snapshots
                 check_failure = error
-        claim = UploadClaim(
-            self._destination, replica.cluster_id, replica.member_id, self._clock.now_s
-        )
+        claim = UploadClaim(self._destination, replica.cluster_id, replica.member_id, self._clock.now_s)
         try:
             has_saved = await self._save_if_needed(claim)
         except DqliteError:
@@ -209,23 +201,14 @@ class SnapshotScheduler:
 
     async def _save(self, trigger: str, inventory: BackupInventory, *, stale: bool) -> None:
         destination, began_s = self._destination, self._clock.now_s()
-        name = (
-            snapshot_names.SCHEDULED_PREFIX
-            if trigger == SCHEDULE_TRIGGER
-            else snapshot_names.BASE_PREFIX
-        )
-        series, unix_s = (
-            snapshot_names.series_prefix(name, destination.member_name),
-            int(self._now_s()),
-        )
+        name = snapshot_names.SCHEDULED_PREFIX if trigger == SCHEDULE_TRIGGER else snapshot_names.BASE_PREFIX
+        series, unix_s = (snapshot_names.series_prefix(name, destination.member_name), int(self._now_s()))
         files = [snapshot.file for snapshot in inventory.snapshots()]
         files += [unreadable.file for unreadable in inventory.unreadable]
         taken = {file.unix_s for file in files if file.series == series}
         while unix_s in taken:  # never replace a file, which may be of another timeline
             unix_s += 1
-        file_name = snapshot_names.format_file_name(
-            series, unix_s, encrypted=bool(destination.recipients)
-        )
+        file_name = snapshot_names.format_file_name(series, unix_s, encrypted=bool(destination.recipients))
         path = os.path.join(destination.location, file_name)
         manifest = await self._saver.save(path, trigger, destination.recipients, stale=stale)
         self._health.snapshot_duration_s = self._clock.now_s() - began_s
@@ -236,29 +219,20 @@ class SnapshotScheduler:
     async def _prune(self, inventory: BackupInventory) -> None:
         """Apply retention. A failure is not retried, because that would save another snapshot."""
         cluster_id, now_s = self._replica.cluster_id, self._now_s()
-        members = {
-            self._destination.member_name,
-            *(member.name for member in self._replica.members()),
-        }
+        members = {self._destination.member_name, *(member.name for member in self._replica.members())}
         is_time_known = self._replica.cluster_time().is_reliable
-        policy = RetentionPolicy(
-            self._config.retention, self._config.max_age_s if is_time_known else 0.0
-        )
+        policy = RetentionPolicy(self._config.retention, self._config.max_age_s if is_time_known else 0.0)
 
         def prune(tick: Callable[[], None]) -> None:
             def deleted(path: str) -> None:
                 log.info("expired backup deleted", extra={"path": path})
                 tick()
 
-            retention.prune_automatic_backups(
-                inventory, cluster_id, members, policy, now_s, deleted
-            )
+            retention.prune_automatic_backups(inventory, cluster_id, members, policy, now_s, deleted)
 
         try:
             last_index = inventory.timeline(cluster_id).last_index
-            is_ahead = (
-                await self._saver.confirm_up_to_date() and last_index > self._replica.applied_index
-            )
+            is_ahead = await self._saver.confirm_up_to_date() and last_index > self._replica.applied_index
             if is_ahead or inventory.is_forked(cluster_id):
                 # The abandoned snapshots would count as newer than every new one.
                 raise await self._destination.mark_forked(cluster_id)

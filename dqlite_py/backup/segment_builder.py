@@ -79,9 +79,7 @@ class SegmentBuilder:
     entry is unknown. No batch covers the time in between, so a rewind to it is refused.
     """
 
-    def __init__(
-        self, samples: CommitSamples, last: int, term: int, until_ms: int | None, crc: int = 0
-    ) -> None:
+    def __init__(self, samples: CommitSamples, last: int, term: int, until_ms: int | None, crc: int = 0) -> None:
         """Continue after the entry at index ``last``, which has the given term and CRC.
 
         ``until_ms`` is the end of the period that is already covered, if there is one.
@@ -128,9 +126,7 @@ class SegmentBuilder:
             if self._changes:
                 self._crc = crc32(self._changes[-1].data or b"")
             self.finished_batches.append(
-                SegmentBatch(
-                    self._first, self.last_index, self._term, self._period, self._changes, self._crc
-                )
+                SegmentBatch(self._first, self.last_index, self._term, self._period, self._changes, self._crc)
             )
         self._first, self._changes, self._size_bytes = self.last_index + 1, [], 0
         self._is_dirty = False
@@ -171,15 +167,10 @@ class SegmentBuilder:
         from_ms, until_ms = self._period
         for sample in self._samples.at_or_after(self.last_index):
             is_continuous = (
-                to_ms(sample.committed_by_s - COMMIT_TIME_PRECISION_S)
-                <= until_ms
-                < to_ms(sample.still_newest_at_s)
+                to_ms(sample.committed_by_s - COMMIT_TIME_PRECISION_S) <= until_ms < to_ms(sample.still_newest_at_s)
             )
             if sample.applied_index == self.last_index and is_continuous:
-                self._period, self._is_dirty = (
-                    TimePeriod(from_ms, to_ms(sample.still_newest_at_s)),
-                    True,
-                )
+                self._period, self._is_dirty = (TimePeriod(from_ms, to_ms(sample.still_newest_at_s)), True)
                 break
         self.finish_batch()
         self._period = None

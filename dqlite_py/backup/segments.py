@@ -106,18 +106,11 @@ def parse_name(name: str, size_bytes: int = 0) -> ArchiveSegment | None:
     period = TimePeriod(from_ms, from_ms + int(match["span"])) if from_ms else None
     source = unquote(match["node"]), int(match["cluster"], 16), int(match["term"] or 0)
     has_commit_times, crc = match["term"] is not None, int(match["crc"] or "0", 16)
-    return ArchiveSegment(
-        first, last, name, *source, period, int(match["time"]), size_bytes, has_commit_times, crc
-    )
+    return ArchiveSegment(first, last, name, *source, period, int(match["time"]), size_bytes, has_commit_times, crc)
 
 
 def write_segment(
-    location: str,
-    node: str,
-    cluster_id: int,
-    batch: SegmentBatch,
-    now_s: float,
-    recipients: AgeRecipients,
+    location: str, node: str, cluster_id: int, batch: SegmentBatch, now_s: float, recipients: AgeRecipients
 ) -> ArchiveSegment:
     """Store a segment atomically and durably. Blocks; raises SnapshotRefused."""
     from_ms, until_ms = batch.period or (0, 0)
@@ -139,9 +132,7 @@ def write_segment(
     return segment
 
 
-def read_segment(
-    location: str, segment: ArchiveSegment, identities: AgeIdentities
-) -> list[ArchivedEntry]:
+def read_segment(location: str, segment: ArchiveSegment, identities: AgeIdentities) -> list[ArchivedEntry]:
     """Return the entries of a segment, after checking them against its digest and its name.
 
     Blocks. Raises SnapshotRefused, or its subclass KeyRequired if no identity decrypts the file.
@@ -156,9 +147,7 @@ def read_segment(
     try:
         version, header, rows = msgpack.unpackb(body)
         if version > SEGMENT_FORMAT:
-            raise SnapshotRefused(
-                reason=f"{path} has format {version}, but this version reads up to {SEGMENT_FORMAT}"
-            )
+            raise SnapshotRefused(reason=f"{path} has format {version}, but this version reads up to {SEGMENT_FORMAT}")
         changes = [ArchivedEntry(*row) for row in rows]
     except (ValueError, TypeError) as error:
         raise SnapshotRefused(reason=f"{path} is not an archive of changes") from error
@@ -174,9 +163,4 @@ def read_segment(
 def _header_of(segment: ArchiveSegment) -> Any:
     if not segment.has_commit_times:
         return segment.cluster_id
-    return [
-        segment.cluster_id,
-        segment.first_index,
-        segment.last_index,
-        *(segment.period or (0, 0)),
-    ]
+    return [segment.cluster_id, segment.first_index, segment.last_index, *(segment.period or (0, 0))]

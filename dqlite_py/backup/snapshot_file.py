@@ -31,13 +31,7 @@ from urllib.parse import quote
 import apsw
 
 from dqlite_py.backup import encryption, s3, storage
-from dqlite_py.backup.encryption import (
-    NO_IDENTITIES,
-    NO_RECIPIENTS,
-    AgeIdentities,
-    AgeRecipients,
-    KeyRequired,
-)
+from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
 from dqlite_py.backup.manifest import SavedDatabase as SavedDatabase
 from dqlite_py.backup.manifest import SnapshotManifest as SnapshotManifest
 from dqlite_py.backup.manifest import SnapshotOrigin as SnapshotOrigin
@@ -160,10 +154,7 @@ def write_snapshot(
 
 
 def store_chunks(
-    path: str,
-    source_chunks: Iterable[bytes],
-    tick: Tick = ignore_progress,
-    recipients: AgeRecipients = NO_RECIPIENTS,
+    path: str, source_chunks: Iterable[bytes], tick: Tick = ignore_progress, recipients: AgeRecipients = NO_RECIPIENTS
 ) -> SnapshotManifest:
     """Store the output of ``snapshot_chunks`` at ``path``, encrypted if there are ``recipients``.
 
@@ -171,10 +162,7 @@ def store_chunks(
     what was at ``path``. ``tick`` is called many times a second; if it raises, nothing has been
     written. Raises SnapshotRefused.
     """
-    stream, stored = (
-        ZipStreamVerifier(DATABASE_HEADER_BYTES, MANIFEST_NAME, _MANIFEST_BYTES_MAX),
-        _StoredDigest(),
-    )
+    stream, stored = (ZipStreamVerifier(DATABASE_HEADER_BYTES, MANIFEST_NAME, _MANIFEST_BYTES_MAX), _StoredDigest())
 
     def read_back(unfinished: str) -> None:
         if _digest_of(unfinished, tick) != stored.digest.hexdigest():
@@ -258,9 +246,7 @@ def _verified_manifest(path: str, stream: ZipStreamVerifier) -> SnapshotManifest
         expected = database.size_bytes, database.sha256
         if member is None or (member.size_bytes, member.sha256) != expected:
             raise _refused(path, f"{database.zip_entry_name} is not what was saved")
-        require_valid_database(
-            member.prefix, member.size_bytes, f"{path}: {database.zip_entry_name}"
-        )
+        require_valid_database(member.prefix, member.size_bytes, f"{path}: {database.zip_entry_name}")
     return manifest
 
 
@@ -279,10 +265,7 @@ def snapshot_chunks(origin: SnapshotOrigin, databases: Sequence[DatabaseSource])
     output, saved = _ZipOutputBuffer(), []
     with zipfile.ZipFile(cast(Any, output), "w") as archive:
         for source in ordered:
-            with (
-                storage.refusing_os_errors(f"{source.path} can not be read"),
-                open(source.path, "rb") as file,
-            ):
+            with storage.refusing_os_errors(f"{source.path} can not be read"), open(source.path, "rb") as file:
                 described, digest = _describe(source, file), sha256()
                 entry = _entry(described.zip_entry_name, described.size_bytes, modified_time)
                 with archive.open(entry, "w") as packed:
@@ -459,13 +442,7 @@ class SnapshotFileReader:
     file has only etcd's keyspace, and records neither its cluster nor its log index.
     """
 
-    def __init__(
-        self,
-        path: str,
-        identities: AgeIdentities = NO_IDENTITIES,
-        *,
-        scratch_dir: str | None = None,
-    ) -> None:
+    def __init__(self, path: str, identities: AgeIdentities = NO_IDENTITIES, *, scratch_dir: str | None = None) -> None:
         """Open ``path`` and read its manifest. Raises SnapshotRefused or KeyRequired.
 
         An encrypted snapshot is decrypted immediately into an anonymous file, which the kernel
@@ -502,12 +479,7 @@ class SnapshotFileReader:
                 pass
 
     def extract(
-        self,
-        database: SavedDatabase,
-        path: str,
-        tick: Tick = ignore_progress,
-        *,
-        durable: bool = True,
+        self, database: SavedDatabase, path: str, tick: Tick = ignore_progress, *, durable: bool = True
     ) -> None:
         """Write one database of the snapshot to ``path``, which must not exist.
 
@@ -573,9 +545,7 @@ class SnapshotFileReader:
             step = "decrypt it with `age -d`" if self.is_encrypted else "download it"
             raise self._refused(f"a bare database must be a plain local file; {step} first")
         with self._translate_errors():
-            self._file: Any = (
-                _BareDatabase(self._raw_file) if is_bare else zipfile.ZipFile(self._raw_file)
-            )
+            self._file: Any = _BareDatabase(self._raw_file) if is_bare else zipfile.ZipFile(self._raw_file)
         return self._synthesize_manifest() if is_bare else self._read_manifest()
 
     def _synthesize_manifest(self) -> SnapshotManifest:
@@ -609,12 +579,7 @@ class SnapshotFileReader:
 
     def _chunks(self, database: SavedDatabase) -> Iterator[bytes]:
         """Yield a database in chunks. Raises SnapshotRefused at the end if its digest is wrong."""
-        member, left_bytes, digest, header = (
-            database.zip_entry_name,
-            database.size_bytes,
-            sha256(),
-            b"",
-        )
+        member, left_bytes, digest, header = (database.zip_entry_name, database.size_bytes, sha256(), b"")
         with self._translate_errors():
             try:
                 entry = self._file.getinfo(member)

@@ -38,9 +38,7 @@ def series_prefix(name: str, node: str) -> str:
 
 def format_file_name(series: str, unix_s: float, *, encrypted: bool = False) -> str:
     """Return the name of a snapshot, in k3s's form NAME-NODE-UNIXTIME."""
-    return (
-        f"{series}-{int(unix_s)}{SNAPSHOT_SUFFIX}{encryption.ENCRYPTED_SUFFIX if encrypted else ''}"
-    )
+    return f"{series}-{int(unix_s)}{SNAPSHOT_SUFFIX}{encryption.ENCRYPTED_SUFFIX if encrypted else ''}"
 
 
 def parse_name(location: str, name: str, size_bytes: int = 0) -> SnapshotName | None:
@@ -48,9 +46,7 @@ def parse_name(location: str, name: str, size_bytes: int = 0) -> SnapshotName | 
     match = _NAME.fullmatch(name)
     if match is None:
         return None
-    return SnapshotName(
-        os.path.join(location, name), match["series"], int(match["time"]), size_bytes
-    )
+    return SnapshotName(os.path.join(location, name), match["series"], int(match["time"]), size_bytes)
 
 
 def list_snapshots(location: str) -> list[SnapshotName]:

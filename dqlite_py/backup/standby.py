@@ -24,18 +24,14 @@ class ArchiverStandby:
         self._last_progress_s = 0.0
         self.is_active = True
 
-    def update_role(
-        self, progress: Mapping[str, object], position: int | None, applied: int, now_s: float
-    ) -> bool:
+    def update_role(self, progress: Mapping[str, object], position: int | None, applied: int, now_s: float) -> bool:
         """Update ``is_active`` from a listing, and return whether another member made progress.
 
         ``progress`` identifies the newest segment of each member. ``position`` is the index after
         which this member would continue the archive; None if its log does not reach back that far.
         """
         writers = [
-            node
-            for node, newest in progress.items()
-            if node != self._node and newest != self._progress.get(node)
+            node for node, newest in progress.items() if node != self._node and newest != self._progress.get(node)
         ]
         self._progress = progress
         if self.is_active and position is not None:

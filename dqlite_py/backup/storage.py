@@ -147,9 +147,7 @@ def remove_unfinished(location: str, is_own: Callable[[str], bool]) -> list[str]
     ]
     with _using_directory(location, "cleaned up"):
         if not s3.is_s3_url(location):
-            return sorted(
-                {final for name, final in leftovers if _remove_idle(location, name, final)}
-            )
+            return sorted({final for name, final in leftovers if _remove_idle(location, name, final)})
         for name, _ in leftovers:
             unlink(os.path.join(location, name))
         uploads = [upload for upload in s3.unfinished_uploads(location) if is_own(upload[0])]
@@ -200,8 +198,7 @@ def probe_destination(location: str, timeout_s: float = PROBE_TIMEOUT_S) -> None
         outcome.result(timeout_s)
     except TimeoutError:
         raise SnapshotRefused(
-            reason=f"{location} did not respond within {timeout_s:g} s: check the network and the "
-            "endpoint or mount"
+            reason=f"{location} did not respond within {timeout_s:g} s: check the network and the endpoint or mount"
         ) from None
 
 
@@ -224,9 +221,7 @@ def _probe(location: str) -> None:
         # Mask the random name, so that the same fault always gives the same text.
         raise SnapshotRefused(reason=error.reason.replace(name, _PROBE_PREFIX + "*")) from error
     if not is_intact:
-        raise SnapshotRefused(
-            reason=f"{location} did not return a file that was just written to it"
-        )
+        raise SnapshotRefused(reason=f"{location} did not return a file that was just written to it")
 
 
 @contextmanager
@@ -234,9 +229,7 @@ def _using_directory(location: str, action: str) -> Iterator[None]:
     try:
         yield
     except (FileExistsError, NotADirectoryError) as error:
-        raise SnapshotRefused(
-            reason=f"{location} is a file, or below one: name a folder"
-        ) from error
+        raise SnapshotRefused(reason=f"{location} is a file, or below one: name a folder") from error
     except OSError as error:
         raise SnapshotRefused(reason=f"{location} can not be {action}: {error.strerror}") from error
 
@@ -292,9 +285,7 @@ def unlink(path: str) -> None:
 
 
 # --- writing --------------------------------------------------------------------------------------
-def store_bytes(
-    path: str, chunks: Iterable[bytes], verify: Callable[[str], None] = lambda _: None
-) -> None:
+def store_bytes(path: str, chunks: Iterable[bytes], verify: Callable[[str], None] = lambda _: None) -> None:
     """Write ``chunks`` to ``path`` atomically and durably; see ``open_atomic_writer``."""
     with open_atomic_writer(path, verify) as write:
         for chunk in chunks:
@@ -302,9 +293,7 @@ def store_bytes(
 
 
 @contextmanager
-def open_atomic_writer(
-    path: str, verify: Callable[[str], None] = lambda _: None
-) -> Iterator[WriteFunction]:
+def open_atomic_writer(path: str, verify: Callable[[str], None] = lambda _: None) -> Iterator[WriteFunction]:
     """Yield a function that appends to a new file, which replaces ``path`` when the block ends.
 
     The file is then complete and durable. If the block raises, ``path`` is left as it was.

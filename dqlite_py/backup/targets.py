@@ -55,8 +55,7 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
     if target.timeline is not None:
         if target.timeline not in inventory.timelines:
             raise SnapshotRefused(
-                reason=f"{location} has no timeline {target.timeline:x}. "
-                f"It has {_format_timelines(timelines)}"
+                reason=f"{location} has no timeline {target.timeline:x}. It has {_format_timelines(timelines)}"
             )
         return inventory.timelines[target.timeline]
     if len(timelines) == 1:
@@ -64,16 +63,12 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
     if target.unix_s is None:
         candidates = timelines[-1:] if _supersedes(timelines[-1], timelines[:-1]) else timelines
         if target.revision is not None and len(candidates) == 1:
-            rivals = [
-                one for one in timelines[:-1] if _may_differ_at(one, timelines, target.revision)
-            ]
+            rivals = [one for one in timelines[:-1] if _may_differ_at(one, timelines, target.revision)]
             candidates = rivals + candidates
     else:
         candidates = [one for one in timelines if _was_running(one, target.unix_s)]
         if not candidates:
-            raise unrecoverable_time_error(
-                location, timelines, target.unix_s, "no cluster was archived then"
-            )
+            raise unrecoverable_time_error(location, timelines, target.unix_s, "no cluster was archived then")
     if len(candidates) > 1:
         raise SnapshotRefused(
             reason=f"{location} has backups of several clusters: {_format_timelines(candidates)}. "
@@ -89,17 +84,13 @@ def _supersedes(newest: Timeline, others: Sequence[Timeline]) -> bool:
     disk, which must not hide the real data.
     """
     began_ms = newest.lifetime().from_ms + to_ms(COMMIT_TIME_PRECISION_S)
-    return bool(newest.parent_and_branch_index[0]) and all(
-        one.lifetime().until_ms <= began_ms for one in others
-    )
+    return bool(newest.parent_and_branch_index[0]) and all(one.lifetime().until_ms <= began_ms for one in others)
 
 
 def _may_differ_at(timeline: Timeline, timelines: Sequence[Timeline], revision: int) -> bool:
     """Return whether an earlier timeline may have the revision in a part that was abandoned."""
     branches = [
-        one.parent_and_branch_index[1]
-        for one in timelines
-        if one.parent_and_branch_index[0] == timeline.cluster_id
+        one.parent_and_branch_index[1] for one in timelines if one.parent_and_branch_index[0] == timeline.cluster_id
     ]
     is_inherited = max(branches, default=0) >= timeline.last_index
     revisions = [snapshot.summary.revision for snapshot in timeline.snapshots]
@@ -113,8 +104,7 @@ def _was_running(timeline: Timeline, unix_s: float) -> bool:
 
 def _format_timelines(timelines: Iterable[Timeline]) -> str:
     return ", ".join(
-        f"{timeline.cluster_id:x} ({' to '.join(map(format_time, timeline.lifetime()))})"
-        for timeline in timelines
+        f"{timeline.cluster_id:x} ({' to '.join(map(format_time, timeline.lifetime()))})" for timeline in timelines
     )
 
 
@@ -182,9 +172,7 @@ def index_at_time(reader: TimelineReader, unix_s: float, warn: Callable[[str], N
             "is exact"
         )
         return index
-    raise unrecoverable_time_error(
-        reader.location, [timeline], unix_s, _why_uncovered(reader, unix_s)
-    )
+    raise unrecoverable_time_error(reader.location, [timeline], unix_s, _why_uncovered(reader, unix_s))
 
 
 def _cut(reader: TimelineReader, segment: ArchiveSegment, unix_s: float) -> _Cut | None:
@@ -212,10 +200,7 @@ def _snapshot_of(timeline: Timeline, unix_s: float) -> int | None:
     """Return the index of the snapshot that is listed with exactly this time, if there is one."""
     for snapshot in reversed(timeline.snapshots):
         origin = snapshot.origin
-        if snapshot.has_trusted_time and to_ms(unix_s) in (
-            to_ms(origin.unix_time_s),
-            int(origin.unix_time_s) * 1000,
-        ):
+        if snapshot.has_trusted_time and to_ms(unix_s) in (to_ms(origin.unix_time_s), int(origin.unix_time_s) * 1000):
             return origin.index
     return None
 

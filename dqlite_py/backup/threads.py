@@ -17,9 +17,7 @@ _CLEANUP_GRACE_S: Final = 0.3  # for cancelled work to remove its temporary file
 log = logging.getLogger(__name__)
 
 
-async def run_in_backup_thread(
-    work: Callable[[Callable[[], None]], T], stall_timeout_s: float | None = None
-) -> T:
+async def run_in_backup_thread(work: Callable[[Callable[[], None]], T], stall_timeout_s: float | None = None) -> T:
     """Run ``work`` in a daemon thread, so that a hung mount or bucket cannot delay the exit.
 
     ``work`` receives a function to call as it makes progress, which raises SnapshotRefused once
@@ -41,9 +39,7 @@ async def run_in_backup_thread(
             ticks_before = ticks
             await asyncio.wait([outcome], timeout=stall_timeout_s)
             if not outcome.done() and ticks == ticks_before:
-                raise SnapshotRefused(
-                    reason=f"the destination made no progress for {stall_timeout_s} s"
-                )
+                raise SnapshotRefused(reason=f"the destination made no progress for {stall_timeout_s} s")
     finally:
         is_wanted = False
         if not outcome.done():

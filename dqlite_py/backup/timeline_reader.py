@@ -26,11 +26,7 @@ class TimelineReader:
     """
 
     def __init__(
-        self,
-        location: str,
-        timeline: Timeline,
-        identities: AgeIdentities,
-        warn: Callable[[str], None],
+        self, location: str, timeline: Timeline, identities: AgeIdentities, warn: Callable[[str], None]
     ) -> None:
         self.location = location
         self.identities = identities
@@ -81,8 +77,7 @@ class TimelineReader:
             for segment in wanted:
                 while pending and (
                     len(pending) >= _READ_AHEAD_FILES
-                    or segment.size_bytes + sum(s.size_bytes for s, _ in pending)
-                    > _READ_AHEAD_BYTES
+                    or segment.size_bytes + sum(s.size_bytes for s, _ in pending) > _READ_AHEAD_BYTES
                 ):
                     yield pending.popleft()
                 arguments = self.location, segment, self.identities
@@ -99,9 +94,7 @@ def _cover(available: Sequence[ArchiveSegment], first: int, last: int) -> list[A
     while first <= last:
         best = None
         while candidate is not None and candidate.first_index <= first:
-            if candidate.last_index >= first and (
-                best is None or candidate.last_index > best.last_index
-            ):
+            if candidate.last_index >= first and (best is None or candidate.last_index > best.last_index):
                 best = candidate
             candidate = next(remaining, None)
         if best is None:

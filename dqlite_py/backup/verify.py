@@ -43,20 +43,14 @@ def verify_backups(
         yield from _verify_timeline(inventory.location, timeline, identities)
 
 
-def _verify_timeline(
-    location: str, timeline: Timeline, identities: AgeIdentities
-) -> Iterator[VerificationResult]:
+def _verify_timeline(location: str, timeline: Timeline, identities: AgeIdentities) -> Iterator[VerificationResult]:
     reader = TimelineReader(location, timeline, identities, lambda _: None)
     chains = timeline.segment_chains()
     for base, following in zip(timeline.snapshots, [*timeline.snapshots[1:], None], strict=False):
-        last = next(
-            (chain.last_index for chain in chains if chain.can_replay_on(base)), base.origin.index
-        )
+        last = next((chain.last_index for chain in chains if chain.can_replay_on(base)), base.origin.index)
         last = min(last, following.origin.index) if following else last
         problem = _restore(reader, base, last, following)
-        yield VerificationResult(
-            timeline.cluster_id, base.file.name, base.origin.index, last, problem
-        )
+        yield VerificationResult(timeline.cluster_id, base.file.name, base.origin.index, last, problem)
     oldest = min((snapshot.origin.first_replay_index for snapshot in timeline.snapshots), default=0)
     for segment in reader.timeline.segments[:]:  # redundant copies, which no replay has read
         is_unread = segment.name not in reader.verified_segments and segment.last_index >= oldest
@@ -69,24 +63,16 @@ def _verify_timeline(
         problem = "no snapshot precedes these changes without a gap, so they are not recoverable"
         newest = chains[-1]
         yield VerificationResult(
-            timeline.cluster_id,
-            newest.last_segment.name,
-            newest.first_index,
-            newest.last_index,
-            problem,
+            timeline.cluster_id, newest.last_segment.name, newest.first_index, newest.last_index, problem
         )
 
 
-def _restore(
-    reader: TimelineReader, base: ListedSnapshot, last: int, following: ListedSnapshot | None
-) -> str:
+def _restore(reader: TimelineReader, base: ListedSnapshot, last: int, following: ListedSnapshot | None) -> str:
     """Return what is wrong with a snapshot and the changes up to ``last``; empty if nothing."""
     reader.failures.clear()
     try:
         with scratch.temporary_directory() as directory:
-            state = replay_from_snapshot(
-                reader, base, last, None, directory, snapshot_file.ignore_progress
-            )
+            state = replay_from_snapshot(reader, base, last, None, directory, snapshot_file.ignore_progress)
             if reader.failures or state is None:
                 return "; ".join(map(_problem, reader.failures))
             if state.origin.index != last:

@@ -15,13 +15,7 @@ from cryptography import x509
 from dqlite_py.cli.output import print_rows
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.cluster import ca_rotation, ca_status, enrollment, signing
-from dqlite_py.cluster.ca_names import (
-    CA_FILE,
-    CA_KEY_FILES,
-    CERTIFICATES_PENDING_FILE,
-    CLIENT_PAIR,
-    PEER_PAIR,
-)
+from dqlite_py.cluster.ca_names import CA_FILE, CA_KEY_FILES, CERTIFICATES_PENDING_FILE, CLIENT_PAIR, PEER_PAIR
 from dqlite_py.cluster.ca_rotation import FINISH_STEP, REISSUE_STEP, REMEDY_BY_FAILURE, TRUST_STEP
 from dqlite_py.cluster.ca_status import MemberCaStatus
 from dqlite_py.cluster.certificates import CertificateDirectory
@@ -146,21 +140,13 @@ def status_command(cert_dir: str, data_dir: str, endpoints: str, output: str) ->
     ]
     print_rows(rows, output)
     for name, error in members.failures.items():
-        _warn(
-            f"cannot check {name} ({error}); {REMEDY_BY_FAILURE[error.failure].format(name=name)}"
-        )
+        _warn(f"cannot check {name} ({error}); {REMEDY_BY_FAILURE[error.failure].format(name=name)}")
     return 1 if members.failures else 0
 
 
 def _next_step(status: MemberCaStatus, new_cas: set[x509.Certificate]) -> str:
     if len(status.cas) > 1:
-        return (
-            TRUST_STEP
-            if len(new_cas) > 1
-            else FINISH_STEP
-            if status.uses_newest_ca
-            else REISSUE_STEP
-        )
+        return TRUST_STEP if len(new_cas) > 1 else FINISH_STEP if status.uses_newest_ca else REISSUE_STEP
     return TRUST_STEP if new_cas - {*status.cas} else ""
 
 
@@ -168,16 +154,10 @@ def _next_step(status: MemberCaStatus, new_cas: set[x509.Certificate]) -> str:
 @click.option("--user", required=True, metavar="NAME", help="The user that it authenticates.")
 @click.option("--output-dir", metavar="DIR", help="Where to write the files. [default: NAME]")
 @click.option(
-    "--days",
-    type=click.IntRange(1, MAX_VALIDITY_DAYS),
-    default=365,
-    show_default=True,
-    help="How long it is valid.",
+    "--days", type=click.IntRange(1, MAX_VALIDITY_DAYS), default=365, show_default=True, help="How long it is valid."
 )
 @_machine_options
-def issue_command(
-    user: str, output_dir: str | None, days: int, cert_dir: str, data_dir: str, endpoints: str
-) -> None:
+def issue_command(user: str, output_dir: str | None, days: int, cert_dir: str, data_dir: str, endpoints: str) -> None:
     """Write ca.crt, client.crt and client.key for one user.
 
     The certificate has that user's permissions once authentication is enabled, and no peer port
@@ -234,10 +214,7 @@ def _audit_issued(urls: Sequence[str], data_dir: str, **fields: str) -> None:
 def _send_audit_event(urls: Sequence[str], token: ClusterToken, event: str, **fields: str) -> None:
     try:
         ca_status.try_urls(
-            urls,
-            lambda url: enrollment.send_request(
-                url, token, enrollment.AUDIT_REQUEST, event=event, **fields
-            ),
+            urls, lambda url: enrollment.send_request(url, token, enrollment.AUDIT_REQUEST, event=event, **fields)
         )
     except EnrollmentFailed as error:
         _warn(f"the event is missing from a server's audit log ({error})")
@@ -264,9 +241,7 @@ def _token(data_dir: str) -> ClusterToken:
         reason = f"cannot read the token in {printable(data_dir)}: {error.strerror}; run as root"
         raise StartRefused(reason=reason) from None
     if token is None:
-        raise StartRefused(
-            reason=f"{printable(data_dir)} is not a member's data directory; give --data-dir"
-        )
+        raise StartRefused(reason=f"{printable(data_dir)} is not a member's data directory; give --data-dir")
     return token
 
 
@@ -282,8 +257,7 @@ def _translate_errors(path: str) -> Iterator[None]:
         raise StartRefused(reason=f"{error}; {remedy}") from None
     except OSError as error:
         raise StartRefused(
-            reason=f"cannot write to {printable(path)}: {error.strerror}; correct that and "
-            "repeat the command"
+            reason=f"cannot write to {printable(path)}: {error.strerror}; correct that and repeat the command"
         ) from None
 
 

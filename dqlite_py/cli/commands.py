@@ -82,9 +82,7 @@ def run_command(arguments: Sequence[str] | None) -> int:
     """Run a command and return its exit code. click's errors are printed, all others propagate."""
     try:
         result = dqlite_py.main(
-            args=None if arguments is None else list(arguments),
-            prog_name="dqlite-py",
-            standalone_mode=False,
+            args=None if arguments is None else list(arguments), prog_name="dqlite-py", standalone_mode=False
         )
     except click.UsageError as error:
         error.show(usage := StringIO())

@@ -23,9 +23,7 @@ RESTART_GRACE_S: Final = 6.0  # for servers that have responded before
 
 
 @contextmanager
-def monitor_first_connection(
-    targets: Sequence[ServerTarget], give_up: Callable[[], None]
-) -> Iterator[None]:
+def monitor_first_connection(targets: Sequence[ServerTarget], give_up: Callable[[], None]) -> Iterator[None]:
     """Print a notice while the driver looks for a server, and abort if none can be reached.
 
     The driver keeps retrying, because a server may be starting or electing a leader. If probes show

@@ -150,9 +150,7 @@ def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
                 f"name a server with --endpoints; http://localhost:{DEFAULT_METRICS_PORT}/health "
                 "says how the witness is",
             )
-        return FailureDiagnosis(
-            CONNECTION_REFUSED_REASON, "start the server, or name its client port with --endpoints"
-        )
+        return FailureDiagnosis(CONNECTION_REFUSED_REASON, "start the server, or name its client port with --endpoints")
     except socket.gaierror as error:
         return FailureDiagnosis(f"{NO_SUCH_HOST_REASON} ({error.strerror})")
     except OSError as error:
@@ -161,8 +159,7 @@ def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
         return _diagnose_tls(target) if _speaks_tls(target) else _diagnose_plaintext(target)
     except TimeoutError:
         return FailureDiagnosis(
-            NO_RESPONSE_TEXT,
-            f"name another server with --endpoints; if it is none of these, {CLIENT_PORT_ADVICE}",
+            NO_RESPONSE_TEXT, f"name another server with --endpoints; if it is none of these, {CLIENT_PORT_ADVICE}"
         )
     except (OSError, DqliteError):
         return FailureDiagnosis()
@@ -177,9 +174,7 @@ def _is_default_local(target: ServerTarget) -> bool:
 def _is_witness_here() -> bool:
     """Return whether a witness responds on this machine's default metrics port."""
     try:
-        with socket.create_connection(
-            ("localhost", DEFAULT_METRICS_PORT), PROBE_TIMEOUT_S
-        ) as stream:
+        with socket.create_connection(("localhost", DEFAULT_METRICS_PORT), PROBE_TIMEOUT_S) as stream:
             return bool((_fetch_version_page(stream) or {}).get("witness"))
     except OSError:
         return False
@@ -189,9 +184,7 @@ def _diagnose_plaintext(target: ServerTarget) -> FailureDiagnosis:
     """Diagnose a port that does not use TLS."""
     wrong = _wrong_port(replace(target, tls=None))
     if target.tls is not None and not wrong.cause:
-        return FailureDiagnosis(
-            "it does not speak TLS", f"write {_url(target, 'http')}", is_permanent=True
-        )
+        return FailureDiagnosis("it does not speak TLS", f"write {_url(target, 'http')}", is_permanent=True)
     return wrong
 
 
@@ -225,9 +218,7 @@ def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
     with _opened(target, verify=False) as stream:
         page = _fetch_version_page(stream)
     if page is None and _is_peer_port(target):
-        return FailureDiagnosis(
-            "it is the port for members, not for clients", CLIENT_PORT_ADVICE, is_permanent=True
-        )
+        return FailureDiagnosis("it is the port for members, not for clients", CLIENT_PORT_ADVICE, is_permanent=True)
     if page is None and target.tls is not None and not target.tls.cert:
         return FailureDiagnosis(
             "it hangs up", f"it may ask for a certificate (--cert and --key), or {PEER_PORT_ADVICE}"
@@ -235,9 +226,7 @@ def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
     if page is None:
         return FailureDiagnosis("it hangs up", PEER_PORT_ADVICE)
     if "etcdserver" in page:
-        return FailureDiagnosis(
-            "it is a port for metrics, not for clients", CLIENT_PORT_ADVICE, is_permanent=True
-        )
+        return FailureDiagnosis("it is a port for metrics, not for clients", CLIENT_PORT_ADVICE, is_permanent=True)
     return FailureDiagnosis("it is no server of this kind", CLIENT_PORT_ADVICE)
 
 
@@ -285,9 +274,7 @@ def _connect(target: ServerTarget) -> socket.socket:
 
 
 @contextmanager
-def _opened(
-    target: ServerTarget, *, verify: bool, protocol: str = "http/1.1"
-) -> Iterator[socket.socket]:
+def _opened(target: ServerTarget, *, verify: bool, protocol: str = "http/1.1") -> Iterator[socket.socket]:
     """Yield a socket that is connected to the server, with TLS if ``target`` uses it.
 
     Raises UntrustedServer if the TLS handshake fails, and StartRefused for an unusable file.

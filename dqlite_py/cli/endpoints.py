@@ -128,17 +128,13 @@ class ServerTarget:
         if self.tls is not None:
             verify = not self.tls.insecure_skip_verify
             try:
-                context = client_context(
-                    self.tls.files(), verify_server=verify, alpn=["h2"], match_common_name=True
-                )
+                context = client_context(self.tls.files(), verify_server=verify, alpn=["h2"], match_common_name=True)
             except DqliteError as error:
                 raise CallRefused(str(error)) from None
         dial = blocking_dialer(context, is_unix=self.is_unix)
         timeouts = TransportTimeouts(PROBE_TIMEOUT_S, PROBE_TIMEOUT_S, PING_AFTER_S, PING_TIMEOUT_S)
         # ``diagnosis`` explains failures in terms of flags instead of the driver's settings.
-        return GrpcTransport(
-            self.address, dial, secure=context is not None, diagnose=False, timeouts=timeouts
-        )
+        return GrpcTransport(self.address, dial, secure=context is not None, diagnose=False, timeouts=timeouts)
 
     def _fetch_certificate(self, context: ssl.SSLContext, files: TlsFiles) -> tuple[bytes, str]:
         """Return the server's certificate in PEM, and a host name for which it is valid."""
@@ -183,12 +179,7 @@ _USER_OPTION = click.option(
 def endpoint_options(function: F) -> F:
     """Decorate a command with ``connection_options`` and with ``-o``, passed as ``output``."""
     output: Any = click.option(
-        "-o",
-        "--output",
-        type=click.Choice(["table", "json"]),
-        default="table",
-        show_default=True,
-        help="How to print.",
+        "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True, help="How to print."
     )
     return connection_options(output(function))  # type: ignore[no-any-return]
 
@@ -202,13 +193,7 @@ def connection_options(function: F) -> F:
 
     @wraps(function)
     def with_tls(
-        *args: Any,
-        cacert: str,
-        cert: str,
-        key: str,
-        insecure_skip_tls_verify: bool,
-        user: str,
-        **kwargs: Any,
+        *args: Any, cacert: str, cert: str, key: str, insecure_skip_tls_verify: bool, user: str, **kwargs: Any
     ) -> Any:
         tls = ClientTlsOptions(cacert, cert, key, insecure_skip_tls_verify)
         if user:
@@ -225,9 +210,9 @@ def connection_options(function: F) -> F:
         option = click.option(flag, default="", metavar="FILE", envvar=variable, help=text)
         decorated = option(decorated)
     decorated = _USER_OPTION(decorated)
-    decorated = click.option(
-        "--insecure-skip-tls-verify", is_flag=True, help="Accept any certificate; for tests."
-    )(decorated)
+    decorated = click.option("--insecure-skip-tls-verify", is_flag=True, help="Accept any certificate; for tests.")(
+        decorated
+    )
     return click.option(  # type: ignore[no-any-return]
         "--endpoints",
         default=DEFAULT_ENDPOINT,
@@ -251,8 +236,7 @@ def _prompt_for_password() -> str:
             password = sys.stdin.readline().rstrip("\n")
     if not password:
         raise click.ClickException(
-            "there is no terminal to ask for the password: write --user NAME:PASSWORD, or set "
-            "DQLITE_PY_USER to that"
+            "there is no terminal to ask for the password: write --user NAME:PASSWORD, or set DQLITE_PY_USER to that"
         )
     return password
 
@@ -293,9 +277,7 @@ def parse_endpoints(text: str, tls: ClientTlsOptions = NO_TLS) -> list[ServerTar
         except InvalidSetting:
             flag = "--endpoints: " if has_endpoints_option() else ""
             raise click.UsageError(f"{flag}{part!r} is not http[s]://host:port") from None
-        targets.append(
-            ServerTarget(endpoint.address, tls if endpoint.uses_tls else None, endpoint.is_unix)
-        )
+        targets.append(ServerTarget(endpoint.address, tls if endpoint.uses_tls else None, endpoint.is_unix))
     if not targets:
         raise click.UsageError("--endpoints: at least one is needed")
     return targets

@@ -81,9 +81,7 @@ def _remedy(word: str, options: Sequence[str], is_switch: Mapping[str, bool]) ->
 def _is_flag(word: str, is_switch: Mapping[str, bool]) -> bool:
     """Return whether a word is a known flag, rather than a value with a dash such as -1."""
     name = word.removeprefix("-").removeprefix("-").partition("=")[0]
-    return word.startswith("-") and (
-        name in is_switch or name in INFO_FLAGS or name.removeprefix("no-") in is_switch
-    )
+    return word.startswith("-") and (name in is_switch or name in INFO_FLAGS or name.removeprefix("no-") in is_switch)
 
 
 def values(options: Sequence[str]) -> dict[str, str] | None:

@@ -43,9 +43,7 @@ class RoffFormatter(click.HelpFormatter):
             lines = [_roff(line.strip()) for line in paragraph.lstrip("\b\n").splitlines()]
             self.write("\n".join([".PP", *([".nf", *lines, ".fi"] if kept else lines), ""]))
 
-    def write_dl(
-        self, rows: Iterable[tuple[str, str]], col_max: int = 30, col_spacing: int = 2
-    ) -> None:
+    def write_dl(self, rows: Iterable[tuple[str, str]], col_max: int = 30, col_spacing: int = 2) -> None:
         """Write a list of options or commands with their descriptions."""
         del col_max, col_spacing
         for first, second in rows:
@@ -75,9 +73,7 @@ def render_pages(command: click.Command, name: str, parent: click.Context | None
 
 
 @click.command(cls=SuggestingCommand)
-@click.argument(
-    "folder", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path)
-)
+@click.argument("folder", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path))
 @click.pass_context
 def manual(ctx: click.Context, folder: Path) -> None:
     """Write a page for `man` of each command into FOLDER, such as /usr/local/share/man/man1."""
@@ -100,6 +96,4 @@ def completion(ctx: click.Context, shell: str) -> None:
     """
     completion_class = get_completion_class(shell)
     assert completion_class is not None, shell
-    click.echo(
-        completion_class(ctx.find_root().command, {}, "dqlite-py", COMPLETION_ENV_VARIABLE).source()
-    )
+    click.echo(completion_class(ctx.find_root().command, {}, "dqlite-py", COMPLETION_ENV_VARIABLE).source())

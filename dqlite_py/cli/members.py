@@ -9,12 +9,7 @@ from typing import Any
 import click
 
 from dqlite_py.cli.diagnosis import RUN_STATUS_ADVICE
-from dqlite_py.cli.endpoints import (
-    CallRefused,
-    ClientTlsOptions,
-    endpoint_options,
-    parse_endpoints,
-)
+from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, endpoint_options, parse_endpoints
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import call_once, fetch_members, find_member
 from dqlite_py.cli.suggestions import SuggestingGroup
@@ -26,10 +21,7 @@ from dqlite_py.system.escaping import printable
 WRAP_COLUMNS = 80
 MAX_WORD_COLUMNS = 74  # on an indented line that ends with a backslash
 PEER_URLS_OPTION = click.option(
-    "--peer-urls",
-    required=True,
-    metavar="URL[,URL]",
-    help="Where the other members reach it, as http://10.0.0.4:2380.",
+    "--peer-urls", required=True, metavar="URL[,URL]", help="Where the other members reach it, as http://10.0.0.4:2380."
 )
 
 
@@ -50,9 +42,7 @@ def list_command(endpoints: str, tls: ClientTlsOptions, output: str) -> None:
 @PEER_URLS_OPTION
 @click.option("--learner", is_flag=True, help="Let it have no vote until `member promote`.")
 @endpoint_options
-def add_command(
-    name: str, peer_urls: str, learner: bool, endpoints: str, tls: ClientTlsOptions, output: str
-) -> None:
+def add_command(name: str, peer_urls: str, learner: bool, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Add a member, and print how to start its server.
 
     Not needed for a server that joins by --server URL --token TOKEN: that adds itself.
@@ -66,9 +56,7 @@ def add_command(
             )
     # A change is never retried on another endpoint, because it may have succeeded without a
     # response. So send it to the server that has just responded.
-    response = call_once(
-        target, rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner)
-    )
+    response = call_once(target, rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner))
     flags = server_flags_for(name, response)
     if output == "json":
         print_rows([{**member_row(response.member), "name": name, "server_flags": flags}], output)
@@ -81,7 +69,7 @@ def add_command(
     _explain(
         f"with an empty data directory, its own {own}, and the TOKEN that `dqlite-py token "
         "--data-dir DIR` prints on the machine of a member, DIR being that member's. Once it has "
-        f"caught up it becomes a voter {vote}.",
+        f"caught up it becomes a voter {vote}."
     )
 
 
@@ -89,9 +77,7 @@ def add_command(
 @click.argument("member", metavar="ID|NAME")
 @PEER_URLS_OPTION
 @endpoint_options
-def update_command(
-    member: str, peer_urls: str, endpoints: str, tls: ClientTlsOptions, output: str
-) -> None:
+def update_command(member: str, peer_urls: str, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Tell the others where they reach a member from now on."""
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
     urls = _urls(peer_urls)
@@ -242,9 +228,7 @@ def leader_command() -> None:
 @leader_command.command("move")
 @click.argument("successor", metavar="[ID|NAME]", required=False)
 @endpoint_options
-def move_leader_command(
-    successor: str | None, endpoints: str, tls: ClientTlsOptions, output: str
-) -> None:
+def move_leader_command(successor: str | None, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Make this member the leader; if none is named, the one that has caught up most."""
     targets = parse_endpoints(endpoints, tls)
     wanted = None if successor is None else find_member(targets, successor)[1].ID
@@ -257,9 +241,7 @@ def move_leader_command(
     if output == "json":
         print_rows([{"from": f"{leading.member_id:x}", "to": f"{target:x}"}], output)
     else:
-        print_table(
-            [{"from": member_name(view, leading.member_id), "to": member_name(view, target)}]
-        )
+        print_table([{"from": member_name(view, leading.member_id), "to": member_name(view, target)}])
 
 
 def best_successor(view: ClusterView, leader_id: int) -> int:

@@ -35,31 +35,22 @@ def print_table(rows: Sequence[Mapping[str, Any]], *, optional: Collection[str] 
         click.echo(line)
 
 
-def table_lines(
-    rows: Sequence[Mapping[str, Any]], width: int, optional: Collection[str] = ()
-) -> Iterator[str]:
+def table_lines(rows: Sequence[Mapping[str, Any]], width: int, optional: Collection[str] = ()) -> Iterator[str]:
     """Yield the lines of ``print_table`` for a terminal of ``width`` columns."""
     if not rows:
         return
     widths = {
-        name: max(display_width(name), *(display_width(format_cell(row[name])) for row in rows))
-        for name in rows[0]
+        name: max(display_width(name), *(display_width(format_cell(row[name])) for row in rows)) for name in rows[0]
     }
     inline, wrapped = _arrange_columns(widths, width, optional)
-    yield format_line(
-        [name.replace("_", " ") for name in inline], [widths[name] for name in inline]
-    )
+    yield format_line([name.replace("_", " ") for name in inline], [widths[name] for name in inline])
     labels = max((len(name) for name in wrapped), default=0)
     for row in rows:
-        yield format_line(
-            [format_cell(row[name]) for name in inline], [widths[name] for name in inline]
-        )
+        yield format_line([format_cell(row[name]) for name in inline], [widths[name] for name in inline])
         for name in wrapped:
             label = name.replace("_", " ")
             for value in row[name] if isinstance(row[name], list | tuple) else [row[name]]:
-                yield format_line(
-                    ["", label, format_cell(value)], [WRAPPED_INDENT - COLUMN_GAP, labels, 0]
-                )
+                yield format_line(["", label, format_cell(value)], [WRAPPED_INDENT - COLUMN_GAP, labels, 0])
                 label = ""
 
 

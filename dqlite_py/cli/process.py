@@ -46,9 +46,7 @@ STATEMENT_EXIT_GRACE_S = 0.3  # after the last changes are archived, before the 
 GIL_SWITCH_INTERVAL_S = 0.001
 
 
-def run_server(
-    config_file: str | None = None, check_config: str | None = None, **flags: Any
-) -> int:
+def run_server(config_file: str | None = None, check_config: str | None = None, **flags: Any) -> int:
     """Load the settings, run the server, and return its exit code.
 
     With ``check_config``, only validate the settings.
@@ -73,18 +71,14 @@ def run_server(
         return _run(config, given, path, in_file)
 
 
-def _run(
-    config: ServerConfig, given: dict[str, Any], path: str | None, in_file: dict[str, Any]
-) -> int:
+def _run(config: ServerConfig, given: dict[str, Any], path: str | None, in_file: dict[str, Any]) -> int:
     """Run the server, the witness or the reset. See ``reload_settings`` for the arguments."""
     set_up_logging(config.observability)
     log.info("dqlite-py", extra={"version": PRODUCT_VERSION, "serves_etcd": SERVER_VERSION})
     # systemd's watchdog kills a hung server with SIGABRT, and this prints where it hung.
     faulthandler.enable(STDERR)
     for notice in config.notices:
-        log.warning(
-            "a setting has no effect", extra={"setting": notice.setting, "reason": notice.reason}
-        )
+        log.warning("a setting has no effect", extra={"setting": notice.setting, "reason": notice.reason})
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             if config.reset.reset_and_exit:

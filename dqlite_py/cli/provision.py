@@ -19,12 +19,7 @@ from typing import Final
 from dqlite_py.cluster.ca_names import CA_FILE, CERTIFICATES_PENDING_FILE
 from dqlite_py.cluster.certificates import CertificateDirectory
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
-from dqlite_py.cluster.provisioning import (
-    CaRole,
-    CertificateProvisioner,
-    MachineInfo,
-    give_ca_keys_to_server_user,
-)
+from dqlite_py.cluster.provisioning import CaRole, CertificateProvisioner, MachineInfo, give_ca_keys_to_server_user
 from dqlite_py.cluster.token_rotation import load_current_token
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.loading import read_token
@@ -35,15 +30,9 @@ from dqlite_py.system.tls.self_signed import replace_files
 RETRY_DELAY_S: Final = 1.0
 MAX_JOIN_ATTEMPTS: Final = 15  # matches how long a server tries to join
 ADVICE_BY_FAILURE: Final = {
-    EnrollmentFailure.UNREACHABLE: (
-        "start that server, or name others as well with --server URL,URL"
-    ),
-    EnrollmentFailure.WRONG_TOKEN: (
-        "`dqlite-py token --data-dir DIR` on a server prints the current token"
-    ),
-    EnrollmentFailure.UNSUPPORTED: (
-        "check the token, and upgrade that server or copy its ca.crt and ca.key"
-    ),
+    EnrollmentFailure.UNREACHABLE: ("start that server, or name others as well with --server URL,URL"),
+    EnrollmentFailure.WRONG_TOKEN: ("`dqlite-py token --data-dir DIR` on a server prints the current token"),
+    EnrollmentFailure.UNSUPPORTED: ("check the token, and upgrade that server or copy its ca.crt and ca.key"),
     EnrollmentFailure.REFUSED: "correct that on the server, and run this again",
 }
 
@@ -98,15 +87,11 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
         try:
             provisioner.run()
         except EnrollmentFailed as error:
-            is_new = directory.has_file(CERTIFICATES_PENDING_FILE) or not directory.has_file(
-                CA_FILE
-            )
+            is_new = directory.has_file(CERTIFICATES_PENDING_FILE) or not directory.has_file(CA_FILE)
             is_unreachable = error.failure is EnrollmentFailure.UNREACHABLE
             if not (may_defer and is_unreachable and is_new and not machine.has_data):
                 raise
-            replace_files(
-                {directory.path(CERTIFICATES_PENDING_FILE): json.dumps(arguments).encode()}
-            )
+            replace_files({directory.path(CERTIFICATES_PENDING_FILE): json.dumps(arguments).encode()})
             provisioner.install_derived_ca()
             print(f"The certificates will be fetched before the server's first start ({error})")
             return
@@ -127,9 +112,7 @@ def _resume(directory: str) -> None:
         try:
             _provision(arguments, may_defer=False)
         except EnrollmentFailed as error:
-            if error.failure is not EnrollmentFailure.UNREACHABLE or (
-                is_limited and attempt >= MAX_JOIN_ATTEMPTS
-            ):
+            if error.failure is not EnrollmentFailure.UNREACHABLE or (is_limited and attempt >= MAX_JOIN_ATTEMPTS):
                 raise
             if str(error) != reported:
                 reported = str(error)
@@ -148,9 +131,7 @@ def main(arguments: Sequence[str]) -> str | None:
         else:
             _provision(arguments, may_defer=True)
     except EnrollmentFailed as error:
-        return (
-            f"install.sh: cannot get certificates from {error}; {ADVICE_BY_FAILURE[error.failure]}"
-        )
+        return f"install.sh: cannot get certificates from {error}; {ADVICE_BY_FAILURE[error.failure]}"
     except InvalidSetting as error:
         return f"install.sh: --{error.setting}: {error.reason}"
     except StartRefused as error:

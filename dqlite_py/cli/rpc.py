@@ -39,9 +39,7 @@ class ServerCallFailed(CallRefused):
     ``is_unimplemented`` is true if the server lacks the method, as etcd or an older version may.
     """
 
-    def __init__(
-        self, target: ServerTarget, cause: str, remedy: str = "", *, is_unimplemented: bool = False
-    ) -> None:
+    def __init__(self, target: ServerTarget, cause: str, remedy: str = "", *, is_unimplemented: bool = False) -> None:
         super().__init__(f"{target}: {cause}: {remedy}" if remedy else f"{target}: {cause}")
         self.target = target
         self.cause = cause
@@ -125,9 +123,7 @@ def call_first_available(targets: list[ServerTarget], request: Message) -> tuple
         try:
             return target, call_once(target, request)
         except CallRefused as error:
-            is_down = (
-                isinstance(error, ServerCallFailed) and error.cause == CONNECTION_REFUSED_REASON
-            )
+            is_down = isinstance(error, ServerCallFailed) and error.cause == CONNECTION_REFUSED_REASON
             refused = error if refused is None or not is_down else refused
     assert refused is not None
     raise refused
@@ -160,9 +156,7 @@ def find_member(targets: list[ServerTarget], text: str) -> tuple[ServerTarget, r
         matches += [one for one in members if member_id == one.ID and one not in matches]
     if len(matches) == 1:
         return target, matches[0]
-    listed = ", ".join(
-        f"{one.ID:x} ({printable(one.name) or 'not started'})" for one in matches or members
-    )
+    listed = ", ".join(f"{one.ID:x} ({printable(one.name) or 'not started'})" for one in matches or members)
     if matches:
         raise CallRefused(f"{printable(text)} is the name or id of several members: {listed}")
     raise CallRefused(f"{printable(text)} is none of {listed}: etcdserver: member not found")

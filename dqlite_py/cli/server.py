@@ -9,14 +9,7 @@ import click
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags, values
 from dqlite_py.cli.process import run_server
-from dqlite_py.config import (
-    ENV_PREFIX,
-    ETCD_ENV_PREFIX,
-    SETTINGS,
-    UNSUPPORTED_FLAGS,
-    flag_aliases,
-    nearest,
-)
+from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, SETTINGS, UNSUPPORTED_FLAGS, flag_aliases, nearest
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 
@@ -28,11 +21,7 @@ def build_options() -> list[click.Parameter]:
             metavar="FILE",
             help="Settings as YAML, or TOML if named *.toml; keys are the flags' names.",
         ),
-        click.Option(
-            ["--check-config"],
-            metavar="[=BOOL]",
-            help="Say whether the settings are in order, and exit.",
-        ),
+        click.Option(["--check-config"], metavar="[=BOOL]", help="Say whether the settings are in order, and exit."),
         click.Option(
             ["--version"],
             is_flag=True,
@@ -50,14 +39,10 @@ def build_options() -> list[click.Parameter]:
         metavar = "[=BOOL]" if setting.is_switch else "SECRET" if setting.is_secret else "VALUE"
         for name in flag_aliases(setting.name):
             shown = name == setting.name
-            parameters.append(
-                click.Option([f"--{name}"], metavar=metavar, help=text, hidden=not shown)
-            )
+            parameters.append(click.Option([f"--{name}"], metavar=metavar, help=text, hidden=not shown))
     served = {setting.name for setting in SETTINGS}
     others = [flag.name for flag in UNSUPPORTED_FLAGS if flag.name not in served]
-    parameters += [
-        click.Option([f"--{name}"], hidden=True) for other in others for name in flag_aliases(other)
-    ]
+    parameters += [click.Option([f"--{name}"], hidden=True) for other in others for name in flag_aliases(other)]
     return parameters
 
 

@@ -97,9 +97,7 @@ def reset(**options: str | None) -> None:
 @recovery_target_options
 @click.option("--identity", metavar="FILE", help="The age private key of encrypted backups.")
 @click.option(
-    "--bump-revision",
-    metavar="N",
-    help="Add N to the revision and compact, so that Kubernetes' watchers list again.",
+    "--bump-revision", metavar="N", help="Add N to the revision and compact, so that Kubernetes' watchers list again."
 )
 @_IGNORE
 def restore(path: str, point: RecoveryTarget, identity: str | None, **options: str | None) -> None:
@@ -120,9 +118,7 @@ def restore(path: str, point: RecoveryTarget, identity: str | None, **options: s
     options["restore_identity"] = identity and _existing(identity)
     options["mark_compacted"] = options["bump_revision"] and "true"
     source = _existing(path) if is_local else path
-    service_recovery.reset_service(
-        _as_flags(options), source, reads_any_file=is_local or bool(identity)
-    )
+    service_recovery.reset_service(_as_flags(options), source, reads_any_file=is_local or bool(identity))
 
 
 @command.command()

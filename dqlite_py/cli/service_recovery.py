@@ -21,13 +21,7 @@ from typing import Final
 import click
 
 from dqlite_py.cli.process import read_settings_file
-from dqlite_py.cli.service_unit import (
-    SERVICE_NAME,
-    SystemdUnit,
-    is_service_running,
-    read_unit,
-    systemctl,
-)
+from dqlite_py.cli.service_unit import SERVICE_NAME, SystemdUnit, is_service_running, read_unit, systemctl
 from dqlite_py.cluster.joiner import fetch_cluster_id
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, Endpoint, ServerConfig, load
@@ -103,9 +97,7 @@ def _exclusive() -> Iterator[int]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise StartRefused(
-                reason="another reset, restore or rejoin is still running; wait for it to end"
-            ) from None
+            raise StartRefused(reason="another reset, restore or rejoin is still running; wait for it to end") from None
         yield file.fileno()
 
 
@@ -133,8 +125,7 @@ def _start() -> None:
         systemctl("start", SERVICE_NAME)
     except StartRefused as error:
         raise click.ClickException(
-            f"{SERVICE_NAME} did not become ready, and systemd keeps retrying; "
-            "`journalctl -u dqlite-py` shows why"
+            f"{SERVICE_NAME} did not become ready, and systemd keeps retrying; `journalctl -u dqlite-py` shows why"
         ) from error
     click.echo(f"{SERVICE_NAME} is ready.")
 
@@ -148,9 +139,7 @@ def _run(words: Sequence[str], environment: Mapping[str, str], lock: int) -> str
     except OSError as error:
         raise StartRefused(reason=f"cannot run {words[0]}: {error.strerror}") from None
     if done.returncode < 0:
-        raise click.ClickException(
-            f"signal {-done.returncode} ended the server; repeat the command"
-        )
+        raise click.ClickException(f"signal {-done.returncode} ended the server; repeat the command")
     if done.returncode:
         raise click.exceptions.Exit(done.returncode)
     return done.stdout

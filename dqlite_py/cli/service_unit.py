@@ -17,14 +17,11 @@ from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags
 from dqlite_py.errors import StartRefused
 
 SERVICE_NAME: Final = "dqlite-py.service"
-_PROPERTIES: Final = (
-    "Environment,EnvironmentFiles,FragmentPath,Group,SupplementaryGroups,User,WorkingDirectory"
-)
+_PROPERTIES: Final = "Environment,EnvironmentFiles,FragmentPath,Group,SupplementaryGroups,User,WorkingDirectory"
 _RUNNING: Final = ("active", "activating", "reloading")  # without a quorum it stays "activating"
 _QUOTED: Final = r"""'[^']*'|"(?:\\.|[^"\\])*\""""
 _ASSIGNMENT: Final = re.compile(
-    rf"^[ \t]*(\w+)[ \t]*=[ \t]*((?:(?:{_QUOTED})[ \t]*)*)((?:\\.|[^\n\\])*)",
-    re.MULTILINE | re.DOTALL,
+    rf"^[ \t]*(\w+)[ \t]*=[ \t]*((?:(?:{_QUOTED})[ \t]*)*)((?:\\.|[^\n\\])*)", re.MULTILINE | re.DOTALL
 )
 
 
@@ -93,9 +90,7 @@ def read_unit() -> SystemdUnit:
     groups = [primary, *os.getgrouplist(user.pw_name, primary)]
     groups += [_id_of(name, is_group=True) for name in shown["SupplementaryGroups"].split()]
     directory = shown["WorkingDirectory"].lstrip("!-").replace("~", user.pw_dir) or "/"
-    return SystemdUnit(
-        Path(shown["FragmentPath"]), program, flags, environment, directory, user, groups
-    )
+    return SystemdUnit(Path(shown["FragmentPath"]), program, flags, environment, directory, user, groups)
 
 
 def _id_of(name: str, *, is_group: bool) -> int:
@@ -126,9 +121,7 @@ def parse_exec_start(unit_text: str, environment: Mapping[str, str]) -> list[str
     text = re.sub(r"^[ \t]*[#;].*\n", "", unit_text, flags=re.MULTILINE).replace("\\\n", " ")
     line = ["", *re.findall(r"^[ \t]*ExecStart[ \t]*=(.*)", text, re.MULTILINE)][-1]
     if "%" in line.replace("%%", ""):
-        raise StartRefused(
-            reason=f"ExecStart= of {SERVICE_NAME} contains a % specifier; replace it with its value"
-        )
+        raise StartRefused(reason=f"ExecStart= of {SERVICE_NAME} contains a % specifier; replace it with its value")
 
     def expand(match: re.Match[str]) -> str:
         return environment.get(match[1], "") if match[1] else "$"

@@ -15,26 +15,14 @@ from click.core import ParameterSource
 
 from dqlite_py.backup import encryption, retention, snapshot_file, snapshot_names, storage
 from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities, AgeRecipients
-from dqlite_py.backup.inventory import (
-    BackupInventory,
-    BackupLister,
-    ListedSnapshot,
-    UnreadableSnapshot,
-    format_time,
-)
+from dqlite_py.backup.inventory import BackupInventory, BackupLister, ListedSnapshot, UnreadableSnapshot, format_time
 from dqlite_py.backup.manifest import SnapshotManifest, SnapshotOrigin
 from dqlite_py.backup.retention import RetentionPolicy
 from dqlite_py.backup.rewind import write_snapshot_at
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary
 from dqlite_py.backup.targets import RecoveryTarget, choose_timeline
 from dqlite_py.backup.verify import verify_backups
-from dqlite_py.cli.endpoints import (
-    CallRefused,
-    ClientTlsOptions,
-    ServerTarget,
-    endpoint_options,
-    parse_endpoints,
-)
+from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget, endpoint_options, parse_endpoints
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import ServerConnection
 from dqlite_py.cli.snapshot_options import (
@@ -74,12 +62,8 @@ command.add_command(restore_command)
 # --- saving ---------------------------------------------------------------------------------------
 @command.command("save")
 @click.argument("path", required=False)
-@click.option(
-    "--name", default=ON_DEMAND_PREFIX, show_default=True, help="The prefix of the file name."
-)
-@click.option(
-    "--data-dir", default="", metavar="DIR", help="Read the data of a stopped server instead."
-)
+@click.option("--name", default=ON_DEMAND_PREFIX, show_default=True, help="The prefix of the file name.")
+@click.option("--data-dir", default="", metavar="DIR", help="Read the data of a stopped server instead.")
 @DIRECTORY_OPTION
 @RECIPIENT_OPTION
 @endpoint_options
@@ -102,9 +86,7 @@ def save_command(
     if path is not None and given is ParameterSource.COMMANDLINE:
         raise click.UsageError("--dir is for a file without PATH: write the folder into PATH")
     if path is not None and os.path.isdir(path):
-        raise click.UsageError(
-            f"{path} is a folder: write --dir {path}, or a file's name behind it"
-        )
+        raise click.UsageError(f"{path} is a folder: write --dir {path}, or a file's name behind it")
     _require_writable(path or directory, recipients)
     if data_dir:
         path = path or _new_path(directory, name, OFFLINE_MEMBER_NAME, recipients)
@@ -126,9 +108,7 @@ def save_command(
 def _require_writable(path: str, recipients: AgeRecipients) -> None:
     storage.require_usable_location(path)
     if path.endswith(encryption.ENCRYPTED_SUFFIX) and not recipients:
-        raise click.UsageError(
-            f"{path} would not be encrypted: pass --recipient, or use a name without .age"
-        )
+        raise click.UsageError(f"{path} would not be encrypted: pass --recipient, or use a name without .age")
 
 
 def _save_offline(data_dir: str, path: str, recipients: AgeRecipients) -> SnapshotManifest:
@@ -138,9 +118,7 @@ def _save_offline(data_dir: str, path: str, recipients: AgeRecipients) -> Snapsh
     source = click.get_current_context().get_parameter_source
     for option in ("endpoints", "user", "cacert", "cert", "key"):
         if source(option) is ParameterSource.COMMANDLINE:
-            raise click.UsageError(
-                f"--{option} cannot be used with --data-dir, which needs no server"
-            )
+            raise click.UsageError(f"--{option} cannot be used with --data-dir, which needs no server")
     return offline.save_offline_snapshot(data_dir, path, recipients, product=PRODUCT_VERSION)
 
 
@@ -159,9 +137,7 @@ def _save_from(
 def _new_path(directory: str, name: str, member: str, recipients: AgeRecipients) -> str:
     storage.create_destination(directory)
     series = snapshot_names.series_prefix(name, member)
-    return os.path.join(
-        directory, snapshot_names.format_file_name(series, time.time(), encrypted=bool(recipients))
-    )
+    return os.path.join(directory, snapshot_names.format_file_name(series, time.time(), encrypted=bool(recipients)))
 
 
 def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -185,12 +161,7 @@ def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
 @RECIPIENT_OPTION
 @OUTPUT_OPTION
 def rewind_command(
-    path: str,
-    point: RecoveryTarget,
-    directory: str,
-    identities: AgeIdentities,
-    recipients: AgeRecipients,
-    output: str,
+    path: str, point: RecoveryTarget, directory: str, identities: AgeIdentities, recipients: AgeRecipients, output: str
 ) -> None:
     """Write a snapshot of a past moment (point-in-time recovery), without a server.
 
@@ -202,9 +173,7 @@ def rewind_command(
     _require_writable(path, recipients)
     if os.path.isdir(path):
         raise click.UsageError(f"{path} is a directory: PATH is the new file, --dir the backups")
-    manifest = write_snapshot_at(
-        directory, point, path, warn=warn, identities=identities, recipients=recipients
-    )
+    manifest = write_snapshot_at(directory, point, path, warn=warn, identities=identities, recipients=recipients)
     _print_written(path, manifest, recipients, output)
 
 
@@ -225,9 +194,7 @@ def _row(path: str, size_bytes: int, summary: SnapshotSummary, problem: str = ""
     }
 
 
-def _print_written(
-    path: str, manifest: SnapshotManifest, recipients: AgeRecipients, output: str
-) -> None:
+def _print_written(path: str, manifest: SnapshotManifest, recipients: AgeRecipients, output: str) -> None:
     summary = SnapshotSummary.from_manifest(manifest, is_encrypted=bool(recipients))
     _print([_row(path, storage.file_size(path), summary)], output)
     if manifest.origin.stale:
@@ -265,10 +232,7 @@ def list_command(place: str, directory: str, verify: bool, windows: bool, output
     if windows:
         _print_windows(inventory, output)
         return
-    files: list[ListedSnapshot | UnreadableSnapshot] = [
-        *inventory.snapshots(),
-        *inventory.unreadable,
-    ]
+    files: list[ListedSnapshot | UnreadableSnapshot] = [*inventory.snapshots(), *inventory.unreadable]
     files.sort(key=lambda item: (-item.file.unix_s, item.file.name))
     _print([_listing_row(item, verify=verify) for item in files], output)
     timelines = inventory.timelines.values()
@@ -284,9 +248,7 @@ def _inventory(place: str, identities: AgeIdentities = NO_IDENTITIES) -> BackupI
     """List a backup destination, and warn on standard error if it has no snapshots."""
     if os.path.isfile(place):
         status = f"`dqlite-py snapshot status {printable(place)}`"
-        raise SnapshotRefused(
-            reason=f"{printable(place)} is a file: name a folder, or inspect it with {status}"
-        )
+        raise SnapshotRefused(reason=f"{printable(place)} is a file: name a folder, or inspect it with {status}")
     inventory = BackupLister(place, identities).list()
     if not inventory.unreadable and not any(True for _ in inventory.snapshots()):
         click.echo(
@@ -306,9 +268,7 @@ def _listing_row(item: ListedSnapshot | UnreadableSnapshot, *, verify: bool) -> 
             snapshot_file.verify_stored_snapshot(file.path)
         return _row(file.path, file.size_bytes, item.summary)
     except SnapshotRefused as error:
-        unknown = SnapshotSummary(
-            SnapshotOrigin("", 0, 0, 0, file.unix_s), 0, (), is_encrypted=False
-        )
+        unknown = SnapshotSummary(SnapshotOrigin("", 0, 0, 0, file.unix_s), 0, (), is_encrypted=False)
         return _row(file.path, file.size_bytes, unknown, error.reason)
 
 
@@ -327,9 +287,7 @@ def _window_rows(inventory: BackupInventory) -> list[OutputRow]:
             "timeline": f"{timeline.cluster_id:x}",
             "from": format_time(window.period.from_ms),
             "until": format_time(window.period.until_ms),
-            "parent": f"{timeline.parent_and_branch_index[0]:x}"
-            if timeline.parent_and_branch_index[0]
-            else "",
+            "parent": f"{timeline.parent_and_branch_index[0]:x}" if timeline.parent_and_branch_index[0] else "",
             "branch_index": timeline.parent_and_branch_index[1],
             "first_index": window.first_index,
             "last_index": window.last_index,
@@ -346,9 +304,7 @@ def _window_rows(inventory: BackupInventory) -> list[OutputRow]:
 @TIMELINE_OPTION
 @IDENTITY_OPTION
 @OUTPUT_OPTION
-def verify_command(
-    place: str, directory: str, timeline: int | None, identities: AgeIdentities, output: str
-) -> None:
+def verify_command(place: str, directory: str, timeline: int | None, identities: AgeIdentities, output: str) -> None:
     """Prove that the backups are recoverable; exit code 1 if any is not, or if there are none.
 
     Restores every snapshot into a temporary directory, replays the archived changes up to the next
@@ -426,9 +382,7 @@ def prune_command(count: int, max_age: str, name: str, directory: str) -> None:
     identified as a backup.
     """
     policy = RetentionPolicy(count, parsing.duration_parser()("max-age", max_age))
-    retention.prune_destination(
-        _inventory(directory), name, policy, time.time(), _print_deleted, warn
-    )
+    retention.prune_destination(_inventory(directory), name, policy, time.time(), _print_deleted, warn)
 
 
 @command.command("delete")

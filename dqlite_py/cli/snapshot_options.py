@@ -61,9 +61,7 @@ _UNTIL_OPTION = click.option(
     callback=lambda _context, _parameter, text: _time(text),
     help="Recover this time, such as '2026-06-01 14:02'; local unless it has an offset.",
 )
-_REVISION_OPTION = click.option(
-    "--revision", type=click.IntRange(1), help="Recover this revision of etcd's keys."
-)
+_REVISION_OPTION = click.option("--revision", type=click.IntRange(1), help="Recover this revision of etcd's keys.")
 TIMELINE_OPTION = click.option(
     "--timeline",
     metavar="ID",
@@ -76,9 +74,7 @@ def recovery_target_options(function: Callable[..., None]) -> Callable[..., None
     """Decorate a command with --until, --revision and --timeline, passed together as ``point``."""
 
     @wraps(function)
-    def with_point(
-        until: float | None, revision: int | None, timeline: int | None, **others: Any
-    ) -> None:
+    def with_point(until: float | None, revision: int | None, timeline: int | None, **others: Any) -> None:
         function(point=RecoveryTarget(until, revision, timeline), **others)
 
     return _UNTIL_OPTION(_REVISION_OPTION(TIMELINE_OPTION(with_point)))

@@ -12,28 +12,12 @@ from typing import Any, Final
 import click
 
 from dqlite_py.backup import scratch
-from dqlite_py.backup.restore import (
-    MAX_REVISION_BUMP,
-    RestoreSource,
-    RevisionBump,
-    restore_data_dir,
-)
-from dqlite_py.backup.snapshot_file import (
-    SavedDatabase,
-    SnapshotFileReader,
-    SnapshotRefused,
-    open_immutable,
-)
+from dqlite_py.backup.restore import MAX_REVISION_BUMP, RestoreSource, RevisionBump, restore_data_dir
+from dqlite_py.backup.snapshot_file import SavedDatabase, SnapshotFileReader, SnapshotRefused, open_immutable
 from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.connection_monitor import monitor_first_connection
 from dqlite_py.cli.diagnosis import explain_driver_error
-from dqlite_py.cli.endpoints import (
-    ClientTlsOptions,
-    ServerTarget,
-    connection_options,
-    driver_settings,
-    parse_endpoints,
-)
+from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, driver_settings, parse_endpoints
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
     IDENTITY_OPTION,
@@ -109,9 +93,7 @@ def restore_command(
             "pass --data-dir DIR to create a new cluster, or --database NAME to restore one SQL "
             "database into the running cluster"
         )
-    backup = RestoreSource(
-        resolve_snapshot_path(path, directory), point, options.pop("identities"), warn
-    )
+    backup = RestoreSource(resolve_snapshot_path(path, directory), point, options.pop("identities"), warn)
     if database:
         if bump_revision or mark_compacted:
             raise click.UsageError("--bump-revision and --mark-compacted belong to --data-dir")
@@ -124,9 +106,7 @@ def restore_command(
     _restore_cluster(backup, data_dir, RevisionBump(bump_revision, mark_compacted), options)
 
 
-def _restore_cluster(
-    backup: RestoreSource, data_dir: str, revisions: RevisionBump, founder: dict[str, str]
-) -> None:
+def _restore_cluster(backup: RestoreSource, data_dir: str, revisions: RevisionBump, founder: dict[str, str]) -> None:
     """Create the data directory of a new cluster's first member, whose settings are ``founder``."""
     names = {name.replace("_", "-"): value for name, value in founder.items() if value}
     names["initial-advertise-peer-urls"] = names.pop("peer-urls", "")
@@ -141,11 +121,7 @@ def _restore_cluster(
 
 
 def _restore_database(
-    opened: SnapshotFileReader,
-    path: str,
-    database: str,
-    target: str,
-    targets: Sequence[ServerTarget],
+    opened: SnapshotFileReader, path: str, database: str, target: str, targets: Sequence[ServerTarget]
 ) -> None:
     """Replace or create the database ``target`` of a running cluster; ``path`` is for messages."""
     by_name = {one.name: one for one in opened.manifest.databases if one.name != PRIMARY_DATABASE}
@@ -154,9 +130,7 @@ def _restore_database(
         has = f"but {names}" if names else "which has etcd's keys alone"
         if database == PRIMARY_DATABASE:
             has += ": keys come back with a new cluster, by --data-dir"
-        raise SnapshotRefused(
-            reason=f"no SQL database {printable(database)} in {printable(path)}, {has}"
-        )
+        raise SnapshotRefused(reason=f"no SQL database {printable(database)} in {printable(path)}, {has}")
     saved = by_name[database]
     with scratch.temporary_directory(size_bytes=saved.size_bytes) as place:
         unpacked = os.path.join(place, "database.sqlite")
@@ -180,17 +154,11 @@ def _restore_database(
 
 def _connect(database: str, targets: Sequence[ServerTarget]) -> Connection:
     by_address = {str(target): target for target in targets}
-    settings = driver_settings(
-        by_address, database=database, timeout_s=CONNECT_TIMEOUT_S, autocommit=True
-    )
-    return Connection(
-        open_session(settings, lambda address: by_address[address].driver_transport())
-    )
+    settings = driver_settings(by_address, database=database, timeout_s=CONNECT_TIMEOUT_S, autocommit=True)
+    return Connection(open_session(settings, lambda address: by_address[address].driver_transport()))
 
 
-def _upload(
-    connection: Connection, path: str, saved: SavedDatabase, targets: Sequence[ServerTarget]
-) -> None:
+def _upload(connection: Connection, path: str, saved: SavedDatabase, targets: Sequence[ServerTarget]) -> None:
     """Give the connection's database the content of a file, and the settings that were saved.
 
     A new database gets its settings first, so that the transaction with the content is the last
@@ -216,10 +184,7 @@ def _upload(
         if is_empty:
             _apply_settings(connection, saved.quota_bytes if fits else 0, log_bytes)
         with click.progressbar(
-            length=saved.size_bytes,
-            label="restored",
-            file=sys.stderr,
-            hidden=not sys.stderr.isatty(),
+            length=saved.size_bytes, label="restored", file=sys.stderr, hidden=not sys.stderr.isatty()
         ) as bar:
             connection.restore(path, lambda done: bar.update(done - bar.pos))
     except BaseException:

@@ -33,14 +33,7 @@ TRANSIENT_GRACE_S: Final = 3.0  # for transient problems to clear; an election t
 POLL_INTERVAL_S: Final = 0.1
 UNKNOWN_CELL: Final = "-"
 # Columns that are shown only if they fit, the most important first.
-OPTIONAL_COLUMNS: Final = (
-    "db_size",
-    "term",
-    "applied_index",
-    "committed_index",
-    "last_index",
-    "certificate_ends",
-)
+OPTIONAL_COLUMNS: Final = ("db_size", "term", "applied_index", "committed_index", "last_index", "certificate_ends")
 
 
 @click.command("status", cls=SuggestingCommand)
@@ -54,9 +47,7 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
     with the endpoints or their cluster; with --cluster, with any member.
     """
     first = survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster)
-    view, problems = _poll_until_stable(
-        first, partial(refresh_survey, tls=tls, all_members=cluster)
-    )
+    view, problems = _poll_until_stable(first, partial(refresh_survey, tls=tls, all_members=cluster))
     if output == "json":
         print_rows([status_row(view, problem) for problem in view.reports], output)
     else:
@@ -120,9 +111,7 @@ def status_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
         "certificate_ends": None if shown is None else format_date(shown.ends_s),
         "sqlite_version": report.description.sqlite,
         "last_log_index": report.last_log_index,
-        "backups": [
-            _backup_row(destination) for destination in report.description.backup_destinations
-        ],
+        "backups": [_backup_row(destination) for destination in report.description.backup_destinations],
         "backup_clock_error": report.description.backup_clock_error or None,
     }
 

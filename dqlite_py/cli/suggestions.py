@@ -35,14 +35,7 @@ OPTION_ALIASES: Final = {
 # Commands differ in which of these they have.
 EQUIVALENT_OPTIONS: Final = {"--mode": "--output", "--output": "--mode"}
 # etcdctl also accepts these before the subcommand.
-SUBCOMMAND_OPTIONS: Final = {
-    "--cacert",
-    "--cert",
-    "--endpoints",
-    "--insecure-skip-tls-verify",
-    "--key",
-    "--user",
-}
+SUBCOMMAND_OPTIONS: Final = {"--cacert", "--cert", "--endpoints", "--insecure-skip-tls-verify", "--key", "--user"}
 SUBCOMMAND_ALIASES: Final = {
     "check": "status",
     "create": "save",
@@ -96,10 +89,7 @@ ETCDCTL_COMMANDS: Final = {
 
 
 def closest_match(
-    word: str,
-    known: Iterable[str],
-    aliases: Mapping[str, str],
-    min_similarity: float = MIN_SIMILARITY,
+    word: str, known: Iterable[str], aliases: Mapping[str, str], min_similarity: float = MIN_SIMILARITY
 ) -> str:
     """Return the item of ``known`` that ``word`` is an alias or a misspelling of; "" if none."""
     bare = word.lstrip("-").replace("_", "-").lower()

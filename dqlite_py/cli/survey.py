@@ -21,14 +21,10 @@ MAX_DISCOVERY_ROUNDS: Final = 3  # each can discover members that the previous o
 ADVERTISE_ADVICE: Final = "restart it with --advertise-client-urls that clients reach"
 
 
-def survey_cluster(
-    targets: Sequence[ServerTarget], tls: ClientTlsOptions, *, all_members: bool
-) -> ClusterView:
+def survey_cluster(targets: Sequence[ServerTarget], tls: ClientTlsOptions, *, all_members: bool) -> ClusterView:
     """Query the servers at ``targets`` and, if ``all_members``, the other members they list."""
     taken_s = time.monotonic()
-    view = _build_view(
-        taken_s, _in_parallel(_query_server, [ServerConnection(one) for one in targets])
-    )
+    view = _build_view(taken_s, _in_parallel(_query_server, [ServerConnection(one) for one in targets]))
     return _with_others(view, tls) if all_members else view
 
 
@@ -53,8 +49,7 @@ def _with_others(view: ClusterView, tls: ClientTlsOptions) -> ClusterView:
         if not others:
             break
         connections = [
-            [ServerConnection(at) for url in member.clientURLs for at in parse_endpoints(url, tls)]
-            for member in others
+            [ServerConnection(at) for url in member.clientURLs for at in parse_endpoints(url, tls)] for member in others
         ]
         queried = _in_parallel(_query_member, others, connections)
         view = _build_view(view.taken_at_s, [*view.reports, *view.unreachable, *queried])
@@ -64,9 +59,7 @@ def _with_others(view: ClusterView, tls: ClientTlsOptions) -> ClusterView:
 def _build_view(taken_s: float, queried: Iterable[ServerReport | UnreachableServer]) -> ClusterView:
     results = list(queried)
     answers = tuple(one for one in results if isinstance(one, ServerReport))
-    listed = {
-        address for one in answers for member in one.members for address in client_addresses(member)
-    }
+    listed = {address for one in answers for member in one.members for address in client_addresses(member)}
     silences = (one for one in results if isinstance(one, UnreachableServer))
     return ClusterView(taken_s, answers, tuple(_drop_port_advice(one, listed) for one in silences))
 
@@ -83,9 +76,7 @@ def _in_parallel(work: Callable[..., R], *arguments: Iterable[Any]) -> list[R]:
         return list(pool.map(work, *arguments))
 
 
-def _query_server(
-    connection: ServerConnection, known: ServerReport | None = None
-) -> ServerReport | UnreachableServer:
+def _query_server(connection: ServerConnection, known: ServerReport | None = None) -> ServerReport | UnreachableServer:
     target = connection.target
     try:
         with connection as server:
@@ -93,9 +84,7 @@ def _query_server(
             members = _members(server)
             described = _describe(server)
     except ServerCallFailed as error:
-        return UnreachableServer(
-            target, error.cause, "" if error.remedy == RUN_STATUS_ADVICE else error.remedy
-        )
+        return UnreachableServer(target, error.cause, "" if error.remedy == RUN_STATUS_ADVICE else error.remedy)
     except CallRefused as error:
         return UnreachableServer(target, error.message.removeprefix(f"{target}: "))
     certificate = _server_certificate(target) if known is None else known.certificate
@@ -116,9 +105,7 @@ def _server_certificate(target: ServerTarget) -> admin_pb2.DatedFile | None:
     )
 
 
-def _query_member(
-    member: rpc_pb2.Member, connections: Sequence[ServerConnection]
-) -> ServerReport | UnreachableServer:
+def _query_member(member: rpc_pb2.Member, connections: Sequence[ServerConnection]) -> ServerReport | UnreachableServer:
     """Query a member at the first of its client URLs that responds."""
     for connection in connections:
         result = _query_server(connection)

@@ -157,10 +157,7 @@ def _explain_unreadable(path: Path, error: OSError) -> str:
     meant = _data_dirs(path) or _data_dirs(Path.cwd())
     if meant:
         return f"{shown} has no data of a server: perhaps {' or '.join(meant)}"
-    return (
-        f"{shown} has no data of a server: run this on the machine of a member, with the "
-        "--data-dir of its server"
-    )
+    return f"{shown} has no data of a server: run this on the machine of a member, with the --data-dir of its server"
 
 
 def _owner(path: Path) -> str:

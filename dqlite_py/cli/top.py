@@ -18,13 +18,7 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py.cli.endpoints import (
-    CallRefused,
-    ClientTlsOptions,
-    ServerTarget,
-    connection_options,
-    parse_endpoints,
-)
+from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
 from dqlite_py.cli.output import COLUMN_GAP, display_width, format_line
 from dqlite_py.cli.rpc import ServerCallFailed, call_first_available
 from dqlite_py.cli.suggestions import SuggestingCommand
@@ -44,11 +38,7 @@ StyledLine = tuple[str, str]  # style and text
 @click.command("top", cls=SuggestingCommand)
 @click.option("-1", "once", is_flag=True, help="Print once, as into a pipe.")
 @click.option(
-    "--interval",
-    type=click.FloatRange(min=1),
-    default=5.0,
-    show_default=True,
-    help="Seconds between two looks.",
+    "--interval", type=click.FloatRange(min=1), default=5.0, show_default=True, help="Seconds between two looks."
 )
 @connection_options
 def command(once: bool, interval: float, endpoints: str, tls: ClientTlsOptions) -> None:
@@ -106,10 +96,7 @@ def render_overview(overview: Mapping[str, Any], width: int) -> Iterator[StyledL
     names = [figure["name"] for item in members for figure in item["figures"]]
     heads = ["Member", "Role", *dict.fromkeys(names)]
     rows = [
-        (
-            [item["name"], item["role"], *(figure["value"] for figure in item["figures"])],
-            item["figures"][:1],
-        )
+        ([item["name"], item["role"], *(figure["value"] for figure in item["figures"])], item["figures"][:1])
         for item in members
     ]
     for item, (cells, _) in zip(members, rows, strict=True):
@@ -122,9 +109,7 @@ def render_overview(overview: Mapping[str, Any], width: int) -> Iterator[StyledL
 
 
 def _table(
-    heads: Sequence[str],
-    rows: Sequence[tuple[Sequence[str], Sequence[Mapping[str, Any]]]],
-    width: int,
+    heads: Sequence[str], rows: Sequence[tuple[Sequence[str], Sequence[Mapping[str, Any]]]], width: int
 ) -> Iterator[StyledLine]:
     """Yield a table, with a sparkline of each row's metric if it fits."""
     texts = [[printable(cell.replace("\u202f", " ")) for cell in cells] for cells, _ in rows]
@@ -147,9 +132,7 @@ def sparkline(hour: Sequence[float | None], count: int, min_scale: float) -> str
     parts = [[one for one in hour[a:b] if one is not None] for a, b in pairwise(ends)]
     top = max((max(part) for part in parts if part), default=0)
     scale = (len(SPARKLINE_CHARACTERS) - 1) / max(top, min_scale)
-    return "".join(
-        SPARKLINE_CHARACTERS[round(max(part) * scale)] if part else " " for part in parts
-    )
+    return "".join(SPARKLINE_CHARACTERS[round(max(part) * scale)] if part else " " for part in parts)
 
 
 # --- the terminal ---------------------------------------------------------------------------------
@@ -181,10 +164,7 @@ def _draw(overview: Mapping[str, Any]) -> None:
         f"\x1b[{style}m{text}\x1b[0m" if style and has_colors else text
         for style, text in ((style, _clipped(text, size.columns)) for style, text in drawn)
     )
-    click.echo(
-        CURSOR_HOME + "".join(f"{text}{CLEAR_TO_LINE_END}\r\n" for text in texts) + CLEAR_BELOW,
-        nl=False,
-    )
+    click.echo(CURSOR_HOME + "".join(f"{text}{CLEAR_TO_LINE_END}\r\n" for text in texts) + CLEAR_BELOW, nl=False)
 
 
 def _clipped(text: str, width: int) -> str:

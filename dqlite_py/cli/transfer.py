@@ -14,25 +14,12 @@ from typing import Final
 
 import click
 
-from dqlite_py.cli.endpoints import (
-    ClientTlsOptions,
-    ServerTarget,
-    connection_options,
-    parse_endpoints,
-)
+from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, call_once, fetch_members
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.system.escaping import escape_controls
-from dqlite_py.transfer import (
-    etcd_file,
-    keyspace,
-    kine,
-    kine_listing,
-    kine_servers,
-    kine_sqlite,
-    microk8s,
-)
+from dqlite_py.transfer import etcd_file, keyspace, kine, kine_listing, kine_servers, kine_sqlite, microk8s
 from dqlite_py.transfer.bolt import BoltReader
 from dqlite_py.transfer.follower import WatchFollower
 from dqlite_py.transfer.keyspace import KeyspaceSummary, ProgressCallback
@@ -73,9 +60,7 @@ def export_command() -> None:
 def _progress(rows: int, label: str) -> Iterator[ProgressCallback]:
     """Show a progress bar for ``rows`` on standard error, if that is a terminal."""
     hidden = not sys.stderr.isatty()
-    with click.progressbar(
-        length=rows, label=label, file=sys.stderr, hidden=hidden, update_min_steps=1000
-    ) as bar:
+    with click.progressbar(length=rows, label=label, file=sys.stderr, hidden=hidden, update_min_steps=1000) as bar:
         yield bar.update
 
 
@@ -91,11 +76,7 @@ def _warn(message: str) -> None:
 @click.option("--datastore-certfile", default="", metavar="FILE", help="As k3s has it.")
 @click.option("--datastore-keyfile", default="", metavar="FILE", help="As k3s has it.")
 def import_kine(
-    source: str,
-    snapshot: str,
-    datastore_cafile: str,
-    datastore_certfile: str,
-    datastore_keyfile: str,
+    source: str, snapshot: str, datastore_cafile: str, datastore_certfile: str, datastore_keyfile: str
 ) -> None:
     """Make a snapshot of k3s's database, which may be in use and is not changed.
 
@@ -108,18 +89,14 @@ def import_kine(
         raise click.UsageError("--datastore-certfile and --datastore-keyfile belong together")
     with keyspace.work_directory(snapshot) as directory:
         if source.startswith(ETCD_SCHEMES):
-            summary = _import_from_server(
-                source, ClientTlsOptions(tls.cafile, tls.certfile, tls.keyfile), directory
-            )
+            summary = _import_from_server(source, ClientTlsOptions(tls.cafile, tls.certfile, tls.keyfile), directory)
         else:
             summary = _import_table(_kine(source, tls, directory), directory)
         keyspace.save_snapshot(directory, snapshot)
     _print_summary(snapshot, summary)
 
 
-def _kine(
-    source: str, tls: DatastoreTlsFiles, directory: str
-) -> AbstractContextManager[kine.KineTable]:
+def _kine(source: str, tls: DatastoreTlsFiles, directory: str) -> AbstractContextManager[kine.KineTable]:
     if source.startswith(kine_servers.SCHEMES):
         return kine_servers.open_table(source, tls)
     if source.startswith(SQLITE_SCHEMES):
@@ -134,9 +111,7 @@ def _kine(
     return kine_sqlite.open_table(source, directory)
 
 
-def _import_table(
-    source: AbstractContextManager[kine.KineTable], directory: str
-) -> KeyspaceSummary:
+def _import_table(source: AbstractContextManager[kine.KineTable], directory: str) -> KeyspaceSummary:
     """Fill a new keyspace in ``directory`` from a kine table."""
     with (
         source as table,
@@ -165,9 +140,7 @@ def import_dqlite(source: str, snapshot: str, cert: str, key: str) -> None:
     _print_summary(snapshot, summary)
 
 
-def _dqlite(
-    source: str, cert: str, key: str, directory: str
-) -> AbstractContextManager[kine.KineTable]:
+def _dqlite(source: str, cert: str, key: str, directory: str) -> AbstractContextManager[kine.KineTable]:
     if os.path.isdir(source):
         cluster = microk8s.read_cluster(source)
     elif _is_server(source):
@@ -187,9 +160,7 @@ def _dqlite(
 @click.option("--skip-hash-check", is_flag=True, help="Take a file from a data directory.")
 @click.option("--follow", is_flag=True, help="Add each change at URL, until Ctrl-C is pressed.")
 @connection_options
-def import_etcd(
-    source: str, snapshot: str, skip_hash_check: bool, follow: bool, tls: ClientTlsOptions
-) -> None:
+def import_etcd(source: str, snapshot: str, skip_hash_check: bool, follow: bool, tls: ClientTlsOptions) -> None:
     """Make a snapshot from a running etcd, or from an etcd snapshot.
 
     The file comes from `etcdctl snapshot save` or `k3s etcd-snapshot save`, and may be zipped.
@@ -198,9 +169,7 @@ def import_etcd(
         raise click.UsageError("--follow needs the URL of a running server")
     with keyspace.work_directory(snapshot) as directory:
         if _is_server(source):
-            summary = _import_from_server(
-                source, tls, directory, follow=follow, skip_hash_check=skip_hash_check
-            )
+            summary = _import_from_server(source, tls, directory, follow=follow, skip_hash_check=skip_hash_check)
         else:
             path = etcd_file.unzip_if_needed(source, directory)
             opened = etcd_file.open_snapshot(path, source, skip_hash_check=skip_hash_check)
@@ -214,12 +183,7 @@ import_etcd.params = [one for one in import_etcd.params if one.name != "endpoint
 
 
 def _import_from_server(
-    urls: str,
-    tls: ClientTlsOptions,
-    directory: str,
-    *,
-    follow: bool = False,
-    skip_hash_check: bool = False,
+    urls: str, tls: ClientTlsOptions, directory: str, *, follow: bool = False, skip_hash_check: bool = False
 ) -> KeyspaceSummary:
     """Fill a new keyspace in ``directory`` from a running etcd or a running kine."""
     target = _first_reachable(parse_endpoints(urls, tls))
@@ -248,10 +212,7 @@ def _import_etcd_snapshot(
 ) -> KeyspaceSummary:
     """Fill a new keyspace from an etcd snapshot, and then from the changes at ``followed``."""
     with keyspace.create_keyspace(directory) as session:
-        with (
-            source as bolt,
-            _progress(2 * etcd_file.count_changes(bolt), "imported") as on_progress,
-        ):
+        with source as bolt, _progress(2 * etcd_file.count_changes(bolt), "imported") as on_progress:
             compact_revision = etcd_file.import_keyspace(bolt, session, on_progress, _warn)
         if followed is not None:
             _follow(followed, WatchFollower(session, compact_revision))
@@ -284,8 +245,7 @@ def _download_snapshot(target: ServerTarget, directory: str) -> str:
 def _follow(target: ServerTarget, follower: WatchFollower) -> None:
     """Apply the server's changes until Ctrl-C is pressed, then catch up to its current revision."""
     click.echo(
-        f"following {target} from revision {follower.revision}: let nothing write to it any more, "
-        "then press Ctrl-C",
+        f"following {target} from revision {follower.revision}: let nothing write to it any more, then press Ctrl-C",
         err=True,
     )
     with suppress(KeyboardInterrupt):
@@ -300,8 +260,7 @@ def _follow(target: ServerTarget, follower: WatchFollower) -> None:
         _watch_until(target, follower, newest.header.revision)
     except ServerCallFailed:
         click.echo(
-            f"{target} does not answer: whether it has changes after revision {follower.revision} "
-            "is not known",
+            f"{target} does not answer: whether it has changes after revision {follower.revision} is not known",
             err=True,
         )
 
@@ -310,14 +269,11 @@ def _watch_until(target: ServerTarget, follower: WatchFollower, revision: int) -
     """Watch the server and apply its changes up to ``revision``. Raises ServerCallFailed."""
     with ServerConnection(target) as server:
         while follower.revision < revision:
-            create = rpc_pb2.WatchCreateRequest(
-                key=b"\0", range_end=b"\0", start_revision=follower.revision + 1
-            )
+            create = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=follower.revision + 1)
             for response in server.call_streaming(rpc_pb2.WatchRequest(create_request=create)):
                 if response.canceled:
                     raise click.ClickException(
-                        f"{target} has compacted what comes after revision {follower.revision}: "
-                        "begin anew"
+                        f"{target} has compacted what comes after revision {follower.revision}: begin anew"
                     )
                 for lease in follower.unknown_leases(response.events):
                     ttl_s = server.call(rpc_pb2.LeaseTimeToLiveRequest(ID=lease)).grantedTTL
@@ -337,10 +293,7 @@ def _keys(summary: KeyspaceSummary) -> str:
 def _print_summary(snapshot: str, summary: KeyspaceSummary) -> None:
     """Print what was imported, and the next step."""
     compacted = f", compacted at {summary.compact_revision}" if summary.compact_revision else ""
-    click.echo(
-        f"{snapshot}: {_keys(summary)}{compacted}, "
-        f"{summary.leases} lease{'s' * (summary.leases != 1)}"
-    )
+    click.echo(f"{snapshot}: {_keys(summary)}{compacted}, {summary.leases} lease{'s' * (summary.leases != 1)}")
     click.echo(f"start the first server with --cluster-init --restore {snapshot}", err=True)
 
 

@@ -5,22 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dqlite_py.client.failover import FailoverClient, Idempotency
-from dqlite_py.client.transport import (
-    CREATE_DATABASE_RPC,
-    DROP_DATABASE_RPC,
-    LIST_DATABASES_RPC,
-    SET_QUOTA_RPC,
-)
+from dqlite_py.client.transport import CREATE_DATABASE_RPC, DROP_DATABASE_RPC, LIST_DATABASES_RPC, SET_QUOTA_RPC
 from dqlite_py.pb import sql_pb2
 
 
 async def create_database(
-    servers: FailoverClient,
-    name: str,
-    *,
-    if_absent: bool = False,
-    quota_bytes: int = 0,
-    foreign_keys: bool = False,
+    servers: FailoverClient, name: str, *, if_absent: bool = False, quota_bytes: int = 0, foreign_keys: bool = False
 ) -> None:
     """Create a database. Raises ProgrammingError if it exists, unless ``if_absent`` is set.
 
@@ -52,7 +42,5 @@ async def drop_database(servers: FailoverClient, name: str) -> None:
 
 async def list_databases(servers: FailoverClient) -> Sequence[sql_pb2.Database]:
     """Return the databases, ordered by name."""
-    response = await servers.call_unary(
-        LIST_DATABASES_RPC, sql_pb2.ListDatabasesRequest(), Idempotency.IDEMPOTENT
-    )
+    response = await servers.call_unary(LIST_DATABASES_RPC, sql_pb2.ListDatabasesRequest(), Idempotency.IDEMPOTENT)
     return response.databases  # type: ignore[no-any-return]

@@ -118,9 +118,7 @@ class AsyncCursor(CursorState):
         super().__init__(connection.session, connection.row_factory)
         self.connection = connection
 
-    async def execute(
-        self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None
-    ) -> Self:
+    async def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:
         """Run one statement, and return this cursor. See ``Cursor.execute``."""
         self._set_result(await self._run(lambda s: s.execute(sql, parameters, consistency)))
         return self
@@ -142,9 +140,7 @@ class AsyncCursor(CursorState):
 
     async def fetchmany(self, size: int | None = None) -> list[Any]:
         """Return the next ``size`` rows (default: ``arraysize``), or fewer if the result ends."""
-        return self._convert_rows(
-            await self._require_rows().fetch(self.arraysize if size is None else size)
-        )
+        return self._convert_rows(await self._require_rows().fetch(self.arraysize if size is None else size))
 
     async def fetchall(self) -> list[Any]:
         """Return all remaining rows."""

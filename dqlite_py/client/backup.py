@@ -15,9 +15,7 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier
 
 
-async def download_database(
-    servers: FailoverClient, name: str, write: Callable[[bytes], Any]
-) -> None:
+async def download_database(servers: FailoverClient, name: str, write: Callable[[bytes], Any]) -> None:
     """Download a consistent copy of a database file, and pass each chunk to ``write``.
 
     Raises OperationalError if the download is cut off or its checksum does not match. The data

@@ -26,20 +26,7 @@ CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]
 RowFactory = Callable[[Any, tuple[Any, ...]], Any]
 # The values of getlimit(), indexed by category. The sizes of values and statements follow from the
 # size of a log entry. Databases cannot be attached, and queries get no worker threads.
-SQLITE_LIMITS: Final = (
-    48 << 20,
-    4 << 20,
-    2000,
-    1000,
-    500,
-    250_000_000,
-    127,
-    0,
-    50_000,
-    32_766,
-    1000,
-    0,
-)
+SQLITE_LIMITS: Final = (48 << 20, 4 << 20, 2000, 1000, 500, 250_000_000, 127, 0, 50_000, 32_766, 1000, 0)
 
 
 def _unsupported(name: str, instead: str) -> Callable[..., Never]:
@@ -186,9 +173,7 @@ class Connection(ConnectionProperties):
             raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
         return Cursor(self) if factory is None else factory(self)
 
-    def execute(
-        self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None
-    ) -> Cursor:
+    def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Cursor:
         """Run one statement on a new cursor, and return that cursor. See ``Cursor.execute``."""
         cursor: Cursor = self.cursor()
         return cursor.execute(sql, parameters, consistency=consistency)
@@ -208,9 +193,7 @@ class Connection(ConnectionProperties):
         cursor: Cursor = self.cursor()
         return cursor.executescript(script)
 
-    def blobopen(
-        self, table: str, column: str, row: int, *, readonly: bool = False, name: str = "main"
-    ) -> Blob:
+    def blobopen(self, table: str, column: str, row: int, *, readonly: bool = False, name: str = "main") -> Blob:
         """Open the blob in ``column`` of the row with rowid ``row`` for incremental reads and
         writes.
 
@@ -245,9 +228,7 @@ class Connection(ConnectionProperties):
             if self.in_transaction:
                 query = dump.session_query_function(self.session, self.run)
             else:
-                query = stack.enter_context(
-                    dump.open_query_function(stack.enter_context(self._temporary_copy()))
-                )
+                query = stack.enter_context(dump.open_query_function(stack.enter_context(self._temporary_copy())))
             names = (dump.matching_names(query, filter) or [""]) if filter else ()
             yield from dump.wrap_in_transaction(dump.dump_statements(query, names))
 
@@ -266,9 +247,7 @@ class Connection(ConnectionProperties):
                 copy.backup(target, **how)
 
     def restore(
-        self,
-        source: sqlite3.Connection | str | PathLike[str],
-        told: Callable[[int], Any] = lambda _: None,
+        self, source: sqlite3.Connection | str | PathLike[str], told: Callable[[int], Any] = lambda _: None
     ) -> None:
         """Replace the whole database with a SQLite database, in one transaction.
 
@@ -336,9 +315,7 @@ class Connection(ConnectionProperties):
         This works only on a connection from ``Node.connect``, for queries outside a transaction.
         Any other connection raises NotSupportedError.
         """
-        self._app_functions("create_function").set_function(
-            name, narg, func, deterministic=deterministic
-        )
+        self._app_functions("create_function").set_function(name, narg, func, deterministic=deterministic)
 
     def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
         """Register an aggregate function: a class with the methods ``step`` and ``finalize``.
@@ -353,9 +330,7 @@ class Connection(ConnectionProperties):
 
         The restrictions of ``create_function`` apply.
         """
-        self._app_functions("create_window_function").set_window_function(
-            name, num_params, aggregate_class
-        )
+        self._app_functions("create_window_function").set_window_function(name, num_params, aggregate_class)
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
         """Register a Python function that compares two strings as a collation.
@@ -369,15 +344,11 @@ class Connection(ConnectionProperties):
             raise exceptions.NotSupportedError(f"{method}() is not there: {_COMPUTE_HINT}")
         return self.session.app_functions
 
-    load_extension = _unsupported(
-        "load_extension", f"FTS5, R*Tree and JSON are there; or {_USE_BACKUP_HINT}"
-    )
+    load_extension = _unsupported("load_extension", f"FTS5, R*Tree and JSON are there; or {_USE_BACKUP_HINT}")
     enable_load_extension = _unsupported("enable_load_extension", "there are no extensions to load")
     setlimit = _unsupported("setlimit", _PER_SERVER_HINT)
     getconfig = _unsupported("getconfig", _PER_SERVER_HINT)
-    setconfig = _unsupported(
-        "setconfig", f"{_PER_SERVER_HINT}; PRAGMA foreign_keys is a connection's"
-    )
+    setconfig = _unsupported("setconfig", f"{_PER_SERVER_HINT}; PRAGMA foreign_keys is a connection's")
     serialize = _unsupported("serialize", _USE_BACKUP_HINT)
     deserialize = _unsupported("deserialize", "executescript() takes what iterdump() gives")
 
@@ -476,13 +447,9 @@ class CursorState:
             session = self._session
             detect_types = session.settings.detect_types
             if detect_types or session.text_factory is not str:
-                self._convert_row = make_row_converter(
-                    description, session.text_factory, detect_types
-                )
+                self._convert_row = make_row_converter(description, session.text_factory, detect_types)
                 if detect_types & PARSE_COLNAMES:
-                    description = tuple(
-                        (strip_column_type(one[0]), *one[1:]) for one in description
-                    )
+                    description = tuple((strip_column_type(one[0]), *one[1:]) for one in description)
         self._description = description
         if rows.last_insert_rowid is not None:
             self.lastrowid = rows.last_insert_rowid
@@ -509,9 +476,7 @@ class Cursor(CursorState):
         self.connection = connection
         self.run: CoroutineRunner = connection.run
 
-    def execute(
-        self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None
-    ) -> Self:
+    def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:
         """Run one statement, and return this cursor.
 
         ``parameters`` is a sequence for ``?`` placeholders, or a mapping for ``:name``
@@ -543,9 +508,7 @@ class Cursor(CursorState):
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
         """Return the next ``size`` rows (default: ``arraysize``), or fewer if the result ends."""
-        return self._convert_rows(
-            self.run(self._require_rows().fetch(self.arraysize if size is None else size))
-        )
+        return self._convert_rows(self.run(self._require_rows().fetch(self.arraysize if size is None else size)))
 
     def fetchall(self) -> list[Any]:
         """Return all remaining rows."""

@@ -77,9 +77,7 @@ class _Layout(NamedTuple):
     rowids: str = ""  # a query for the rowids to dump; empty for all
 
 
-def dump_file(
-    path: str, names: Sequence[str] = (), *, with_dependents: bool = False
-) -> Iterator[str]:
+def dump_file(path: str, names: Sequence[str] = (), *, with_dependents: bool = False) -> Iterator[str]:
     """Yield the dump of the database file at ``path``, which must not change meanwhile.
 
     See ``dump_statements`` for the other arguments. Raises DatabaseError if SQLite cannot read the
@@ -140,9 +138,7 @@ def wrap_in_transaction(dump: Iterable[str]) -> Iterator[str]:
         yield from chain([BEGIN], [first] if first else [], lines, [COMMIT])
 
 
-def dump_statements(
-    query: QueryFunction, names: Sequence[str] = (), *, with_dependents: bool = False
-) -> Iterator[str]:
+def dump_statements(query: QueryFunction, names: Sequence[str] = (), *, with_dependents: bool = False) -> Iterator[str]:
     """Yield the statements that recreate a database, each with its semicolon.
 
     ``names`` restricts the dump to some objects; each is a name or else a LIKE pattern. If
@@ -150,9 +146,7 @@ def dump_statements(
     nothing raises ProgrammingError.
     """
     schema = [_SchemaObject._make(row) for row in query(_OBJECTS, ())]
-    chosen = (
-        _select_objects(query, schema, names, with_dependents=with_dependents) if names else schema
-    )
+    chosen = _select_objects(query, schema, names, with_dependents=with_dependents) if names else schema
     virtual = {entry.name: _VirtualTable(query, entry) for entry in chosen if entry.is_virtual}
     shadows = {name for table in virtual.values() for name in table.shadows}
     needs_sqlite = not all(table.can_be_refilled for table in virtual.values())
@@ -179,11 +173,7 @@ def matching_names(query: QueryFunction, pattern: str) -> list[str]:
 
 
 def _select_objects(
-    query: QueryFunction,
-    schema: list[_SchemaObject],
-    names: Sequence[str],
-    *,
-    with_dependents: bool,
+    query: QueryFunction, schema: list[_SchemaObject], names: Sequence[str], *, with_dependents: bool
 ) -> list[_SchemaObject]:
     existing = {sqltext.fold_case(entry.name) for entry in schema}
     wanted: set[str] = set()
@@ -192,11 +182,7 @@ def _select_objects(
         if with_dependents and not matches:
             raise ProgrammingError(f"cannot dump {name!r}: no table has this name or pattern")
         wanted.update(map(sqltext.fold_case, matches))
-    return [
-        entry
-        for entry in schema
-        if sqltext.fold_case(entry.table if with_dependents else entry.name) in wanted
-    ]
+    return [entry for entry in schema if sqltext.fold_case(entry.table if with_dependents else entry.name) in wanted]
 
 
 def _add_semicolon(sql: str) -> str:
@@ -208,13 +194,9 @@ def _add_semicolon(sql: str) -> str:
     return f"{sql} */;" if is_open_comment else f"{sql};"
 
 
-def _sequences(
-    query: QueryFunction, tables: list[_SchemaObject], *, all_tables: bool
-) -> Iterator[str]:
+def _sequences(query: QueryFunction, tables: list[_SchemaObject], *, all_tables: bool) -> Iterator[str]:
     """Yield the AUTOINCREMENT counters. sqlite_sequence exists only once a table needs it."""
-    names = [
-        entry.name for entry in tables if "AUTOINCREMENT" in map(str.upper, token_texts(entry.sql))
-    ]
+    names = [entry.name for entry in tables if "AUTOINCREMENT" in map(str.upper, token_texts(entry.sql))]
     if not names:
         return
     where = "" if all_tables else f" WHERE name IN ({','.join(map(_text, names))})"
@@ -237,9 +219,7 @@ def _header_fields(query: QueryFunction) -> Iterator[str]:
             yield f"PRAGMA {pragma}={value};"
 
 
-def _internal_table_inserts(
-    query: QueryFunction, table: str, columns: Sequence[str], where: str
-) -> Iterator[str]:
+def _internal_table_inserts(query: QueryFunction, table: str, columns: Sequence[str], where: str) -> Iterator[str]:
     """Yield INSERT statements for some rows of one of SQLite's own tables."""
     values = ",".join(map(_VALUE.format, columns))
     rows = query(f"SELECT {values} FROM {table}{where}", ())  # noqa: S608
@@ -268,9 +248,7 @@ def _inserts(query: QueryFunction, layout: _Layout) -> Iterator[str]:
     """Yield INSERTs for a table's rows, with explicit rowids after the first gap in the rowids."""
     rows = _scan(query, layout)
     if not layout.has_hidden_rowid:
-        yield from _batches(
-            layout.table, layout.columns, (row[bool(layout.rowid) :] for row in rows)
-        )
+        yield from _batches(layout.table, layout.columns, (row[bool(layout.rowid) :] for row in rows))
         return
     after_gap: list[Row] = []
 
@@ -406,9 +384,7 @@ class _VirtualTable:
         if self._module == "fts5":
             settings = f"""SELECT quote(k), quote(v) FROM {quote_identifier(f"{name}_config")}
                 WHERE k <> 'version'"""  # noqa: S608
-            yield from _batches(
-                quote_identifier(name), [quote_identifier(name), "rank"], self._query(settings, ())
-            )
+            yield from _batches(quote_identifier(name), [quote_identifier(name), "rank"], self._query(settings, ()))
         layout = _layout(self._query, name, is_virtual=True)
         if self._option("languageid") is not None:
             hidden = "SELECT name FROM pragma_table_xinfo(?) ORDER BY cid DESC LIMIT 1"
@@ -445,10 +421,7 @@ class _VirtualTable:
         """Return whether indexing the external content reproduces a full-text index."""
         if self._module not in _VOCABULARIES or not self._option("content"):
             return False
-        with (
-            closing(self._create_in_scratch()) as refilled,
-            closing(self._create_in_scratch()) as copied,
-        ):
+        with closing(self._create_in_scratch()) as refilled, closing(self._create_in_scratch()) as copied:
             try:
                 for sql in self._refill():
                     refilled.execute(sql)

@@ -41,9 +41,7 @@ class Error(sqlite3.Error):
     sqlite_errorcode: int | None  # type: ignore[assignment]
     sqlite_errorname: str | None  # type: ignore[assignment]
 
-    def __init__(
-        self, message: str, code: int | None = None, name: str | None = None, offset: int = -1
-    ) -> None:
+    def __init__(self, message: str, code: int | None = None, name: str | None = None, offset: int = -1) -> None:
         super().__init__(message)
         self.sqlite_errorcode = code
         self.sqlite_errorname = name
@@ -155,8 +153,7 @@ def is_permission_denied(error: Error) -> bool:
 def locked_error(reason: str) -> OperationalError:
     """Return the SQLITE_BUSY exception for a transaction that could not begin in time."""
     return OperationalError(
-        f"database is locked: another transaction goes on, or most servers do not answer; {reason}",
-        *BUSY_CODE_AND_NAME,
+        f"database is locked: another transaction goes on, or most servers do not answer; {reason}", *BUSY_CODE_AND_NAME
     )
 
 

@@ -39,10 +39,7 @@ NO_DATABASE_MESSAGE = "dqlite: no such database"
 AUTH_DISABLED_MESSAGE = "etcdserver: authentication is not enabled"
 WRONG_PASSWORD_MESSAGE = "etcdserver: authentication failed, invalid user ID or password"  # noqa: S105
 EMPTY_USER_MESSAGE = "etcdserver: user name is empty"
-STALE_TOKEN_MESSAGES = {
-    "etcdserver: invalid auth token",
-    "etcdserver: revision of auth store is old",
-}
+STALE_TOKEN_MESSAGES = {"etcdserver: invalid auth token", "etcdserver: revision of auth store is old"}
 
 ERROR_CLASS_BY_CODE: dict[str, type[exceptions.Error]] = {
     "INVALID_ARGUMENT": exceptions.ProgrammingError,
@@ -103,11 +100,7 @@ class FailoverClient:
         self._transports = {}
 
     async def call_unary(
-        self,
-        method: RpcMethod,
-        request: Message,
-        idempotency: Idempotency,
-        refusal: Callable[[Any], str] = _no_refusal,
+        self, method: RpcMethod, request: Message, idempotency: Idempotency, refusal: Callable[[Any], str] = _no_refusal
     ) -> Any:
         """Send a unary request, with failover, and return the first response.
 
@@ -135,9 +128,7 @@ class FailoverClient:
         attempt fails with the gRPC code and text ``if_empty``; without those, the response is None.
         """
 
-        async def attempt(
-            transport: Transport, metadata: CallMetadata, _left_s: float
-        ) -> tuple[CallStream, Any]:
+        async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:
             stream = await transport.open_server_stream(method, request, metadata)
             response = await stream.receive()
             if response is None and if_empty is not None:
@@ -172,11 +163,7 @@ class FailoverClient:
         return response
 
     async def call_with_failover(
-        self,
-        call: Attempt[T],
-        idempotency: Idempotency,
-        refusal: Callable[[T], str] = _no_refusal,
-        database: str = "",
+        self, call: Attempt[T], idempotency: Idempotency, refusal: Callable[[T], str] = _no_refusal, database: str = ""
     ) -> T:
         """Run ``call`` on one server after another, with backoff, until it succeeds or time runs
         out.
@@ -215,18 +202,14 @@ class FailoverClient:
                     logged_in_again, self._metadata = True, ()
                     continue
                 not_executed = failure.was_not_sent or failure.detail in NOT_EXECUTED_MESSAGES
-                is_transient = (
-                    failure.code in TRANSIENT_CODES or failure.detail in NOT_EXECUTED_MESSAGES
-                )
+                is_transient = failure.code in TRANSIENT_CODES or failure.detail in NOT_EXECUTED_MESSAGES
                 is_uncertain = (is_transient and not not_executed) or failure.code == "INTERNAL"
                 may_have_run |= idempotency is not Idempotency.IDEMPOTENT and is_uncertain
                 interrupted = self.interruptions != before
                 is_unsafe = may_have_run and idempotency is Idempotency.NOT_IDEMPOTENT
                 (unusable.add if failure.is_permanent else unusable.discard)(self._addresses[0])
                 all_unusable = len(unusable) == len(set(self._addresses))
-                should_retry = is_transient and not (
-                    is_unsafe or all_unusable or self._closed or interrupted
-                )
+                should_retry = is_transient and not (is_unsafe or all_unusable or self._closed or interrupted)
                 if interrupted and not may_have_run:
                     raise exceptions.interrupted_error() from None
                 if not should_retry or time.monotonic() + backoff_s > deadline_s:
@@ -265,9 +248,7 @@ class FailoverClient:
 def _to_driver_error(failure: CallFailed, may_have_run: bool, database: str) -> exceptions.Error:
     """Return the PEP 249 exception for a failed call that will not be retried."""
     if may_have_run:
-        return exceptions.OutcomeUnknown(
-            f"it is not known whether this took effect: {failure.detail or failure.code}"
-        )
+        return exceptions.OutcomeUnknown(f"it is not known whether this took effect: {failure.detail or failure.code}")
     if failure.detail == NO_DATABASE_MESSAGE:
         return exceptions.no_such_database_error(database)
     if (refused := exceptions.parse_too_large_error(failure.detail)) is not None:

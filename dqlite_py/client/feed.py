@@ -49,9 +49,7 @@ class AsyncFeed:
     that the changes after ``position`` are no longer retained.
     """
 
-    def __init__(
-        self, servers: FailoverClient, settings: Settings, tables: Sequence[str], since: str
-    ) -> None:
+    def __init__(self, servers: FailoverClient, settings: Settings, tables: Sequence[str], since: str) -> None:
         if not all(isinstance(name, str) for name in tables):
             raise ProgrammingError("changes() takes names of tables, as in changes('one', 'two')")
         if not isinstance(since, str):
@@ -123,12 +121,8 @@ class AsyncFeed:
             if self._stream is not None:
                 self._stream.cancel()
                 self._servers.rotate_servers()
-            request = sql_pb2.ChangesRequest(
-                database=self._database, tables=self._tables, since=self.position
-            )
-            self._stream, response = await self._servers.call_server_stream(
-                CHANGES_RPC, request, _ENDED_EARLY
-            )
+            request = sql_pb2.ChangesRequest(database=self._database, tables=self._tables, since=self.position)
+            self._stream, response = await self._servers.call_server_stream(CHANGES_RPC, request, _ENDED_EARLY)
         self._response = response
         self._is_in_sync = True
 

@@ -15,20 +15,8 @@ from google.protobuf.message import Message
 
 from dqlite_py.client import forks
 from dqlite_py.client.sockets import ClientSocket, Dialer
-from dqlite_py.client.transport import (
-    READ_METHODS,
-    CallFailed,
-    CallInterrupted,
-    CallMetadata,
-    CallStream,
-    RpcMethod,
-)
-from dqlite_py.http.grpc.client import (
-    CLIENT_PREFACE,
-    HUNG_UP_MESSAGE,
-    NOT_GRPC_MESSAGE,
-    GrpcClientConnection,
-)
+from dqlite_py.client.transport import READ_METHODS, CallFailed, CallInterrupted, CallMetadata, CallStream, RpcMethod
+from dqlite_py.http.grpc.client import CLIENT_PREFACE, HUNG_UP_MESSAGE, NOT_GRPC_MESSAGE, GrpcClientConnection
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.h2 import frames
 
@@ -41,12 +29,8 @@ DISCONNECT_ERRORS = (
     ConnectionAbortedError,
     BrokenPipeError,
 )
-CLIENT_PORT_HINT = (
-    "or, if this is its port for members, name its port for clients (2379 if not set)"
-)
-NO_TLS_MESSAGE = (
-    f"the server does not speak TLS there: connect without tls=true, {CLIENT_PORT_HINT}"
-)
+CLIENT_PORT_HINT = "or, if this is its port for members, name its port for clients (2379 if not set)"
+NO_TLS_MESSAGE = f"the server does not speak TLS there: connect without tls=true, {CLIENT_PORT_HINT}"
 TLS_REQUIRED_MESSAGE = "the server speaks TLS there: connect with tls=true or cafile=FILE"
 PEER_PORT_MESSAGE = "it is the port for members: name the one for clients (2379 if not set)"
 # A peer handshake from a member of no cluster. A peer port responds to it with a rejection.
@@ -78,11 +62,7 @@ class GrpcClientCall:
     _is_over = True  # for __del__, if a signal handler raises before __init__ has run
 
     def __init__(
-        self,
-        transport: GrpcTransport,
-        sock: ClientSocket,
-        exchange: GrpcClientConnection,
-        method: RpcMethod,
+        self, transport: GrpcTransport, sock: ClientSocket, exchange: GrpcClientConnection, method: RpcMethod
     ) -> None:
         self._transport = transport
         self.socket = sock
@@ -108,9 +88,7 @@ class GrpcClientCall:
         """Send one more request on the stream."""
         await self.send_request(message, last=False)
 
-    async def send_request(
-        self, message: Message, *, last: bool, deadline_s: float | None = None
-    ) -> None:
+    async def send_request(self, message: Message, *, last: bool, deadline_s: float | None = None) -> None:
         """Send a request and wait until flow control has let all of it pass. Raises CallFailed."""
         if self._make_error is not None:
             raise self._make_error()
@@ -275,9 +253,7 @@ class GrpcTransport:
         await call.send_request(request, last=True, deadline_s=deadline_s)
         return await call.unary_response(deadline_s)
 
-    async def repeat_unary(
-        self, method: RpcMethod, request: bytes, metadata: CallMetadata
-    ) -> bytes | None:
+    async def repeat_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
         """Send an idempotent call with the same headers as the previous one, on the fast path.
 
         The idle connection is not checked first. If it turns out to be broken, the result is None
@@ -343,9 +319,7 @@ class GrpcTransport:
             await stream.send(request)
         return stream
 
-    async def open_server_stream(
-        self, method: RpcMethod, request: Message, metadata: CallMetadata
-    ) -> CallStream:
+    async def open_server_stream(self, method: RpcMethod, request: Message, metadata: CallMetadata) -> CallStream:
         """Open a call with one request and a stream of responses."""
         stream = await self._begin(method, metadata)
         await stream.send_request(request, last=True)
@@ -437,9 +411,7 @@ class GrpcTransport:
             elif is_peer_port:
                 text += PEER_PORT_MESSAGE
             else:
-                text += _describe_connect_error(
-                    error, hung_up, secure=self._secure, in_handshake=sock is None
-                )
+                text += _describe_connect_error(error, hung_up, secure=self._secure, in_handshake=sock is None)
             no_grpc = isinstance(error, ConnectionError) and str(error).startswith(NOT_GRPC_MESSAGE)
             refuses = isinstance(error, ssl.SSLError | ValueError) and not hung_up
             refuses &= getattr(error, "reason", "") not in TRANSIENT_TLS_REASONS
@@ -507,18 +479,12 @@ def _tls_client_hello() -> bytes:
     return greeting.read()
 
 
-def _describe_connect_error(
-    error: OSError | ValueError, hung_up: bool, *, secure: bool, in_handshake: bool
-) -> str:
+def _describe_connect_error(error: OSError | ValueError, hung_up: bool, *, secure: bool, in_handshake: bool) -> str:
     """Describe why a connection failed, with a hint if the settings may be the cause.
 
     ``in_handshake`` is true if the failure came before the TLS handshake, if any, had completed.
     """
-    if (
-        secure
-        and in_handshake
-        and (hung_up or getattr(error, "reason", "") == "WRONG_VERSION_NUMBER")
-    ):
+    if secure and in_handshake and (hung_up or getattr(error, "reason", "") == "WRONG_VERSION_NUMBER"):
         return NO_TLS_MESSAGE
     if hung_up:
         files = "certfile=FILE and keyfile=FILE" if secure else "tls=true or cafile=FILE"
@@ -534,9 +500,7 @@ def _describe_connect_error(
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{describe_tls_error(error)}: cafile=FILE names the authority of the servers"
     wants_ours = error.reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED"
-    return describe_tls_error(error) + (
-        ": name yours by certfile=FILE and keyfile=FILE" if wants_ours else ""
-    )
+    return describe_tls_error(error) + (": name yours by certfile=FILE and keyfile=FILE" if wants_ours else "")
 
 
 class AsyncGrpcTransport(GrpcTransport):

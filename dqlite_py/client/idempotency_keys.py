@@ -79,8 +79,7 @@ def is_stale_key_error(error: Error) -> bool:
 def fence_failed_error(error: Error) -> OperationalError:
     """Return the error for a write that could not be ordered after an abandoned one."""
     return OperationalError(
-        f"the statement was not run, because an earlier, interrupted write may still be in flight: "
-        f"{error}",
+        f"the statement was not run, because an earlier, interrupted write may still be in flight: {error}",
         error.sqlite_errorcode,
         error.sqlite_errorname,
     )

@@ -40,10 +40,7 @@ class CachedQuery:
         request = self._request
         if consistency is not self._level:
             self._level = consistency
-            request.consistency, request.max_staleness_ms = (
-                consistency.level,
-                consistency.max_staleness_ms,
-            )
+            request.consistency, request.max_staleness_ms = (consistency.level, consistency.max_staleness_ms)
         if connection is not self._connection:
             self._connection = connection
             request.ClearField("connection")

@@ -115,16 +115,13 @@ async def upload_database(
     repeated under the same idempotency ``key``. Raises OutcomeUnknown if the restore may have taken
     effect; after any other error of the driver it has not.
     """
-    attempt = _RestoreUpload(
-        servers, Request.Begin(database=database, idempotency_key=key), path, progress
-    )
+    attempt = _RestoreUpload(servers, Request.Begin(database=database, idempotency_key=key), path, progress)
     for attempts_left in reversed(range(MAX_ATTEMPTS)):
         try:
             return await attempt.run()
         except CallFailed as failure:
             is_transient = (
-                failure.code in TRANSIENT_CODES
-                or failure.detail in NOT_EXECUTED_MESSAGES | STALE_TOKEN_MESSAGES
+                failure.code in TRANSIENT_CODES or failure.detail in NOT_EXECUTED_MESSAGES | STALE_TOKEN_MESSAGES
             )
             reason = failure.detail or failure.code
             if not (is_transient and attempts_left):
@@ -142,11 +139,7 @@ class _RestoreUpload:
     """The upload of one file for a restore, with the state that its retries share."""
 
     def __init__(
-        self,
-        servers: FailoverClient,
-        begin: Request.Begin,
-        path: str,
-        progress: Callable[[int], Any],
+        self, servers: FailoverClient, begin: Request.Begin, path: str, progress: Callable[[int], Any]
     ) -> None:
         self._servers = servers
         self._begin = Request(begin=begin)
@@ -175,9 +168,7 @@ class _RestoreUpload:
         finally:
             stream.cancel()
 
-    async def _open(
-        self, transport: Transport, metadata: CallMetadata, _left_s: float
-    ) -> CallStream:
+    async def _open(self, transport: Transport, metadata: CallMetadata, _left_s: float) -> CallStream:
         stream = await transport.open_bidi_stream(RESTORE_RPC, [self._begin], metadata)
         try:
             await _receive(stream)

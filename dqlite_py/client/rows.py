@@ -39,10 +39,7 @@ class ResultSet:
         self.description: Description | None = None
         if columns:
             self.description = tuple(
-                [
-                    (column.name, column.declared_type or None, None, None, None, None, None)
-                    for column in columns
-                ]
+                [(column.name, column.declared_type or None, None, None, None, None, None) for column in columns]
             )
         self.rowcount = rowcount
         self.last_insert_rowid = last_insert_rowid
@@ -51,9 +48,7 @@ class ResultSet:
         self._failure = ""  # once the stream has broken, every fetch fails
 
     @classmethod
-    def from_local_rows(
-        cls, description: Description, rows: Iterable[tuple[Any, ...]]
-    ) -> ResultSet:
+    def from_local_rows(cls, description: Description, rows: Iterable[tuple[Any, ...]]) -> ResultSet:
         """Return a result set for rows that are already in memory."""
         self = cls()
         self.description = description or None
@@ -164,8 +159,7 @@ class Row(tuple[Any, ...]):
             return super().__getitem__(key)
         if self._index_by_name is None:  # names ignore case; the first duplicate wins
             self._index_by_name = {
-                column[0].lower(): place
-                for place, column in reversed(list(enumerate(self._description)))
+                column[0].lower(): place for place, column in reversed(list(enumerate(self._description)))
             }
         try:
             return super().__getitem__(self._index_by_name[key.lower()])

@@ -61,11 +61,7 @@ class ScriptRunner:
 
     async def run(self, script: str) -> None:
         """Run the statements. ``execute_script`` describes which of them share a transaction."""
-        parts = [
-            (verb, sql)
-            for sql in sqltext.split_statements(script)
-            if (verb := sqltext.statement_verb(sql))
-        ]
+        parts = [(verb, sql) for sql in sqltext.split_statements(script) if (verb := sqltext.statement_verb(sql))]
         definitions = " ".join(sql for verb, sql in parts if verb in {"CREATE", "ALTER"}).lower()
         self._declares_foreign_key = "references" in definitions or "rename" in definitions
         self._declares_deferred = "deferred" in definitions
@@ -129,9 +125,7 @@ class ScriptRunner:
         start = characters = 0
         for end, sql in enumerate(texts):
             characters += len(sql)
-            if end > start and (
-                characters > self._max_characters or end - start == MAX_BATCH_STATEMENTS
-            ):
+            if end > start and (characters > self._max_characters or end - start == MAX_BATCH_STATEMENTS):
                 yield texts[start:end]
                 start, characters = end, len(sql)
         yield texts[start:]
@@ -146,11 +140,7 @@ class ScriptRunner:
         if state.HasField("foreign_keys") and not state.foreign_keys:
             return True, True
         if self._foreign_keys is None:
-            self._foreign_keys = await self._session.query_first_row(_FOREIGN_KEYS) or (
-                True,
-                True,
-                True,
-            )
+            self._foreign_keys = await self._session.query_first_row(_FOREIGN_KEYS) or (True, True, True)
         by_default, refers_to_itself, is_deferred = self._foreign_keys
         if not (by_default or state.foreign_keys):
             return True, True

@@ -34,13 +34,7 @@ from dqlite_py.client.session_state import (
 )
 from dqlite_py.client.settings import LEGACY_TRANSACTION_CONTROL, Consistency, Settings
 from dqlite_py.client.transaction import ClientTransaction, ReadSet, Request
-from dqlite_py.client.transport import (
-    EXECUTE_RPC,
-    INTERRUPT_RPC,
-    QUERY_RPC,
-    READ_RPC,
-    Transport,
-)
+from dqlite_py.client.transport import EXECUTE_RPC, INTERRUPT_RPC, QUERY_RPC, READ_RPC, Transport
 from dqlite_py.client.values import SEQUENCE_TYPES, decode_rows, encode_parameters_into
 from dqlite_py.pb import sql_pb2
 
@@ -129,14 +123,9 @@ class DriverSession:
             await admin.create_database(self.servers, self.settings.database, if_absent=True)
             await self._probe_database(self.consistency)
 
-    async def execute(
-        self, sql: str, values: ParameterValues, consistency: str | None = None
-    ) -> ResultSet:
+    async def execute(self, sql: str, values: ParameterValues, consistency: str | None = None) -> ResultSet:
         """Run one statement with one set of parameters, and return its result."""
-        if self._commit_failure is not None and sqltext.statement_verb(sql) not in {
-            "COMMIT",
-            "END",
-        }:
+        if self._commit_failure is not None and sqltext.statement_verb(sql) not in {"COMMIT", "END"}:
             self._commit_failure = None
         cached = self._query_cache.get(sql)
         if cached is not None and self._reads_outside_transaction():
@@ -171,9 +160,7 @@ class DriverSession:
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             return await self._query(statement, level)
         if verb in SAVEPOINT_VERBS:
-            return to_result_set(
-                await self.abort_if_interrupted(self._run_savepoint(statement)), verb
-            )
+            return to_result_set(await self.abort_if_interrupted(self._run_savepoint(statement)), verb)
         if not reads:
             self.session_state.require_writable()
         return to_result_set(await self.abort_if_interrupted(self._run(verb, [statement])), verb)
@@ -239,9 +226,7 @@ class DriverSession:
         if not failure:
             return len(results)
         if isinstance(failure[0], exceptions.IntegrityError):
-            self.session_state.record_constraint_failure(
-                sqltext.statement_verb(texts[len(results)])
-            )
+            self.session_state.record_constraint_failure(sqltext.statement_verb(texts[len(results)]))
         self._forget_ended()
         raise failure.pop()
 
@@ -253,9 +238,7 @@ class DriverSession:
             else:
                 rows = to_result_set(await self._in_transaction([_statement(sql)]), "SELECT")
         except exceptions.Error as error:
-            if not (
-                exceptions.is_permission_denied(error) or error.sqlite_errorcode == SQLITE_ERROR
-            ):
+            if not (exceptions.is_permission_denied(error) or error.sqlite_errorcode == SQLITE_ERROR):
                 raise
             return None
         return (await rows.fetch())[0]
@@ -280,9 +263,7 @@ class DriverSession:
         key, database = await self._new_key(), self.settings.database
         self._reads = ReadSet()
         with self._keys.track_in_flight(key):
-            self._keys.observe_version(
-                await upload_database(self.servers, database, path, key, progress)
-            )
+            self._keys.observe_version(await upload_database(self.servers, database, path, key, progress))
 
     async def _in_own_transaction(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an operation in a transaction that ends with it, whatever the outcome."""
@@ -317,16 +298,12 @@ class DriverSession:
         self._transaction = transaction
         await self._validate_reads(transaction)
 
-    async def _start(
-        self, begin: Request.Begin, key: str, first: Request | None = None
-    ) -> ClientTransaction:
+    async def _start(self, begin: Request.Begin, key: str, first: Request | None = None) -> ClientTransaction:
         begin.idempotency_key = key
         try:
             return await ClientTransaction.start(self.servers, begin, first)
         except exceptions.OperationalError as error:
-            if str(error).startswith(
-                exceptions.TIMED_OUT_MESSAGE
-            ):  # the leader did not get the write lock in time
+            if str(error).startswith(exceptions.TIMED_OUT_MESSAGE):  # the leader did not get the write lock in time
                 raise exceptions.locked_error(exceptions.TIMED_OUT_MESSAGE) from None
             raise
 
@@ -344,9 +321,7 @@ class DriverSession:
             self.session_state.record_commit(fence.version, await fence.commit_as_fence())
         except exceptions.Error as error:
             # A refusal of the key means that the write has happened, or is too old to be accepted.
-            if not (
-                isinstance(error, exceptions.ProgrammingError) or KEY_TOO_OLD_MESSAGE in str(error)
-            ):
+            if not (isinstance(error, exceptions.ProgrammingError) or KEY_TOO_OLD_MESSAGE in str(error)):
                 raise fence_failed_error(error) from error
         self._keys.abandoned_key = ""
         self._keys.renew_client_id()  # the age of the key may have been the cause
@@ -378,9 +353,7 @@ class DriverSession:
     async def _commit(self, transaction: ClientTransaction) -> None:
         try:
             if transaction.is_lost:
-                raise exceptions.TransactionLost(
-                    "the transaction was lost before; nothing was committed"
-                )
+                raise exceptions.TransactionLost("the transaction was lost before; nothing was committed")
             for left in reversed(range(MAX_REPLAYS)):
                 try:
                     version = await transaction.commit()
@@ -392,9 +365,7 @@ class DriverSession:
         except exceptions.IntegrityError:
             # SQLite leaves the transaction open when a deferred foreign key fails; servers end it.
             if transaction.is_replayable:
-                with suppress(
-                    exceptions.TransactionLost
-                ):  # it stays lost, and the caller must roll back
+                with suppress(exceptions.TransactionLost):  # it stays lost, and the caller must roll back
                     await self._replay(transaction)
             raise
         except exceptions.Error as error:
@@ -439,9 +410,7 @@ class DriverSession:
         self.servers.interrupt()
         if self._keys.latest_key:
             side_client = self.servers.clone()
-            request = sql_pb2.InterruptRequest(
-                database=self.settings.database, idempotency_key=self._keys.latest_key
-            )
+            request = sql_pb2.InterruptRequest(database=self.settings.database, idempotency_key=self._keys.latest_key)
             try:
                 await side_client.call_unary(INTERRUPT_RPC, request, Idempotency.IDEMPOTENT)
             finally:
@@ -530,9 +499,7 @@ class DriverSession:
         total = sql_pb2.Result()
         try:
             for chunk in chunks:
-                result = await self._request(
-                    Request(execute=chunk, connection=self.session_state.take_changed_state())
-                )
+                result = await self._request(Request(execute=chunk, connection=self.session_state.take_changed_state()))
                 if len(chunks) == 1:
                     return result
                 if not total.columns:
@@ -574,9 +541,7 @@ class DriverSession:
         if transaction is not None and not transaction.is_open and not transaction.is_lost:
             self._transaction = None
 
-    async def _commit_in_one_request(
-        self, parts: Sequence[sql_pb2.Statement]
-    ) -> Sequence[sql_pb2.Result]:
+    async def _commit_in_one_request(self, parts: Sequence[sql_pb2.Statement]) -> Sequence[sql_pb2.Result]:
         """Run statements as one transaction in one request."""
 
         async def write(key: str) -> Any:
@@ -714,9 +679,7 @@ class DriverSession:
         if self._transaction is None:
             return
         if self._transaction.is_lost:
-            raise exceptions.TransactionLost(
-                "the transaction was lost before; roll back and run it again"
-            )
+            raise exceptions.TransactionLost("the transaction was lost before; roll back and run it again")
         if self._transaction.commit_sent:
             raise exceptions.OutcomeUnknown(
                 "commit() was interrupted, and the transaction may have been committed. Call "
@@ -761,9 +724,7 @@ def _chunk_parameters(sql: str, runs: Iterable[ParameterValues]) -> Iterator[sql
 
 
 # --- opening sessions; the network code is imported on first use ----------------------------------
-def open_session(
-    settings: Settings, dial: Callable[[str], Transport] | None = None
-) -> DriverSession:
+def open_session(settings: Settings, dial: Callable[[str], Transport] | None = None) -> DriverSession:
     """Return a session whose coroutines never suspend. ``dial`` replaces the default transport.
 
     Raises InterfaceError if a TLS file of the settings cannot be read.
@@ -774,9 +735,7 @@ def open_session(
     from dqlite_py.client.sockets import blocking_dialer, tls_context
 
     line, secure = blocking_dialer(tls_context(settings)), settings.secure
-    return DriverSession(
-        settings, FailoverClient(settings, lambda at: GrpcTransport(at, line, secure=secure))
-    )
+    return DriverSession(settings, FailoverClient(settings, lambda at: GrpcTransport(at, line, secure=secure)))
 
 
 def open_async_session(settings: Settings) -> DriverSession:
@@ -788,6 +747,4 @@ def open_async_session(settings: Settings) -> DriverSession:
     from dqlite_py.client.sockets import async_dialer
 
     line, secure = async_dialer(settings), settings.secure
-    return DriverSession(
-        settings, FailoverClient(settings, lambda at: AsyncGrpcTransport(at, line, secure=secure))
-    )
+    return DriverSession(settings, FailoverClient(settings, lambda at: AsyncGrpcTransport(at, line, secure=secure)))

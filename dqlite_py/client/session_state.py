@@ -17,12 +17,7 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import cache_by_sql, is_pragma_on, parse_pragma
 
 # Boolean pragmas that change how statements behave. All but foreign_keys are off by default.
-CONNECTION_PRAGMAS = (
-    "foreign_keys",
-    "recursive_triggers",
-    "ignore_check_constraints",
-    "legacy_alter_table",
-)
+CONNECTION_PRAGMAS = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "legacy_alter_table")
 QUERY_ONLY = "query_only"
 SQLITE_ERROR = 1
 SQLITE_READONLY = 8
@@ -77,9 +72,7 @@ class SessionState:
             if name == CONNECTION_PRAGMAS[0] and not self.state.HasField("foreign_keys"):
                 return None
             enabled = self.query_only if name == QUERY_ONLY else getattr(self.state, name)
-            return ResultSet.from_local_rows(
-                ((name, None, None, None, None, None, None),), [(int(enabled),)]
-            )
+            return ResultSet.from_local_rows(((name, None, None, None, None, None, None),), [(int(enabled),)])
         if name == QUERY_ONLY:
             self.query_only = is_pragma_on(value)
         elif name != CONNECTION_PRAGMAS[0] or not in_transaction:  # a no-op in a transaction
@@ -127,7 +120,5 @@ class SessionState:
     def _update_counters(self) -> None:
         state = self.state
         self.counters = sql_pb2.Connection(
-            last_insert_rowid=state.last_insert_rowid,
-            changes=state.changes,
-            total_changes=state.total_changes,
+            last_insert_rowid=state.last_insert_rowid, changes=state.changes, total_changes=state.total_changes
         )

@@ -43,9 +43,7 @@ class Consistency:
             return cls(sql_pb2.Consistency.Value(text.upper()))
         bounded = re.fullmatch(r"bounded\((\d+(?:\.\d+)?)\)", text)
         if bounded is None:
-            raise InterfaceError(
-                f"consistency {text!r} is none of linearizable, bounded(SECONDS), local"
-            )
+            raise InterfaceError(f"consistency {text!r} is none of linearizable, bounded(SECONDS), local")
         return cls(sql_pb2.BOUNDED, round(float(bounded[1]) * 1000))
 
     def __str__(self) -> str:
@@ -141,9 +139,7 @@ class Settings:
 
 def _from_sqlite3_arguments(changes: dict[str, Any]) -> dict[str, Any]:
     """Translate the arguments of ``sqlite3.connect`` into settings; other items pass through."""
-    changes = {
-        name: value for name, value in changes.items() if name not in IGNORED_SQLITE3_ARGUMENTS
-    }
+    changes = {name: value for name, value in changes.items() if name not in IGNORED_SQLITE3_ARGUMENTS}
     for name in changes.keys() & {"timeout", "timeout_s"}:
         try:
             changes[name] = float(changes[name])

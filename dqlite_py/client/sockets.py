@@ -56,9 +56,7 @@ class ClientSocket(Protocol):
 class Dialer(Protocol):
     """A function that opens connections, with TLS if it is configured and ``plain`` is false."""
 
-    def __call__(
-        self, address: str, timeout_s: float, *, plain: bool = False
-    ) -> Awaitable[ClientSocket]:
+    def __call__(self, address: str, timeout_s: float, *, plain: bool = False) -> Awaitable[ClientSocket]:
         """Connect within ``timeout_s``. Raises OSError, or ValueError for an invalid address."""
 
 
@@ -134,9 +132,7 @@ class BlockingSocket:
             # gevent's sockets are never blocking at the kernel level.
             self._uses_kernel_timeout = os.get_blocking(connected.fileno())
         if self._uses_kernel_timeout:
-            connected.setsockopt(
-                socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(MIN_WRITE_TIMEOUT_S)
-            )
+            connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(MIN_WRITE_TIMEOUT_S))
         self._poller = None
         if hasattr(select, "poll"):  # Windows lacks it
             self._poller = select.poll()

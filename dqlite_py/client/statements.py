@@ -10,14 +10,7 @@ from __future__ import annotations
 import re
 
 from dqlite_py.client.exceptions import ProgrammingError, sqlite_error
-from dqlite_py.sqltext import (
-    QUOTED_OR_COMMENT,
-    READ_VERBS,
-    cache_by_sql,
-    split_statements,
-    statement_verb,
-    token_texts,
-)
+from dqlite_py.sqltext import QUOTED_OR_COMMENT, READ_VERBS, cache_by_sql, split_statements, statement_verb, token_texts
 from dqlite_py.transaction_control import TransactionControl, parse_transaction_control
 
 # The pragmas that change a database. All other pragmas read a value or configure a connection, and
@@ -44,9 +37,7 @@ def is_read_only(sql: str) -> bool:
     if "." in words:  # PRAGMA schema.name
         del words[1:3]
     name = words[1] if len(words) > 1 else ""
-    return name not in PRAGMAS_THAT_ALWAYS_WRITE and not (
-        name in PRAGMAS_THAT_WRITE_WITH_VALUE and len(words) > 2
-    )
+    return name not in PRAGMAS_THAT_ALWAYS_WRITE and not (name in PRAGMAS_THAT_WRITE_WITH_VALUE and len(words) > 2)
 
 
 @cache_by_sql

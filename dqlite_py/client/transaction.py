@@ -27,9 +27,7 @@ SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
 # The response of an older leader to a batch. It leaves the transaction open.
 UNKNOWN_REQUEST_MESSAGE = "a transaction begins once, and a request says what it wants"
 # A function that calls its argument with a new idempotency key.
-WithNewKey = Callable[
-    [Callable[[str], Awaitable["ClientTransaction"]]], Awaitable["ClientTransaction"]
-]
+WithNewKey = Callable[[Callable[[str], Awaitable["ClientTransaction"]]], Awaitable["ClientTransaction"]]
 
 
 class ReadSet:
@@ -47,8 +45,7 @@ class ReadSet:
     def to_messages(self) -> list[sql_pb2.Read]:
         """Encode the reads for the leader, which knows when each table was last written."""
         return [
-            sql_pb2.Read(version=version, tables=[name] if name else ())
-            for name, version in self._versions.items()
+            sql_pb2.Read(version=version, tables=[name] if name else ()) for name, version in self._versions.items()
         ]
 
     def is_current_at(self, version: int) -> bool:
@@ -65,9 +62,7 @@ class ClientTransaction:
     have been committed.
     """
 
-    def __init__(
-        self, servers: FailoverClient, begin: Request.Begin, stream: CallStream, version: int
-    ) -> None:
+    def __init__(self, servers: FailoverClient, begin: Request.Begin, stream: CallStream, version: int) -> None:
         """``version`` is the database's version in the response to ``begin``."""
         self.version = version
         self.are_reads_current = False  # as reported by the leader
@@ -116,13 +111,9 @@ class ClientTransaction:
         replayed, self._replay_target = self._replay_target, None
         if replayed is None:
             try:
-                replayed = await with_new_key(
-                    lambda key: self.start(self._servers, self._replay_begin(key))
-                )
+                replayed = await with_new_key(lambda key: self.start(self._servers, self._replay_begin(key)))
             except exceptions.OperationalError as error:
-                raise exceptions.TransactionLost(
-                    f"the transaction was lost, run it again: {error}"
-                ) from error
+                raise exceptions.TransactionLost(f"the transaction was lost, run it again: {error}") from error
         try:
             return replayed if await self._replay_in(replayed) else None
         except BaseException:
@@ -140,9 +131,7 @@ class ClientTransaction:
                 return False
             if not is_same:
                 await replayed.rollback()
-                raise exceptions.TransactionLost(
-                    "the transaction was lost; run anew it does something else"
-                )
+                raise exceptions.TransactionLost("the transaction was lost; run anew it does something else")
         if self._pending is not None:
             await replayed.send(self._pending)
         return True
@@ -154,9 +143,7 @@ class ClientTransaction:
         begin.anew = True  # asks the leader for priority over new transactions
         return begin
 
-    def batch_request(
-        self, parts: Iterable[sql_pb2.Statement], state: sql_pb2.Connection
-    ) -> Request:
+    def batch_request(self, parts: Iterable[sql_pb2.Statement], state: sql_pb2.Connection) -> Request:
         """Return a request for the statements, or for the first if the leader takes no batches."""
         if self._sends_batches:
             return Request(batch=Request.Batch(statements=parts), connection=state)
@@ -192,20 +179,13 @@ class ClientTransaction:
         whether the transaction continues.
         """
         response = await self.receive_response()
-        if (
-            response.error.message == UNKNOWN_REQUEST_MESSAGE
-            and self._sends_batches
-            and self.is_open
-        ):
+        if response.error.message == UNKNOWN_REQUEST_MESSAGE and self._sends_batches and self.is_open:
             self._sends_batches = False
         elif response.HasField("error"):
             error = exceptions.from_statement_error(response.error)
             # A program expects ON CONFLICT ROLLBACK, or its own interrupt of a write, to end the
             # transaction. That does not count as a loss.
-            foreseen = (
-                isinstance(error, exceptions.IntegrityError)
-                or str(error) == exceptions.INTERRUPTED_MESSAGE
-            )
+            foreseen = isinstance(error, exceptions.IntegrityError) or str(error) == exceptions.INTERRUPTED_MESSAGE
             # As in sqlite3, a statement that does not compile begins no implicit transaction.
             foreseen |= self.begin.implicit and self._sequence == BEGIN_SEQUENCE_NUMBER + 1
             self.is_lost = not (self.is_open or foreseen)
@@ -263,9 +243,7 @@ class ClientTransaction:
         if response is None:
             return await self._look_up_outcome()
         if response.open or not _matches(response, self._sequence):
-            raise exceptions.OutcomeUnknown(
-                f"it is not known whether this was committed: {SEQUENCE_MISMATCH_MESSAGE}"
-            )
+            raise exceptions.OutcomeUnknown(f"it is not known whether this was committed: {SEQUENCE_MISMATCH_MESSAGE}")
         if response.HasField("error"):
             self.commit_sent, self.is_lost = False, True
             raise exceptions.from_statement_error(response.error)
@@ -323,9 +301,7 @@ class ClientTransaction:
         try:
             lookup = await ClientTransaction.start(self._servers, begin)
         except exceptions.Error as error:
-            raise exceptions.OutcomeUnknown(
-                f"it is not known whether this was committed: {error}"
-            ) from error
+            raise exceptions.OutcomeUnknown(f"it is not known whether this was committed: {error}") from error
         if not lookup.is_open:
             lookup.close()
             return lookup.version
@@ -334,9 +310,7 @@ class ClientTransaction:
             self._replay_target = lookup
         else:
             lookup.close()
-        raise exceptions.TransactionLost(
-            "the transaction was lost while it was committed; run it again"
-        )
+        raise exceptions.TransactionLost("the transaction was lost while it was committed; run it again")
 
     async def _receive(self) -> Any:
         try:
@@ -347,9 +321,7 @@ class ClientTransaction:
             raise self._mark_lost(CallFailed("OK", "the server ended it"))
         if not _matches(response, self._sequence):
             self.abort()
-            raise exceptions.TransactionLost(
-                f"{SEQUENCE_MISMATCH_MESSAGE}. Nothing was committed: roll back and retry"
-            )
+            raise exceptions.TransactionLost(f"{SEQUENCE_MISMATCH_MESSAGE}. Nothing was committed: roll back and retry")
         return response
 
     def _mark_lost(self, failure: CallFailed) -> exceptions.DatabaseError:
@@ -400,9 +372,7 @@ def _observable(response: Any) -> tuple[Any, ...]:
 async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[CallStream, Any]:
     """Open a Transact call, send ``requests``, and return the stream and its first response."""
 
-    async def attempt(
-        transport: Transport, metadata: CallMetadata, _left_s: float
-    ) -> tuple[CallStream, Any]:
+    async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:
         # There is no deadline: the call lives as long as the transaction.
         stream = await transport.open_bidi_stream(TRANSACT_RPC, requests, metadata)
         try:

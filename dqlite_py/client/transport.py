@@ -116,9 +116,7 @@ class Transport(Protocol):
         If ``timeout_s`` is None, the call has no deadline.
         """
 
-    async def repeat_unary(
-        self, method: RpcMethod, request: bytes, metadata: CallMetadata
-    ) -> bytes | None:
+    async def repeat_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
         """Send an encoded, idempotent request on the fast path, and return the encoded response.
 
         Return None if the caller must use ``call_unary`` instead. Raises CallFailed.
@@ -129,9 +127,7 @@ class Transport(Protocol):
     ) -> CallStream:
         """Open a bidirectional stream and send its first requests."""
 
-    async def open_server_stream(
-        self, method: RpcMethod, request: Message, metadata: CallMetadata
-    ) -> CallStream:
+    async def open_server_stream(self, method: RpcMethod, request: Message, metadata: CallMetadata) -> CallStream:
         """Open a call with one request and a stream of responses."""
 
     async def sleep(self, seconds: float) -> None:

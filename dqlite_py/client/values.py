@@ -96,9 +96,7 @@ def apply_adapter(value: Any) -> Any:
     return sqlite3.adapt(value, sqlite3.PrepareProtocol, value)
 
 
-def column_converters(
-    description: Sequence[tuple[Any, ...]], detect_types: int
-) -> list[Callable[[bytes], Any] | None]:
+def column_converters(description: Sequence[tuple[Any, ...]], detect_types: int) -> list[Callable[[bytes], Any] | None]:
     """Return the registered converter of each column, or None, following the rules of sqlite3."""
     result = []
     for name, declared, *_ in description:
@@ -192,25 +190,18 @@ def decode_rows(message: sql_pb2.QueryResponse | sql_pb2.Result) -> Iterable[tup
     if isinstance(message, sql_pb2.QueryResponse) and message.packed_rows:
         return msgpack.unpackb(message.packed_rows, use_list=False)  # type: ignore[no-any-return]
     if isinstance(message, sql_pb2.Result) and message.packed_rows:
-        return chain.from_iterable(
-            msgpack.unpackb(rows, use_list=False) for rows in message.packed_rows
-        )
+        return chain.from_iterable(msgpack.unpackb(rows, use_list=False) for rows in message.packed_rows)
     return map(_decode_row, message.rows)
 
 
 def _decode_row(row: sql_pb2.Row) -> tuple[Any, ...]:
     return tuple(
-        [
-            getattr(value, kind) if (kind := value.WhichOneof("kind")) is not None else None
-            for value in row.values
-        ]
+        [getattr(value, kind) if (kind := value.WhichOneof("kind")) is not None else None for value in row.values]
     )
 
 
 def encode_parameters_into(
-    message: sql_pb2.Parameters,
-    values: Sequence[Any] | Mapping[str, Any],
-    names: Iterable[str] | None = None,
+    message: sql_pb2.Parameters, values: Sequence[Any] | Mapping[str, Any], names: Iterable[str] | None = None
 ) -> None:
     """Encode the parameters of one execution into ``message``, from a sequence or a mapping.
 

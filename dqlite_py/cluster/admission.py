@@ -126,10 +126,7 @@ def witness_rejection_reason(members: Sequence[Member], older: Sequence[Member])
     if servers == 1:
         return "a witness needs two servers, and there is one: let the second server join first"
     if servers % 2:
-        return (
-            f"a witness brings nothing to {servers} servers: they go on without {servers // 2} as "
-            "they are"
-        )
+        return f"a witness brings nothing to {servers} servers: they go on without {servers // 2} as they are"
     return ""
 
 
@@ -178,11 +175,7 @@ class JoinService:
     """
 
     def __init__(
-        self,
-        replica: ReplicaPort,
-        token: ClusterToken,
-        clock: Clock,
-        random_bytes: Callable[[int], bytes],
+        self, replica: ReplicaPort, token: ClusterToken, clock: Clock, random_bytes: Callable[[int], bytes]
     ) -> None:
         self._replica = replica
         self._token = token
@@ -193,17 +186,11 @@ class JoinService:
         self._admitted_at_s: dict[int, float] = {}  # by member id, when this leader admitted it
         replica.register_call(ADMIT_PEER_CALL, self._on_admit)
 
-    async def challenge(
-        self, request: join_pb2.ChallengeRequest, _call: object = None
-    ) -> join_pb2.ChallengeResponse:
+    async def challenge(self, request: join_pb2.ChallengeRequest, _call: object = None) -> join_pb2.ChallengeResponse:
         """Respond to a challenge; raise AuthenticationFailed for an unknown token or version."""
         if request.version != join_protocol.JOIN_PROTOCOL_VERSION:
-            raise errors.AuthenticationFailed(
-                detail=f"join protocol {request.version} is not known here"
-            )
-        token = next(
-            (one for one in self._token.accepted_tokens if one.id == request.token_id), None
-        )
+            raise errors.AuthenticationFailed(detail=f"join protocol {request.version} is not known here")
+        token = next((one for one in self._token.accepted_tokens if one.id == request.token_id), None)
         if token is None:
             raise errors.AuthenticationFailed(detail="unknown token")
         nonces = JoinNonces(request.client_nonce, self._random_bytes(join_protocol.NONCE_BYTES))
@@ -215,41 +202,28 @@ class JoinService:
             cluster_id=self._replica.cluster_id,
             member_id=own,
             proof=self._prover(token).challenge_proof(nonces),
-            peer_urls=[
-                url for one in self._replica.members() if one.id == own for url in one.peer_urls
-            ],
+            peer_urls=[url for one in self._replica.members() if one.id == own for url in one.peer_urls],
         )
 
-    async def redeem(
-        self, request: join_pb2.RedeemRequest, _call: object = None
-    ) -> join_pb2.RedeemResponse:
+    async def redeem(self, request: join_pb2.RedeemRequest, _call: object = None) -> join_pb2.RedeemResponse:
         """Verify the joiner's proof, then add it as a learner or refuse it.
 
         The response is sent after the membership change is committed. Raises AuthenticationFailed
         if the joiner does not prove that it knows the token.
         """
         nonces = JoinNonces(request.client_nonce, request.server_nonce)
-        join_request = JoinRequest(
-            request.name, tuple(request.peer_urls), tuple(request.client_urls)
-        )
+        join_request = JoinRequest(request.name, tuple(request.peer_urls), tuple(request.client_urls))
         proofs = self._verify_redeem(nonces, join_request, request.proof)
         self._pending.redeem(nonces, self._clock.now_s())
         response = await self.admit(join_request)
         log.info(
             "join request answered",
-            extra={
-                "joiner": join_request.name,
-                "joiner_id": f"{response.member_id:x}",
-                "refusal": response.refusal,
-            },
+            extra={"joiner": join_request.name, "joiner_id": f"{response.member_id:x}", "refusal": response.refusal},
         )
         return join_pb2.RedeemResponse(
             cluster_id=response.cluster_id,
             member_id=response.member_id,
-            members=[
-                join_protocol.member_to_pb(replace(one, is_witness=False))
-                for one in response.members
-            ],
+            members=[join_protocol.member_to_pb(replace(one, is_witness=False)) for one in response.members],
             refusal=response.refusal,
             retry=response.retry,
             proof=proofs.response_proof(nonces, join_request, response),
@@ -272,9 +246,7 @@ class JoinService:
         """Request the admission of an authenticated server, and return the leader's decision."""
         if malformed := join_request_error(request):
             return self._rejection(malformed, retry=False)
-        if request.is_witness and (
-            older := self._replica.members_older_than(FeatureVersion.WITNESSES)
-        ):
+        if request.is_witness and (older := self._replica.members_older_than(FeatureVersion.WITNESSES)):
             # Checked before forwarding, because an older leader would admit the witness as a
             # server. A retry may succeed: a member whose version is not known yet may be current.
             return self._rejection(witness_rejection_reason((), older), retry=True)
@@ -347,9 +319,7 @@ class JoinService:
                 case AddMember():
                     member_id = await self._add(request, request.name)
                     self._warn_if_witness_redundant()
-            members = [
-                join_protocol.portable_member_record(member) for member in self._replica.members()
-            ]
+            members = [join_protocol.portable_member_record(member) for member in self._replica.members()]
             return _pack_decision(member_id, members, "")
 
     def _warn_if_witness_redundant(self) -> None:
@@ -393,23 +363,15 @@ class JoinService:
 
     async def _add(self, request: JoinRequest, name: str) -> int:
         added = await self._replica.add_member(
-            request.peer_urls,
-            is_learner=True,
-            name=name,
-            token_id=self._token.id,
-            is_witness=request.is_witness,
+            request.peer_urls, is_learner=True, name=name, token_id=self._token.id, is_witness=request.is_witness
         )
         members = {one.id for one in self._replica.members()}
-        self._admitted_at_s = {
-            one: at_s for one, at_s in self._admitted_at_s.items() if one in members
-        }
+        self._admitted_at_s = {one: at_s for one, at_s in self._admitted_at_s.items() if one in members}
         self._admitted_at_s[added.id] = self._clock.now_s()
         return added.id
 
 
-def _pack_decision(
-    member_id: int, members: list[list[Any]], refusal: str, *, retry: bool = False
-) -> bytes:
+def _pack_decision(member_id: int, members: list[list[Any]], refusal: str, *, retry: bool = False) -> bytes:
     data: bytes = msgpack.packb([member_id, members, refusal, *([True] if retry else [])])
     return data
 
@@ -466,9 +428,7 @@ class PeerProbeService:
 
     def _describe_cluster(self, candidate: BootstrapCandidate, token: str) -> list[Any]:
         replica, origin = self._replica, self._origin
-        is_founding_member = (
-            origin is not None and origin.member_with_disk(candidate.disk_id) is not None
-        )
+        is_founding_member = origin is not None and origin.member_with_disk(candidate.disk_id) is not None
         return [
             "settled",
             replica.cluster_id,
@@ -485,11 +445,7 @@ class PeerProbeService:
         if not response.retry:  # the joiner logs a temporary rejection itself
             log.info(
                 "visitor asked to be let in",
-                extra={
-                    "visitor": candidate.name,
-                    "visitor_id": f"{response.member_id:x}",
-                    "refusal": response.refusal,
-                },
+                extra={"visitor": candidate.name, "visitor_id": f"{response.member_id:x}", "refusal": response.refusal},
             )
         if response.refusal:
             return ["refused", response.refusal, response.retry]

@@ -24,9 +24,7 @@ from typing import Any
 from dqlite_py.cluster import ids, peer_probe
 from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, founder_state, joiner_state
 from dqlite_py.cluster.join_protocol import canonical_encode
-from dqlite_py.cluster.peer_probe import (
-    ProbeKey,
-)
+from dqlite_py.cluster.peer_probe import ProbeKey
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal.datadir import MemberIdentity
@@ -175,36 +173,24 @@ def next_bootstrap_step(
             "--initial-cluster-token than this server; give all the same"
         )
     if len({own.disk_id, *(one.disk_id for one in candidates.values())}) <= len(candidates):
-        return WaitAndRetry(
-            "two servers have a copy of one data directory; stop one, empty its and start it again"
-        )
+        return WaitAndRetry("two servers have a copy of one data directory; stop one, empty its and start it again")
     if roster.founder_name == own.name:
         return CreateCluster(candidates)
     return WaitAndRetry(f"all are there; waiting for {roster.founder_name} to found the cluster")
 
 
-def _step_into_cluster(
-    own: BootstrapCandidate, members: Mapping[str, ExistingMemberReply]
-) -> BootstrapStep:
+def _step_into_cluster(own: BootstrapCandidate, members: Mapping[str, ExistingMemberReply]) -> BootstrapStep:
     """Decide how to enter the existing cluster whose members have replied."""
     clusters = {reply.cluster_id: name for name, reply in members.items()}
     if len(clusters) > 1:
         listing = ", ".join(f"{name} of {cluster:x}" for cluster, name in sorted(clusters.items()))
-        return WaitAndRetry(
-            f"the listed servers are members of different clusters: {listing}; list those of one"
-        )
+        return WaitAndRetry(f"the listed servers are members of different clusters: {listing}; list those of one")
     best_first = sorted(members, key=lambda name: -members[name].applied_index)
     newest = members[best_first[0]]
     for reply in members.values():
-        founding_member = (
-            reply.origin.member_with_disk(own.disk_id) if reply.origin is not None else None
-        )
+        founding_member = reply.origin.member_with_disk(own.disk_id) if reply.origin is not None else None
         # Do not start as a founding member that has been removed, according to the newest reply.
-        if (
-            reply.origin is not None
-            and founding_member is not None
-            and founding_member.id in newest.member_ids
-        ):
+        if reply.origin is not None and founding_member is not None and founding_member.id in newest.member_ids:
             return StartAsFoundingMember(reply.origin, founding_member, reply.token)
     return RequestAdmission(tuple(best_first))
 
@@ -235,11 +221,7 @@ class BootstrapCredential:
     @property
     def probe_key(self) -> ProbeKey:
         """The key that authenticates this server's peer probes."""
-        return (
-            peer_probe.CERTIFICATE_PROBE_KEY
-            if self.token is None
-            else peer_probe.probe_key_of(self.token)
-        )
+        return peer_probe.CERTIFICATE_PROBE_KEY if self.token is None else peer_probe.probe_key_of(self.token)
 
     def cluster_token(self, received: str) -> ClusterToken:
         """Return the configured cluster token, or else the one received from a member."""
@@ -309,9 +291,7 @@ class ClusterBootstrap:
                     async with asyncio.timeout(FIRST_FRAME_TIMEOUT_S):
                         first = await read_frame_body(stream, peer_probe.MAX_FIRST_FRAME_BYTES)
                     keys = [self._credential.probe_key]
-                    await peer_probe.serve_probe(
-                        stream, first, keys, self._random_bytes, self._respond
-                    )
+                    await peer_probe.serve_probe(stream, first, keys, self._random_bytes, self._respond)
         finally:
             self._incoming_probes -= 1
             stream.close()
@@ -349,9 +329,7 @@ class ClusterBootstrap:
     async def _probe_all(self) -> Mapping[str, ProbeReply]:
         others = [server for server in self._roster.servers if server[0] != self._own.name]
         async with asyncio.TaskGroup() as tasks:
-            probes = {
-                name: tasks.create_task(self._probe_server(name, urls)) for name, urls in others
-            }
+            probes = {name: tasks.create_task(self._probe_server(name, urls)) for name, urls in others}
         return {name: task.result() for name, task in probes.items()}
 
     async def _probe_server(self, name: str, urls: Sequence[str]) -> ProbeReply:
@@ -401,9 +379,7 @@ class ClusterBootstrap:
         )
         disk_ids = {roster.member_ids[name]: one.disk_id for name, one in everyone.items()}
         by_certificate = self._credential.token is None
-        origin = ClusterOrigin(
-            ids.new_cluster_id(self._random_bytes), members, disk_ids, by_certificate
-        )
+        origin = ClusterOrigin(ids.new_cluster_id(self._random_bytes), members, disk_ids, by_certificate)
         token = self._credential.token or ClusterToken.generate(self._random_bytes)
         own = next(one for one in members if one.name == self._own.name)
         return founder_state(own, origin, token)
@@ -413,9 +389,7 @@ class ClusterBootstrap:
         urls, reasons = dict(self._roster.servers), []
         for name in via_servers:
             try:
-                reply = await self._probe_any_url(
-                    urls[name], ADMISSION_REQUEST, ADMISSION_TIMEOUT_S
-                )
+                reply = await self._probe_any_url(urls[name], ADMISSION_REQUEST, ADMISSION_TIMEOUT_S)
                 match reply:
                     case ["entered", *values]:
                         return self._admitted_state(*values)
@@ -426,14 +400,10 @@ class ClusterBootstrap:
                     case _:
                         raise ValueError(reply)
             except OSError as error:
-                reasons.append(
-                    f"{name} at {urls[name][0]}: {describe_socket_error(error) or 'no answer'}"
-                )
+                reasons.append(f"{name} at {urls[name][0]}: {describe_socket_error(error) or 'no answer'}")
             except (ValueError, TypeError):
                 reasons.append(f"{name} gives an answer that is not known here")
-        self._wait_logger.update(
-            f"the cluster does not let this server in yet; {'; '.join(reasons)}"
-        )
+        self._wait_logger.update(f"the cluster does not let this server in yet; {'; '.join(reasons)}")
         return None
 
     def _admitted_state(
@@ -468,8 +438,6 @@ def _parse_member_reply(values: list[Any]) -> ExistingMemberReply:
     match values:
         case [int(cluster_id), int(member_id), int(applied_index), [*ids], origin, str(token)]:
             known = None if origin is None else ClusterOrigin.from_list(origin)
-            return ExistingMemberReply(
-                cluster_id, member_id, applied_index, frozenset(ids), known, token
-            )
+            return ExistingMemberReply(cluster_id, member_id, applied_index, frozenset(ids), known, token)
         case _:
             raise FrameError("an answer that is not known here")

@@ -46,9 +46,6 @@ def is_managed(ca_path: str) -> bool:
 def is_witness_certificate(path: str) -> bool:
     """Return whether the certificate in a file was issued for a witness."""
     try:
-        return (
-            WITNESS_ORG_UNIT.encode()
-            in der.read_certificate(pem.read_certificates(path)[0].der).subject
-        )
+        return WITNESS_ORG_UNIT.encode() in der.read_certificate(pem.read_certificates(path)[0].der).subject
     except ValueError:
         return False

@@ -35,13 +35,9 @@ TRUST_STEP, REISSUE_STEP, FINISH_STEP = ROTATION_STEPS = ("trust", "reissue", "f
 CONFLICT_ATTEMPTS: Final = 8
 CONFLICT_BACKOFF_S: Final = 0.5
 REMEDY_BY_FAILURE: Final = {
-    EnrollmentFailure.UNREACHABLE: (
-        "start it, or run `dqlite-py member remove {name}` if it is lost"
-    ),
+    EnrollmentFailure.UNREACHABLE: ("start it, or run `dqlite-py member remove {name}` if it is lost"),
     EnrollmentFailure.UNSUPPORTED: "upgrade every member with install.sh first",
-    EnrollmentFailure.WRONG_TOKEN: (
-        "complete `dqlite-py token rotate` on every member and restart it"
-    ),
+    EnrollmentFailure.WRONG_TOKEN: ("complete `dqlite-py token rotate` on every member and restart it"),
     EnrollmentFailure.REFUSED: "run install.sh again on {name}",
 }
 
@@ -55,9 +51,7 @@ class CaSurvey:
 
     def names_where(self, condition: Callable[[MemberCaStatus], bool]) -> str:
         """Return the names of the members whose status meets ``condition``."""
-        return ", ".join(
-            sorted(name for name, status in self.statuses.items() if condition(status))
-        )
+        return ", ".join(sorted(name for name, status in self.statuses.items() if condition(status)))
 
     def servers_with_key(self, ca: x509.Certificate) -> list[str]:
         """Return the URLs of the servers that have the key of ``ca``."""
@@ -87,21 +81,15 @@ def survey_members(urls: Sequence[str], token: ClusterToken) -> CaSurvey:
 def _query_member(url: str, token: ClusterToken, member_id: int = 0) -> MemberCaStatus:
     status = ca_status.query_ca_status(url, token)
     if not status.member_id or member_id not in (0, status.member_id):
-        raise EnrollmentFailed(
-            url, EnrollmentFailure.UNREACHABLE, "the member is not running there"
-        )
+        raise EnrollmentFailed(url, EnrollmentFailure.UNREACHABLE, "the member is not running there")
     if not status.cas:
-        raise EnrollmentFailed(
-            url, EnrollmentFailure.REFUSED, "the server cannot read its certificates"
-        )
+        raise EnrollmentFailed(url, EnrollmentFailure.REFUSED, "the server cannot read its certificates")
     return status
 
 
 def _query_listed(token: ClusterToken, member: ListedMember) -> MemberCaStatus | EnrollmentFailed:
     try:
-        return ca_status.try_urls(
-            member.urls, partial(_query_member, token=token, member_id=member.id)
-        )
+        return ca_status.try_urls(member.urls, partial(_query_member, token=token, member_id=member.id))
     except EnrollmentFailed as error:
         return error
 
@@ -114,12 +102,7 @@ class CaRotation:
     """
 
     def __init__(
-        self,
-        directory: CertificateDirectory,
-        token: ClusterToken,
-        urls: Sequence[str],
-        *,
-        witness: bool,
+        self, directory: CertificateDirectory, token: ClusterToken, urls: Sequence[str], *, witness: bool
     ) -> None:
         self._directory = directory
         self._token = token
@@ -152,9 +135,7 @@ class CaRotation:
 
     def _add_ca(self, members: CaSurvey, proposed: set[x509.Certificate]) -> None:
         (current,) = self._directory.trusted_cas()
-        if names := members.names_where(
-            lambda each: each.cas[0] != current and current in each.cas
-        ):
+        if names := members.names_where(lambda each: each.cas[0] != current and current in each.cas):
             raise _step_missing_error("the previous rotation is unfinished", FINISH_STEP, names)
         if names := members.names_where(lambda each: current not in each.cas):
             raise _untrusted_error(names)
@@ -166,9 +147,7 @@ class CaRotation:
             return
         (new,) = proposed
         servers = members.servers_with_key(new)
-        keys = (
-            [None] if self._witness else ca_status.fetch_keys_from_any(servers, self._token, [new])
-        )
+        keys = [None] if self._witness else ca_status.fetch_keys_from_any(servers, self._token, [new])
         self._directory.add_ca(new, keys[0])
 
     def reissue_certificates(self) -> CaSurvey:
@@ -191,9 +170,7 @@ class CaRotation:
             for name, profile in machine_profiles((), witness=self._witness).items()
         }
         if not profiles[SERVER_PAIR].hosts or not profiles[PEER_PAIR].hosts:
-            raise StartRefused(
-                reason=f"a certificate in {directory.root} is damaged; run install.sh again"
-            )
+            raise StartRefused(reason=f"a certificate in {directory.root} is damaged; run install.sh again")
         directory.renew_pairs(profiles, new, sign)
         return members
 
@@ -201,21 +178,13 @@ class CaRotation:
         """Stop trusting the old CA, and delete its key."""
         directory, members = self._directory, self._survey()
         new = directory.trusted_cas()[-1]
-        if len(directory.trusted_cas()) == 1 and members.names_where(
-            lambda each: each.cas[-1] != new
-        ):
-            raise _step_missing_error(
-                "this machine does not trust the new CA", TRUST_STEP, "this machine"
-            )
-        if names := members.names_where(
-            lambda each: each.cas[-1] != new or not each.uses_newest_ca
-        ):
+        if len(directory.trusted_cas()) == 1 and members.names_where(lambda each: each.cas[-1] != new):
+            raise _step_missing_error("this machine does not trust the new CA", TRUST_STEP, "this machine")
+        if names := members.names_where(lambda each: each.cas[-1] != new or not each.uses_newest_ca):
             raise _step_missing_error("not every member uses the new CA", REISSUE_STEP, names)
         own = machine_profiles((), witness=self._witness)
         if not all(directory.is_issued_by(name, new) for name in own):
-            raise _step_missing_error(
-                "this machine does not use the new CA", REISSUE_STEP, "this machine"
-            )
+            raise _step_missing_error("this machine does not use the new CA", REISSUE_STEP, "this machine")
         if len(directory.trusted_cas()) > 1:
             if self._witness:  # earlier releases gave a witness these files
                 directory.remove(*CA_KEY_FILES, f"{CLIENT_PAIR}.crt", f"{CLIENT_PAIR}.key")
@@ -244,9 +213,7 @@ def _new_cas(members: CaSurvey) -> set[x509.Certificate]:
 
 
 def _step_missing_error(problem: str, step: str, names: str) -> StartRefused:
-    return StartRefused(
-        reason=f"{problem}; first run `dqlite-py certificate rotate-ca {step}` on {names}"
-    )
+    return StartRefused(reason=f"{problem}; first run `dqlite-py certificate rotate-ca {step}` on {names}")
 
 
 def _untrusted_error(names: str) -> StartRefused:

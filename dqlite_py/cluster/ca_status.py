@@ -45,9 +45,7 @@ def query_ca_status(url: str, token: ClusterToken) -> MemberCaStatus:
     status = enrollment.send_request(url, token, enrollment.STATUS_REQUEST)
     members = [
         ListedMember(
-            member["id"],
-            member["name"] or f"{member['id']:x}",
-            (*member["peer_urls"], *member["client_urls"]),
+            member["id"], member["name"] or f"{member['id']:x}", (*member["peer_urls"], *member["client_urls"])
         )
         for member in status["members"]
     ]
@@ -75,22 +73,16 @@ def try_urls(urls: Iterable[str], request: Callable[[str], T]) -> T:
         except EnrollmentFailed as error:
             failures.append(error)
     if not failures:
-        raise EnrollmentFailed(
-            "the cluster", EnrollmentFailure.UNREACHABLE, "no server can be asked"
-        )
+        raise EnrollmentFailed("the cluster", EnrollmentFailure.UNREACHABLE, "no server can be asked")
     raise min(failures, key=lambda error: error.failure is EnrollmentFailure.UNREACHABLE)
 
 
-def fetch_keys_from_any(
-    urls: Sequence[str], token: ClusterToken, cas: Sequence[x509.Certificate]
-) -> list[PrivateKey]:
+def fetch_keys_from_any(urls: Sequence[str], token: ClusterToken, cas: Sequence[x509.Certificate]) -> list[PrivateKey]:
     """Return the keys of ``cas`` from the first server that has them. Raises EnrollmentFailed."""
     return try_urls(urls, lambda url: key_transfer.fetch_ca_keys(url, token, cas))
 
 
-def remote_signer(
-    urls: Sequence[str], token: ClusterToken, ca: x509.Certificate
-) -> CertificateSigner:
+def remote_signer(urls: Sequence[str], token: ClusterToken, ca: x509.Certificate) -> CertificateSigner:
     """Return a function that gets a witness's certificate signed by a server.
 
     That function raises EnrollmentFailed.

@@ -15,21 +15,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from dqlite_py.cluster import signing
-from dqlite_py.cluster.ca_names import (
-    CA_FILE,
-    CA_KEY_FILES,
-    CLIENT_PAIR,
-    PEER_PAIR,
-    SERVER_PAIR,
-    is_managed,
-)
-from dqlite_py.cluster.signing import (
-    CertificateAuthority,
-    CertificateProfile,
-    PrivateKey,
-    is_signed_by,
-    to_pem,
-)
+from dqlite_py.cluster.ca_names import CA_FILE, CA_KEY_FILES, CLIENT_PAIR, PEER_PAIR, SERVER_PAIR, is_managed
+from dqlite_py.cluster.signing import CertificateAuthority, CertificateProfile, PrivateKey, is_signed_by, to_pem
 from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal.datadir import TOKEN_FILE
@@ -144,10 +131,7 @@ class CertificateDirectory:
 
     def current_issuer(self) -> x509.Certificate:
         """Return the trusted CA that signed the peer certificate, or else the oldest."""
-        return next(
-            (ca for ca in self.trusted_cas() if self.is_issued_by(PEER_PAIR, ca)),
-            self.trusted_cas()[0],
-        )
+        return next((ca for ca in self.trusted_cas() if self.is_issued_by(PEER_PAIR, ca)), self.trusted_cas()[0])
 
     def ca_key(self, ca: x509.Certificate) -> PrivateKey | None:
         """Return the key of a CA, or None if it is missing or unreadable."""
@@ -159,9 +143,7 @@ class CertificateDirectory:
         key = self.ca_key(certificate)
         if key is None:
             path = self.path(CA_KEY_FILES[self.trusted_cas()[1:] == [certificate]])
-            raise StartRefused(
-                reason=f"{path} is missing, unreadable, or not the key of {self.path(CA_FILE)}"
-            )
+            raise StartRefused(reason=f"{path} is missing, unreadable, or not the key of {self.path(CA_FILE)}")
         return CertificateAuthority(certificate, key)
 
     def store_cas(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
@@ -211,10 +193,7 @@ class CertificateDirectory:
         return ()
 
     def renew_pairs(
-        self,
-        profiles: Mapping[str, CertificateProfile],
-        ca: x509.Certificate,
-        sign: CertificateSigner,
+        self, profiles: Mapping[str, CertificateProfile], ca: x509.Certificate, sign: CertificateSigner
     ) -> list[str]:
         """Replace each key pair that ``ca`` did not sign, lacks a host or expires in a year.
 
@@ -276,8 +255,4 @@ class CertificateDirectory:
     def _server_uid(self) -> int:
         if self._owner_uid is not None:
             return self._owner_uid
-        return (
-            os.stat(self.path(f"{PEER_PAIR}.key")).st_uid
-            if self.has_file(f"{PEER_PAIR}.key")
-            else -1
-        )
+        return os.stat(self.path(f"{PEER_PAIR}.key")).st_uid if self.has_file(f"{PEER_PAIR}.key") else -1

@@ -34,12 +34,7 @@ _HEADER_BYTES: Final = len(ENROLLMENT_MAGIC) + _LENGTH_BYTES + _MAC_BYTES
 _REQUEST_LABEL: Final = b"dqlite-py enrollment 1: request"
 _RESPONSE_LABEL: Final = b"dqlite-py enrollment 1: response"
 
-STATUS_REQUEST, CA_KEYS_REQUEST, SIGN_WITNESS_REQUEST, AUDIT_REQUEST = (
-    "status",
-    "ca-keys",
-    "sign-witness",
-    "audit",
-)
+STATUS_REQUEST, CA_KEYS_REQUEST, SIGN_WITNESS_REQUEST, AUDIT_REQUEST = ("status", "ca-keys", "sign-witness", "audit")
 
 
 class EnrollmentFailure(Enum):
@@ -69,9 +64,7 @@ class EnrollmentFrame:
 
     def encode(self) -> bytes:
         """Return the bytes to send."""
-        return (
-            ENROLLMENT_MAGIC + len(self.body).to_bytes(_LENGTH_BYTES, "big") + self.mac + self.body
-        )
+        return ENROLLMENT_MAGIC + len(self.body).to_bytes(_LENGTH_BYTES, "big") + self.mac + self.body
 
     @classmethod
     def decode(cls, received: bytes) -> EnrollmentFrame | None:
@@ -83,9 +76,7 @@ class EnrollmentFrame:
             raise ValueError("not an enrollment message")
         if len(received) < _HEADER_BYTES:
             return None
-        length = int.from_bytes(
-            received[len(ENROLLMENT_MAGIC) : len(ENROLLMENT_MAGIC) + _LENGTH_BYTES], "big"
-        )
+        length = int.from_bytes(received[len(ENROLLMENT_MAGIC) : len(ENROLLMENT_MAGIC) + _LENGTH_BYTES], "big")
         if length > MAX_BODY_BYTES:
             raise ValueError("the enrollment message is too long")
         body = received[_HEADER_BYTES : _HEADER_BYTES + length]
@@ -108,9 +99,7 @@ def is_authentic(token: ClusterToken, request: EnrollmentFrame) -> bool:
     return hmac.compare_digest(request.mac, _mac(token, _REQUEST_LABEL, request.body))
 
 
-def response_frame(
-    token: ClusterToken, request: EnrollmentFrame, fields: Mapping[str, Any]
-) -> EnrollmentFrame:
+def response_frame(token: ClusterToken, request: EnrollmentFrame, fields: Mapping[str, Any]) -> EnrollmentFrame:
     """Return a response frame with ``fields``, whose HMAC binds it to ``request``."""
     body = json.dumps(fields).encode()
     return EnrollmentFrame(_mac(token, _RESPONSE_LABEL + request.mac, body), body)
@@ -129,9 +118,7 @@ def send_request(url: str, token: ClusterToken, kind: str, **fields: Any) -> dic
     response = _exchange(url, request)
     expected = _mac(token, _RESPONSE_LABEL + request.mac, response.body)
     if not hmac.compare_digest(response.mac, expected):
-        raise EnrollmentFailed(
-            url, EnrollmentFailure.WRONG_TOKEN, "the server does not accept this token"
-        )
+        raise EnrollmentFailed(url, EnrollmentFailure.WRONG_TOKEN, "the server does not accept this token")
     result: dict[str, Any] = json.loads(response.body)
     if "error" in result:
         raise EnrollmentFailed(url, EnrollmentFailure.REFUSED, result["error"])

@@ -10,13 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from dqlite_py.cluster import enrollment
-from dqlite_py.cluster.ca_names import (
-    CA_FILE,
-    CERTIFICATES_PENDING_FILE,
-    PEER_PAIR,
-    SERVER_PAIR,
-    is_managed,
-)
+from dqlite_py.cluster.ca_names import CA_FILE, CERTIFICATES_PENDING_FILE, PEER_PAIR, SERVER_PAIR, is_managed
 from dqlite_py.cluster.enrollment import REJECTION_FRAME, EnrollmentFrame
 from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.errors import StartRefused
@@ -103,9 +97,7 @@ class EnrollmentService:
         if request["kind"] == enrollment.STATUS_REQUEST:
             return self._status(token)
         if request["kind"] == enrollment.AUDIT_REQUEST:
-            fields: dict[str, Any] = {
-                name: str(request[name]) for name in REPORTED_EVENTS[request["event"]]
-            }
+            fields: dict[str, Any] = {name: str(request[name]) for name in REPORTED_EVENTS[request["event"]]}
             self._audit.record(request["event"], is_change=True, **fields)
             return {}
         if len(token.text) < CA_TOKEN_MIN_LENGTH:
@@ -145,10 +137,7 @@ class EnrollmentService:
         }
         try:
             cas = pem.read_certificates(f"{self._directory}/{CA_FILE}")
-            own = [
-                pem.read_certificates(f"{self._directory}/{name}.crt")[0]
-                for name in (SERVER_PAIR, PEER_PAIR)
-            ]
+            own = [pem.read_certificates(f"{self._directory}/{name}.crt")[0] for name in (SERVER_PAIR, PEER_PAIR)]
         except ValueError:  # the installer needs the member list to replace deleted files
             return {**status, "cas": "", "uses_newest_ca": False}
         newest = der.read_certificate(cas[-1].der).subject
@@ -157,9 +146,4 @@ class EnrollmentService:
 
 
 def _describe(member: Member) -> dict[str, Any]:
-    return {
-        "id": member.id,
-        "name": member.name,
-        "peer_urls": member.peer_urls,
-        "client_urls": member.client_urls,
-    }
+    return {"id": member.id, "name": member.name, "peer_urls": member.peer_urls, "client_urls": member.client_urls}

@@ -18,32 +18,14 @@ from random import SystemRandom
 from typing import Any
 
 from dqlite_py.cluster import ids, initial_state, joiner
-from dqlite_py.cluster.bootstrap import (
-    BootstrapCandidate,
-    BootstrapCredential,
-    BootstrapRoster,
-    ClusterBootstrap,
-)
+from dqlite_py.cluster.bootstrap import BootstrapCandidate, BootstrapCredential, BootstrapRoster, ClusterBootstrap
 from dqlite_py.cluster.ca_names import is_witness_certificate
-from dqlite_py.cluster.initial_state import (
-    ClusterOrigin,
-    InitialState,
-    MissingMember,
-)
+from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, MissingMember
 from dqlite_py.cluster.join_protocol import JoinRequest
-from dqlite_py.cluster.joiner import (
-    join_cluster,
-)
+from dqlite_py.cluster.joiner import join_cluster
 from dqlite_py.cluster.peer_probe import MAX_FIRST_FRAME_BYTES
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import (
-    DEFAULT_PEER_URLS,
-    Endpoint,
-    JoinConfig,
-    MemberConfig,
-    ServerConfig,
-    TlsConfig,
-)
+from dqlite_py.config import DEFAULT_PEER_URLS, Endpoint, JoinConfig, MemberConfig, ServerConfig, TlsConfig
 from dqlite_py.config.endpoint import TCP_SCHEMES
 from dqlite_py.errors import DqliteError, InvalidSetting, StartRefused
 from dqlite_py.journal.datadir import MISSING_MEMBER_FILE, DataDir, MemberIdentity
@@ -79,9 +61,7 @@ def choose_start_mode(has_identity: bool, join: JoinConfig) -> StartMode:
         return StartMode.RESUME
     if join.server:
         if not join.token:
-            raise StartRefused(
-                reason="--server needs --token; `dqlite-py token` on a member prints it"
-            )
+            raise StartRefused(reason="--server needs --token; `dqlite-py token` on a member prints it")
         return StartMode.JOIN
     if join.witness:
         raise StartRefused(
@@ -121,13 +101,7 @@ class FirstStart:
     """
 
     def __init__(
-        self,
-        config: ServerConfig,
-        datadir: DataDir,
-        *,
-        peers: NetworkTls | None,
-        joining: TlsFiles,
-        authority: bytes,
+        self, config: ServerConfig, datadir: DataDir, *, peers: NetworkTls | None, joining: TlsFiles, authority: bytes
     ) -> None:
         self._config = config
         self._datadir = datadir
@@ -154,9 +128,7 @@ class FirstStart:
         return has_mutual_peer_tls(self._config.security.peer, urls)
 
     async def _create_cluster(self) -> InitialState:
-        state = create_single_member_cluster(
-            self._config, secrets.token_bytes, by_certificate=self._has_mutual_tls()
-        )
+        state = create_single_member_cluster(self._config, secrets.token_bytes, by_certificate=self._has_mutual_tls())
         _require_matching_ca_pin(state.token, self._ca_bundle)
         given = state.token if self._config.join.token else None
         missing, seen_now = initial_state.load_missing_member(self._datadir), False
@@ -164,11 +136,7 @@ class FirstStart:
             own = self._config.member
             seconds = dial_wait_s(own.advertise_peer_urls)
             missing = await detect_existing_cluster(
-                self._network,
-                own.listen_peer_urls,
-                seconds,
-                self._credential(given),
-                SystemRandom(),
+                self._network, own.listen_peer_urls, seconds, self._credential(given), SystemRandom()
             )
             if missing is None:
                 return state
@@ -177,9 +145,7 @@ class FirstStart:
             seen_now = True
         return await self._rejoin(missing, given, seen_now=seen_now)
 
-    async def _rejoin(
-        self, missing: MissingMember, given: ClusterToken | None, *, seen_now: bool
-    ) -> InitialState:
+    async def _rejoin(self, missing: MissingMember, given: ClusterToken | None, *, seen_now: bool) -> InitialState:
         """Rejoin the cluster that expects a member at this address, or raise StartRefused."""
         own = self._config.member
         credential = self._credential(given, *(url for urls in missing.dialer_urls for url in urls))
@@ -191,9 +157,7 @@ class FirstStart:
         path = f"{self._datadir.path}/{MISSING_MEMBER_FILE}"
         raise StartRefused(reason=missing_member_message(missing, path, seen_now=seen_now))
 
-    def _credential(
-        self, given: ClusterToken | None, *more_urls: str
-    ) -> BootstrapCredential | None:
+    def _credential(self, given: ClusterToken | None, *more_urls: str) -> BootstrapCredential | None:
         """Return the probe credential: ``--token``, else the peer certificate, else None."""
         if given is not None:
             return BootstrapCredential(given)
@@ -202,14 +166,10 @@ class FirstStart:
     async def _bootstrap(self) -> InitialState:
         join = self._config.join
         given = ClusterToken.parse(join.token) if join.token else None
-        credential = self._credential(
-            given, *(url for _, urls in join.initial_cluster for url in urls)
-        )
+        credential = self._credential(given, *(url for _, urls in join.initial_cluster for url in urls))
         return await self._bootstrap_with(*bootstrap_roster(self._config, credential))
 
-    async def _bootstrap_with(
-        self, roster: BootstrapRoster, credential: BootstrapCredential
-    ) -> InitialState:
+    async def _bootstrap_with(self, roster: BootstrapRoster, credential: BootstrapCredential) -> InitialState:
         own = self._config.member
         joiner.require_usable_peer_certificate(self._config.security.peer, own.advertise_peer_urls)
         candidate = BootstrapCandidate(
@@ -240,9 +200,7 @@ class FirstStart:
             request,
             secrets.token_bytes,
             own=self._join_tls,
-            check_peers=lambda member_urls: joiner.require_peers_accept_certificate(
-                member_urls, peer, dialling
-            ),
+            check_peers=lambda member_urls: joiner.require_peers_accept_certificate(member_urls, peer, dialling),
         )
         identity = MemberIdentity(response.cluster_id, response.member_id, own.name)
         return initial_state.joiner_state(identity, response.members, token)
@@ -251,13 +209,9 @@ class FirstStart:
         """Return a server's enrollment status if client ports refuse this witness's certificate."""
         if not is_witness_certificate(self._join_tls.certificate):
             return None
-        return await joiner.fetch_enrollment_status(
-            self._config.join.server, token, REJOIN_TIMEOUT_S
-        )
+        return await joiner.fetch_enrollment_status(self._config.join.server, token, REJOIN_TIMEOUT_S)
 
-    async def _join_as_witness(
-        self, status: Mapping[str, Any], token: ClusterToken
-    ) -> InitialState:
+    async def _join_as_witness(self, status: Mapping[str, Any], token: ClusterToken) -> InitialState:
         """Join through the peer ports of the members that ``status`` lists."""
         own = self._config.member
         others = [
@@ -265,9 +219,7 @@ class FirstStart:
             for member in status["members"]
             if member["client_urls"]
         ]
-        roster = BootstrapRoster(
-            ((own.name, own.advertise_peer_urls), *others), "", may_create_cluster=False
-        )
+        roster = BootstrapRoster(((own.name, own.advertise_peer_urls), *others), "", may_create_cluster=False)
         try:
             async with asyncio.timeout(2 * REJOIN_TIMEOUT_S):
                 return await self._bootstrap_with(roster, BootstrapCredential(token))
@@ -315,9 +267,7 @@ def create_single_member_cluster(
     member_id = ids.derive_member_id(own.advertise_peer_urls, config.join.cluster_token)
     member = Member(member_id, own.name, own.advertise_peer_urls, own.advertise_client_urls, False)
     cluster_id = ids.new_cluster_id(random_bytes)
-    origin = ClusterOrigin(
-        cluster_id, (member,), admits_by_certificate=by_certificate and not given
-    )
+    origin = ClusterOrigin(cluster_id, (member,), admits_by_certificate=by_certificate and not given)
     return initial_state.founder_state(member, origin, token)
 
 
@@ -335,9 +285,7 @@ def bootstrap_roster(
             reason=f"--initial-cluster {wrong}; it must have every server as it is, or start one "
             "with --cluster-init and the others with --server URL --token TOKEN"
         )
-    listed = BootstrapRoster(
-        join.initial_cluster, join.cluster_token, not join.requires_existing_cluster
-    )
+    listed = BootstrapRoster(join.initial_cluster, join.cluster_token, not join.requires_existing_cluster)
     listed.validate()
     if credential is None and join.requires_existing_cluster:
         raise StartRefused(
@@ -363,11 +311,7 @@ def has_mutual_peer_tls(side: TlsConfig, peer_urls: Sequence[str]) -> bool:
     and anyone can get a certificate from the system's CAs.
     """
     endpoints = [Endpoint.parse("peer-urls", url) for url in peer_urls]
-    return (
-        side.has_key_pair
-        and bool(side.trusted_ca_file)
-        and all(endpoint.uses_tls for endpoint in endpoints)
-    )
+    return side.has_key_pair and bool(side.trusted_ca_file) and all(endpoint.uses_tls for endpoint in endpoints)
 
 
 def missing_member_message(missing: MissingMember, path: str, *, seen_now: bool) -> str:
@@ -413,11 +357,7 @@ def dial_wait_s(peer_urls: Sequence[str]) -> float:
 
 
 async def detect_existing_cluster(
-    network: Network,
-    peer_urls: Sequence[str],
-    seconds: float,
-    credential: BootstrapCredential | None,
-    random: Random,
+    network: Network, peer_urls: Sequence[str], seconds: float, credential: BootstrapCredential | None, random: Random
 ) -> MissingMember | None:
     """Listen at ``peer_urls`` for ``seconds``; return the member that dialers expect here.
 
@@ -449,10 +389,7 @@ async def detect_existing_cluster(
         return None
     first = missing[0]
     same_cluster = [one for one in missing if one.cluster_id == first.cluster_id]
-    return replace(
-        first,
-        dialer_urls=tuple(dict.fromkeys(urls for one in same_cluster for urls in one.dialer_urls)),
-    )
+    return replace(first, dialer_urls=tuple(dict.fromkeys(urls for one in same_cluster for urls in one.dialer_urls)))
 
 
 def rejoin_roster(missing: MissingMember, name: str, peer_urls: tuple[str, ...]) -> BootstrapRoster:
@@ -467,9 +404,7 @@ def _parse_dial(first: bytes) -> MissingMember | None:
     Returns None if the frame is not a peer handshake.
     """
     match decode_frame_body(first):
-        case [str(magic), _, _, int(cluster_id), int(_), int(to_id), *more] if (
-            magic == HANDSHAKE_MAGIC
-        ):
+        case [str(magic), _, _, int(cluster_id), int(_), int(to_id), *more] if magic == HANDSHAKE_MAGIC:
             claimed = more[-1].get("peer_urls") if more and isinstance(more[-1], dict) else None
             urls = tuple(url for url in claimed or () if _is_url(url))
             return MissingMember(cluster_id, to_id, (urls,) if urls else ())
@@ -485,11 +420,7 @@ def _is_url(url: Any) -> bool:
 
 
 async def _authenticate_dialer(
-    stream: Stream,
-    first: bytes,
-    missing: MissingMember,
-    credential: BootstrapCredential | None,
-    random: Random,
+    stream: Stream, first: bytes, missing: MissingMember, credential: BootstrapCredential | None, random: Random
 ) -> bool:
     """Return whether the dialling member proves that it has the token or a trusted certificate."""
     if credential is None or credential.token is None:

@@ -20,13 +20,7 @@ from dqlite_py.cluster.join_protocol import portable_member_record
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import CorruptFile, DiskFailed
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import (
-    CLUSTER_ORIGIN_FILE,
-    DISK_ID_FILE,
-    MISSING_MEMBER_FILE,
-    DataDir,
-    MemberIdentity,
-)
+from dqlite_py.journal.datadir import CLUSTER_ORIGIN_FILE, DISK_ID_FILE, MISSING_MEMBER_FILE, DataDir, MemberIdentity
 from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
@@ -53,9 +47,7 @@ class ClusterOrigin:
 
     def member_with_disk(self, disk_id: bytes) -> Member | None:
         """Return the founding member that had this disk id, or None."""
-        return next(
-            (member for member in self.members if self.disk_ids.get(member.id) == disk_id), None
-        )
+        return next((member for member in self.members if self.disk_ids.get(member.id) == disk_id), None)
 
     def to_list(self) -> list[Any]:
         """Return the record as plain values for msgpack or JSON."""
@@ -90,9 +82,7 @@ def ensure_disk_id(datadir: DataDir, random_bytes: Callable[[int], bytes]) -> by
 
     The id is durable on return.
     """
-    disk_id = load_parsed_state_file(
-        datadir, DISK_ID_FILE, lambda fields: bytes.fromhex(fields["mark"])
-    )
+    disk_id = load_parsed_state_file(datadir, DISK_ID_FILE, lambda fields: bytes.fromhex(fields["mark"]))
     if disk_id is None:
         disk_id = random_bytes(DISK_ID_BYTES)
         datadir.store_state_file(DISK_ID_FILE, {"mark": disk_id.hex()})
@@ -122,9 +112,7 @@ def load_missing_member(datadir: DataDir) -> MissingMember | None:
 
     def parse(fields: Any) -> MissingMember:
         dialer_urls = tuple(tuple(urls) for urls in fields["others"])
-        return MissingMember(
-            int(fields["cluster_id"], 16), int(fields["member_id"], 16), dialer_urls
-        )
+        return MissingMember(int(fields["cluster_id"], 16), int(fields["member_id"], 16), dialer_urls)
 
     return load_parsed_state_file(datadir, MISSING_MEMBER_FILE, parse)
 
@@ -183,20 +171,13 @@ def founder_state(own: Member, origin: ClusterOrigin, token: ClusterToken) -> In
     alone = bootstrap_manifest(origin.cluster_id, first)
     catalog = replace(catalogs.decode(alone.payload), members=tuple(members))
     manifest = replace(
-        alone,
-        conf_state=ConfState(voters=tuple(member.id for member in members)),
-        payload=catalogs.encode(catalog),
+        alone, conf_state=ConfState(voters=tuple(member.id for member in members)), payload=catalogs.encode(catalog)
     )
-    return InitialState(
-        MemberIdentity(origin.cluster_id, own.id, own.name), manifest, token, origin
-    )
+    return InitialState(MemberIdentity(origin.cluster_id, own.id, own.name), manifest, token, origin)
 
 
 def joiner_state(
-    identity: MemberIdentity,
-    members: Sequence[Member],
-    token: ClusterToken,
-    origin: ClusterOrigin | None = None,
+    identity: MemberIdentity, members: Sequence[Member], token: ClusterToken, origin: ClusterOrigin | None = None
 ) -> InitialState:
     """Return an admitted member's initial state, which has only the members' addresses."""
     manifest = joining_manifest(identity.cluster_id, tuple(members))

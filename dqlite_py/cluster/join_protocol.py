@@ -99,13 +99,9 @@ class JoinProver:
         """Return the joiner's proof that it knows the key and sent exactly ``request``."""
         return self._mac(_LABEL_REDEEM, nonces, _request_fields(request))
 
-    def response_proof(
-        self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse
-    ) -> bytes:
+    def response_proof(self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse) -> bytes:
         """Return the member's proof that it sent exactly ``response`` in reply to ``request``."""
-        return self._mac(
-            _LABEL_RESPONSE, nonces, _request_fields(request), _response_fields(response)
-        )
+        return self._mac(_LABEL_RESPONSE, nonces, _request_fields(request), _response_fields(response))
 
     def check_challenge(self, nonces: JoinNonces, proof: bytes) -> None:
         """On the joiner, verify that the member knows the key."""
@@ -115,9 +111,7 @@ class JoinProver:
         """On the member, verify that the joiner knows the key and sent this request."""
         self._check(self.redeem_proof(nonces, request), proof, "the joiner does not know the token")
 
-    def check_response(
-        self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse, proof: bytes
-    ) -> None:
+    def check_response(self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse, proof: bytes) -> None:
         """On the joiner, verify that the response was not forged or modified in transit."""
         expected = self.response_proof(nonces, request, response)
         self._check(expected, proof, "the answer was changed on the way")
@@ -125,15 +119,7 @@ class JoinProver:
             raise AuthenticationFailed(detail="the answer is about another cluster")
 
     def _mac(self, label: bytes, nonces: JoinNonces, *fields: _Field) -> bytes:
-        bound: _Field = (
-            label,
-            nonces.client,
-            nonces.server,
-            self.token_id,
-            self.cluster_id,
-            self.member_id,
-            *fields,
-        )
+        bound: _Field = (label, nonces.client, nonces.server, self.token_id, self.cluster_id, self.member_id, *fields)
         return hmac.digest(self.key, canonical_encode(bound), "sha256")
 
     @staticmethod
@@ -221,8 +207,7 @@ def _response_fields(response: JoinResponse) -> _Field:
 
 def _member_fields(members: Iterable[Member]) -> _Field:
     return tuple(
-        (member.id, member.name, member.peer_urls, member.client_urls, int(member.is_learner))
-        for member in members
+        (member.id, member.name, member.peer_urls, member.client_urls, int(member.is_learner)) for member in members
     )
 
 
@@ -241,13 +226,7 @@ def member_to_pb(member: Member) -> rpc_pb2.Member:
 
 def member_from_pb(message: rpc_pb2.Member) -> Member:
     """Convert etcd's Member message to a member record."""
-    return Member(
-        message.ID,
-        message.name,
-        tuple(message.peerURLs),
-        tuple(message.clientURLs),
-        message.isLearner,
-    )
+    return Member(message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), message.isLearner)
 
 
 def portable_member_record(member: Member) -> list[object]:

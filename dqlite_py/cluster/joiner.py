@@ -24,11 +24,7 @@ from google.protobuf.message import Message
 from dqlite_py.cluster import enrollment, join_protocol
 from dqlite_py.cluster.ca_names import is_witness_certificate
 from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
-from dqlite_py.cluster.join_protocol import (
-    JoinNonces,
-    JoinRequest,
-    JoinResponse,
-)
+from dqlite_py.cluster.join_protocol import JoinNonces, JoinRequest, JoinResponse
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, TlsConfig
 from dqlite_py.config.endpoint import TCP_SCHEMES
@@ -39,9 +35,7 @@ from dqlite_py.loop.executor import run_in_daemon_thread
 from dqlite_py.pb import join_pb2
 from dqlite_py.system.listening import describe_socket_error
 from dqlite_py.system.tls import authority
-from dqlite_py.system.tls.authority import (
-    UntrustedServer,
-)
+from dqlite_py.system.tls.authority import UntrustedServer
 from dqlite_py.system.tls.contexts import PLAINTEXT_PEER_REASONS, TlsFiles
 
 log = logging.getLogger(__name__)
@@ -54,9 +48,7 @@ REDEEM_TIMEOUT_S = 12.0  # longer than the leader may take to admit
 JOIN_TIMEOUT_S = 15.0
 RETRY_INTERVAL_S = 0.25
 UNREACHABLE_HINT = "; start that server, or name other members as well: --server URL,URL"
-CONNECTION_CLOSED_MESSAGE = (
-    "it hangs up; if this is its port for members, name the one for clients (2379 if not set)"
-)
+CONNECTION_CLOSED_MESSAGE = "it hangs up; if this is its port for members, name the one for clients (2379 if not set)"
 WRONG_TOKEN_HINT = "; `dqlite-py token --data-dir DIR` on a member prints the right one"  # noqa: S105
 # The refusal that a witness gets from releases without witnesses.
 NO_CLIENT_URLS_MESSAGE = "client URLs are needed"
@@ -97,9 +89,7 @@ async def join_cluster(
         async with asyncio.timeout(limit_s):
             while True:
                 for url in urls:
-                    response, reason = await _attempt(
-                        url, token, request, random_bytes, own, check_peers
-                    )
+                    response, reason = await _attempt(url, token, request, random_bytes, own, check_peers)
                     if response is not None:
                         return response
                     reasons[url] = reason
@@ -163,9 +153,7 @@ class JoinChannel:
         self._endpoint = endpoint
         self._tls = tls
 
-    async def call(
-        self, method: str, request: Message, response_type: type[M], timeout_s: float
-    ) -> M:
+    async def call(self, method: str, request: Message, response_type: type[M], timeout_s: float) -> M:
         """Make one unary call and return its response. Raises GrpcError or OSError."""
         host, port = self._endpoint.host, self._endpoint.port
         async with asyncio.timeout(timeout_s):
@@ -176,9 +164,7 @@ class JoinChannel:
 async def _open_channel(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> JoinChannel:
     if not endpoint.uses_tls:
         if token.ca_sha256:
-            raise StartRefused(
-                reason=f"the token pins a certificate authority; use https:// instead of {endpoint}"
-            )
+            raise StartRefused(reason=f"the token pins a certificate authority; use https:// instead of {endpoint}")
         return JoinChannel(endpoint)
     trust = await establish_trust(endpoint, token, own)
     return JoinChannel(endpoint, trust.ssl_context())
@@ -225,16 +211,12 @@ async def run_join_protocol(
     return result
 
 
-async def _challenge(
-    channel: JoinChannel, token: ClusterToken, client_nonce: bytes
-) -> join_pb2.ChallengeResponse:
+async def _challenge(channel: JoinChannel, token: ClusterToken, client_nonce: bytes) -> join_pb2.ChallengeResponse:
     """Return the server's challenge, having verified that the server knows the token."""
     challenge = await channel.call(
         CHALLENGE_METHOD,
         join_pb2.ChallengeRequest(
-            version=join_protocol.JOIN_PROTOCOL_VERSION,
-            client_nonce=client_nonce,
-            token_id=token.id,
+            version=join_protocol.JOIN_PROTOCOL_VERSION, client_nonce=client_nonce, token_id=token.id
         ),
         join_pb2.ChallengeResponse,
         CHALLENGE_TIMEOUT_S,
@@ -250,17 +232,13 @@ async def fetch_cluster_id(urls: Sequence[str], token: ClusterToken, own: TlsFil
 
     Raises StartRefused if none responds, or if it does not share the token.
     """
-    if is_witness_certificate(own.certificate) and (
-        status := await fetch_enrollment_status(urls, token)
-    ):
+    if is_witness_certificate(own.certificate) and (status := await fetch_enrollment_status(urls, token)):
         return int(status["cluster_id"])
     failures = []
     for url in urls:
         try:
             channel = await _open_channel(Endpoint.parse("server", url, TCP_SCHEMES), token, own)
-            return (
-                await _challenge(channel, token, secrets.token_bytes(join_protocol.NONCE_BYTES))
-            ).cluster_id
+            return (await _challenge(channel, token, secrets.token_bytes(join_protocol.NONCE_BYTES))).cluster_id
         except OSError as error:
             failures.append(f"{url}: {describe_socket_error(error) or 'no response'}")
         except GrpcError as refusal:
@@ -268,8 +246,7 @@ async def fetch_cluster_id(urls: Sequence[str], token: ClusterToken, own: TlsFil
         except AuthenticationFailed as error:
             raise StartRefused(reason=f"could not join through {url}: {error.detail}") from None
     raise StartRefused(
-        reason=f"cannot reach the cluster ({'; '.join(failures)}); name a running server with "
-        "--server URL"
+        reason=f"cannot reach the cluster ({'; '.join(failures)}); name a running server with --server URL"
     )
 
 
@@ -295,9 +272,7 @@ async def fetch_enrollment_status(
                     raise StartRefused(reason=f"could not join through {error}") from None
                 failures.append(str(error))
         if loop.time() >= deadline_s:
-            raise StartRefused(
-                reason=f"cannot reach the cluster ({'; '.join(failures)}){UNREACHABLE_HINT}"
-            )
+            raise StartRefused(reason=f"cannot reach the cluster ({'; '.join(failures)}){UNREACHABLE_HINT}")
         await asyncio.sleep(RETRY_INTERVAL_S)
 
 
@@ -325,9 +300,7 @@ class ServerTrust:
 
     def ssl_context(self) -> ssl.SSLContext:
         """Return a TLS client context with these certificates, which negotiates only HTTP/2."""
-        context = authority.client_context_for_bundle(
-            self.ca_bundle.decode("ascii"), self.client_files
-        )
+        context = authority.client_context_for_bundle(self.ca_bundle.decode("ascii"), self.client_files)
         context.set_alpn_protocols(["h2"])
         return context
 
@@ -355,13 +328,9 @@ def _establish(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> Server
         remedy = "" if token.ca_sha256 else NO_CA_PIN_HINT
         if remedy and getattr(error.__cause__, "reason", "") in PLAINTEXT_PEER_REASONS:
             remedy = f"; if it serves without TLS, write http://{endpoint.address}"
-        raise StartRefused(
-            reason=f"the server at {endpoint} is not trusted: {error}{remedy}"
-        ) from error
+        raise StartRefused(reason=f"the server at {endpoint} is not trusted: {error}{remedy}") from error
     except (ssl.SSLError, ValueError) as error:
-        raise StartRefused(
-            reason=f"the authorities for {endpoint} are not PEM certificates"
-        ) from error
+        raise StartRefused(reason=f"the authorities for {endpoint} are not PEM certificates") from error
     if refusal:
         raise StartRefused(reason=_rejected_certificate_message(endpoint, own, refusal))
     return ServerTrust(authorities, TlsFiles(own.certificate, own.key))
@@ -403,9 +372,7 @@ def require_usable_peer_certificate(side: TlsConfig, peer_urls: Sequence[str]) -
     if not side.has_key_pair:
         return
     for endpoint in _tls_endpoints(peer_urls):
-        reason = authority.certificate_problem_for_host(
-            endpoint.host, TlsFiles(side.cert_file, side.key_file)
-        )
+        reason = authority.certificate_problem_for_host(endpoint.host, TlsFiles(side.cert_file, side.key_file))
         if reason:
             raise StartRefused(
                 reason=f"no member will accept the peer certificate {side.cert_file} at {endpoint}:"

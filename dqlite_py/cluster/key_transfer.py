@@ -37,17 +37,11 @@ def _public_hex(key: X25519PrivateKey) -> str:
     return key.public_key().public_bytes_raw().hex()
 
 
-def fetch_ca_keys(
-    url: str, token: ClusterToken, cas: Sequence[x509.Certificate]
-) -> list[PrivateKey]:
+def fetch_ca_keys(url: str, token: ClusterToken, cas: Sequence[x509.Certificate]) -> list[PrivateKey]:
     """Return the keys of ``cas`` from the member at ``url``. Raises EnrollmentFailed."""
     own = X25519PrivateKey.generate()
     response = enrollment.send_request(
-        url,
-        token,
-        enrollment.CA_KEYS_REQUEST,
-        public_key=_public_hex(own),
-        cas=to_pem(*cas).decode(),
+        url, token, enrollment.CA_KEYS_REQUEST, public_key=_public_hex(own), cas=to_pem(*cas).decode()
     )
     cipher = _cipher(token, own, response["public_key"])
     texts = json.loads(cipher.decrypt(_NONCE, bytes.fromhex(response["sealed"]), None))
@@ -69,16 +63,10 @@ def seal_ca_keys(path: str, token: ClusterToken, request: Mapping[str, Any]) -> 
 
 
 def fetch_witness_certificate(
-    url: str,
-    token: ClusterToken,
-    ca: x509.Certificate,
-    profile: CertificateProfile,
-    key: ec.EllipticCurvePublicKey,
+    url: str, token: ClusterToken, ca: x509.Certificate, profile: CertificateProfile, key: ec.EllipticCurvePublicKey
 ) -> x509.Certificate:
     """Have the member at ``url`` sign ``key`` for a witness. Raises EnrollmentFailed."""
-    point = key.public_bytes(
-        serialization.Encoding.X962, serialization.PublicFormat.CompressedPoint
-    )
+    point = key.public_bytes(serialization.Encoding.X962, serialization.PublicFormat.CompressedPoint)
     fields = {"public_key": point.hex(), "hosts": profile.hosts, "ca": to_pem(ca).decode()}
     response = enrollment.send_request(url, token, enrollment.SIGN_WITNESS_REQUEST, **fields)
     return x509.load_pem_x509_certificate(response["certificate"].encode())

@@ -54,13 +54,9 @@ class ProbeKey:
     token_id: str  # empty if certificates authenticate
     secret: bytes = field(repr=False)
 
-    def compute_proof(
-        self, label: bytes, nonces: tuple[bytes, bytes], content: bytes = b""
-    ) -> bytes:
+    def compute_proof(self, label: bytes, nonces: tuple[bytes, bytes], content: bytes = b"") -> bytes:
         """Return the HMAC of ``content``, bound to a label and to the nonces of one exchange."""
-        return hmac.digest(
-            self.secret, canonical_encode((label, *nonces, self.token_id, content)), "sha256"
-        )
+        return hmac.digest(self.secret, canonical_encode((label, *nonces, self.token_id, content)), "sha256")
 
 
 CERTIFICATE_PROBE_KEY = ProbeKey("", b"certificates")
@@ -88,11 +84,7 @@ class ProbeRejected(ConnectionError):
 
 
 async def send_probe(
-    network: Network,
-    url: str,
-    key: ProbeKey,
-    request: list[Any],
-    random_bytes: Callable[[int], bytes],
+    network: Network, url: str, key: ProbeKey, request: list[Any], random_bytes: Callable[[int], bytes]
 ) -> list[Any]:
     """Send one request to the server at a peer URL, and return its authenticated response.
 
@@ -108,11 +100,7 @@ async def send_probe(
         stream.write(encode_frame(["request", content, proof]))
         match _decode_reply(await read_frame_body(stream, MAX_RESPONSE_BYTES)):
             case ["answer", bytes(answer), bytes(proof)]:
-                _check(
-                    key.compute_proof(_LABEL_RESPONSE, nonces, answer),
-                    proof,
-                    "the answer was changed",
-                )
+                _check(key.compute_proof(_LABEL_RESPONSE, nonces, answer), proof, "the answer was changed")
                 return decode_frame_body(answer)
             case _:
                 raise FrameError("no answer to a visit")
@@ -139,11 +127,7 @@ async def _read_challenge(stream: Stream, key: ProbeKey, own: bytes) -> bytes:
 
 
 async def serve_probe(
-    stream: Stream,
-    first: bytes,
-    keys: Sequence[ProbeKey],
-    random_bytes: Callable[[int], bytes],
-    handler: ProbeHandler,
+    stream: Stream, first: bytes, keys: Sequence[ProbeKey], random_bytes: Callable[[int], bytes], handler: ProbeHandler
 ) -> None:
     """Serve one peer probe whose first frame is ``first``. The caller closes the stream.
 
@@ -153,9 +137,7 @@ async def serve_probe(
     async with asyncio.timeout(PROOF_TIMEOUT_S):
         key, nonces, request = await _authenticate(stream, first, keys, random_bytes)
     content = msgpack.packb(await handler(key, request))
-    stream.write(
-        encode_frame(["answer", content, key.compute_proof(_LABEL_RESPONSE, nonces, content)])
-    )
+    stream.write(encode_frame(["answer", content, key.compute_proof(_LABEL_RESPONSE, nonces, content)]))
     await _linger(stream)
 
 
@@ -178,11 +160,7 @@ async def _authenticate(
     stream.write(encode_frame(["challenge", nonces[1], own_proof]))
     match decode_frame_body(await read_frame_body(stream, MAX_REQUEST_BYTES)):
         case ["request", bytes(content), bytes(proof)]:
-            _check(
-                key.compute_proof(_LABEL_REQUEST, nonces, content),
-                proof,
-                "the visitor's proof is wrong",
-            )
+            _check(key.compute_proof(_LABEL_REQUEST, nonces, content), proof, "the visitor's proof is wrong")
             return key, nonces, decode_frame_body(content)
         case _:
             raise FrameError("no request in a visit")

@@ -15,12 +15,7 @@ from functools import partial
 from cryptography import x509
 
 from dqlite_py.cluster import ca_names, ca_status, signing
-from dqlite_py.cluster.certificates import (
-    KEY_PAIR_NAMES,
-    CertificateDirectory,
-    machine_profiles,
-    require_long_token,
-)
+from dqlite_py.cluster.certificates import KEY_PAIR_NAMES, CertificateDirectory, machine_profiles, require_long_token
 from dqlite_py.cluster.enrollment import ENROLLMENT_TIMEOUT_S, EnrollmentFailed, EnrollmentFailure
 from dqlite_py.cluster.first_start import REMOTE_DIAL_WAIT_S
 from dqlite_py.cluster.signing import CertificateAuthority, CertificateProfile, PrivateKey, to_pem
@@ -59,9 +54,7 @@ class MachineInfo:
 class CertificateProvisioner:
     """Brings one certificate directory up to date. The caller holds the directory's lock."""
 
-    def __init__(
-        self, directory: CertificateDirectory, token: ClusterToken, machine: MachineInfo
-    ) -> None:
+    def __init__(self, directory: CertificateDirectory, token: ClusterToken, machine: MachineInfo) -> None:
         self._directory = directory
         self._token = token
         self._machine = machine
@@ -101,9 +94,7 @@ class CertificateProvisioner:
         if error.failure is EnrollmentFailure.UNSUPPORTED:
             return True  # the cluster has run without TLS so far
         if machine.has_data or error.failure is EnrollmentFailure.REFUSED:
-            return (
-                error.url == machine.own_peer_url and error.failure is EnrollmentFailure.UNREACHABLE
-            )
+            return error.url == machine.own_peer_url and error.failure is EnrollmentFailure.UNREACHABLE
         if machine.contact_urls:
             # The other servers are not installed yet.
             return error.failure is EnrollmentFailure.UNREACHABLE
@@ -142,16 +133,12 @@ class CertificateProvisioner:
         try:
             status = ca_status.query_ca_status(url, self._token)
         except EnrollmentFailed as error:
-            if error.failure is EnrollmentFailure.UNSUPPORTED and _presents_certificate_of(
-                url, derived
-            ):
+            if error.failure is EnrollmentFailure.UNSUPPORTED and _presents_certificate_of(url, derived):
                 self.install_derived_ca()
                 return
             raise
         if not status.cas or status.is_witness:
-            raise EnrollmentFailed(
-                url, EnrollmentFailure.UNSUPPORTED, "the member has no CA to share"
-            )
+            raise EnrollmentFailed(url, EnrollmentFailure.UNSUPPORTED, "the member has no CA to share")
         if [ca.public_key() for ca in status.cas] == [derived.key.public_key()]:
             self.install_derived_ca()
             return
@@ -170,13 +157,8 @@ class CertificateProvisioner:
 
     def _store(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
         directory = self._directory
-        if (
-            ca_names.is_witness_certificate(directory.path(f"{ca_names.PEER_PAIR}.crt"))
-            != self._machine.is_witness
-        ):
-            directory.remove(
-                *(f"{name}.{kind}" for name in KEY_PAIR_NAMES for kind in ("crt", "key"))
-            )
+        if ca_names.is_witness_certificate(directory.path(f"{ca_names.PEER_PAIR}.crt")) != self._machine.is_witness:
+            directory.remove(*(f"{name}.{kind}" for name in KEY_PAIR_NAMES for kind in ("crt", "key")))
         if self._machine.is_witness:
             directory.remove(f"{ca_names.CLIENT_PAIR}.crt", f"{ca_names.CLIENT_PAIR}.key")
         directory.store_cas(cas, keys)
@@ -206,9 +188,7 @@ class CertificateProvisioner:
             status = ca_status.query_ca_status(self._machine.own_peer_url, self._token)
         except EnrollmentFailed:
             return []  # it is stopped
-        return [
-            url for member in status.members if member.id != status.member_id for url in member.urls
-        ]
+        return [url for member in status.members if member.id != status.member_id for url in member.urls]
 
 
 def give_ca_keys_to_server_user(directory: CertificateDirectory, owner_uid: int) -> None:
@@ -250,9 +230,7 @@ def _presents_certificate_of(url: str, ca: CertificateAuthority) -> bool:
     with pem.as_memory_path(own) as path:
         context.load_cert_chain(path)
     try:
-        with socket.create_connection(
-            (endpoint.host, endpoint.port), ENROLLMENT_TIMEOUT_S
-        ) as connection:
+        with socket.create_connection((endpoint.host, endpoint.port), ENROLLMENT_TIMEOUT_S) as connection:
             context.wrap_socket(connection).close()
     except OSError:
         return False

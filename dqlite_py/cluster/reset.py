@@ -21,13 +21,7 @@ from dqlite_py.cluster import ids
 from dqlite_py.cluster.initial_state import load_origin, load_parsed_state_file, store_origin
 from dqlite_py.errors import CorruptFile, StartRefused
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal.datadir import (
-    MANIFEST_FILE,
-    RESET_FILE,
-    RESET_FLAG_FILE,
-    DataDir,
-    MemberIdentity,
-)
+from dqlite_py.journal.datadir import MANIFEST_FILE, RESET_FILE, RESET_FLAG_FILE, DataDir, MemberIdentity
 from dqlite_py.journal.log_writer import AppendBatch
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.raft_storage import RaftStorage
@@ -73,9 +67,7 @@ class SurvivingMember:
     @property
     def own_member(self) -> Member | None:
         """This member's own record, or None if it has been removed from the cluster."""
-        return next(
-            (member for member in self.members if member.id == self.identity.member_id), None
-        )
+        return next((member for member in self.members if member.id == self.identity.member_id), None)
 
     @property
     def other_members(self) -> tuple[Member, ...]:
@@ -95,22 +87,16 @@ def inspect_survivor(datadir: DataDir, disk: Disk) -> SurvivingMember:
     with closing(storage):
         last = storage.last_index()
         survivor = SurvivingMember(
-            datadir.identity,
-            last,
-            storage.term(last),
-            storage.initial_state()[0].commit,
-            catalog.members,
+            datadir.identity, last, storage.term(last), storage.initial_state()[0].commit, catalog.members
         )
 
     if not last:
         raise StartRefused(
-            reason=f"{datadir.path} is of a member that never got the cluster's data; choose "
-            "another survivor"
+            reason=f"{datadir.path} is of a member that never got the cluster's data; choose another survivor"
         )
     if survivor.own_member is None:
         raise StartRefused(
-            reason=f"{datadir.path} is of a member that was removed from its cluster; choose "
-            "another survivor"
+            reason=f"{datadir.path} is of a member that was removed from its cluster; choose another survivor"
         )
     return survivor
 
@@ -122,9 +108,7 @@ def committed_members(datadir: DataDir, disk: Disk) -> tuple[Member, ...]:
     return catalog.members
 
 
-def reset_to_single_member(
-    datadir: DataDir, disk: Disk, random_bytes: Callable[[int], bytes]
-) -> None:
+def reset_to_single_member(datadir: DataDir, disk: Disk, random_bytes: Callable[[int], bytes]) -> None:
     """Turn the member in an open data directory into a new single-member cluster. Blocks.
 
     The member belongs to the new cluster as soon as `reset.json` is durable, even if this function
@@ -181,14 +165,8 @@ def finish_interrupted_reset(datadir: DataDir, disk: Disk) -> bool:
     return True
 
 
-def _store_reset_record(
-    datadir: DataDir, cluster_id: int, former: list[int], *, done: bool
-) -> None:
-    fields = {
-        "cluster_id": f"{cluster_id:x}",
-        "former": [f"{one:x}" for one in former],
-        "done": done,
-    }
+def _store_reset_record(datadir: DataDir, cluster_id: int, former: list[int], *, done: bool) -> None:
+    fields = {"cluster_id": f"{cluster_id:x}", "former": [f"{one:x}" for one in former], "done": done}
     datadir.store_state_file(RESET_FILE, fields)
 
 
@@ -228,9 +206,7 @@ def _open(datadir: DataDir, disk: Disk) -> tuple[RaftStorage, Catalog]:
                 continue
             change = decode_conf_change(entry)
             if isinstance(change, ConfChange):
-                catalog = apply_member_change(
-                    catalog, change, decode_change_context(change.context)
-                )
+                catalog = apply_member_change(catalog, change, decode_change_context(change.context))
     except BaseException:
         storage.close()
         raise
@@ -252,9 +228,7 @@ def _store_lineage(datadir: DataDir, disk: Disk, cluster_id: int) -> None:
         return
     with closing(RaftStorage.open(disk, datadir.raft_path, manifest, create=False)) as storage:
         last = storage.last_index()
-    catalog = replace(
-        catalog, cluster_id=cluster_id, parent_cluster_id=catalog.cluster_id, branch_index=last
-    )
+    catalog = replace(catalog, cluster_id=cluster_id, parent_cluster_id=catalog.cluster_id, branch_index=last)
     manifests.store(disk, datadir.path, replace(manifest, payload=catalogs.encode(catalog)))
 
 
@@ -273,9 +247,7 @@ def _remove_others(datadir: DataDir, disk: Disk) -> None:
         # transaction.
         contents = [(EntryKind.NORMAL, b""), *map(encode_conf_change, changes)]
         entries = _void_membership_changes(storage, state.commit + 1, own)
-        entries += [
-            Entry(term, index, kind, data) for index, (kind, data) in enumerate(contents, last + 1)
-        ]
+        entries += [Entry(term, index, kind, data) for index, (kind, data) in enumerate(contents, last + 1)]
         hard_state = HardState(term, own_id, entries[-1].index)
         storage.write((AppendBatch(entries, hard_state),))
     storage.close()

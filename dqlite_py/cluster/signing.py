@@ -14,13 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from dqlite_py.cluster.ca_names import (
-    DERIVED_CA_NAME,
-    PEER_PAIR,
-    RANDOM_CA_PREFIX,
-    USER_ORG_UNIT,
-    WITNESS_ORG_UNIT,
-)
+from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, PEER_PAIR, RANDOM_CA_PREFIX, USER_ORG_UNIT, WITNESS_ORG_UNIT
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.system.tls.self_signed import subject_names
 
@@ -50,9 +44,7 @@ class CertificateProfile:
 
 def witness_profile(hosts: Sequence[str]) -> CertificateProfile:
     """Return the profile of a witness, which peer ports accept and client ports refuse."""
-    return CertificateProfile(
-        PEER_PAIR, tuple(hosts), allows_server_auth=True, org_unit=WITNESS_ORG_UNIT
-    )
+    return CertificateProfile(PEER_PAIR, tuple(hosts), allows_server_auth=True, org_unit=WITNESS_ORG_UNIT)
 
 
 def user_profile(user: str, lifetime: timedelta) -> CertificateProfile:
@@ -122,14 +114,10 @@ def is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
 
 def to_pem(*certificates: x509.Certificate) -> bytes:
     """Return certificates as one PEM file."""
-    return b"".join(
-        certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates
-    )
+    return b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates)
 
 
-def _self_signed(
-    common_name: str, key: ec.EllipticCurvePrivateKey, end: datetime
-) -> CertificateAuthority:
+def _self_signed(common_name: str, key: ec.EllipticCurvePrivateKey, end: datetime) -> CertificateAuthority:
     name = _name(common_name)
     builder = (
         _builder(name, name, key.public_key())
@@ -141,9 +129,7 @@ def _self_signed(
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
     try:
-        return CertificateAuthority(
-            builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True), key
-        )
+        return CertificateAuthority(builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True), key)
     except UnsupportedAlgorithm:  # before OpenSSL 3.2; equally valid, but not reproducible
         return CertificateAuthority(builder.sign(key, hashes.SHA256()), key)
 
@@ -153,9 +139,7 @@ def _name(common_name: str, unit: str = "") -> x509.Name:
     return x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey
-) -> x509.CertificateBuilder:
+def _builder(subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey) -> x509.CertificateBuilder:
     return x509.CertificateBuilder().subject_name(subject).issuer_name(issuer).public_key(key)
 
 

@@ -65,13 +65,9 @@ class ClusterToken:
                 "`dqlite-py token --generate` makes a good one",
             )
         if not (text.isascii() and text.isprintable()) or " " in text or ":" in text:
-            raise InvalidSetting(
-                setting="token", reason="must be printable ASCII without blanks and colons"
-            )
+            raise InvalidSetting(setting="token", reason="must be printable ASCII without blanks and colons")
         key = pbkdf2_hmac("sha256", text.encode("ascii"), PBKDF2_SALT, PBKDF2_ROUNDS)
-        return cls(
-            text, key, hmac.digest(key, TOKEN_ID_LABEL, "sha256").hex()[:TOKEN_ID_LENGTH], pin
-        )
+        return cls(text, key, hmac.digest(key, TOKEN_ID_LABEL, "sha256").hex()[:TOKEN_ID_LENGTH], pin)
 
     @classmethod
     def generate(cls, random_bytes: Callable[[int], bytes]) -> ClusterToken:

@@ -29,9 +29,7 @@ class ElectionService:
         transaction that entered the election (etcd behaviour). Raises LeaseNotFound. Raises
         ElectionNotLeader if the lease ended during the wait, a case that etcd does not report.
         """
-        contender = await locks.enqueue_contender(
-            client, request.name, request.lease, request.value
-        )
+        contender = await locks.enqueue_contender(client, request.name, request.lease, request.value)
         try:
             if contender.value != request.value:
                 await self._replace_value(client, contender, request.value)
@@ -40,10 +38,7 @@ class ElectionService:
         except errors.SessionExpired:
             raise errors.ElectionNotLeader from None
         leader = election_pb2.LeaderKey(
-            name=request.name,
-            key=contender.key,
-            rev=contender.create_revision,
-            lease=contender.lease,
+            name=request.name, key=contender.key, rev=contender.create_revision, lease=contender.lease
         )
         return election_pb2.CampaignResponse(header=contender.header, leader=leader)
 
@@ -56,16 +51,12 @@ class ElectionService:
         """
         leader = _require_leader_key(request)
         lease = await locks.ensure_lease(client, leader.lease)
-        response = await client.txn(
-            locks.put_if_created_at(leader.key, leader.rev, request.value, lease)
-        )
+        response = await client.txn(locks.put_if_created_at(leader.key, leader.rev, request.value, lease))
         if not response.succeeded:
             raise errors.ElectionNotLeader
         return election_pb2.ProclaimResponse(header=response.header)
 
-    async def leader(
-        self, client: KeyspaceClient, request: election_pb2.LeaderRequest
-    ) -> election_pb2.LeaderResponse:
+    async def leader(self, client: KeyspaceClient, request: election_pb2.LeaderRequest) -> election_pb2.LeaderResponse:
         """Return the key and value of the election's leader. Raises ElectionNoLeader."""
         response = await client.range(locks.oldest_key_request(locks.lock_key_prefix(request.name)))
         if not response.kvs:
@@ -82,9 +73,7 @@ class ElectionService:
         """
         await _ElectionObserver(client, locks.lock_key_prefix(request.name), send).run()
 
-    async def resign(
-        self, client: KeyspaceClient, request: election_pb2.ResignRequest
-    ) -> election_pb2.ResignResponse:
+    async def resign(self, client: KeyspaceClient, request: election_pb2.ResignRequest) -> election_pb2.ResignResponse:
         """Withdraw a candidate or leader from the election.
 
         Resigning a key that no longer exists succeeds (etcd behaviour). Raises LeaderKeyMissing.
@@ -93,12 +82,8 @@ class ElectionService:
         response = await client.txn(locks.delete_if_created_at(leader.key, leader.rev))
         return election_pb2.ResignResponse(header=response.header)
 
-    async def _replace_value(
-        self, client: KeyspaceClient, contender: LockContender, value: bytes
-    ) -> None:
-        put = locks.put_if_created_at(
-            contender.key, contender.create_revision, value, contender.lease
-        )
+    async def _replace_value(self, client: KeyspaceClient, contender: LockContender, value: bytes) -> None:
+        put = locks.put_if_created_at(contender.key, contender.create_revision, value, contender.lease)
         if not (await client.txn(put)).succeeded:
             raise errors.SessionExpired
 
@@ -148,9 +133,7 @@ class _ElectionObserver:
                 await self._send_if_new(response.header, event.kv)
             return locks.is_watch_compacted(response)
 
-        await self._client.watch(
-            rpc.WatchCreateRequest(key=key, start_revision=revision + 1), on_response
-        )
+        await self._client.watch(rpc.WatchCreateRequest(key=key, start_revision=revision + 1), on_response)
 
     async def _send_if_new(self, header: rpc.ResponseHeader, leader: kv_pb2.KeyValue) -> None:
         # Compare the key too: a new leader's mod revision can be lower than the previous leader's.
@@ -160,9 +143,7 @@ class _ElectionObserver:
             await self._send(election_pb2.LeaderResponse(header=header, kv=leader))
 
 
-def _require_leader_key(
-    request: election_pb2.ProclaimRequest | election_pb2.ResignRequest,
-) -> election_pb2.LeaderKey:
+def _require_leader_key(request: election_pb2.ProclaimRequest | election_pb2.ResignRequest) -> election_pb2.LeaderKey:
     if not request.HasField("leader"):
         raise errors.LeaderKeyMissing
     return request.leader

@@ -104,9 +104,7 @@ def enqueue_txn(prefix: bytes, key: bytes, lease: int, value: bytes) -> rpc.TxnR
     first = rpc.RequestOp(request_range=oldest_key_request(prefix, keys_only=True))
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
     get = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
-    return rpc.TxnRequest(
-        compare=[compare_create_revision(key, 0)], success=[put, first], failure=[get, first]
-    )
+    return rpc.TxnRequest(compare=[compare_create_revision(key, 0)], success=[put, first], failure=[get, first])
 
 
 def put_if_created_at(key: bytes, revision: int, value: bytes, lease: int) -> rpc.TxnRequest:
@@ -139,9 +137,7 @@ def withdraw_txn(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
 
 def compare_create_revision(key: bytes, revision: int) -> rpc.Compare:
     """Build a compare that holds if ``key`` was created at ``revision``; 0 means it is absent."""
-    return rpc.Compare(
-        key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision
-    )
+    return rpc.Compare(key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision)
 
 
 # --- waiting in the queue -------------------------------------------------------------------------
@@ -174,9 +170,7 @@ async def ensure_lease(client: KeyspaceClient, lease: int) -> int:
     return int(granted.ID)
 
 
-async def enqueue_contender(
-    client: KeyspaceClient, name: bytes, lease: int, value: bytes
-) -> LockContender:
+async def enqueue_contender(client: KeyspaceClient, name: bytes, lease: int, value: bytes) -> LockContender:
     """Create the contender's key, which adds it to the queue of the lock or election ``name``.
 
     A lease that is already in the queue keeps its position, so the call is idempotent. Raises
@@ -201,9 +195,7 @@ class LockWaitQueue:
     def __init__(self) -> None:
         self._waiters: dict[tuple[bytes, int], _LocalWaiters] = {}
 
-    async def wait_for_ownership(
-        self, client: KeyspaceClient, contender: LockContender
-    ) -> rpc.ResponseHeader:
+    async def wait_for_ownership(self, client: KeyspaceClient, contender: LockContender) -> rpc.ResponseHeader:
         """Wait until all older contenders are gone, and return the header of the last read.
 
         Raises SessionExpired if the contender's own key has been deleted.
@@ -231,13 +223,9 @@ class LockWaitQueue:
                 del self._waiters[identity]
         return header
 
-    async def _wait_for_predecessors(
-        self, client: KeyspaceClient, contender: LockContender
-    ) -> rpc.ResponseHeader:
+    async def _wait_for_predecessors(self, client: KeyspaceClient, contender: LockContender) -> rpc.ResponseHeader:
         while True:
-            before = await _read_with_retry(
-                client, predecessor_request(contender.prefix, contender.create_revision)
-            )
+            before = await _read_with_retry(client, predecessor_request(contender.prefix, contender.create_revision))
             if not before.kvs:
                 break
             await _wait_for_deletion(client, before.kvs[0].key, before.header.revision)
@@ -268,14 +256,10 @@ async def _wait_for_deletion(client: KeyspaceClient, key: bytes, revision: int) 
 
     async def on_response(response: rpc.WatchResponse) -> bool:
         # If compaction cancels the watch, the caller reads the queue again.
-        return is_watch_compacted(response) or any(
-            event.type == kv_pb2.Event.DELETE for event in response.events
-        )
+        return is_watch_compacted(response) or any(event.type == kv_pb2.Event.DELETE for event in response.events)
 
     await client.watch(
-        rpc.WatchCreateRequest(
-            key=key, start_revision=revision + 1, filters=[rpc.WatchCreateRequest.NOPUT]
-        ),
+        rpc.WatchCreateRequest(key=key, start_revision=revision + 1, filters=[rpc.WatchCreateRequest.NOPUT]),
         on_response,
     )
 
@@ -292,9 +276,7 @@ async def _withdraw(client: KeyspaceClient, contender: LockContender) -> None:
     # may have been given the lock, and would then hold it at the same time as the next contender.
     try:
         async with asyncio.timeout(WITHDRAW_TIMEOUT_S):
-            await client.txn(
-                withdraw_txn(contender.prefix, contender.key, contender.create_revision)
-            )
+            await client.txn(withdraw_txn(contender.prefix, contender.key, contender.create_revision))
     except (errors.DqliteError, TimeoutError) as error:
         reason = str(error) or "timed out"
         log.info("a key is left to its lease", extra={"key": repr(contender.key), "reason": reason})
@@ -306,9 +288,7 @@ class LockService:
     def __init__(self, queue: LockWaitQueue) -> None:
         self._queue = queue
 
-    async def lock(
-        self, client: KeyspaceClient, request: lock_pb2.LockRequest
-    ) -> lock_pb2.LockResponse:
+    async def lock(self, client: KeyspaceClient, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
         """Return once the caller owns the lock.
 
         The caller owns it until its key is deleted or its lease ends. If the lease already owns the
@@ -321,9 +301,7 @@ class LockService:
             header = await self._queue.wait_for_ownership(client, contender)
         return lock_pb2.LockResponse(header=header, key=contender.key)
 
-    async def unlock(
-        self, client: KeyspaceClient, request: lock_pb2.UnlockRequest
-    ) -> lock_pb2.UnlockResponse:
+    async def unlock(self, client: KeyspaceClient, request: lock_pb2.UnlockRequest) -> lock_pb2.UnlockResponse:
         """Release a lock by deleting the key that Lock returned.
 
         Unlocking a key that does not exist succeeds (etcd behaviour). Raises EmptyKey.

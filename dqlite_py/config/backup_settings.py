@@ -46,13 +46,9 @@ class SnapshotConfig:
         "Also delete scheduled snapshots older than this, except the newest; 0: no age limit.",
     )
     directory: str = text_setting(
-        "snapshot-dir",
-        "Directory or s3://BUCKET/PREFIX for backups. [default: DATA_DIR-snapshots]",
+        "snapshot-dir", "Directory or s3://BUCKET/PREFIX for backups. [default: DATA_DIR-snapshots]"
     )
-    mirror: str = text_setting(
-        "snapshot-mirror",
-        "A second directory or bucket that gets all backups.",
-    )
+    mirror: str = text_setting("snapshot-mirror", "A second directory or bucket that gets all backups.")
     archive_interval_s: float = setting(
         "snapshot-changes",
         parsing.duration_parser(),
@@ -83,22 +79,16 @@ class RestoreConfig:
     """Settings that select which state of a backup is restored, and the key to decrypt it."""
 
     until: str = text_setting(
-        "restore-until",
-        "Restore the state at this time, such as '2026-06-01 14:02'; local without an offset.",
+        "restore-until", "Restore the state at this time, such as '2026-06-01 14:02'; local without an offset."
     )
-    revision: int | None = setting(
-        "restore-revision", _optional_revision, "", "Restore the state at this revision."
-    )
+    revision: int | None = setting("restore-revision", _optional_revision, "", "Restore the state at this revision.")
     timeline: int | None = setting(
         "restore-timeline",
         _optional_cluster_id,
         "",
         "Restore this cluster id, if the directory has backups of several clusters.",
     )
-    identity_file: str = text_setting(
-        "restore-identity",
-        "File with the age private key of an encrypted backup.",
-    )
+    identity_file: str = text_setting("restore-identity", "File with the age private key of an encrypted backup.")
 
     @property
     def given_settings(self) -> list[str]:
@@ -118,16 +108,11 @@ class ResetConfig:
 
     reset_and_exit: bool = switch_setting(
         "cluster-reset",
-        "After the loss of a majority: make a cluster of this member alone, say what was found, "
-        "and exit.",
+        "After the loss of a majority: make a cluster of this member alone, say what was found, and exit.",
     )
-    reset_and_serve: bool = switch_setting(
-        "force-new-cluster",
-        "The same as --cluster-reset, and go on serving.",
-    )
+    reset_and_serve: bool = switch_setting("force-new-cluster", "The same as --cluster-reset, and go on serving.")
     restore_path: str = text_setting(
-        "cluster-reset-restore-path",
-        "With --cluster-reset: roll back to this snapshot, backup directory or bucket.",
+        "cluster-reset-restore-path", "With --cluster-reset: roll back to this snapshot, backup directory or bucket."
     )
     ignored_members: tuple[str, ...] = setting(
         "cluster-reset-ignore",
@@ -138,15 +123,10 @@ class ResetConfig:
 
     def __post_init__(self) -> None:
         if self.restore_path and not self.reset_and_exit:
-            raise InvalidSetting(
-                setting="cluster-reset-restore-path", reason="it requires --cluster-reset"
-            )
+            raise InvalidSetting(setting="cluster-reset-restore-path", reason="it requires --cluster-reset")
         if self.ignored_members and not (self.reset_and_exit or self.reset_and_serve):
             raise InvalidSetting(
-                setting="cluster-reset-ignore",
-                reason="it requires --cluster-reset or --force-new-cluster",
+                setting="cluster-reset-ignore", reason="it requires --cluster-reset or --force-new-cluster"
             )
         if self.reset_and_exit and self.reset_and_serve:
-            raise InvalidSetting(
-                setting="cluster-reset", reason="give this or --force-new-cluster, not both"
-            )
+            raise InvalidSetting(setting="cluster-reset", reason="give this or --force-new-cluster, not both")

@@ -46,9 +46,7 @@ def resolve_data_directory(path: str) -> str:
     Creates nothing. Raises InvalidSetting if a server running as this user could not store its data
     there. Logs a warning if the disk does not respond.
     """
-    silent = Timer(
-        SLOW_DISK_WARNING_S, log.warning, (f"the disk of {path} does not answer; still waiting",)
-    )
+    silent = Timer(SLOW_DISK_WARNING_S, log.warning, (f"the disk of {path} does not answer; still waiting",))
     silent.daemon = True
     silent.start()
     try:
@@ -98,11 +96,7 @@ def _require_usable(path: str) -> str:
     _require_writable(existing)
     if existing == real:
         own = os.geteuid()
-        remedy = (
-            f"run `chown -R {own} {real}` as root"
-            if os.stat(real).st_uid == own
-            else OTHER_DIRECTORY_ADVICE
-        )
+        remedy = f"run `chown -R {own} {real}` as root" if os.stat(real).st_uid == own else OTHER_DIRECTORY_ADVICE
         for name in MEMBER_FILE_NAMES:
             _require_writable(os.path.join(real, name), remedy)
     if not has_member_data(real):
@@ -115,9 +109,7 @@ def _require_free_space(path: str) -> None:
     room = os.statvfs(path)
     free_bytes = room.f_bavail * room.f_frsize
     if free_bytes < MIN_FREE_BYTES:
-        raise _refused(
-            f"{path} has {free_bytes >> 20} MiB left and a new member takes {MIN_FREE_BYTES >> 20}"
-        )
+        raise _refused(f"{path} has {free_bytes >> 20} MiB left and a new member takes {MIN_FREE_BYTES >> 20}")
 
 
 def _require_no_dangling_link(path: str) -> None:
@@ -127,8 +119,7 @@ def _require_no_dangling_link(path: str) -> None:
         if os.path.islink(link) and not os.path.exists(link):
             raise InvalidSetting(
                 setting="data-dir",
-                reason=f"{link} leads to {os.readlink(link)}, which is not there; mount its disk, "
-                "or remove the link",
+                reason=f"{link} leads to {os.readlink(link)}, which is not there; mount its disk, or remove the link",
             )
         link = os.path.dirname(link)
 

@@ -38,14 +38,10 @@ def env_variable_name(name: str, prefix: str = ENV_PREFIX) -> str:
     return prefix + name.upper().replace("-", "_")
 
 
-def setting(
-    name: str, parse: Callable[[str, Any], Any], default: Any, summary: str, **more: Any
-) -> Any:
+def setting(name: str, parse: Callable[[str, Any], Any], default: Any, summary: str, **more: Any) -> Any:
     """Declare a dataclass field as a server setting. The arguments are those of ``Setting``."""
     declared = Setting(name, parse, default, summary, **more)
-    return field(
-        default=parse(name, default), repr=not declared.is_secret, metadata={"setting": declared}
-    )
+    return field(default=parse(name, default), repr=not declared.is_secret, metadata={"setting": declared})
 
 
 def text_setting(name: str, summary: str, **more: Any) -> Any:

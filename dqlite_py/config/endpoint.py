@@ -49,9 +49,7 @@ class Endpoint:
         if not known or parts.hostname is None or port is None:
             forms = [f"{one}://host:port" for one in TCP_SCHEMES if one in schemes]
             forms += [f"{one}://path" for one in UNIX_SCHEMES if one in schemes]
-            raise InvalidSetting(
-                setting=setting, reason=f"{url!r} is not of the form {' or '.join(forms)}"
-            )
+            raise InvalidSetting(setting=setting, reason=f"{url!r} is not of the form {' or '.join(forms)}")
         if parts.path not in {"", "/"} or parts.query or parts.fragment or parts.username:
             raise InvalidSetting(setting=setting, reason=f"{url!r} has more than host and port")
         return cls(parts.scheme, parts.hostname, port)
@@ -90,6 +88,4 @@ class Endpoint:
 
 def _is_plain(host: str) -> bool:
     """Return whether a host name is valid without the IDNA tables, which take a megabyte."""
-    return host.isascii() and all(
-        0 < len(label) < DNS_LABEL_LIMIT_BYTES for label in host.split(".")
-    )
+    return host.isascii() and all(0 < len(label) < DNS_LABEL_LIMIT_BYTES for label in host.split("."))

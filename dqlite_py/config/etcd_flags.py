@@ -45,9 +45,7 @@ def _time(name: str, default: str, reason: str) -> UnsupportedFlag:
     return UnsupportedFlag(name, parsing.duration_parser(-parsing.MAX_DURATION_S), default, reason)
 
 
-def _all(
-    names: Iterable[str], reason: str, *, refused: bool = False
-) -> tuple[UnsupportedFlag, ...]:
+def _all(names: Iterable[str], reason: str, *, refused: bool = False) -> tuple[UnsupportedFlag, ...]:
     return tuple(_text(name, "", reason, refused=refused) for name in names)
 
 
@@ -65,18 +63,12 @@ UNSUPPORTED_FLAGS: tuple[UnsupportedFlag, ...] = (
     # Member
     _text("wal-dir", "", "the log is kept in the data directory"),
     _switch(
-        "initial-election-tick-advance",
-        True,
-        "a member that reaches a majority at its start always campaigns soon",
+        "initial-election-tick-advance", True, "a member that reaches a majority at its start always campaigns soon"
     ),
     UnsupportedFlag("max-snapshots", _number, 5, "no snapshot files are kept"),
-    UnsupportedFlag(
-        "max-wals", _number, 5, "the log is trimmed whenever the database files are whole"
-    ),
+    UnsupportedFlag("max-wals", _number, 5, "the log is trimmed whenever the database files are whole"),
     _switch("memory-mlock", False, "the database is read through the system's page cache"),
-    UnsupportedFlag(
-        "backend-bbolt-freelist-type", parsing.choice_parser(("map", "array")), "map", _BBOLT
-    ),
+    UnsupportedFlag("backend-bbolt-freelist-type", parsing.choice_parser(("map", "array")), "map", _BBOLT),
     _time("backend-batch-interval", "0s", _BATCHES),
     UnsupportedFlag("backend-batch-limit", _number, 0, _BATCHES),
     _time("raft-read-timeout", "5s", _OWN_TIMES),
@@ -97,9 +89,7 @@ UNSUPPORTED_FLAGS: tuple[UnsupportedFlag, ...] = (
         ),
         NO_DISCOVERY_REASON,
     ),
-    UnsupportedFlag(
-        "discovery-fallback", parsing.choice_parser(("exit", "proxy")), "proxy", NO_DISCOVERY_REASON
-    ),
+    UnsupportedFlag("discovery-fallback", parsing.choice_parser(("exit", "proxy")), "proxy", NO_DISCOVERY_REASON),
     _time("discovery-dial-timeout", "2s", NO_DISCOVERY_REASON),
     _time("discovery-request-timeout", "5s", NO_DISCOVERY_REASON),
     _time("discovery-keepalive-time", "2s", NO_DISCOVERY_REASON),
@@ -144,16 +134,12 @@ UNSUPPORTED_FLAGS: tuple[UnsupportedFlag, ...] = (
     # Features
     _switch("compact-hash-check-enabled", False, _COMPARE),
     _time("compact-hash-check-time", "1m", _COMPARE),
-    UnsupportedFlag(
-        "compaction-batch-limit", _number, 1000, "steps of a compaction have a fixed size"
-    ),
+    UnsupportedFlag("compaction-batch-limit", _number, 1000, "steps of a compaction have a fixed size"),
     _time("compaction-sleep-interval", "10ms", "steps of a compaction have a fixed pause"),
     _switch("enable-lease-checkpoint", False, _LEASES),
     _switch("enable-lease-checkpoint-persist", False, _LEASES),
     _switch("txn-mode-write-with-shared-buffer", True, _BBOLT),
-    UnsupportedFlag(
-        "bootstrap-defrag-threshold-megabytes", _number, 0, "nothing is done at the start"
-    ),
+    UnsupportedFlag("bootstrap-defrag-threshold-megabytes", _number, 0, "nothing is done at the start"),
     _switch("stop-grpc-service-on-defrag", False, "defragmentation stops nobody"),
     _time("downgrade-check-time", "5s", "there are no downgrades to watch"),
     _switch("set-member-localaddr", False, "the system chooses the address that peers see"),

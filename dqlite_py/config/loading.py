@@ -36,9 +36,7 @@ MAX_TOKEN_FILE_BYTES: Final = 64 << 10
 TOKEN_CHECKSUM_LINE: Final = re.compile("format [0-9]+ check [0-9a-f]+")
 
 
-def load(
-    flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]
-) -> ServerConfig:
+def load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]) -> ServerConfig:
     """Merge the three sources and validate the result. Raises InvalidSetting.
 
     The keys of ``flags`` and ``file`` are setting names, and a flag whose value is None was not
@@ -51,9 +49,7 @@ def load(
         raise (file.with_location(error) if isinstance(file, SettingsFile) else error) from None
 
 
-def _load(
-    flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]
-) -> ServerConfig:
+def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]) -> ServerConfig:
     sources = SettingSources(flags, environ, file)
     if isinstance(file, SettingsFile) and file.is_blank and sources.find("data-dir") is None:
         # A file truncated by a full disk would bootstrap a new cluster in the default directory.
@@ -61,17 +57,13 @@ def _load(
     values = {one.name: sources.value(one) for one in SETTINGS}
     gates = dict(values["feature-gates"])
     values.update(flags_set_by_gates(gates))
-    sources.notices += [
-        SettingNotice("--feature-gates", line) for line in ignored_gate_warnings(gates)
-    ]
+    sources.notices += [SettingNotice("--feature-gates", line) for line in ignored_gate_warnings(gates)]
     for flag in UNSUPPORTED_FLAGS:
         sources.check_unsupported(flag)
     listens = sources.find("listen-peer-urls") is not None
     values.update(_peer_urls_from_initial_cluster(values, listens=listens))
     values.update(_peer_urls_for_joining(values, listens=listens))
-    data_dir = data_directory.resolve_data_directory(
-        values["data-dir"] or f"{values['name']}.dqlite"
-    )
+    data_dir = data_directory.resolve_data_directory(values["data-dir"] or f"{values['name']}.dqlite")
     _require_backup_directories(values, data_dir)
     sources.notices += _idle_backup_settings(sources, values)
     if not listens and not values["initial-advertise-peer-urls"]:
@@ -111,9 +103,7 @@ def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> Non
         data_directory.require_snapshot_directory(values["snapshot-mirror"], "snapshot-mirror")
 
 
-def _idle_backup_settings(
-    sources: SettingSources, values: Mapping[str, Any]
-) -> list[SettingNotice]:
+def _idle_backup_settings(sources: SettingSources, values: Mapping[str, Any]) -> list[SettingNotice]:
     """Return a notice for each backup setting that was given to a member that makes no backups."""
     if values["witness"]:
         reason, names = "a witness has no data to back up", ["schedule", "changes", "dir"]
@@ -180,10 +170,7 @@ def _peer_urls_from_last_start(data_dir: str) -> dict[str, Any]:
         one if one.host in LOOPBACK_HOSTS else replace(one, host="0.0.0.0")  # noqa: S104
         for one in endpoints
     )
-    return {
-        "listen-peer-urls": tuple(map(str, listened)),
-        "initial-advertise-peer-urls": urls,
-    }
+    return {"listen-peer-urls": tuple(map(str, listened)), "initial-advertise-peer-urls": urls}
 
 
 def local_address_towards(urls: Sequence[str]) -> str:
@@ -272,9 +259,7 @@ def _wildcard_error(url: str, values: Mapping[str, Any], setting: str) -> Invali
 
 def _wildcard_notices(values: Mapping[str, Any]) -> list[SettingNotice]:
     return [
-        SettingNotice(
-            f"--{setting}", f"others can not reach {url}: name an address of this machine"
-        )
+        SettingNotice(f"--{setting}", f"others can not reach {url}: name an address of this machine")
         for setting in ("advertise-client-urls", "initial-advertise-peer-urls")
         for url in values[setting]
         if Endpoint.parse(setting, url).is_wildcard
@@ -338,8 +323,7 @@ def _require_consistent_tls(side: TlsConfig, port: TlsPort, urls: Sequence[str])
     _require_both(side.client_cert_file, side.client_key_file, f"{prefix}client-")
     if side.crl_file and not side.verifies_clients:
         raise InvalidSetting(
-            setting=f"{port.name}-crl-file",
-            reason=f"has no effect without --{prefix}client-cert-auth",
+            setting=f"{port.name}-crl-file", reason=f"has no effect without --{prefix}client-cert-auth"
         )
     if side.allowed_names and side.allowed_hosts:
         raise InvalidSetting(
@@ -349,8 +333,7 @@ def _require_consistent_tls(side: TlsConfig, port: TlsPort, urls: Sequence[str])
     if (side.allowed_names or side.allowed_hosts) and not side.verifies_clients:
         kind = "cn" if side.allowed_names else "hostname"
         raise InvalidSetting(
-            setting=f"{port.name}-cert-allowed-{kind}",
-            reason=f"has no effect without --{prefix}client-cert-auth",
+            setting=f"{port.name}-cert-allowed-{kind}", reason=f"has no effect without --{prefix}client-cert-auth"
         )
     if not side.enabled:
         _require_plain(urls, port)
@@ -361,8 +344,7 @@ def _require_both(cert_file: str, key_file: str, prefix: str) -> None:
         missing = "key-file" if cert_file else "cert-file"
         raise InvalidSetting(
             setting=prefix + missing,
-            reason="KeyFile and CertFile must both be present"
-            f"[key: {key_file or 'none'}, cert: {cert_file or 'none'}]",
+            reason=f"KeyFile and CertFile must both be present[key: {key_file or 'none'}, cert: {cert_file or 'none'}]",
         )
 
 

@@ -15,12 +15,7 @@ SettingParser = Callable[[str, Any], Any]
 
 LOG_LEVELS = ("debug", "info", "warning", "error", "critical")
 # etcd's other level names. No level is above that of an error that stops the server.
-_LOG_LEVELS_OF_ETCD = {
-    "warn": "warning",
-    "dpanic": "critical",
-    "panic": "critical",
-    "fatal": "critical",
-}
+_LOG_LEVELS_OF_ETCD = {"warn": "warning", "dpanic": "critical", "panic": "critical", "fatal": "critical"}
 _SWITCH_WORDS = {
     **dict.fromkeys(("true", "t", "1", "yes", "on"), True),
     **dict.fromkeys(("false", "f", "0", "no", "off"), False),
@@ -39,11 +34,7 @@ def parse_text(setting: str, value: Any) -> str:
     """
     if isinstance(value, int) and not isinstance(value, bool):
         return str(value)
-    if (
-        not isinstance(value, str)
-        or "\0" in value
-        or any("\ud800" <= one <= "\udfff" for one in value)
-    ):
+    if not isinstance(value, str) or "\0" in value or any("\ud800" <= one <= "\udfff" for one in value):
         hint = "; put it in quotes" if isinstance(value, bool | float) else ""
         raise InvalidSetting(setting=setting, reason=f"{value!r} is not text{hint}")
     return value
@@ -54,8 +45,7 @@ def parse_member_name(setting: str, value: Any) -> str:
     name = parse_text(setting, value)
     if not name or len(name) > MAX_NAME_LENGTH or not name.isprintable() or "/" in name:
         raise InvalidSetting(
-            setting=setting,
-            reason=f"{name!r} must be 1 to {MAX_NAME_LENGTH} printable characters without '/'",
+            setting=setting, reason=f"{name!r} must be 1 to {MAX_NAME_LENGTH} printable characters without '/'"
         )
     return name
 
@@ -70,9 +60,7 @@ def urls_parser(schemes: Sequence[str] = ALL_SCHEMES) -> SettingParser:
     """Return a parser for a list of URLs with these schemes. Like etcd, it drops duplicates."""
 
     def parse(setting: str, value: Any) -> tuple[str, ...]:
-        parsed = [
-            str(Endpoint.parse(setting, item, schemes)) for item in parse_list(setting, value)
-        ]
+        parsed = [str(Endpoint.parse(setting, item, schemes)) for item in parse_list(setting, value)]
         return tuple(dict.fromkeys(parsed))
 
     return parse
@@ -98,13 +86,9 @@ def parse_log_outputs(setting: str, value: Any) -> tuple[str, ...]:
     if len(set(places)) != len(places) or not places:
         raise InvalidSetting(setting=setting, reason="name at least one place, and none twice")
     if "default" in places and len(places) > 1:
-        raise InvalidSetting(
-            setting=setting, reason='multi logoutput for "default" is not supported yet'
-        )
+        raise InvalidSetting(setting=setting, reason='multi logoutput for "default" is not supported yet')
     if "systemd/journal" in places:
-        raise InvalidSetting(
-            setting=setting, reason="the journal takes what a service writes to stderr; say so"
-        )
+        raise InvalidSetting(setting=setting, reason="the journal takes what a service writes to stderr; say so")
     return places
 
 
@@ -138,17 +122,13 @@ def choice_parser(choices: Sequence[str], *, empty: str | None = None) -> Callab
         if not given and empty is not None:
             return empty
         if given.lower() not in known:
-            raise InvalidSetting(
-                setting=setting, reason=f"{value!r} is not one of {', '.join(choices)}"
-            )
+            raise InvalidSetting(setting=setting, reason=f"{value!r} is not one of {', '.join(choices)}")
         return known[given.lower()]
 
     return parse
 
 
-def integer_parser(
-    low: int | None, high: int = MAX_INTEGER, *, zero: int = 0
-) -> Callable[[str, Any], int]:
+def integer_parser(low: int | None, high: int = MAX_INTEGER, *, zero: int = 0) -> Callable[[str, Any], int]:
     """Return a parser for integers from ``low`` to ``high``, in Go's notation.
 
     If ``zero`` is set, it replaces a value of 0 (etcd behaviour for some settings).
@@ -160,9 +140,7 @@ def integer_parser(
                 raise ValueError(value)
             number = _to_int(value)
         except (TypeError, ValueError):
-            raise InvalidSetting(
-                setting=setting, reason=f"{value!r} is not a whole number"
-            ) from None
+            raise InvalidSetting(setting=setting, reason=f"{value!r} is not a whole number") from None
         if zero and not number:
             return zero
         least = -MAX_INTEGER if low is None else low
@@ -282,14 +260,10 @@ def duration_parser(low_s: float = 0.0, *, zero_s: float = 0.0) -> Callable[[str
             parsed = parse_duration_s(value)
         elif isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**63:
             if 0 < value < MIN_UNITLESS_NANOSECONDS:
-                raise InvalidSetting(
-                    setting=setting, reason=f"{value} would be nanoseconds; write {value}s"
-                )
+                raise InvalidSetting(setting=setting, reason=f"{value} would be nanoseconds; write {value}s")
             parsed = value / NANOSECONDS_PER_SECOND
         if parsed is None:
-            raise InvalidSetting(
-                setting=setting, reason=f"{value!r} is not a duration such as 90s or 1h30m"
-            )
+            raise InvalidSetting(setting=setting, reason=f"{value!r} is not a duration such as 90s or 1h30m")
         if zero_s and not parsed:
             return zero_s
         if parsed < low_s:
@@ -321,11 +295,7 @@ CIPHER_SUITES = {
 }
 """OpenSSL's name for each cipher suite name that etcd accepts (Go's, which are IANA's)."""
 
-TLS_1_3_CIPHER_SUITES = (
-    "TLS_AES_128_GCM_SHA256",
-    "TLS_AES_256_GCM_SHA384",
-    "TLS_CHACHA20_POLY1305_SHA256",
-)
+TLS_1_3_CIPHER_SUITES = ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")
 """Accepted but not configurable: they are always enabled with TLS 1.3 (etcd behaviour)."""
 
 
@@ -346,9 +316,7 @@ def parse_cipher_suites(setting: str, value: Any) -> tuple[str, ...]:
 
 
 SIMPLE_TOKENS, JWT_TOKENS = "simple", "jwt"
-SIGN_METHODS = tuple(
-    f"{kind}{bits}" for kind in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)
-)
+SIGN_METHODS = tuple(f"{kind}{bits}" for kind in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512))
 SIGN_METHODS += ("EdDSA",)
 DEFAULT_JWT_TTL_S = 300.0  # etcd's default
 
@@ -369,16 +337,12 @@ def parse_auth_token(setting: str, value: Any) -> JwtConfig | None:
     if kind in {SIMPLE_TOKENS, ""}:
         return None
     if kind != JWT_TOKENS:
-        raise InvalidSetting(
-            setting=setting, reason=f"{kind!r} is neither {SIMPLE_TOKENS!r} nor {JWT_TOKENS!r}"
-        )
+        raise InvalidSetting(setting=setting, reason=f"{kind!r} is neither {SIMPLE_TOKENS!r} nor {JWT_TOKENS!r}")
     given: dict[str, str] = {}
     for option in options:
         name, equals, chosen = option.partition("=")
         if not equals or "=" in chosen or name in given:
-            raise InvalidSetting(
-                setting=setting, reason=f"{option!r} is not a single option NAME=VALUE"
-            )
+            raise InvalidSetting(setting=setting, reason=f"{option!r} is not a single option NAME=VALUE")
         given[name] = chosen
     return _jwt(setting, given)
 
@@ -389,15 +353,11 @@ def _jwt(setting: str, given: dict[str, str]) -> JwtConfig:
         raise InvalidSetting(setting=setting, reason=f"there is no option {unknown[0]!r}")
     method = given.get("sign-method", "")
     if method not in SIGN_METHODS:
-        raise InvalidSetting(
-            setting=setting, reason=f"sign-method must be one of {', '.join(SIGN_METHODS)}"
-        )
+        raise InvalidSetting(setting=setting, reason=f"sign-method must be one of {', '.join(SIGN_METHODS)}")
     public, private = given.get("pub-key", ""), given.get("priv-key", "")
     if not private and (not public or method.startswith("HS")):
         raise InvalidSetting(setting=setting, reason="a key is missing: give priv-key")
     ttl_s = parse_duration_s(given["ttl"]) if given.get("ttl") else DEFAULT_JWT_TTL_S
     if ttl_s is None or ttl_s <= 0:
-        raise InvalidSetting(
-            setting=setting, reason=f"ttl={given['ttl']} is not a duration such as 5m"
-        )
+        raise InvalidSetting(setting=setting, reason=f"ttl={given['ttl']} is not a duration such as 5m")
     return JwtConfig(method, public, private, ttl_s)

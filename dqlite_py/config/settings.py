@@ -41,24 +41,13 @@ MAX_RETENTION_DIGITS = 18  # always fits in 64 bits
 class MemberConfig:
     """This member's name, data directory and URLs. URLs are normalized by ``Endpoint``."""
 
-    name: str = setting(
-        "name", parsing.parse_member_name, "default", "Human-readable name of this member."
-    )
-    data_dir: str = text_setting(
-        "data-dir",
-        "Directory of this member's data. [default: NAME.dqlite]",
-    )
+    name: str = setting("name", parsing.parse_member_name, "default", "Human-readable name of this member.")
+    data_dir: str = text_setting("data-dir", "Directory of this member's data. [default: NAME.dqlite]")
     listen_client_urls: tuple[str, ...] = setting(
-        "listen-client-urls",
-        parsing.urls_parser(),
-        "http://localhost:2379",
-        "URLs to serve clients on.",
+        "listen-client-urls", parsing.urls_parser(), "http://localhost:2379", "URLs to serve clients on."
     )
     advertise_client_urls: tuple[str, ...] = setting(
-        "advertise-client-urls",
-        parsing.urls_parser(),
-        "",
-        "Client URLs told to others. [default: as listened on]",
+        "advertise-client-urls", parsing.urls_parser(), "", "Client URLs told to others. [default: as listened on]"
     )
     listen_peer_urls: tuple[str, ...] = setting(
         "listen-peer-urls",
@@ -86,9 +75,7 @@ class MemberConfig:
         """Whether the member advertises remote peer URLs, but only local client URLs."""
         clients = [Endpoint.parse("", url) for url in self.advertise_client_urls]
         peers = [Endpoint.parse("", url) for url in self.advertise_peer_urls]
-        return all(one.is_unix or one.is_loopback for one in clients) and not any(
-            one.is_loopback for one in peers
-        )
+        return all(one.is_unix or one.is_loopback for one in clients) and not any(one.is_loopback for one in peers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,16 +105,10 @@ class RaftConfig:
         "Entries that a trim leaves for members that are behind. [default: half --snapshot-count]",
     )
     pre_vote: bool = setting(
-        "pre-vote",
-        parsing.parse_bool,
-        True,
-        "Ask whether an election could be won before beginning one.",
+        "pre-vote", parsing.parse_bool, True, "Ask whether an election could be won before beginning one."
     )
     max_learners: int = setting(
-        "max-learners",
-        parsing.integer_parser(1),
-        1,
-        "Most learners that stay learners (member add --learner).",
+        "max-learners", parsing.integer_parser(1), 1, "Most learners that stay learners (member add --learner)."
     )
     adapts_to_rtt: bool = True  # the election timeout was not set, so it may grow
 
@@ -167,14 +148,9 @@ class LimitConfig:
         "Database size in bytes beyond which it may not grow; 0: 2 GiB, negative: no limit.",
     )
     max_request_bytes: int = setting(
-        "max-request-bytes",
-        parsing.integer_parser(1024),
-        1_572_864,
-        "Largest client request in bytes.",
+        "max-request-bytes", parsing.integer_parser(1024), 1_572_864, "Largest client request in bytes."
     )
-    max_txn_ops: int = setting(
-        "max-txn-ops", parsing.integer_parser(1), 128, "Most operations in one transaction."
-    )
+    max_txn_ops: int = setting("max-txn-ops", parsing.integer_parser(1), 128, "Most operations in one transaction.")
     sql_statement_timeout_s: float = setting(
         "sql-statement-timeout",
         parsing.duration_parser(MIN_TIMEOUT_S),
@@ -226,28 +202,17 @@ class JoinConfig:
         "existing: found no cluster, only join the members of --initial-cluster.",
     )
     cluster_token: str = setting(
-        "initial-cluster-token",
-        parsing.parse_text,
-        "etcd-cluster",
-        "Separates the ids of different clusters.",
+        "initial-cluster-token", parsing.parse_text, "etcd-cluster", "Separates the ids of different clusters."
     )
     cluster_init: bool = switch_setting("cluster-init", "Start the first server of a cluster.")
     server: tuple[str, ...] = setting(
-        "server",
-        parsing.urls_parser(TCP_SCHEMES),
-        "",
-        "Client URLs of members of the cluster to join.",
+        "server", parsing.urls_parser(TCP_SCHEMES), "", "Client URLs of members of the cluster to join."
     )
     token: str = text_setting(  # read from ``token_file`` if that is set
-        "token",
-        "Secret shared by all members of a cluster.",
-        is_secret=True,
+        "token", "Secret shared by all members of a cluster.", is_secret=True
     )
     token_file: str = text_setting("token-file", "File that holds the token.")
-    restore: str = text_setting(
-        "restore",
-        "Snapshot, backup directory or bucket that a new cluster starts from.",
-    )
+    restore: str = text_setting("restore", "Snapshot, backup directory or bucket that a new cluster starts from.")
     bump_revision: int = setting(
         "bump-revision",
         parsing.integer_parser(0),
@@ -255,13 +220,11 @@ class JoinConfig:
         "With a restore: added to the newest revision, so that no client has seen the result.",
     )
     mark_compacted: bool = switch_setting(
-        "mark-compacted",
-        "With --bump-revision: watchers of the old cluster are told to read anew.",
+        "mark-compacted", "With --bump-revision: watchers of the old cluster are told to read anew."
     )
 
     witness: bool = switch_setting(
-        "witness",
-        "Join two servers as the third that votes: without databases and clients.",
+        "witness", "Join two servers as the third that votes: without databases and clients."
     )
     witness_log_mib: int = setting(
         "witness-log-mib",
@@ -277,18 +240,14 @@ class JoinConfig:
                 reason="a witness founds no cluster: start the two servers, then the witness with "
                 "--server URL --token TOKEN",
             )
-        if self.restore and (
-            self.server or len(self.initial_cluster) > 1 or self.requires_existing_cluster
-        ):
+        if self.restore and (self.server or len(self.initial_cluster) > 1 or self.requires_existing_cluster):
             raise InvalidSetting(
                 setting="restore",
                 reason="one server begins with the snapshot, by --cluster-init and without others "
                 "in --initial-cluster; the others join it with --server URL --token TOKEN",
             )
         if self.cluster_init and self.server:
-            raise InvalidSetting(
-                setting="cluster-init", reason="start a cluster or join one (--server), not both"
-            )
+            raise InvalidSetting(setting="cluster-init", reason="start a cluster or join one (--server), not both")
 
     @property
     def requires_existing_cluster(self) -> bool:
@@ -313,10 +272,7 @@ class ServingConfig:
         "Most calls that one connection may have open.",
     )
     ping_min_interval_s: float = setting(
-        "grpc-keepalive-min-time",
-        parsing.duration_parser(),
-        "5s",
-        "Clients that ping more often are disconnected.",
+        "grpc-keepalive-min-time", parsing.duration_parser(), "5s", "Clients that ping more often are disconnected."
     )
     ping_interval_s: float = setting(
         "grpc-keepalive-interval",
@@ -335,10 +291,7 @@ class ServingConfig:
         "enable-grpc-gateway", parsing.parse_bool, True, "Serve the API as JSON over HTTP as well."
     )
     cors_origins: tuple[str, ...] = setting(
-        "cors",
-        parsing.parse_names_or_wildcard,
-        "*",
-        "Web origins whose scripts may read answers; *: all.",
+        "cors", parsing.parse_names_or_wildcard, "*", "Web origins whose scripts may read answers; *: all."
     )
     allowed_hosts: tuple[str, ...] = setting(
         "host-whitelist",
@@ -358,12 +311,8 @@ class ServingConfig:
 class ObservabilityConfig:
     """Settings for logs and metrics. A threshold of ``math.inf`` means that nothing is slow."""
 
-    log_level: str = setting(
-        "log-level", parsing.parse_log_level, "info", f"One of {', '.join(parsing.LOG_LEVELS)}."
-    )
-    logger: str = setting(
-        "logger", parsing.choice_parser(("zap",)), "zap", "There is one, called as etcd's."
-    )
+    log_level: str = setting("log-level", parsing.parse_log_level, "info", f"One of {', '.join(parsing.LOG_LEVELS)}.")
+    logger: str = setting("logger", parsing.choice_parser(("zap",)), "zap", "There is one, called as etcd's.")
     log_format: str = setting(
         "log-format",
         parsing.choice_parser(LOG_FORMATS),
@@ -415,8 +364,7 @@ class MaintenanceConfig:
         "auto-compaction-mode",
         parsing.choice_parser((PERIODIC_COMPACTION, REVISION_COMPACTION)),
         PERIODIC_COMPACTION,
-        f"{PERIODIC_COMPACTION}: keep the history of a time; "
-        f"{REVISION_COMPACTION}: keep so many revisions.",
+        f"{PERIODIC_COMPACTION}: keep the history of a time; {REVISION_COMPACTION}: keep so many revisions.",
     )
     retention: str = setting(
         RETENTION_FLAG,
@@ -431,8 +379,7 @@ class MaintenanceConfig:
         "Time between comparisons of the members' data by the leader; 0: none.",
     )
     initial_corrupt_check: bool = switch_setting(
-        "initial-corrupt-check",
-        "Compare this member's data with the others' before serving clients.",
+        "initial-corrupt-check", "Compare this member's data with the others' before serving clients."
     )
     page_check_mib_per_s: int = setting(
         "page-check-rate",
@@ -504,21 +451,13 @@ class TlsConfig:
     cert_file: str = text_setting("{prefix}cert-file", "PEM certificate to serve {others} with.")
     key_file: str = text_setting("{prefix}key-file", "PEM key of that certificate.")
     trusted_ca_file: str = text_setting(
-        "{prefix}trusted-ca-file",
-        "PEM authorities whose certificates are accepted; {others} must show one.",
+        "{prefix}trusted-ca-file", "PEM authorities whose certificates are accepted; {others} must show one."
     )
-    client_cert_auth: bool = switch_setting(
-        "{prefix}client-cert-auth",
-        "Refuse {others} without a certificate.",
-    )
-    auto_tls: bool = switch_setting(
-        "{prefix}auto-tls",
-        "Serve {others} with a certificate of the server's own making.",
-    )
+    client_cert_auth: bool = switch_setting("{prefix}client-cert-auth", "Refuse {others} without a certificate.")
+    auto_tls: bool = switch_setting("{prefix}auto-tls", "Serve {others} with a certificate of the server's own making.")
     crl_file: str = text_setting("{port}-crl-file", "Lists of revoked certificates, as PEM or DER.")
     client_cert_file: str = text_setting(  # instead of ``cert_file``
-        "{prefix}client-cert-file",
-        "PEM certificate shown to {dialled}. [default: {prefix}cert-file]",
+        "{prefix}client-cert-file", "PEM certificate shown to {dialled}. [default: {prefix}cert-file]"
     )
     client_key_file: str = text_setting("{prefix}client-key-file", "PEM key of that certificate.")
     allowed_names: tuple[str, ...] = setting(  # empty: any
@@ -586,14 +525,10 @@ class SecurityConfig:
         low, high = self.min_version, self.max_version
         if high and TLS_VERSIONS.index(low) > TLS_VERSIONS.index(high):
             raise InvalidSetting(
-                setting="tls-min-version",
-                reason=f"min version ({low}) is greater than max version ({high})",
+                setting="tls-min-version", reason=f"min version ({low}) is greater than max version ({high})"
             )
         if self.ciphers and low == "TLS1.3":
-            raise InvalidSetting(
-                setting="cipher-suites",
-                reason="cipher suites can not be configured with only TLS1.3",
-            )
+            raise InvalidSetting(setting="cipher-suites", reason="cipher suites can not be configured with only TLS1.3")
 
 
 @dataclass(frozen=True, slots=True)
@@ -651,13 +586,11 @@ class ServerConfig:
         restores = bool(join.restore or reset.restore_path)
         if self.restore.given_settings and not restores:
             raise InvalidSetting(
-                setting=self.restore.given_settings[0],
-                reason="it requires --restore or --cluster-reset-restore-path",
+                setting=self.restore.given_settings[0], reason="it requires --restore or --cluster-reset-restore-path"
             )
         if bool(join.bump_revision) != join.mark_compacted or (join.bump_revision and not restores):
             raise InvalidSetting(
-                setting="bump-revision",
-                reason="--restore, --bump-revision and --mark-compacted belong together",
+                setting="bump-revision", reason="--restore, --bump-revision and --mark-compacted belong together"
             )
 
 

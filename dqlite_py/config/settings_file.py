@@ -34,10 +34,7 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
         "allowed-hostnames": "peer-cert-allowed-hostname",
         "skip-client-san-verification": "peer-skip-client-san-verification",
     },
-    "socket-options": {
-        "reuse-port": "socket-reuse-port",
-        "reuse-address": "socket-reuse-address",
-    },
+    "socket-options": {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
 }
 """etcd's sections: the keys in each, and the flags that they stand for."""
 
@@ -139,9 +136,7 @@ def _ignored(
         raise settings.error_at(f"{entry.key}: {NO_DISCOVERY_REASON}", entry.line)
     place = f"{entry.key} ({settings.path}, line {entry.line})"
     if replacement := _OBSOLETE.get(entry.key):
-        return SettingNotice(
-            place, f"etcd ignores this key too; the current setting is {replacement}"
-        )
+        return SettingNotice(place, f"etcd ignores this key too; the current setting is {replacement}")
     suggestion = nearest(entry.key, known)
     hint = f"; did you mean {suggestion}?" if suggestion else ""
     if suggestion in critical:
@@ -150,11 +145,7 @@ def _ignored(
 
 
 # --- decoding and parsing -------------------------------------------------------------------------
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+_BYTE_ORDER_MARKS = ((codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
 _CURLY_QUOTES = ("\u201c", "\u201d", "\u201e", "\u2018", "\u2019", "\u201a")
 
 YAML_MERGE_TAG = "tag:yaml.org,2002:merge"
@@ -187,9 +178,7 @@ def decode_text(data: bytes) -> str:
         line = data.count(b"\n", 0, error.start) + 1
         raise MalformedSettingsFile("is not UTF-8; save the file as UTF-8", line) from None
     if "\0" in text:  # typical of a file that was damaged by a power loss
-        raise MalformedSettingsFile(
-            "holds zeros and no text", text.count("\n", 0, text.index("\0")) + 1
-        )
+        raise MalformedSettingsFile("holds zeros and no text", text.count("\n", 0, text.index("\0")) + 1)
     # Text from web pages has non-breaking spaces, and old editors end lines with CR.
     return text.replace("\u00a0", " ").replace("\r\n", "\n").replace("\r", "\n")
 
@@ -236,9 +225,7 @@ for _tag, _form, _first in (
     ("int", r"0|-?[1-9][0-9]*", list("-0123456789")),
     ("merge", r"<<", ["<"]),
 ):
-    _Loader.add_implicit_resolver(
-        f"tag:yaml.org,2002:{_tag}", re.compile(rf"^(?:{_form})$"), _first
-    )
+    _Loader.add_implicit_resolver(f"tag:yaml.org,2002:{_tag}", re.compile(rf"^(?:{_form})$"), _first)
 
 
 def yaml_entries(text: str) -> list[SettingsEntry] | None:
@@ -288,8 +275,6 @@ def _of_yaml(loader: _Loader, node: yaml.MappingNode) -> list[SettingsEntry]:
             entries.append(SettingsEntry(key.value, _of_yaml(loader, value), line))
             continue
         if isinstance(value, yaml.ScalarNode) and value.value.startswith(_CURLY_QUOTES):
-            raise MalformedSettingsFile(
-                f"{key.value}: these quotes are none of YAML's; use \"", line
-            )
+            raise MalformedSettingsFile(f"{key.value}: these quotes are none of YAML's; use \"", line)
         entries.append(SettingsEntry(key.value, loader.construct_object(value, deep=True), line))
     return entries

@@ -72,9 +72,7 @@ class SettingSources:
     keys of ``flags`` and ``file`` are flag names; a flag whose value is None was not given.
     """
 
-    def __init__(
-        self, flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]
-    ) -> None:
+    def __init__(self, flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]) -> None:
         self.notices = list(file.notices) if isinstance(file, SettingsFile) else []
         self._flags = {name: value for name, value in flags.items() if value is not None}
         self._environ = environ
@@ -88,18 +86,9 @@ class SettingSources:
         """Return the value that was given for the flag ``name``, or None."""
         if self._file and not (name in RECOVERY_ONLY_FLAGS and name in self._flags):
             return next(
-                (
-                    GivenValue(f"--{one}", self._file[one])
-                    for one in flag_aliases(name)
-                    if one in self._file
-                ),
-                None,
+                (GivenValue(f"--{one}", self._file[one]) for one in flag_aliases(name) if one in self._file), None
             )
-        flags = [
-            GivenValue(f"--{one}", self._flags[one])
-            for one in flag_aliases(name)
-            if one in self._flags
-        ]
+        flags = [GivenValue(f"--{one}", self._flags[one]) for one in flag_aliases(name) if one in self._flags]
         variables = [GivenValue(one, self._environ[one]) for one in self._set_variables(name)]
         if flags:
             for shadowed in variables:
@@ -132,14 +121,10 @@ class SettingSources:
 
     def _set_variables(self, name: str) -> list[str]:
         every = [
-            env_variable_name(one, prefix)
-            for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX)
-            for one in flag_aliases(name)
+            env_variable_name(one, prefix) for prefix in (ENV_PREFIX, ETCD_ENV_PREFIX) for one in flag_aliases(name)
         ]
         may_be_empty = name in _MAY_BE_EMPTY
-        return [
-            one for one in every if one in self._environ and (self._environ[one] or may_be_empty)
-        ]
+        return [one for one in every if one in self._environ and (self._environ[one] or may_be_empty)]
 
     def _warn_of_overridden(self) -> None:
         given = [f"--{name}" for name in self._flags if name not in RECOVERY_ONLY_FLAGS]

@@ -22,11 +22,7 @@ from dqlite_py.django.operations import DatabaseOperations
 
 # The driver's isolation level for each of Django's transaction modes. In a deferred transaction,
 # SQLite refuses a write if the data read before has changed; the driver calls that SERIALIZABLE.
-ISOLATION_LEVEL_BY_MODE: Final = {
-    "DEFERRED": "SERIALIZABLE",
-    "EXCLUSIVE": "IMMEDIATE",
-    "IMMEDIATE": "IMMEDIATE",
-}
+ISOLATION_LEVEL_BY_MODE: Final = {"DEFERRED": "SERIALIZABLE", "EXCLUSIVE": "IMMEDIATE", "IMMEDIATE": "IMMEDIATE"}
 
 
 @contextmanager
@@ -64,9 +60,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         requested = str(options.pop("transaction_mode", None) or "").upper()
         mode = requested or "DEFERRED"
         if mode not in ISOLATION_LEVEL_BY_MODE:
-            raise ImproperlyConfigured(
-                f"transaction_mode is one of {', '.join(ISOLATION_LEVEL_BY_MODE)}"
-            )
+            raise ImproperlyConfigured(f"transaction_mode is one of {', '.join(ISOLATION_LEVEL_BY_MODE)}")
         self.transaction_mode = mode
         self._begin = f"BEGIN {requested}".rstrip()  # shown in Django's query log
         self.init_commands = str(options.pop("init_command", "")).split(";")
@@ -111,9 +105,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
     # --- transactions -----------------------------------------------------------------------
     def _set_autocommit(self, autocommit: bool) -> None:
         with self.wrap_database_errors:
-            self.connection.isolation_level = (
-                None if autocommit else ISOLATION_LEVEL_BY_MODE[self.transaction_mode]
-            )
+            self.connection.isolation_level = None if autocommit else ISOLATION_LEVEL_BY_MODE[self.transaction_mode]
 
     def _start_transaction_under_autocommit(self) -> None:
         """Let the next write begin a transaction, so that read-only blocks do not block writers."""

@@ -14,9 +14,7 @@ SKIPPED_DJANGO_TESTS: Final = {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_get_test_db_clone_settings_name",
         "dbshell.test_sqlite.SqliteDbshellCommandTestCase.test_non_zero_exit_status_when_path_to_db_is_path",
     },
-    "It expects an error in other words": {
-        "backends.sqlite.tests.TestTransactionMode.test_invalid_transaction_mode"
-    },
+    "It expects an error in other words": {"backends.sqlite.tests.TestTransactionMode.test_invalid_transaction_mode"},
     "It writes after others have changed what it has read, which a file refuses as well": {
         "delete_regress.tests.DeleteLockingTest.test_concurrent_delete"
     },

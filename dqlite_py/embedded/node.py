@@ -136,9 +136,7 @@ class Node:
         exist.
         """
         factory = settings.pop("factory", Connection)
-        return open_connection(
-            InProcessSession(self._settings(database, settings), self._running()), factory
-        )
+        return open_connection(InProcessSession(self._settings(database, settings), self._running()), factory)
 
     def aconnect(self, database: str, **settings: Any) -> Connecting:
         """Open an in-process asyncio connection. Await the result, or use it in ``async with``.

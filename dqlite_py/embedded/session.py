@@ -43,17 +43,13 @@ class InProcessSession(DriverSession):
     """
 
     def __init__(self, settings: Settings, member: MemberThread) -> None:
-        super().__init__(
-            settings, FailoverClient(settings, lambda _address: InProcessTransport(member))
-        )
+        super().__init__(settings, FailoverClient(settings, lambda _address: InProcessTransport(member)))
         self._name = settings.database
         self._member = member
         self._read = member.databases.read_on_caller_thread
         self.app_functions = AppFunctions()
 
-    async def execute(
-        self, sql: str, values: ParameterValues, consistency: str | None = None
-    ) -> ResultSet:
+    async def execute(self, sql: str, values: ParameterValues, consistency: str | None = None) -> ResultSet:
         """Run one statement, directly if it is an eligible read, else through the member."""
         level = consistency or self.settings.consistency
         if not (
@@ -83,14 +79,9 @@ class InProcessSession(DriverSession):
         """Run a query in this thread, with the program's Python functions. None if that fails."""
         names = self.app_functions.names
         message = self.session_state.state_for_query(sql)  # a view may read the counters
-        connection_state = (
-            DEFAULT_CONNECTION_STATE if message is None else decode_connection_state(message)
-        )
+        connection_state = DEFAULT_CONNECTION_STATE if message is None else decode_connection_state(message)
         if not names or names.isdisjoint(map(str.lower, sqltext.token_texts(sql))):
-            return self._read(
-                self._name,
-                partial(run_direct_query, sql=sql, parameters=values, state=connection_state),
-            )
+            return self._read(self._name, partial(run_direct_query, sql=sql, parameters=values, state=connection_state))
 
         def with_functions(connection: object) -> DirectQueryResult | StatementError | None:
             with self.app_functions.installed_on(connection):
@@ -115,12 +106,7 @@ class InProcessSession(DriverSession):
         return None
 
     def _can_read_directly(self, sql: str, level: str) -> bool:
-        if (
-            self.closed
-            or self.in_transaction
-            or self._commit_failure
-            or self._member.is_in_parent_process
-        ):
+        if self.closed or self.in_transaction or self._commit_failure or self._member.is_in_parent_process:
             return False
         if not self.autocommit:
             if self.isolation_level == "IMMEDIATE":
@@ -145,9 +131,7 @@ def _value_types(values: ParameterValues) -> set[type]:
     return set(map(type, values.values() if type(values) is dict else values))
 
 
-def _convert_parameters(
-    convert: Callable[[Any], Any], sql: str, values: ParameterValues
-) -> ParameterValues:
+def _convert_parameters(convert: Callable[[Any], Any], sql: str, values: ParameterValues) -> ParameterValues:
     """Return the parameters that ``sql`` uses, each passed through ``convert``."""
     if not isinstance(values, dict):
         return [convert(value) for value in values]
@@ -160,6 +144,4 @@ def open_async_session(settings: Settings, member: MemberThread) -> DriverSessio
 
     It never runs SQLite on the caller's loop.
     """
-    return DriverSession(
-        settings, FailoverClient(settings, lambda _address: AsyncInProcessTransport(member))
-    )
+    return DriverSession(settings, FailoverClient(settings, lambda _address: AsyncInProcessTransport(member)))

@@ -112,9 +112,7 @@ class MemberThread:
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 runner.run(self._main())
         except BaseException as raised:  # reported to the application below
-            error = (
-                first_leaf_exception(raised) if isinstance(raised, BaseExceptionGroup) else raised
-            )
+            error = first_leaf_exception(raised) if isinstance(raised, BaseExceptionGroup) else raised
         was_open = self.server_future.done()
         for future in (self.server_future, self.ready_future):
             if not future.done():
@@ -129,9 +127,7 @@ class MemberThread:
             self._loop, self._stop = asyncio.get_running_loop(), stop
             if self._wants_stop:
                 return
-        host = HostProgram(
-            self._on_opened, lambda: self.ready_future.set_result(None), MAX_DIRECT_READERS
-        )
+        host = HostProgram(self._on_opened, lambda: self.ready_future.set_result(None), MAX_DIRECT_READERS)
         exiting = asyncio.ensure_future(_stop_at_exit(stop))
         try:
             with run_watchdog(self._config.limits.sql_memory_bytes, owns_process=False):

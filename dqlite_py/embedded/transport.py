@@ -138,9 +138,7 @@ class InProcessTransport:
 
         return await self._wait(answered(), timeout_s, reads=method in READ_METHODS)
 
-    async def repeat_unary(
-        self, method: RpcMethod, request: bytes, metadata: CallMetadata
-    ) -> bytes | None:
+    async def repeat_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
         """Return None, so that the caller uses ``call_unary``. This transport has no fast path."""
 
     async def open_bidi_stream(
@@ -153,9 +151,7 @@ class InProcessTransport:
             await stream.send(request)
         return stream
 
-    async def open_server_stream(
-        self, method: RpcMethod, request: Message, metadata: CallMetadata
-    ) -> CallStream:
+    async def open_server_stream(self, method: RpcMethod, request: Message, metadata: CallMetadata) -> CallStream:
         """Open a call with one request and a stream of responses."""
         del metadata
         return self._begin(method, request)
@@ -186,9 +182,7 @@ class InProcessTransport:
             why = FORKED_MESSAGE if self._member.is_in_parent_process else "the member has stopped"
             raise CallFailed("FAILED_PRECONDITION", why) from None
 
-    async def _wait(
-        self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, reads: bool = False
-    ) -> T:
+    async def _wait(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, reads: bool = False) -> T:
         """Run ``work`` on the member's loop and return its result.
 
         Cancel it if the wait ends early.

@@ -41,9 +41,7 @@ class RequestMemoryBudget:
         """
         while size_bytes > self.available_bytes:
             has_other_tenants = len(self._tenant_holders) > (holder in self._tenant_holders)
-            oldest = next(
-                iter(self._tenant_holders if has_other_tenants else self._holders), holder
-            )
+            oldest = next(iter(self._tenant_holders if has_other_tenants else self._holders), holder)
             if oldest is holder:
                 return False
             oldest.evict()

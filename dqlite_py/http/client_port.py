@@ -153,39 +153,26 @@ class ClientPort:
         """Accept plain TCP even for TLS, so that limits apply before a handshake costs CPU."""
 
         def make_protocol() -> ProtocolDetector | TlsHandshakeProtocol:
-            return (
-                ProtocolDetector(self) if bind.tls is None else TlsHandshakeProtocol(self, bind.tls)
-            )
+            return ProtocolDetector(self) if bind.tls is None else TlsHandshakeProtocol(self, bind.tls)
 
         if bind.path is not None:
-            server = await self.loop.create_unix_server(
-                make_protocol, bind.path, backlog=LISTEN_BACKLOG
-            )
+            server = await self.loop.create_unix_server(make_protocol, bind.path, backlog=LISTEN_BACKLOG)
             self._unix_socket_inodes[bind.path] = os.stat(bind.path).st_ino
             return [server]
         servers: list[asyncio.Server | Acceptor]
         if bind.sockets:
             for listener in bind.sockets:
                 listener.listen(LISTEN_BACKLOG)
-            servers = [
-                Acceptor(listener, make_protocol, self.owner, self.count_event)
-                for listener in bind.sockets
-            ]
+            servers = [Acceptor(listener, make_protocol, self.owner, self.count_event) for listener in bind.sockets]
         else:
-            servers = [
-                await self.loop.create_server(
-                    make_protocol, bind.host, bind.port, backlog=LISTEN_BACKLOG
-                )
-            ]
+            servers = [await self.loop.create_server(make_protocol, bind.host, bind.port, backlog=LISTEN_BACKLOG)]
         for listening in servers:
             enable_tcp_keepalive(listening)
         return servers
 
     async def _check_timeouts(self) -> None:
         while True:
-            await asyncio.sleep(
-                TIMEOUT_CHECK_INTERVAL_S - self.loop.time() % TIMEOUT_CHECK_INTERVAL_S
-            )
+            await asyncio.sleep(TIMEOUT_CHECK_INTERVAL_S - self.loop.time() % TIMEOUT_CHECK_INTERVAL_S)
             now_s = self.loop.time()
             for connection in self.connections.open_connections():
                 connection.check_timeouts(now_s)
@@ -240,11 +227,7 @@ def detect_protocol(first: bytes) -> DetectedProtocol:
     """
     prefix = first[: len(frames.PREFACE)]
     if frames.PREFACE.startswith(prefix):
-        return (
-            DetectedProtocol.HTTP_2
-            if len(prefix) >= PROTOCOL_DETECTION_BYTES
-            else DetectedProtocol.UNDECIDED
-        )
+        return DetectedProtocol.HTTP_2 if len(prefix) >= PROTOCOL_DETECTION_BYTES else DetectedProtocol.UNDECIDED
     if prefix.startswith(frames.PREFACE[:PROTOCOL_DETECTION_BYTES]):
         return DetectedProtocol.HTTP_2
     line, end, _ = first.lstrip(b"\r\n")[:MAX_REQUEST_LINE_BYTES].partition(b"\n")
@@ -252,11 +235,7 @@ def detect_protocol(first: bytes) -> DetectedProtocol:
         return DetectedProtocol.NOT_HTTP
     if end:
         return DetectedProtocol.HTTP_1 if b" HTTP/" in line else DetectedProtocol.NOT_HTTP
-    return (
-        DetectedProtocol.HTTP_1
-        if len(first) >= MAX_REQUEST_LINE_BYTES
-        else DetectedProtocol.UNDECIDED
-    )
+    return DetectedProtocol.HTTP_1 if len(first) >= MAX_REQUEST_LINE_BYTES else DetectedProtocol.UNDECIDED
 
 
 def _alpn_protocol(transport: asyncio.Transport) -> DetectedProtocol | None:
@@ -421,9 +400,7 @@ class _Http1Adapter:
         self._is_closing = False
         config = port.h2_config
         web = with_memory_budget(config.web_handler, config.grpc.budget)
-        self.protocol = Http1Protocol(
-            web, port.h1_limits, port.owner, config.on_web_error, secure, self
-        )
+        self.protocol = Http1Protocol(web, port.h1_limits, port.owner, config.on_web_error, secure, self)
         self.protocol.tenant_share = port.connections.tenant_share
         self.protocol.budget = config.grpc.budget
         self.protocol.tenant_paths = config.tenant_paths

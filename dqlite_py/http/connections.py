@@ -187,9 +187,7 @@ class ConnectionRegistry:
         address_connections = self._by_address.get(address)
         if address_connections is None:
             address_connections = self._by_address[address] = _AddressConnections()
-        if len(
-            address_connections
-        ) >= self._limits.max_connections_per_address and not self._evict_from_address(
+        if len(address_connections) >= self._limits.max_connections_per_address and not self._evict_from_address(
             address_connections
         ):
             return CloseReason.TOO_MANY_OF_ADDRESS
@@ -271,11 +269,7 @@ class ConnectionRegistry:
                 del self._by_address[address]
 
     def set_unsent_bytes(
-        self,
-        connection: ServedConnection,
-        unsent_bytes: int,
-        client: ClientState,
-        unary_backlog_bytes: int,
+        self, connection: ServedConnection, unsent_bytes: int, client: ClientState, unary_backlog_bytes: int
     ) -> None:
         """Record a connection's unsent response bytes, and enforce the limits on them.
 
@@ -293,9 +287,7 @@ class ConnectionRegistry:
 
     def set_unary_backlog(self, client: ClientState, size_bytes: int) -> None:
         """Record the size of a client's queued unary responses, and pause or resume its reads."""
-        (self.backpressure if client.tenant is None else self._tenant_backpressure).set_backlog(
-            client, size_bytes
-        )
+        (self.backpressure if client.tenant is None else self._tenant_backpressure).set_backlog(client, size_bytes)
 
     @property
     def backpressure_count(self) -> int:
@@ -311,9 +303,7 @@ class ConnectionRegistry:
 
     def _tenants_hold_too_much(self) -> bool:
         excess_bytes = self._tenants_unsent.total - self._limits.max_tenant_unsent_bytes
-        return excess_bytes > 0 and excess_bytes > max(
-            self._tenants_unsent.largest_tenant_usage().values()
-        )
+        return excess_bytes > 0 and excess_bytes > max(self._tenants_unsent.largest_tenant_usage().values())
 
     def _abort_largest(self, unsent: dict[ServedConnection, int]) -> None:
         worst = max(unsent, key=unsent.__getitem__)

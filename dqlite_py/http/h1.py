@@ -82,9 +82,7 @@ class Http1Protocol(asyncio.Protocol):
         self._report = report
         self._secure = secure
         self._observer = observer
-        self._connection = h11.Connection(
-            h11.SERVER, max_incomplete_event_size=limits.max_header_bytes
-        )
+        self._connection = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.max_header_bytes)
         self.client = ClientState()
         # Set if tenants share the port with other clients.
         self.tenant_share: TenantLoopShare | None = None
@@ -113,11 +111,7 @@ class Http1Protocol(asyncio.Protocol):
         self._draining = True
         if self._exchange is not None:
             self._exchange.close_after = True
-        if (
-            self.idle_since_s is not None
-            and not self._transport.has_input
-            and self._task is not None
-        ):
+        if self.idle_since_s is not None and not self._transport.has_input and self._task is not None:
             self._task.cancel()
 
     def close(self) -> None:
@@ -134,9 +128,7 @@ class Http1Protocol(asyncio.Protocol):
         """Start the task that serves the connection's requests."""
         # uvloop's transports implement the interface without inheriting from it.
         plain = cast(asyncio.Transport, transport)
-        self._transport = BufferedTransport(
-            plain, self._limits, self._observer.on_client_dropped, self.budget
-        )
+        self._transport = BufferedTransport(plain, self._limits, self._observer.on_client_dropped, self.budget)
         self._client_address = client_address(transport)
         if self._secure:
             self._certificate_name = certificate_common_name(transport.get_extra_info("peercert"))
@@ -225,9 +217,7 @@ class Http1Protocol(asyncio.Protocol):
         method, (path, query) = request.method.decode("ascii"), _split_target(request)
         peer = self._secure, self._certificate_name, self._client_address
         web_request = WebRequest(method, path, query, _headers(request), body, *peer)
-        self._exchange = exchange = H11Exchange(
-            self._connection, self._transport, web_request, body
-        )
+        self._exchange = exchange = H11Exchange(self._connection, self._transport, web_request, body)
         # With both headers, a proxy may disagree about where the body ends (RFC 9112 section 6.1).
         is_ambiguous = {"transfer-encoding", "content-length"} <= exchange.request.headers.keys()
         exchange.close_after = self._draining or is_ambiguous
@@ -292,9 +282,7 @@ class Http1Protocol(asyncio.Protocol):
         async with asyncio.timeout(self._limits.header_timeout_s):
             while event is h11.NEED_DATA:
                 # Most of a body stays in the transport's buffer, which charges it to the budget.
-                self._connection.receive_data(
-                    await self._transport.read(self._limits.max_header_bytes)
-                )
+                self._connection.receive_data(await self._transport.read(self._limits.max_header_bytes))
                 event = self._connection.next_event()
         if not isinstance(event, h11.Request):
             return None  # ConnectionClosed
@@ -364,9 +352,7 @@ class Http1Protocol(asyncio.Protocol):
             return await self._send_error(exchange, INTERNAL_SERVER_ERROR, "internal error")
         return True
 
-    async def _send_error(
-        self, exchange: H11Exchange | FastPathExchange, status: int, reason: str
-    ) -> bool:
+    async def _send_error(self, exchange: H11Exchange | FastPathExchange, status: int, reason: str) -> bool:
         if exchange.status:
             if isinstance(exchange, FastPathExchange):
                 await exchange.flush_head()
@@ -616,9 +602,7 @@ class RequestBodyReader:
     exchange is a bidirectional stream, and the client may be silent indefinitely.
     """
 
-    def __init__(
-        self, connection: h11.Connection, transport: BufferedTransport, limits: Http1Limits
-    ) -> None:
+    def __init__(self, connection: h11.Connection, transport: BufferedTransport, limits: Http1Limits) -> None:
         self._connection = connection
         self._transport = transport
         self._limits = limits
@@ -670,11 +654,7 @@ class H11Exchange:
     """One HTTP/1.1 request parsed by h11, and the ``WebResponse`` through which it is served."""
 
     def __init__(
-        self,
-        connection: h11.Connection,
-        transport: BufferedTransport,
-        request: WebRequest,
-        body: RequestBodyReader,
+        self, connection: h11.Connection, transport: BufferedTransport, request: WebRequest, body: RequestBodyReader
     ) -> None:
         self._connection = connection
         self._transport = transport
@@ -685,9 +665,7 @@ class H11Exchange:
         self.request = request
 
     # --- the response -----------------------------------------------------------------------------
-    async def start(
-        self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
-    ) -> None:
+    async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
         """Send the response's status and headers; see ``WebResponse``."""
         assert not self.status, "an answer starts once"
         fields = [*headers, ("date", formatdate(usegmt=True))]

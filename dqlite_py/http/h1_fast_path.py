@@ -20,9 +20,7 @@ from dqlite_py.http.web import NO_PROXY_BUFFERING_HEADER, WebRequest, single_chu
 
 # No control characters and no line folding, so that one field cannot hide another.
 _VALUE: Final = rb"[^\x00-\x1f\x7f]*"
-_HEAD: Final = re.compile(
-    rb"(GET|POST) (/[!-~]*) HTTP/1\.1\r\n((?:[A-Za-z0-9-]+:" + _VALUE + rb"\r\n)+)\r\n"
-)
+_HEAD: Final = re.compile(rb"(GET|POST) (/[!-~]*) HTTP/1\.1\r\n((?:[A-Za-z0-9-]+:" + _VALUE + rb"\r\n)+)\r\n")
 _FIELD: Final = re.compile(r"([^:]+):(.*)\r\n")  # applied only to blocks that ``_HEAD`` matched
 # Headers that need protocol features beyond a simple head and body.
 _SLOW_PATH_HEADERS: Final = frozenset({"transfer-encoding", "expect", "upgrade", "te", "trailer"})
@@ -97,9 +95,7 @@ class FastPathExchange:
         self._head = b""  # buffered until the first write
         self._left_bytes: int | None = None  # None for chunked encoding
 
-    async def start(
-        self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
-    ) -> None:
+    async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
         """Set the response's status and headers, which are sent with the first write."""
         assert not self.status, "an answer starts once"
         if body_bytes is None:
@@ -152,10 +148,7 @@ def _date(now_s: int) -> str:
 @lru_cache(maxsize=64)
 def _response_prefix(status: int, headers: tuple[tuple[str, str], ...]) -> str:
     """Return the status line and headers of a response. Cached, because they often repeat."""
-    lines = [
-        f"HTTP/1.1 {status} {reason_phrase(status)}",
-        *(f"{name}: {value}" for name, value in headers),
-    ]
+    lines = [f"HTTP/1.1 {status} {reason_phrase(status)}", *(f"{name}: {value}" for name, value in headers)]
     if any("\r" in line or "\n" in line for line in lines):
         raise ValueError("a header has more than one line")
     return "\r\n".join([*lines, ""])

@@ -162,9 +162,7 @@ class H2Protocol(asyncio.Protocol):
     def _process_tenant_input(self, tenant: str) -> float:
         """Process one slice of a tenant's input and queue the rest; return its duration."""
         began_s, share = perf_counter(), self._tenant_share
-        self._slice_bytes = (
-            TENANT_SLICE_BYTES if share.is_contended(self.loop.time()) else SLICE_BYTES
-        )
+        self._slice_bytes = TENANT_SLICE_BYTES if share.is_contended(self.loop.time()) else SLICE_BYTES
         share.backlogged.discard(self)
         if self.process_input():
             self._pause_reading()
@@ -190,9 +188,7 @@ class H2Protocol(asyncio.Protocol):
     @property
     def is_throttled(self) -> bool:
         """Whether the peer is using up a flood limit, and gets less processing time."""
-        return bool(self.connection.depleted_limiters) and self.connection.is_throttled(
-            self.loop.time()
-        )
+        return bool(self.connection.depleted_limiters) and self.connection.is_throttled(self.loop.time())
 
     def process_input(self) -> bool:
         """Process one time slice of the received input; return whether more input remains."""
@@ -311,9 +307,7 @@ class H2Protocol(asyncio.Protocol):
             self._check_write_stall(transport, self._stalled_since_s, now_s)
         elif since_s is not None:
             if now_s - since_s > (
-                timeouts.frame_timeout_s
-                if connection.has_peer_settings
-                else timeouts.preface_timeout_s
+                timeouts.frame_timeout_s if connection.has_peer_settings else timeouts.preface_timeout_s
             ):
                 self.abort(CloseReason.SLOW_WRITER)
         elif self._pinged_s is not None:
@@ -325,9 +319,7 @@ class H2Protocol(asyncio.Protocol):
             connection.send_ping(KEEPALIVE_PING)
             self.schedule_flush()
 
-    def _check_write_stall(
-        self, transport: asyncio.Transport, since_s: float, now_s: float
-    ) -> None:
+    def _check_write_stall(self, transport: asyncio.Transport, since_s: float, now_s: float) -> None:
         unsent_bytes = transport.get_write_buffer_size()
         if unsent_bytes < self._stalled_bytes:  # the peer reads, however slowly
             self._stalled_since_s, self._stalled_bytes = now_s, unsent_bytes
@@ -354,9 +346,7 @@ class H2Protocol(asyncio.Protocol):
             if not is_grpc(head):
                 self._begin_web(stream)
                 return
-            call_head = parse_call_headers(
-                head, config.grpc.methods, self.certificate_name, self.address
-            )
+            call_head = parse_call_headers(head, config.grpc.methods, self.certificate_name, self.address)
             head.cached_parse = call_head
         method = call_head.method
         kind = RejectedCall if method is None else CALL_CLASS_BY_KIND[method.kind]
@@ -368,9 +358,7 @@ class H2Protocol(asyncio.Protocol):
     def _begin_web(self, stream: H2Stream) -> None:
         config, timeouts = self._config, self._config.timeouts
         body_timeout = BodyTimeout(timeouts.body_timeout_s, timeouts.min_body_bytes_per_s)
-        call = H2WebCall(
-            self, stream, config.web_handler, config.on_web_error, config.grpc.budget, body_timeout
-        )
+        call = H2WebCall(self, stream, config.web_handler, config.on_web_error, config.grpc.budget, body_timeout)
         stream.handler = call
         call.start_handler(ended=stream.remote_ended)
 
@@ -443,12 +431,8 @@ class H2Protocol(asyncio.Protocol):
             self.schedule_flush()  # continue in the next iteration, after other connections
         if sender.queued_bytes or self._has_queued_data:
             self._has_queued_data = sender.queued_bytes > 0
-            self._connections.set_unsent_bytes(
-                self, sender.queued_bytes, self.client, sender.unary_backlog_bytes
-            )
-        if self._is_closing and not (
-            connection.streams or sender.encoded_bytes or connection.is_closed
-        ):
+            self._connections.set_unsent_bytes(self, sender.queued_bytes, self.client, sender.unary_backlog_bytes)
+        if self._is_closing and not (connection.streams or sender.encoded_bytes or connection.is_closed):
             self._close_if_drained()
         elif transport.get_write_buffer_size() > PAUSE_READING_BUFFER_BYTES:
             self._pause_reading()

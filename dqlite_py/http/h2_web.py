@@ -114,9 +114,7 @@ class H2WebCall:
 
     # --- WebResponse ---
 
-    async def start(
-        self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
-    ) -> None:
+    async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
         """Send the response's status and headers."""
         assert not self._started
         self._started = self._body_timeout.is_disabled = True

@@ -34,9 +34,7 @@ class TaskOwner:
     def __len__(self) -> int:
         return len(self._tasks) + len(self._promises)
 
-    def create_task(
-        self, work: Coroutine[Any, Any, Any], *, begun: Awaitable[Any] | None = None
-    ) -> asyncio.Task[Any]:
+    def create_task(self, work: Coroutine[Any, Any, Any], *, begun: Awaitable[Any] | None = None) -> asyncio.Task[Any]:
         """Run ``work`` in a task until it ends or ``close`` cancels it.
 
         ``begun`` is an existing coroutine that ``work`` awaits first. It is closed if the task is

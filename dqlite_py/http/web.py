@@ -70,9 +70,7 @@ class BodyTimeout:
             async with asyncio.timeout(None if self.is_disabled else self._left_s):
                 result = await awaitable
         except TimeoutError:
-            raise BodyReadError(
-                SLOW_BODY_STATUS, "the body of the request comes too slowly"
-            ) from None
+            raise BodyReadError(SLOW_BODY_STATUS, "the body of the request comes too slowly") from None
         self._left_s -= loop.time() - began_s
         return result
 
@@ -168,9 +166,7 @@ class WebResponse(Protocol):
     The response ends when the handler returns.
     """
 
-    async def start(
-        self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
-    ) -> None:
+    async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
         """Send the response's status and headers, whose names must be lower-case.
 
         With ``body_bytes``, the body must have exactly this length. Otherwise it is streamed, and

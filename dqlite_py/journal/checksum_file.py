@@ -63,9 +63,7 @@ class ChecksumFile:
         valid = primary[: content.end]
         if content.checksums is None or content.end < len(primary):  # damaged, or torn by a crash
             other = _parse(copy, base)
-            if other.checksums is not None and (
-                content.checksums is None or other.end > content.end
-            ):
+            if other.checksums is not None and (content.checksums is None or other.end > content.end):
                 content, valid = other, copy[: other.end]
                 # After a crash the copy is older, never newer.
                 self.repair_action = "taken from their copy"
@@ -113,11 +111,7 @@ class ChecksumFile:
         file is synced and before the base index is stored. Raises DiskFailed.
         """
         total_bytes = len(checksums) * checksums.itemsize
-        metadata = (
-            _RUN.pack(0, len(base.entry_metadata)) + base.entry_metadata
-            if base.entry_metadata
-            else b""
-        )
+        metadata = _RUN.pack(0, len(base.entry_metadata)) + base.entry_metadata if base.entry_metadata else b""
         end, self._end = self._end, 0  # after any failure the files must be rewritten
         if end and end <= 2 * total_bytes + _SLACK_BYTES:
             runs = b"".join(_encode_runs(checksums, sorted(changed)))
@@ -231,8 +225,6 @@ def _apply_batch(checksums: array[int], page_count: int, body: memoryview) -> by
             metadata = body[at : at + count].tobytes()
             at += count
             continue
-        checksums[first - 1 : first - 1 + count] = array(
-            "I", body[at : at + count * checksums.itemsize].tobytes()
-        )
+        checksums[first - 1 : first - 1 + count] = array("I", body[at : at + count * checksums.itemsize].tobytes())
         at += count * checksums.itemsize
     return metadata

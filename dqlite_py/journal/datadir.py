@@ -9,13 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 from zlib import crc32
 
-from dqlite_py.errors import (
-    CorruptFile,
-    DataDirInUse,
-    NewerFormat,
-    StartRefused,
-    classify_disk_error,
-)
+from dqlite_py.errors import CorruptFile, DataDirInUse, NewerFormat, StartRefused, classify_disk_error
 from dqlite_py.journal import token_file
 from dqlite_py.seams import Disk, replace_file
 
@@ -89,8 +83,7 @@ class DataDir:
             release = disk.lock(f"{path}/{LOCK_FILE}")
         except BlockingIOError as error:
             raise DataDirInUse(
-                reason=f"the data directory {path} is in use by another running server: "
-                "stop that one first"
+                reason=f"the data directory {path} is in use by another running server: stop that one first"
             ) from error
         except OSError as error:
             raise classify_disk_error(path, error) from error
@@ -267,9 +260,7 @@ class DataDir:
             generations = []
             if self._disk.exists(self.databases_path):
                 generations = self._disk.listdir(self.databases_path)
-            has_databases = any(
-                self._disk.listdir(f"{self.databases_path}/{one}") for one in generations
-            )
+            has_databases = any(self._disk.listdir(f"{self.databases_path}/{one}") for one in generations)
         except OSError as error:
             raise classify_disk_error(self.databases_path, error) from error
         if has_databases:

@@ -83,12 +83,7 @@ class LogWriter:
     """
 
     def __init__(
-        self,
-        disk: Disk,
-        directory: str,
-        limits: LogStorageLimits,
-        spares: SpareSegmentPool,
-        recovered: RecoveredLog,
+        self, disk: Disk, directory: str, limits: LogStorageLimits, spares: SpareSegmentPool, recovered: RecoveredLog
     ) -> None:
         segments = recovered.segments
         self._disk = disk
@@ -136,9 +131,7 @@ class LogWriter:
                     self._pending_hard_state or self._hard_state, batch.hard_state
                 )
         if not entries and not must_write:
-            return LogWriteResult(
-                self._segments[-1], (), (), self._pending_hard_state, False, 0, False
-            )
+            return LogWriteResult(self._segments[-1], (), (), self._pending_hard_state, False, 0, False)
         try:
             result = self._append(entries, self._pending_hard_state)
         except DiskFull:
@@ -241,9 +234,7 @@ class LogWriter:
         segment = self._segments[-1]
         data, placements = encode_batch(self._seed, self._end, hard_state, entries)
         length = segment.header.length
-        if self._end + len(data) > (
-            length - length // _HARD_STATE_SPACE_DIVISOR if entries else length
-        ):
+        if self._end + len(data) > (length - length // _HARD_STATE_SPACE_DIVISOR if entries else length):
             return self._begin_segment(entries, hard_state)
         try:
             segment.file.pwrite(data, self._end)
@@ -256,11 +247,7 @@ class LogWriter:
         return LogWriteResult(segment, entries, placements, hard_state, False, len(data), True)
 
     def _begin_segment(
-        self,
-        entries: Sequence[Entry],
-        hard_state: HardState | None,
-        *,
-        restarts_at: tuple[int, int] | None = None,
+        self, entries: Sequence[Entry], hard_state: HardState | None, *, restarts_at: tuple[int, int] | None = None
     ) -> LogWriteResult:
         """Write the header and first batch into a spare, sync it, then rename it to a segment."""
         repeated = hard_state or self._hard_state
@@ -269,9 +256,7 @@ class LogWriter:
         spare = self._spares.take((needed + 511) & ~511, self._limits.first_segment_bytes)
         before = self._segments[-1].header.sequence if self._segments else 0
         last_index, last_term = restarts_at or (self._last_index, self._last_term)
-        header = SegmentHeader(
-            before + 1, last_index + 1, last_term, self._end, spare.length, restarts_at is not None
-        )
+        header = SegmentHeader(before + 1, last_index + 1, last_term, self._end, spare.length, restarts_at is not None)
         seed = checksum_seed(before + 1)
         data, placements = encode_batch(seed, FIRST_BATCH_OFFSET, repeated, entries)
         path = segment_path(self._directory, before + 1)
@@ -292,9 +277,7 @@ class LogWriter:
         written = FIRST_BATCH_OFFSET + len(data)
         return LogWriteResult(segment, entries, placements, repeated, True, written, True)
 
-    def _record_append(
-        self, segment: LogSegment, entries: Sequence[Entry], hard_state: HardState | None
-    ) -> None:
+    def _record_append(self, segment: LogSegment, entries: Sequence[Entry], hard_state: HardState | None) -> None:
         if hard_state is not None:
             self._hard_state = hard_state
             self._pending_hard_state = None
@@ -312,9 +295,7 @@ class LogWriter:
         commit = self._hard_state.commit
         for entry in entries:
             if not commit < entry.index <= last + 1:
-                raise InvariantBroken(
-                    detail=f"entry {entry.index} does not fit a log of {last}, {commit} committed"
-                )
+                raise InvariantBroken(detail=f"entry {entry.index} does not fit a log of {last}, {commit} committed")
             last = entry.index
         if hard_state is not None and hard_state.commit > last:
             raise InvariantBroken(detail=f"commit index {hard_state.commit} beyond entry {last}")

@@ -161,9 +161,7 @@ class RaftStorage:
             raise
         if recovered is None:
             recovered = RecoveredLog([], LogIndex(0, 0), HardState(), 0, 0)
-        spares = SpareSegmentPool(
-            disk, reserve, directory, limits.segment_bytes, limits.zeroing_step_bytes
-        )
+        spares = SpareSegmentPool(disk, reserve, directory, limits.segment_bytes, limits.zeroing_step_bytes)
         if recovered.spare_path is not None:
             spares.reuse(recovered.spare_path)
         writer = LogWriter(reserve.disk, directory, limits, spares, recovered)
@@ -294,10 +292,7 @@ class RaftStorage:
         # Only now is it certain that no entry is read from that file.
         if compaction.reusable_path is not None:
             self._spares.reuse(compaction.reusable_path)
-        return partial(
-            _close_segments,
-            [self._readers.pop(sequence) for sequence in compaction.dropped_sequences],
-        )
+        return partial(_close_segments, [self._readers.pop(sequence) for sequence in compaction.dropped_sequences])
 
     def publish_install(self, installation: LogReset) -> Callable[[], None]:
         """Switch to the new log, and return a function that closes the old files on a worker."""
@@ -338,19 +333,13 @@ def _continues_manifest(directory: str, recovered: RecoveredLog, manifest: LogMa
     """
     index, commit = recovered.index, recovered.hard_state.commit
     if commit > index.last:
-        raise CorruptFile(
-            path=directory,
-            detail=f"entries up to {commit} were committed, the log ends at {index.last}",
-        )
+        raise CorruptFile(path=directory, detail=f"entries up to {commit} were committed, the log ends at {index.last}")
     if manifest.index < index.start:
         raise CorruptFile(
-            path=directory,
-            detail=f"the log begins at {index.start + 1}, the manifest ends at {manifest.index}",
+            path=directory, detail=f"the log begins at {index.start + 1}, the manifest ends at {manifest.index}"
         )
     if manifest.index <= index.last and index.term(manifest.index) == manifest.term:
         return True
     if manifest.index <= commit:
-        raise CorruptFile(
-            path=directory, detail=f"the committed entry {manifest.index} is not the manifest's"
-        )
+        raise CorruptFile(path=directory, detail=f"the committed entry {manifest.index} is not the manifest's")
     return False

@@ -87,9 +87,7 @@ def recover(disk: Disk, directory: str) -> RecoveredLog | None:
         # The restarting segment must be durable before older ones are removed.
         disk.sync_dir(directory)
     unfinished = [
-        f"{directory}/{name}"
-        for name in names
-        if name.endswith(SPARE_SUFFIX) and not name.startswith(RESERVE_PREFIX)
+        f"{directory}/{name}" for name in names if name.endswith(SPARE_SUFFIX) and not name.startswith(RESERVE_PREFIX)
     ]
     if recovered is not None and unfinished:
         recovered.spare_path = max(unfinished, key=lambda path: _size_bytes(disk, path))
@@ -119,9 +117,7 @@ def _read_header(disk: Disk, directory: str, name: str) -> SegmentHeader:
         if segment_path(directory, header.sequence) != path:
             raise CorruptFile(path=path, detail="the name and the header disagree")
         if file.size() != header.length:
-            raise CorruptFile(
-                path=path, detail=f"{file.size()} bytes long instead of {header.length}"
-            )
+            raise CorruptFile(path=path, detail=f"{file.size()} bytes long instead of {header.length}")
     finally:
         file.close()
     return header
@@ -150,9 +146,7 @@ def _scan(disk: Disk, directory: str, headers: list[SegmentHeader]) -> Recovered
     return state
 
 
-def _scan_segment(
-    state: RecoveredLog, segment: LogSegment, following: SegmentHeader | None
-) -> None:
+def _scan_segment(state: RecoveredLog, segment: LogSegment, following: SegmentHeader | None) -> None:
     """Add all batches of ``segment`` to ``state``. Only the newest segment may have a torn tail."""
     path, header = segment.path, segment.header
     data = segment.file.pread(header.length, 0)
@@ -202,9 +196,7 @@ def _read_batches(state: RecoveredLog, segment: LogSegment, data: bytes) -> tupl
             raise CorruptFile(path=segment.path, detail="it does not begin with a hard state")
         for placement in batch.locations:
             if placement.index > state.index.last + 1:
-                raise CorruptFile(
-                    path=segment.path, detail=f"entries before {placement.index} are missing"
-                )
+                raise CorruptFile(path=segment.path, detail=f"entries before {placement.index} are missing")
             state.index.add_entry(segment.header.sequence, placement)
             newest = placement.index
             segment.max_index = max(segment.max_index, newest)
@@ -221,9 +213,7 @@ def require_torn_tail(path: str, data: bytes, seed: int, at: int, used: int) -> 
     """
     later = _find_batch(data, seed, at + 8, used)
     if later:
-        raise CorruptFile(
-            path=path, detail=f"damage at {at}, below the sync watermark recorded at {later}"
-        )
+        raise CorruptFile(path=path, detail=f"damage at {at}, below the sync watermark recorded at {later}")
     length = batch_length_at(data, seed, at)
     if length:
         if used > at + length:

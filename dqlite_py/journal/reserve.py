@@ -71,9 +71,7 @@ class DiskReserve:
 
     def _refill_ballast(self) -> None:
         capacity_bytes = self._disk.capacity_bytes(self._directory)  # 0 if it is unknown
-        wanted_bytes = min(
-            self._ballast_bytes, capacity_bytes // _CAPACITY_DIVISOR or self._ballast_bytes
-        )
+        wanted_bytes = min(self._ballast_bytes, capacity_bytes // _CAPACITY_DIVISOR or self._ballast_bytes)
         try:
             self._disk.allocate(self._ballast_path, wanted_bytes)
         except OSError as error:
@@ -100,9 +98,7 @@ class DiskReserve:
             if held_bytes:
                 self.is_fully_allocated = False
                 with closing(self._disk.open(self._ballast_path)) as file:
-                    file.truncate(
-                        max(0, held_bytes - max(1, self._ballast_bytes // _RELEASE_STEPS))
-                    )
+                    file.truncate(max(0, held_bytes - max(1, self._ballast_bytes // _RELEASE_STEPS)))
         except OSError:
             return False  # the caller reports its original error
         return held_bytes > 0

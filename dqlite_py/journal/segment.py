@@ -93,9 +93,7 @@ def decode_header(path: str, data: bytes) -> SegmentHeader:
         raise CorruptFile(path=path, detail="not a log segment")
     if version != VERSION:
         raise NewerFormat(path=path, found=version, supported=VERSION)
-    return SegmentHeader(
-        sequence, first, term, previous_end, length, restarts_log=bool(flags & _RESTARTS)
-    )
+    return SegmentHeader(sequence, first, term, previous_end, length, restarts_log=bool(flags & _RESTARTS))
 
 
 def checksum_seed(sequence: int) -> int:
@@ -129,14 +127,10 @@ def encode_batch(
     at = offset + _BATCH.size
     if hard_state is not None:
         vote = _VOTE.pack(hard_state.vote)
-        at += _add_record(
-            parts, seed ^ at, _HARD_STATE, 0, hard_state.term, hard_state.commit, vote
-        )
+        at += _add_record(parts, seed ^ at, _HARD_STATE, 0, hard_state.term, hard_state.commit, vote)
     locations = []
     for entry in entries:
-        size = _add_record(
-            parts, seed ^ at, _ENTRY, entry.kind, entry.term, entry.index, entry.data
-        )
+        size = _add_record(parts, seed ^ at, _ENTRY, entry.kind, entry.term, entry.index, entry.data)
         locations.append(EntryLocation(entry.index, entry.term, at, len(parts[-2])))
         at += size
     count = len(entries) + (hard_state is not None)
@@ -147,9 +141,7 @@ def encode_batch(
     return b"".join(parts), locations
 
 
-def _add_record(
-    parts: list[bytes], seed: int, tag: int, kind: int, term: int, index: int, data: bytes
-) -> int:
+def _add_record(parts: list[bytes], seed: int, tag: int, kind: int, term: int, index: int, data: bytes) -> int:
     """Append header, data and padding of one record to ``parts``; return its length."""
     flags = 0
     if _ZERO_RUN in data:

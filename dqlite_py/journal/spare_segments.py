@@ -37,9 +37,7 @@ class SpareSegmentPool:
     is one. Only ``take`` uses the disk reserve.
     """
 
-    def __init__(
-        self, disk: Disk, reserve: DiskReserve, directory: str, segment_bytes: int, step_bytes: int
-    ) -> None:
+    def __init__(self, disk: Disk, reserve: DiskReserve, directory: str, segment_bytes: int, step_bytes: int) -> None:
         self._disk = disk
         self._reserve = reserve
         self._directory = directory

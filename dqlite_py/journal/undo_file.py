@@ -141,7 +141,5 @@ def _body_at(file: DiskFile, offset: int, base: int) -> bytes:
         return b""
     body = file.pread(length, offset + _HEAD_BYTES)
     (crc,) = _CRC.unpack_from(head, _BATCH_HEADER.size)
-    is_intact = len(body) == length and crc == crc32(
-        body, crc32(head[: _BATCH_HEADER.size], offset)
-    )
+    is_intact = len(body) == length and crc == crc32(body, crc32(head[: _BATCH_HEADER.size], offset))
     return body if is_intact else b""

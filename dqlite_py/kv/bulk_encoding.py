@@ -17,12 +17,7 @@ from typing import Final, NamedTuple
 
 from dqlite_py.kv import store
 from dqlite_py.kv.range_encoding import encode_varint
-from dqlite_py.kv.store import (
-    MAIN_REVISION_SHIFT,
-    SUB_REVISION_LIMIT,
-    SUB_REVISION_SHIFT,
-    TOMBSTONE_BIT,
-)
+from dqlite_py.kv.store import MAIN_REVISION_SHIFT, SUB_REVISION_LIMIT, SUB_REVISION_SHIFT, TOMBSTONE_BIT
 from dqlite_py.replica.contract import SqlConnection
 
 # Key and value together, so that every length fits in a two-byte varint.
@@ -61,8 +56,7 @@ def _varint_sql(number: str, bits: int = 42) -> str:
         left = f"({number}>>{shift})" if shift else number
         is_last = shift + 14 >= bits
         cases.append(
-            f"{'ELSE' if is_last else f'WHEN {number}<{1 << shift + 14} THEN'}"
-            f" {before}{_short_varint_sql(left)}"
+            f"{'ELSE' if is_last else f'WHEN {number}<{1 << shift + 14} THEN'} {before}{_short_varint_sql(left)}"
         )
         before += f"substr(?2, ({number}>>{shift}&16383)*2+1, 2)||"
     return f"CASE {' '.join(cases)} END"
@@ -126,14 +120,7 @@ def encode_range(
     interval, bindings = store.range_condition(key, range_end)
     ((keys, last, are_encodable, fields),) = session.execute(
         _RANGE_SQL[interval],
-        (
-            _FINAL_VARINTS,
-            _CONTINUED_VARINTS,
-            min(max_bytes, MAX_KEY_VALUE_BYTES),
-            *bindings,
-            bound,
-            limit,
-        ),
+        (_FINAL_VARINTS, _CONTINUED_VARINTS, min(max_bytes, MAX_KEY_VALUE_BYTES), *bindings, bound, limit),
     )
     if not keys:
         return EncodedKeyValues(0, b"", b"")
@@ -209,16 +196,9 @@ def encode_rows_for_hash(
         skipped_json = json.dumps(superseded[at : at + limit])
     first_excluded = store.fetch_first_row(session, _NTH_ID_SQL, (first_id, block_end, limit))
     next_id = first_excluded[0] if first_excluded else block_end
-    shared = (
-        _FINAL_VARINTS,
-        _CONTINUED_VARINTS,
-        min(max_bytes, MAX_KEY_VALUE_BYTES),
-        _uint16_table(),
-    )
+    shared = (_FINAL_VARINTS, _CONTINUED_VARINTS, min(max_bytes, MAX_KEY_VALUE_BYTES), _uint16_table())
     high_bytes = (block * _BLOCK_REVISIONS >> 16).to_bytes(6, "big")
-    digits, high_varint = (
-        (_CONTINUED_VARINTS, encode_varint(block)) if block else (_FINAL_VARINTS, b"")
-    )
+    digits, high_varint = (_CONTINUED_VARINTS, encode_varint(block)) if block else (_FINAL_VARINTS, b"")
     bindings = (*shared, high_bytes, digits, high_varint, first_id, next_id, skipped_json)
     ((rows, are_encodable, data),) = session.execute(_HASH_ROWS_SQL, bindings)
     if not rows:  # the block is empty: compaction leaves long gaps in the ids
@@ -255,12 +235,7 @@ _EVENTS_SQL = {
 
 
 def encode_watch_events(
-    session: SqlConnection,
-    interval: tuple[bytes, bytes],
-    first_id: int,
-    end_id: int,
-    *,
-    limit: int,
+    session: SqlConnection, interval: tuple[bytes, bytes], first_id: int, end_id: int, *, limit: int
 ) -> EncodedHistoryRows | None:
     """Return the next changes in a key range, encoded as the ``events`` fields of a WatchResponse.
 
@@ -269,15 +244,7 @@ def encode_watch_events(
     condition, bindings = store.range_condition(*interval)
     ((rows, last_id, are_encodable, data),) = session.execute(
         _EVENTS_SQL[condition],
-        (
-            _FINAL_VARINTS,
-            _CONTINUED_VARINTS,
-            MAX_KEY_VALUE_BYTES,
-            *bindings,
-            first_id,
-            end_id,
-            limit,
-        ),
+        (_FINAL_VARINTS, _CONTINUED_VARINTS, MAX_KEY_VALUE_BYTES, *bindings, first_id, end_id, limit),
     )
     if not are_encodable:
         return None

@@ -138,9 +138,7 @@ class KvCommand:
     caller: Caller | None  # the authenticated user; None if anonymous or internal
     size_bytes: int  # serialized size, counted against queue and batch limits
     is_leader_bound: bool  # depends on this member's clock and leadership, so it is never forwarded
-    is_maintenance_step: (
-        bool  # a step of long background work, which should not delay client writes
-    )
+    is_maintenance_step: bool  # a step of long background work, which should not delay client writes
     compare_and_put: CompareAndPut | None  # set if the transaction qualifies for the fast path
 
     def __init__(
@@ -218,30 +216,17 @@ _MESSAGE_TYPES: dict[int, tuple[type[Message], type[Message]]] = {
     KvCommandKind.AUTH_DISABLE: (rpc.AuthDisableRequest, rpc.AuthDisableResponse),
     KvCommandKind.USER_ADD: (rpc.AuthUserAddRequest, rpc.AuthUserAddResponse),
     KvCommandKind.USER_DELETE: (rpc.AuthUserDeleteRequest, rpc.AuthUserDeleteResponse),
-    KvCommandKind.USER_CHANGE_PASSWORD: (
-        rpc.AuthUserChangePasswordRequest,
-        rpc.AuthUserChangePasswordResponse,
-    ),
+    KvCommandKind.USER_CHANGE_PASSWORD: (rpc.AuthUserChangePasswordRequest, rpc.AuthUserChangePasswordResponse),
     KvCommandKind.USER_GRANT_ROLE: (rpc.AuthUserGrantRoleRequest, rpc.AuthUserGrantRoleResponse),
     KvCommandKind.USER_REVOKE_ROLE: (rpc.AuthUserRevokeRoleRequest, rpc.AuthUserRevokeRoleResponse),
     KvCommandKind.ROLE_ADD: (rpc.AuthRoleAddRequest, rpc.AuthRoleAddResponse),
     KvCommandKind.ROLE_DELETE: (rpc.AuthRoleDeleteRequest, rpc.AuthRoleDeleteResponse),
-    KvCommandKind.ROLE_GRANT_PERMISSION: (
-        rpc.AuthRoleGrantPermissionRequest,
-        rpc.AuthRoleGrantPermissionResponse,
-    ),
-    KvCommandKind.ROLE_REVOKE_PERMISSION: (
-        rpc.AuthRoleRevokePermissionRequest,
-        rpc.AuthRoleRevokePermissionResponse,
-    ),
+    KvCommandKind.ROLE_GRANT_PERMISSION: (rpc.AuthRoleGrantPermissionRequest, rpc.AuthRoleGrantPermissionResponse),
+    KvCommandKind.ROLE_REVOKE_PERMISSION: (rpc.AuthRoleRevokePermissionRequest, rpc.AuthRoleRevokePermissionResponse),
     KvCommandKind.AUTHENTICATE: (rpc.AuthenticateRequest, rpc.AuthenticateResponse),
 }
-KIND_BY_REQUEST_TYPE = {
-    request: KvCommandKind(kind) for kind, (request, _) in reversed(_MESSAGE_TYPES.items())
-}
-_KIND_BY_RESPONSE_TYPE = {
-    response: kind for kind, (_, response) in reversed(_MESSAGE_TYPES.items())
-}
+KIND_BY_REQUEST_TYPE = {request: KvCommandKind(kind) for kind, (request, _) in reversed(_MESSAGE_TYPES.items())}
+_KIND_BY_RESPONSE_TYPE = {response: kind for kind, (_, response) in reversed(_MESSAGE_TYPES.items())}
 
 
 def empty_response(kind: KvCommandKind) -> Any:
@@ -342,9 +327,7 @@ class OperationCounts(NamedTuple):
 ZERO_COUNTS = OperationCounts()
 
 
-def count_operations(
-    operations: Sequence[int], leases: Sequence[tuple[int, int]]
-) -> OperationCounts:
+def count_operations(operations: Sequence[int], leases: Sequence[tuple[int, int]]) -> OperationCounts:
     """Return the operation counts of one batch.
 
     Args:
@@ -424,9 +407,7 @@ def decode_kv_metadata(data: bytes) -> KvEntryMetadata:
     middle = _FIXED_BYTES + leases * _LEASE.size
     changed = tuple(_LEASE.iter_unpack(data[_FIXED_BYTES:middle]))
     end = middle + (0 if alarms == _ALARMS_UNCHANGED else alarms * _ALARM.size)
-    raised = (
-        None if alarms == _ALARMS_UNCHANGED else frozenset(_ALARM.iter_unpack(data[middle:end]))
-    )
+    raised = None if alarms == _ALARMS_UNCHANGED else frozenset(_ALARM.iter_unpack(data[middle:end]))
     listed = None if every_lease else changed
     auth = data[end:] or None
     activity = OperationCounts(*_ACTIVITY.unpack_from(data, _METADATA_HEADER.size))

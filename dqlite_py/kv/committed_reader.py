@@ -43,9 +43,7 @@ class CommittedReader:
         self._replica = replica
         self._machine = machine
 
-    async def read(
-        self, query: Callable[[RevisionView], T], *, inline: bool, gated: bool = False
-    ) -> T:
+    async def read(self, query: Callable[[RevisionView], T], *, inline: bool, gated: bool = False) -> T:
         """Run ``query`` on the committed state and return its result; its exceptions propagate.
 
         With ``inline`` the query runs on the event loop, which suits queries of a few rows. Use
@@ -122,9 +120,7 @@ class PointReadBatcher:
     it runs.
     """
 
-    def __init__(
-        self, replica: ReplicaPort, machine: EtcdStateMachine, reader: CommittedReader
-    ) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, reader: CommittedReader) -> None:
         self._replica = replica
         self._machine = machine
         self._reader = reader

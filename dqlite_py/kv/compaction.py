@@ -42,9 +42,7 @@ _SAMPLE_COUNT = 16  # number of positions in the history that are sampled
 _SEEK_TO_SCAN_COST_RATIO = 10
 
 
-def set_compact_revision(
-    session: SqlConnection, wanted: int, compact_revision: int, revision: int
-) -> None:
+def set_compact_revision(session: SqlConnection, wanted: int, compact_revision: int, revision: int) -> None:
     """Record ``wanted`` as the compact revision; no rows are deleted yet.
 
     Raises Compacted if ``wanted`` is not above the last compact revision, and FutureRevision if it
@@ -103,9 +101,7 @@ def is_index_scan_cheaper(session: SqlConnection) -> bool:
         ((count, last),) = session.execute(_SAMPLE_SQL, (revision << MAIN_REVISION_SHIFT,))
         if count:
             changes += part * count / ((last >> MAIN_REVISION_SHIFT) - revision + 1)
-    ((has_many_more,),) = session.execute(
-        _HAS_MIN_ROWS_SQL, (int(changes) * _SEEK_TO_SCAN_COST_RATIO,)
-    )
+    ((has_many_more,),) = session.execute(_HAS_MIN_ROWS_SQL, (int(changes) * _SEEK_TO_SCAN_COST_RATIO,))
     return not has_many_more
 
 
@@ -139,9 +135,7 @@ def delete_listed_rows(session: SqlConnection, request: CompactRowsRequest) -> N
             # Earlier batches may have failed. Without its tombstone, the key's older rows would
             # revive it.
             if row_id & TOMBSTONE_BIT:
-                _delete_rows(
-                    session, [one for (one,) in session.execute(_EARLIER_VERSIONS_SQL, (row_id,))]
-                )
+                _delete_rows(session, [one for (one,) in session.execute(_EARLIER_VERSIONS_SQL, (row_id,))])
         _delete_rows(session, request.row_ids)
         if request.is_final:
             _mark_finished(session, request.revision)
@@ -191,9 +185,7 @@ def _delete_rows(session: SqlConnection, ids: Sequence[int]) -> None:
 def _next_step_start(session: SqlConnection, cursor: int, end: int, max_rows: int) -> int | None:
     """Return the id of the row at which the next step starts, or None if there is no next."""
     size_bytes = 0
-    for count, (row_id, value_bytes) in enumerate(
-        list(session.execute(_NEXT_ROWS_SQL, (cursor, end, max_rows + 1)))
-    ):
+    for count, (row_id, value_bytes) in enumerate(list(session.execute(_NEXT_ROWS_SQL, (cursor, end, max_rows + 1)))):
         if count == max_rows or size_bytes >= MAX_STEP_BYTES:
             return int(row_id)
         size_bytes += value_bytes

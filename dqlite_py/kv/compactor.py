@@ -92,20 +92,14 @@ class Compactor:
 
     async def _is_index_scan_cheaper(self) -> bool:
         try:
-            return await self._reader.read(
-                lambda view: is_index_scan_cheaper(view.session), inline=False
-            )
+            return await self._reader.read(lambda view: is_index_scan_cheaper(view.session), inline=False)
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
             logger.info("the history is not looked at: %s", failure)
             return False
 
     def _should_continue(self, revision: int) -> bool:
         """Return whether this leader has rows left to delete and ``revision`` is the target."""
-        return (
-            self._is_leader
-            and self._has_pending_work()
-            and revision == self._machine.compact_revision
-        )
+        return self._is_leader and self._has_pending_work() and revision == self._machine.compact_revision
 
     async def _run_cursor_steps(self, revision: int) -> None:
         """Run compaction steps for ``revision`` until done or a later revision is compacted."""
@@ -141,9 +135,7 @@ class Compactor:
                 slots.release()
 
         async with (
-            aclosing(
-                superseded_row_batches(self._reader, revision, MAX_STEP_PAGES, MAX_STEP_BYTES)
-            ) as batches,
+            aclosing(superseded_row_batches(self._reader, revision, MAX_STEP_PAGES, MAX_STEP_BYTES)) as batches,
             asyncio.TaskGroup() as steps,
         ):
             try:

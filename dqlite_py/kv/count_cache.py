@@ -45,10 +45,7 @@ class KeyCountCache:
         """Cache that a range has ``size`` live keys as of row id ``bound``."""
         with self._lock:
             self._entries.pop((key, range_end), None)
-            if (
-                size >= MIN_KEYS_TO_CACHE
-                and len(key) + len(range_end) <= MAX_CACHED_RANGE_KEY_BYTES
-            ):
+            if size >= MIN_KEYS_TO_CACHE and len(key) + len(range_end) <= MAX_CACHED_RANGE_KEY_BYTES:
                 self._entries[key, range_end] = bound, size
                 if len(self._entries) > MAX_CACHED_RANGES:
                     del self._entries[next(iter(self._entries))]
@@ -66,9 +63,7 @@ class ResponseSizeCache:
         self._entries: dict[tuple[bytes, bytes, bool], tuple[int, int, int]] = {}
         self._lock = Lock()
 
-    def get(
-        self, view: RevisionView, request: rpc_pb2.RangeRequest, revision: int
-    ) -> tuple[int, int] | None:
+    def get(self, view: RevisionView, request: rpc_pb2.RangeRequest, revision: int) -> tuple[int, int] | None:
         """Return the key count and encoded size at ``revision``, or None on a cache miss.
 
         It is also a miss if the changes since the cached revision are compacted or too many.
@@ -81,17 +76,10 @@ class ResponseSizeCache:
         changed = min(before, bound), max(before, bound)
         if changed[0] < store.row_id_bound(view.compact_revision) or changed[1] > view.id_bound:
             return None
-        if (
-            store.key_count_delta(
-                view.session, key, range_end, *changed, int(keys / CHANGE_TO_KEY_COST_RATIO)
-            )
-            is None
-        ):
+        if store.key_count_delta(view.session, key, range_end, *changed, int(keys / CHANGE_TO_KEY_COST_RATIO)) is None:
             return None
         for at, sign in ((before, -1), (bound, 1)) if before != bound else ():
-            measured = store.measure_range(
-                view.session, key, range_end, at, with_value=with_value, changed=changed
-            )
+            measured = store.measure_range(view.session, key, range_end, at, with_value=with_value, changed=changed)
             keys += sign * measured.key_count
             size_bytes += sign * measured.size_bytes
         return keys, size_bytes
@@ -121,9 +109,7 @@ def _adjusted_count(
         return size
     if first < store.row_id_bound(view.compact_revision) or last > view.id_bound:
         return None
-    change = store.key_count_delta(
-        view.session, key, range_end, first, last, int(size / CHANGE_TO_KEY_COST_RATIO)
-    )
+    change = store.key_count_delta(view.session, key, range_end, first, last, int(size / CHANGE_TO_KEY_COST_RATIO))
     if change is None:
         return None
     return size + change if bound == last else size - change

@@ -140,9 +140,7 @@ async def hash_kv(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVRespo
     return progress.response(revision)
 
 
-async def hash_at_compaction(
-    reader: CommittedReader, revision: int
-) -> rpc_pb2.HashKVResponse | None:
+async def hash_at_compaction(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVResponse | None:
     """Return the HashKV result that a compact revision had just before it was compacted.
 
     Returns None if ``revision`` is not a recent compact revision, or if the result can no longer be
@@ -150,15 +148,11 @@ async def hash_at_compaction(
     it.
     """
 
-    def chunk(
-        current: _HashProgress | None, view: RevisionView
-    ) -> rpc_pb2.HashKVResponse | _HashProgress | None:
+    def chunk(current: _HashProgress | None, view: RevisionView) -> rpc_pb2.HashKVResponse | _HashProgress | None:
         since = _previous_compact_revision(view, revision)
         if since is None:
             return None
-        stored = store.get_meta(
-            view.session, store.compaction_meta_name(store.COMPACTION_HASH_PREFIX, revision), -1
-        )
+        stored = store.get_meta(view.session, store.compaction_meta_name(store.COMPACTION_HASH_PREFIX, revision), -1)
         if stored >= 0:
             return _hash_response(stored, since, revision, view.revision)
         if store.get_meta(view.session, store.META_COMPACT_STARTED, store.NEVER_COMPACTED) > since:
@@ -175,9 +169,7 @@ async def hash_at_compaction(
 
 
 async def _hash_next_chunks(
-    reader: CommittedReader,
-    current: _HashProgress | None,
-    chunk: Callable[[_HashProgress | None, RevisionView], T],
+    reader: CommittedReader, current: _HashProgress | None, chunk: Callable[[_HashProgress | None, RevisionView], T]
 ) -> T | _HashProgress:
     """Hash the next chunk and, if possible, the following chunk on a second thread."""
     if current is None or not current.second_chunk_start:
@@ -186,11 +178,7 @@ async def _hash_next_chunks(
         reader.read(partial(chunk, current), inline=False),
         reader.read(partial(_hash_second_chunk, current), inline=False),
     )
-    if (
-        part is None
-        or not isinstance(result, _HashProgress)
-        or result.next_id != current.second_chunk_start
-    ):
+    if part is None or not isinstance(result, _HashProgress) or result.next_id != current.second_chunk_start:
         return result
     if (result.revision, result.compact_revision) != (current.revision, current.compact_revision):
         return result  # the hash was restarted
@@ -210,9 +198,7 @@ def _previous_compact_revision(view: RevisionView, revision: int) -> int | None:
 def _hash_response(
     checksum: int, compact_revision: int, revision: int, current_revision: int
 ) -> rpc_pb2.HashKVResponse:
-    response = rpc_pb2.HashKVResponse(
-        hash=checksum, compact_revision=compact_revision, hash_revision=revision
-    )
+    response = rpc_pb2.HashKVResponse(hash=checksum, compact_revision=compact_revision, hash_revision=revision)
     response.header.revision = current_revision
     return response
 
@@ -227,35 +213,22 @@ def _initial_progress(view: RevisionView, revision: int, compact_revision: int) 
     keep_bound = store.row_id_bound(revision)
     if not list(
         store.select_range(
-            view.session,
-            store.OPEN_RANGE_END,
-            store.OPEN_RANGE_END,
-            keep_bound,
-            limit=1,
-            with_value=False,
+            view.session, store.OPEN_RANGE_END, store.OPEN_RANGE_END, keep_bound, limit=1, with_value=False
         )
     ):
         keep_bound = store.row_id_bound(compact_revision)
     checksum = google_crc32c.value(_SEED)
-    return _HashProgress(
-        revision, compact_revision, keep_bound, 0, checksum, view.revision, checksum
-    )
+    return _HashProgress(revision, compact_revision, keep_bound, 0, checksum, view.revision, checksum)
 
 
-def _resume_after_compaction(
-    view: RevisionView, revision: int, current: _HashProgress
-) -> _HashProgress:
+def _resume_after_compaction(view: RevisionView, revision: int, current: _HashProgress) -> _HashProgress:
     """Adjust the progress after a concurrent compaction, restarting the hash if necessary."""
     if view.compact_revision == current.compact_revision:
         return current
-    if view.compact_revision > current.revision or current.keep_bound != store.row_id_bound(
-        current.revision
-    ):
+    if view.compact_revision > current.revision or current.keep_bound != store.row_id_bound(current.revision):
         return _start_hash(view, revision)
     if current.next_id > current.compacted_end:
-        current = current._replace(
-            next_id=current.compacted_end, checksum=current.compacted_checksum
-        )
+        current = current._replace(next_id=current.compacted_end, checksum=current.compacted_checksum)
     return current._replace(compact_revision=view.compact_revision, superseded_ids=None)
 
 
@@ -274,9 +247,7 @@ def _advance(view: RevisionView, progress: _HashProgress) -> _HashProgress:
     if progress.next_id < progress.compacted_end and progress.superseded_ids is None:
         progress = progress._replace(superseded_ids=_find_superseded(view, progress))
     end = progress.second_chunk_start or progress.section_end
-    return _append_rows(
-        progress, _hash_rows(view, progress, progress.next_id, end, progress.checksum)
-    )
+    return _append_rows(progress, _hash_rows(view, progress, progress.next_id, end, progress.checksum))
 
 
 def _hash_second_chunk(progress: _HashProgress, view: RevisionView) -> _HashedRows | None:
@@ -300,9 +271,7 @@ def _append_rows(progress: _HashProgress, part: _HashedRows) -> _HashProgress:
     )
 
 
-def _hash_rows(
-    view: RevisionView, progress: _HashProgress, first_id: int, end: int, checksum: int
-) -> _HashedRows:
+def _hash_rows(view: RevisionView, progress: _HashProgress, first_id: int, end: int, checksum: int) -> _HashedRows:
     """Extend ``checksum`` with at most one chunk of the rows from ``first_id`` to ``end``."""
     rows = size_bytes = 0
     next_id, limit = first_id, _BATCH_ROWS
@@ -329,10 +298,7 @@ def _encode_rows(
     if is_old and superseded is None:
         rows = view.session.execute(_COMPACTED_SQL, (first_id, end, progress.keep_bound, limit))
         return _encode_rows_in_python(rows, end, limit, frozenset())
-    max_bytes, skipped = (
-        _MAX_ROW_SIZE_RATIO * _BATCH_BYTES // limit,
-        superseded if is_old else None,
-    )
+    max_bytes, skipped = (_MAX_ROW_SIZE_RATIO * _BATCH_BYTES // limit, superseded if is_old else None)
     encoded = bulk_encoding.encode_rows_for_hash(
         view.session, first_id, end, limit=limit, max_bytes=max_bytes, superseded=skipped
     )
@@ -358,10 +324,7 @@ def _encode_rows_in_python(
         if superseded is not None and (row_id & TOMBSTONE_BIT or row_id in superseded):
             yield EncodedHistoryRows(1, b"", row_id + 1)
             continue
-        main, sub = (
-            row_id >> MAIN_REVISION_SHIFT,
-            row_id >> store.SUB_REVISION_SHIFT & (store.SUB_REVISION_LIMIT - 1),
-        )
+        main, sub = (row_id >> MAIN_REVISION_SHIFT, row_id >> store.SUB_REVISION_SHIFT & (store.SUB_REVISION_LIMIT - 1))
         if row_id & TOMBSTONE_BIT:
             change = b"t" + kv_pb2.KeyValue(key=key).SerializeToString()
         else:
@@ -428,9 +391,7 @@ class CorruptionChecker:
     Use it only on the event loop.
     """
 
-    def __init__(
-        self, replica: ReplicaPort, machine: EtcdStateMachine, *, interval_s: float
-    ) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, *, interval_s: float) -> None:
         """``interval_s`` is the time between the leader's periodic checks; 0 disables them."""
         self._replica = replica
         self._machine = machine
@@ -463,11 +424,7 @@ class CorruptionChecker:
             return await self._raise_alarm(self._replica.member_id)
         for member_id, peer_hash in others.items():
             ahead = peer_hash.header.revision > after.header.revision
-            if (
-                ahead
-                or peer_hash.compact_revision > after.compact_revision
-                or _hashes_conflict(before, peer_hash)
-            ):
+            if ahead or peer_hash.compact_revision > after.compact_revision or _hashes_conflict(before, peer_hash):
                 return await self._raise_alarm(member_id)
         logger.info("members compared", extra={"members": len(others) + 1})
         return 0
@@ -483,20 +440,14 @@ class CorruptionChecker:
         others = await self._fetch_peer_hashes(own.hash_revision, attempts=STARTUP_ATTEMPTS)
         return any(_hashes_conflict(own, found) for found in others.values())
 
-    async def _fetch_peer_hashes(
-        self, revision: int, *, attempts: int
-    ) -> dict[int, rpc_pb2.HashKVResponse]:
+    async def _fetch_peer_hashes(self, revision: int, *, attempts: int) -> dict[int, rpc_pb2.HashKVResponse]:
         replica = self._replica
         servers = [m.id for m in replica.members() if not m.is_witness]
         peers = [one for one in servers if one != replica.member_id]
-        hashes = await asyncio.gather(
-            *(self._fetch_peer_hash(one, revision, attempts) for one in peers)
-        )
+        hashes = await asyncio.gather(*(self._fetch_peer_hash(one, revision, attempts) for one in peers))
         return {one: found for one, found in zip(peers, hashes, strict=True) if found is not None}
 
-    async def _fetch_peer_hash(
-        self, member_id: int, revision: int, attempts: int
-    ) -> rpc_pb2.HashKVResponse | None:
+    async def _fetch_peer_hash(self, member_id: int, revision: int, attempts: int) -> rpc_pb2.HashKVResponse | None:
         """Request a peer's hash at ``revision``. Returns None if the peer cannot provide it."""
         payload = rpc_pb2.HashKVRequest(revision=revision).SerializeToString()
         reason = ""
@@ -504,9 +455,7 @@ class CorruptionChecker:
             if number:
                 await asyncio.sleep(STARTUP_RETRY_DELAY_S)
             try:
-                response = await self._replica.call_member(
-                    member_id, HASH_PEER_CALL, payload, CALL_TIMEOUT_S
-                )
+                response = await self._replica.call_member(member_id, HASH_PEER_CALL, payload, CALL_TIMEOUT_S)
             except (errors.PeerUnreachable, errors.ReadInterrupted) as failure:
                 reason = str(failure)
             except errors.DqliteError as failure:
@@ -534,9 +483,7 @@ class CorruptionChecker:
 
     async def _raise_alarm(self, member_id: int) -> int:
         logger.error("data of a member differs", extra={"member": f"{member_id:x}"})
-        alarm = rpc_pb2.AlarmRequest(
-            action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc_pb2.CORRUPT
-        )
+        alarm = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc_pb2.CORRUPT)
         if (member_id, int(rpc_pb2.CORRUPT)) not in self._machine.alarms:
             await self._replica.write(KvCommand(KvCommandKind.ALARM, alarm))
         return member_id
@@ -544,8 +491,5 @@ class CorruptionChecker:
 
 def _hashes_conflict(first: rpc_pb2.HashKVResponse, second: rpc_pb2.HashKVResponse) -> bool:
     """Return whether two hashes differ although their revision and compact revision are equal."""
-    comparable = (
-        first.hash_revision == second.hash_revision
-        and first.compact_revision == second.compact_revision
-    )
+    comparable = first.hash_revision == second.hash_revision and first.compact_revision == second.compact_revision
     return comparable and first.hash != second.hash

@@ -25,18 +25,13 @@ MAX_INDEXES: Final = 16  # each index slows down every put
 MAX_INDEXABLE_DB_BYTES = 1 << 30
 _NAME: Final = r"(?P<name>[a-z_][a-z0-9_]{0,63})"
 # These patterns match a lower-cased statement with single spaces between its tokens.
-_CREATE: Final = re.compile(
-    rf"create index (?P<lenient>if not exists )?{_NAME} on kv \( .+ \)", re.DOTALL
-)
+_CREATE: Final = re.compile(rf"create index (?P<lenient>if not exists )?{_NAME} on kv \( .+ \)", re.DOTALL)
 _DROP: Final = re.compile(rf"drop index (?P<lenient>if exists )?{_NAME}")
 _USAGE: Final = (
-    "SQL reads etcd's keyspace and changes only its indexes: CREATE INDEX name ON kv (expression), "
-    "DROP INDEX name"
+    "SQL reads etcd's keyspace and changes only its indexes: CREATE INDEX name ON kv (expression), DROP INDEX name"
 )
 
-_CREATE_CATALOG_SQL = (
-    "CREATE TABLE IF NOT EXISTS indexes(name TEXT PRIMARY KEY, expression TEXT) WITHOUT ROWID"
-)
+_CREATE_CATALOG_SQL = "CREATE TABLE IF NOT EXISTS indexes(name TEXT PRIMARY KEY, expression TEXT) WITHOUT ROWID"
 _CREATE_TABLE_SQL = "CREATE TABLE {table}(value, id INTEGER, PRIMARY KEY(value, id)) WITHOUT ROWID"
 # The limit keeps SQLite from evaluating the expression again for each use of its value.
 _ENTRIES_SQL = """SELECT {kept}, id
@@ -145,9 +140,7 @@ def _check_limits(session: SqlConnection, count: int) -> None:
     size = fetch_first_row(session, _USED_BYTES_SQL)
     assert size is not None
     if size[0] > MAX_INDEXABLE_DB_BYTES:
-        message = (
-            f"an index can be made while etcd's database has up to {MAX_INDEXABLE_DB_BYTES} bytes"
-        )
+        message = f"an index can be made while etcd's database has up to {MAX_INDEXABLE_DB_BYTES} bytes"
         raise statement_error(message, SQLITE_FULL)
 
 
@@ -156,18 +149,14 @@ def _create(session: SqlConnection, index: ExpressionIndex) -> None:
 
     def entries(row: str, source: str) -> str:
         expression = compile_index_expression(index.expression, row)
-        return _ENTRIES_SQL.format(
-            kept=stored_value_sql("found"), expression=expression, source=source
-        )
+        return _ENTRIES_SQL.format(kept=stored_value_sql("found"), expression=expression, source=source)
 
     every = entries("revisions", "id FROM revisions") + " ORDER BY 1, 2"
     for statement in (
         _CREATE_CATALOG_SQL,
         _CREATE_TABLE_SQL.format(table=table),
         _FILL_SQL.format(table=table, entries=every),
-        _INSERT_TRIGGER_SQL.format(
-            table=table, fill=_FILL_SQL.format(table=table, entries=entries("NEW", "NEW.id"))
-        ),
+        _INSERT_TRIGGER_SQL.format(table=table, fill=_FILL_SQL.format(table=table, entries=entries("NEW", "NEW.id"))),
         _DELETE_TRIGGER_SQL.format(table=table, entries=entries("OLD", "OLD.id")),
     ):
         list(session.execute(statement))
@@ -263,9 +252,7 @@ class _ExpressionParser:
     def _json_extract(self) -> str:
         words = [word.lower() for word in self.tokens[:3]]
         if words not in (["(", "value", ","], ["(", "json", ","]) or self.tokens[4:5] != [")"]:
-            raise statement_error(
-                f"json_extract() takes value or json and one path here: {_EXAMPLE}"
-            )
+            raise statement_error(f"json_extract() takes value or json and one path here: {_EXAMPLE}")
         path = self.tokens[3]
         del self.tokens[:5]
         return self._field("json_extract({}, {})", path, _PATH)

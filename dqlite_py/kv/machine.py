@@ -151,9 +151,7 @@ class EtcdStateMachine:
         store.create_tables(session)
         self._keys.reset(store.current_revision(session))
         self._compact_revision = get_meta(session, store.META_COMPACT_REVISION, NEVER_COMPACTED)
-        self._finished_compact_revision = get_meta(
-            session, store.META_COMPACT_FINISHED, NEVER_COMPACTED
-        )
+        self._finished_compact_revision = get_meta(session, store.META_COMPACT_FINISHED, NEVER_COMPACTED)
         self._alarms = self._published_alarms = _load_alarms(session)
         self._downgrade = get_meta(session, store.META_DOWNGRADE_TARGET, NO_DOWNGRADE)
         self._lease_changes = []
@@ -180,9 +178,7 @@ class EtcdStateMachine:
             return self._change_users(session, command)
         self._keys.begin_request()
         if command.compare_and_put is not None:
-            response = txn.execute_compare_and_put(
-                command.compare_and_put, self._speculative_view(session), self._keys
-            )
+            response = txn.execute_compare_and_put(command.compare_and_put, self._speculative_view(session), self._keys)
             if response is not None:
                 return response
         return self._execute[kind](session, request)
@@ -240,9 +236,7 @@ class EtcdStateMachine:
                 tuple(changed) if len(changed) <= MAX_LISTED_LEASES else None,
                 alarms,
                 self._downgrade,
-                None
-                if self.auth.writer_state is self.auth.last_published_state
-                else self.auth.publish_version(),
+                None if self.auth.writer_state is self.auth.last_published_state else self.auth.publish_version(),
                 count_operations(operations, changed),
             )
         )
@@ -275,9 +269,7 @@ class EtcdStateMachine:
 
     def _speculative_view(self, session: SqlConnection) -> RevisionView:
         keys = self._keys
-        return RevisionView(
-            session, UNBOUNDED_ID, keys.revision, self._compact_revision, keys.latest_rows
-        )
+        return RevisionView(session, UNBOUNDED_ID, keys.revision, self._compact_revision, keys.latest_rows)
 
     def _txn(self, session: SqlConnection, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnResponse:
         response = txn.execute_txn(request, self._speculative_view(session), self._keys)
@@ -285,26 +277,18 @@ class EtcdStateMachine:
             self._keys.operations.append(TXN_OP_MARKER)
         return response
 
-    def _compact(
-        self, session: SqlConnection, request: rpc_pb2.CompactionRequest
-    ) -> rpc_pb2.CompactionResponse:
-        compaction.set_compact_revision(
-            session, request.revision, self._compact_revision, self._keys.revision
-        )
+    def _compact(self, session: SqlConnection, request: rpc_pb2.CompactionRequest) -> rpc_pb2.CompactionResponse:
+        compaction.set_compact_revision(session, request.revision, self._compact_revision, self._keys.revision)
         self._compact_revision = request.revision
         return rpc_pb2.CompactionResponse(header=self._header())
 
-    def _compact_step(
-        self, session: SqlConnection, request: rpc_pb2.CompactionRequest
-    ) -> rpc_pb2.CompactionResponse:
+    def _compact_step(self, session: SqlConnection, request: rpc_pb2.CompactionRequest) -> rpc_pb2.CompactionResponse:
         self._require_compacted(request.revision)
         if compaction.run_compaction_step(session, request.revision, self._step_size):
             self._finished_compact_revision = max(self._finished_compact_revision, request.revision)
         return rpc_pb2.CompactionResponse(header=self._header())
 
-    def _compact_rows(
-        self, session: SqlConnection, request: commands.CompactRowsRequest
-    ) -> rpc_pb2.CompactionResponse:
+    def _compact_rows(self, session: SqlConnection, request: commands.CompactRowsRequest) -> rpc_pb2.CompactionResponse:
         self._require_compacted(request.revision)
         compaction.delete_listed_rows(session, request)
         if request.is_final:
@@ -316,26 +300,20 @@ class EtcdStateMachine:
         if revision > self.compact_revision:  # the committed value, not the writer's
             raise errors.FutureRevision
 
-    def _compact_hash(
-        self, session: SqlConnection, result: rpc_pb2.HashKVResponse
-    ) -> rpc_pb2.CompactionResponse:
+    def _compact_hash(self, session: SqlConnection, result: rpc_pb2.HashKVResponse) -> rpc_pb2.CompactionResponse:
         """Store the HashKV result for the compact revision that the result names."""
         revision = result.hash_revision
         store.set_compaction_meta(session, store.COMPACTION_HASH_PREFIX, revision, result.hash)
         return rpc_pb2.CompactionResponse(header=self._header())
 
-    def _lease_grant(
-        self, session: SqlConnection, request: rpc_pb2.LeaseGrantRequest
-    ) -> rpc_pb2.LeaseGrantResponse:
+    def _lease_grant(self, session: SqlConnection, request: rpc_pb2.LeaseGrantRequest) -> rpc_pb2.LeaseGrantResponse:
         if leases.lease_exists(session, request.ID):
             raise errors.LeaseExists
         leases.insert_lease(session, request.ID, request.TTL)
         self._lease_changes.append((request.ID, request.TTL))
         return rpc_pb2.LeaseGrantResponse(header=self._header(), ID=request.ID, TTL=request.TTL)
 
-    def _lease_revoke(
-        self, session: SqlConnection, request: rpc_pb2.LeaseRevokeRequest
-    ) -> rpc_pb2.LeaseRevokeResponse:
+    def _lease_revoke(self, session: SqlConnection, request: rpc_pb2.LeaseRevokeRequest) -> rpc_pb2.LeaseRevokeResponse:
         self._keys.revoke_lease(session, request.ID)
         self._lease_changes.append((request.ID, REVOKED_TTL))
         return rpc_pb2.LeaseRevokeResponse(header=self._header())
@@ -346,9 +324,7 @@ class EtcdStateMachine:
         self._keys.revoke_lease_partially(session, request.ID)
         return rpc_pb2.LeaseRevokeResponse(header=self._header())
 
-    def _alarm(
-        self, session: SqlConnection, request: rpc_pb2.AlarmRequest
-    ) -> rpc_pb2.AlarmResponse:
+    def _alarm(self, session: SqlConnection, request: rpc_pb2.AlarmRequest) -> rpc_pb2.AlarmResponse:
         """Activate or deactivate one alarm, and return the affected alarm in the response.
 
         Activating an active alarm also returns it. Nothing changes for the type NONE (etcd
@@ -376,9 +352,7 @@ class EtcdStateMachine:
         list(session.execute(f"PRAGMA incremental_vacuum({DEFRAGMENT_STEP_PAGES})"))
         return rpc_pb2.DefragmentResponse()  # no header (etcd behaviour)
 
-    def _downgrade_change(
-        self, session: SqlConnection, request: rpc_pb2.DowngradeRequest
-    ) -> rpc_pb2.DowngradeResponse:
+    def _downgrade_change(self, session: SqlConnection, request: rpc_pb2.DowngradeRequest) -> rpc_pb2.DowngradeResponse:
         """Enable or cancel a downgrade. Cancelling when there is none succeeds (etcd behaviour)."""
         target = NO_DOWNGRADE
         if request.action == rpc_pb2.DowngradeRequest.ENABLE:
@@ -390,9 +364,7 @@ class EtcdStateMachine:
             self._downgrade = target
         return rpc_pb2.DowngradeResponse(header=self._header())
 
-    def _change_index(
-        self, session: SqlConnection, request: sql_pb2.Statement
-    ) -> sql_pb2.ExecuteResponse:
+    def _change_index(self, session: SqlConnection, request: sql_pb2.Statement) -> sql_pb2.ExecuteResponse:
         indexes.execute_index_statement(session, request.sql)
         return sql_pb2.ExecuteResponse(version=self._keys.revision)
 
@@ -402,9 +374,7 @@ class EtcdStateMachine:
     # --- event loop -------------------------------------------------------------------------------
     def before_apply(self, note: bytes) -> None:
         """Advance the compact revision before the entry's deletions become visible to readers."""
-        self.compact_revision = max(
-            self.compact_revision, decode_kv_metadata(note).compact_revision
-        )
+        self.compact_revision = max(self.compact_revision, decode_kv_metadata(note).compact_revision)
 
     def on_applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (required by the interface)
         """Update the committed state from an applied entry's metadata, and notify subscribers."""
@@ -415,9 +385,7 @@ class EtcdStateMachine:
         if decoded.auth_version is not None:
             self.auth.on_applied(decoded.auth_version)
         self.downgrade_target = decoded.downgrade_target
-        self.operation_counts = OperationCounts(
-            *map(add, self.operation_counts, decoded.operation_counts)
-        )
+        self.operation_counts = OperationCounts(*map(add, self.operation_counts, decoded.operation_counts))
         self._advance(decoded.revision, decoded.compact_revision, decoded.finished_compact_revision)
         if decoded.leases is None or decoded.leases:
             ahead = self._unapplied_lease_changes
@@ -455,9 +423,7 @@ class EtcdStateMachine:
         """Ignore the replicated quota: each member has its own quota setting for this database."""
 
     def _advance(self, revision: int, compact_revision: int, compact_finished: int) -> None:
-        compacting = (
-            compact_revision > compact_finished or compact_finished > self.finished_compact_revision
-        )
+        compacting = compact_revision > compact_finished or compact_finished > self.finished_compact_revision
         self.compact_revision = max(self.compact_revision, compact_revision)
         self.finished_compact_revision = max(self.finished_compact_revision, compact_finished)
         if revision > self.revision:

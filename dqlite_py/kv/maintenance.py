@@ -34,9 +34,7 @@ _TABLES = """SELECT name FROM sqlite_schema WHERE type='table' AND name NOT LIKE
 class KeyspaceMaintenance:
     """Implements Defragment, Downgrade and Hash. In response headers only the revision is set."""
 
-    def __init__(
-        self, replica: ReplicaPort, machine: EtcdStateMachine, *, cluster_version: str
-    ) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, *, cluster_version: str) -> None:
         """``cluster_version`` is "X.Y.Z". A downgrade can go back only one minor version."""
         self._replica = replica
         self._machine = machine
@@ -78,9 +76,7 @@ class KeyspaceMaintenance:
             status = self._replica.status()
             if status.db_size_bytes <= max(wanted_bytes, status.db_size_in_use_bytes):
                 return
-            await self._replica.write(
-                KvCommand(KvCommandKind.DEFRAGMENT_STEP, rpc_pb2.DefragmentRequest())
-            )
+            await self._replica.write(KvCommand(KvCommandKind.DEFRAGMENT_STEP, rpc_pb2.DefragmentRequest()))
 
     async def downgrade(self, request: rpc_pb2.DowngradeRequest) -> rpc_pb2.DowngradeResponse:
         """Validate, enable or cancel a downgrade, as in etcd 3.6.
@@ -115,9 +111,7 @@ class KeyspaceMaintenance:
         does not correspond to a single revision.
         """
         history = await hash_kv(self._reader, 0)
-        checksum = await self._replica.read_committed(
-            lambda session: _tables_checksum(session, history.hash)
-        )
+        checksum = await self._replica.read_committed(lambda session: _tables_checksum(session, history.hash))
         response = rpc_pb2.HashResponse(hash=checksum)
         response.header.revision = history.header.revision
         return response

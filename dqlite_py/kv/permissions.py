@@ -33,12 +33,7 @@ _UNCHECKED_KINDS = frozenset(
 # A client's request always has a caller, even an anonymous one. Without a caller, these commands
 # are a member's own maintenance.
 _MAINTENANCE_KINDS = frozenset(
-    (
-        KvCommandKind.COMPACT,
-        KvCommandKind.ALARM,
-        KvCommandKind.DEFRAGMENT_STEP,
-        KvCommandKind.DOWNGRADE,
-    )
+    (KvCommandKind.COMPACT, KvCommandKind.ALARM, KvCommandKind.DEFRAGMENT_STEP, KvCommandKind.DOWNGRADE)
 )
 
 
@@ -74,10 +69,7 @@ def authorize_range(state: AuthState, caller: Caller | None, request: rpc_pb2.Ra
 
 
 def authorize_txn(
-    state: AuthState,
-    caller: Caller | None,
-    request: rpc_pb2.TxnRequest,
-    attached: LeaseKeysLookup,
+    state: AuthState, caller: Caller | None, request: rpc_pb2.TxnRequest, attached: LeaseKeysLookup
 ) -> None:
     """Raise an AuthRefusal unless every compare and every operation of both branches is permitted.
 
@@ -118,10 +110,7 @@ def no_attached_keys(_lease: int) -> Iterable[bytes]:
 
 
 def _authorize_put(
-    state: AuthState,
-    caller: Caller | None,
-    request: rpc_pb2.PutRequest,
-    attached: LeaseKeysLookup,
+    state: AuthState, caller: Caller | None, request: rpc_pb2.PutRequest, attached: LeaseKeysLookup
 ) -> None:
     state.require_write(caller, request.key, b"")
     if request.lease and not state.is_root(caller):

@@ -65,9 +65,7 @@ class StorageQuota:
 
     async def _raise_alarm(self) -> None:
         alarm = rpc_pb2.AlarmRequest(
-            action=rpc_pb2.AlarmRequest.ACTIVATE,
-            memberID=self._replica.member_id,
-            alarm=rpc_pb2.NOSPACE,
+            action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=self._replica.member_id, alarm=rpc_pb2.NOSPACE
         )
         try:
             await self._replica.write(KvCommand(KvCommandKind.ALARM, alarm))

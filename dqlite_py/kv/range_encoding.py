@@ -56,18 +56,11 @@ def encode_key_value(
             encode_varint(create_revision),
             encode_varint(mod_revision),
             VARINT_TABLE[version],
-            VARINT_TABLE[size_bytes]
-            if size_bytes < VARINT_TABLE_SIZE
-            else encode_varint(size_bytes),
+            VARINT_TABLE[size_bytes] if size_bytes < VARINT_TABLE_SIZE else encode_varint(size_bytes),
             value,
         )
     return kv_pb2.KeyValue(
-        key=key,
-        create_revision=create_revision,
-        mod_revision=mod_revision,
-        version=version,
-        value=value,
-        lease=lease,
+        key=key, create_revision=create_revision, mod_revision=mod_revision, version=version, value=value, lease=lease
     ).SerializeToString()
 
 
@@ -125,9 +118,7 @@ class RangeEncoder:
         self.finish()
         return self.chunks
 
-    def build_response(
-        self, rest: rpc_pb2.RangeResponse
-    ) -> rpc_pb2.RangeResponse | EncodedRangeResponse:
+    def build_response(self, rest: rpc_pb2.RangeResponse) -> rpc_pb2.RangeResponse | EncodedRangeResponse:
         """Return a response with the added rows and the fields of ``rest``, such as the header."""
         self.response.MergeFrom(rest)
         return EncodedRangeResponse(self.response, self.chunks) if self.chunks else self.response
@@ -199,10 +190,7 @@ class LazyRangeResponse(EncodedRangeResponse):
     """
 
     def __init__(
-        self,
-        response: rpc_pb2.RangeResponse,
-        keys_bytes: int,
-        read: Callable[[], AsyncGenerator[ChunkedMessage, None]],
+        self, response: rpc_pb2.RangeResponse, keys_bytes: int, read: Callable[[], AsyncGenerator[ChunkedMessage, None]]
     ) -> None:
         """``read`` must yield the encoded keys, exactly ``keys_bytes`` bytes in total."""
         super().__init__(response, ChunkedMessage())

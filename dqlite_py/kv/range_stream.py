@@ -41,10 +41,7 @@ class AuthorizedRangeRead(Protocol):
     """A function that reads a key range after checking the caller's permission for it."""
 
     async def __call__(
-        self,
-        query: Callable[[RevisionView], T],
-        request: rpc_pb2.RangeRequest,
-        caller: Caller | None,
+        self, query: Callable[[RevisionView], T], request: rpc_pb2.RangeRequest, caller: Caller | None
     ) -> T:
         """Run ``query``. Raises AuthOldRevision if the caller's auth revision is out of date."""
 
@@ -52,9 +49,7 @@ class AuthorizedRangeRead(Protocol):
 class _RangeScan:
     """The state of one large range response that is being sent."""
 
-    def __init__(
-        self, request: _Request, caller: Caller | None, cursor: RangeCursor, replica: ReplicaPort
-    ) -> None:
+    def __init__(self, request: _Request, caller: Caller | None, cursor: RangeCursor, replica: ReplicaPort) -> None:
         self.request = request
         self.caller = caller
         self.cursor = cursor  # where the next read starts
@@ -72,11 +67,7 @@ class RangeStreamer:
     """Sends large range responses in parts, with bounded memory. Use it only on the event loop."""
 
     def __init__(
-        self,
-        replica: ReplicaPort,
-        machine: EtcdStateMachine,
-        read: AuthorizedRangeRead,
-        counts: KeyCountCache,
+        self, replica: ReplicaPort, machine: EtcdStateMachine, read: AuthorizedRangeRead, counts: KeyCountCache
     ) -> None:
         self._replica = replica
         self._machine = machine
@@ -84,9 +75,7 @@ class RangeStreamer:
         self._counts = counts
         self._sizes = ResponseSizeCache()
 
-    async def lazy_response(
-        self, request: _Request, caller: Caller | None, start: RangeCursor
-    ) -> LazyRangeResponse:
+    async def lazy_response(self, request: _Request, caller: Caller | None, start: RangeCursor) -> LazyRangeResponse:
         """Measure a large response, and return an object that reads its keys on demand."""
         response = rpc_pb2.RangeResponse()
         response.header.revision = start.header_revision
@@ -94,9 +83,7 @@ class RangeStreamer:
         measured = await self._measure(scan)
         response.count = measured.keys_sent
         if measured.keys_sent == request.limit:
-            count = partial(
-                ranges.count_paged_range, request, start.revision, measured, counts=self._counts
-            )
+            count = partial(ranges.count_paged_range, request, start.revision, measured, counts=self._counts)
             response.count = await self._read_authorized(scan, count)
             response.more = response.count > measured.keys_sent
         scan.cursor = start
@@ -120,9 +107,7 @@ class RangeStreamer:
         if measured is None:
             size_bytes, last = 0, b""
             # One row fewer than a read measures, so that the read can detect the end of its part.
-            async for parts in self._scan(
-                scan, ranges.measure_next_rows, ranges.ROWS_PER_MEASUREMENT - 1
-            ):
+            async for parts in self._scan(scan, ranges.measure_next_rows, ranges.ROWS_PER_MEASUREMENT - 1):
                 size_bytes += sum(part.size_bytes for part in parts)
                 last = next((part.last_key for part in reversed(parts) if part.last_key), last)
             measured = RangeMeasurement(size_bytes, scan.cursor.keys_sent, last, None)
@@ -131,10 +116,7 @@ class RangeStreamer:
         return measured
 
     async def send_stream(
-        self,
-        request: _Request,
-        caller: Caller | None,
-        send: Callable[[EncodedRangeResponse], Awaitable[None]],
+        self, request: _Request, caller: Caller | None, send: Callable[[EncodedRangeResponse], Awaitable[None]]
     ) -> None:
         """Serve a RangeStream call, reading the next message only after ``send`` has returned.
 
@@ -158,10 +140,7 @@ class RangeStreamer:
         await send(chunk.response)
 
     async def _scan(
-        self,
-        scan: _RangeScan,
-        work: Callable[[_Request, RangeCursor, RevisionView], P],
-        stride: int,
+        self, scan: _RangeScan, work: Callable[[_Request, RangeCursor, RevisionView], P], stride: int
     ) -> AsyncGenerator[tuple[P, ...], None]:
         """Apply ``work`` to the rest of the range, one or two parts at a time, and yield the
         results.
@@ -177,10 +156,7 @@ class RangeStreamer:
             yield (part,)
 
     async def _scan_in_pairs(
-        self,
-        scan: _RangeScan,
-        work: Callable[[_Request, RangeCursor, RevisionView], P],
-        stride: int,
+        self, scan: _RangeScan, work: Callable[[_Request, RangeCursor, RevisionView], P], stride: int
     ) -> AsyncGenerator[tuple[P, ...], None]:
         """Apply ``work`` to two parts concurrently, as long as two full parts of the range remain.
 
@@ -200,9 +176,7 @@ class RangeStreamer:
                 return
             middle, end = ends.popleft(), ends.popleft()
             parts: tuple[P, ...] = await gather_pair(
-                self._read_authorized(
-                    scan, partial(work, *scan.subrange(cursor.start_key, middle))
-                ),
+                self._read_authorized(scan, partial(work, *scan.subrange(cursor.start_key, middle))),
                 self._read_authorized(scan, partial(work, *scan.subrange(middle, end))),
             )
             if parts[0].next_cursor is not None:

@@ -56,9 +56,7 @@ def execute_range(request: rpc_pb2.RangeRequest, view: RevisionView) -> rpc_pb2.
     return response
 
 
-def _select_rows(
-    request: rpc_pb2.RangeRequest, view: RevisionView
-) -> tuple[rpc_pb2.RangeResponse, list[KeyRow]]:
+def _select_rows(request: rpc_pb2.RangeRequest, view: RevisionView) -> tuple[rpc_pb2.RangeResponse, list[KeyRow]]:
     """Return the response without its keys, and the rows that belong in it."""
     session, bound = view.session, _id_bound(request, view)
     response = rpc_pb2.RangeResponse()
@@ -81,10 +79,7 @@ def _select_rows(
 
 
 def execute_encoded_range(
-    request: rpc_pb2.RangeRequest,
-    view: RevisionView,
-    counts: KeyCountCache,
-    max_bytes: int = sys.maxsize,
+    request: rpc_pb2.RangeRequest, view: RevisionView, counts: KeyCountCache, max_bytes: int = sys.maxsize
 ) -> rpc_pb2.RangeResponse | EncodedRangeResponse | RangeCursor:
     """Execute a range request like ``execute_range``, but serialize a large response into chunks.
 
@@ -103,9 +98,7 @@ def execute_encoded_range(
         return response
     cursor = RangeCursor(request.key, 0, max(request.revision, 0) or view.revision, view.revision)
     samples_first = request.limit <= 0 and max_bytes < sys.maxsize
-    scan = _scan(
-        request, cursor, view, SIZE_SAMPLE_ROWS if samples_first else sys.maxsize, max_bytes
-    )
+    scan = _scan(request, cursor, view, SIZE_SAMPLE_ROWS if samples_first else sys.maxsize, max_bytes)
     if samples_first and scan.next_cursor is not None:
         if _likely_exceeds(request, scan, view, bound, max_bytes):
             return cursor
@@ -121,11 +114,7 @@ def execute_encoded_range(
 
 
 def _likely_exceeds(
-    request: rpc_pb2.RangeRequest,
-    first: _ScanResult,
-    view: RevisionView,
-    bound: int,
-    max_bytes: int,
+    request: rpc_pb2.RangeRequest, first: _ScanResult, view: RevisionView, bound: int, max_bytes: int
 ) -> bool:
     """Estimate from the first rows whether the response would exceed ``max_bytes``."""
     fitting = max_bytes * first.keys_sent // first.rows.size_bytes
@@ -167,9 +156,7 @@ def _check_rows_exist(view: RevisionView, revision: int) -> None:
         raise errors.Compacted
 
 
-def _fetch(
-    request: rpc_pb2.RangeRequest, session: SqlConnection, bound: int
-) -> tuple[list[KeyRow], int | None]:
+def _fetch(request: rpc_pb2.RangeRequest, session: SqlConnection, bound: int) -> tuple[list[KeyRow], int | None]:
     """Return the rows that pass the filters, and the range's key count if all rows were read."""
     filtered = _is_filtered(request)
     # etcd behaviour: without a sort order or a filter, the limit is applied in key order, even if a
@@ -177,11 +164,7 @@ def _fetch(
     everything = request.limit <= 0 or filtered or request.sort_order != _Request.NONE
     limit = -1 if everything else min(request.limit, _MAX_LIMIT) + 1
     with_value = not request.keys_only or request.sort_target == _Request.VALUE
-    rows = list(
-        store.select_range(
-            session, request.key, request.range_end, bound, limit=limit, with_value=with_value
-        )
-    )
+    rows = list(store.select_range(session, request.key, request.range_end, bound, limit=limit, with_value=with_value))
     size = len(rows) if everything or len(rows) < limit else None
     if filtered:
         rows = [row for row in rows if _matches_filters(request, row)]
@@ -278,17 +261,13 @@ def read_stream_chunk(
         _check_rows_exist(view, revision)
     else:
         require_readable_revision(view, revision)
-    cursor = cursor._replace(
-        revision=revision, header_revision=cursor.header_revision or view.revision
-    )
+    cursor = cursor._replace(revision=revision, header_revision=cursor.header_revision or view.revision)
     scan, rows = None, RangeEncoder()
     if not request.count_only:
         scan = _scan(request, cursor, view, RANGE_CHUNK_ROWS, RANGE_CHUNK_BYTES)
         rows = scan.rows
         if scan.next_cursor is not None:
-            return RangeStreamChunk(
-                EncodedRangeResponse(rows.response, rows.chunks), scan.next_cursor
-            )
+            return RangeStreamChunk(EncodedRangeResponse(rows.response, rows.chunks), scan.next_cursor)
     response = rows.response
     response.header.revision = cursor.header_revision
     if scan is None or scan.more:
@@ -308,21 +287,15 @@ class EncodedRangeRows(NamedTuple):
     next_cursor: RangeCursor | None
 
 
-def read_next_rows(
-    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView
-) -> EncodedRangeRows:
+def read_next_rows(request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView) -> EncodedRangeRows:
     """Read and encode the next rows of a range response that has already started."""
     _check_rows_exist(view, cursor.revision)
     # The limits have headroom, so that a part that was sized for one chunk fits in one read.
-    scan = _scan(
-        request, cursor, view, 2 * RANGE_CHUNK_ROWS, RANGE_CHUNK_BYTES + RANGE_CHUNK_BYTES // 4
-    )
+    scan = _scan(request, cursor, view, 2 * RANGE_CHUNK_ROWS, RANGE_CHUNK_BYTES + RANGE_CHUNK_BYTES // 4)
     return EncodedRangeRows(scan.rows.encode_all(), scan.keys_sent, scan.next_cursor)
 
 
-def find_split_keys(
-    request: rpc_pb2.RangeRequest, cursor: RangeCursor, stride: int, view: RevisionView
-) -> list[bytes]:
+def find_split_keys(request: rpc_pb2.RangeRequest, cursor: RangeCursor, stride: int, view: RevisionView) -> list[bytes]:
     """Return keys that split the rest of a range into parts of ``stride`` history rows each."""
     split_keys, start = list[bytes](), cursor.start_key
     while len(split_keys) < SPLIT_KEYS_PER_READ:
@@ -335,11 +308,7 @@ def find_split_keys(
 
 
 def count_paged_range(
-    request: rpc_pb2.RangeRequest,
-    revision: int,
-    end: RangeMeasurement,
-    view: RevisionView,
-    counts: KeyCountCache,
+    request: rpc_pb2.RangeRequest, revision: int, end: RangeMeasurement, view: RevisionView, counts: KeyCountCache
 ) -> int:
     """Return the key count of a paginated range at ``revision``, and cache it for the next page.
 
@@ -353,11 +322,7 @@ def count_paged_range(
 
 
 def _scan(
-    request: rpc_pb2.RangeRequest,
-    cursor: RangeCursor,
-    view: RevisionView,
-    max_rows: int,
-    max_bytes: int,
+    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView, max_rows: int, max_bytes: int
 ) -> _ScanResult:
     """Read and encode rows from ``cursor`` until the range ends or a limit is reached."""
     limit = min(request.limit, _MAX_LIMIT) if request.limit > 0 else _MAX_LIMIT
@@ -367,9 +332,7 @@ def _scan(
         last, sent = _scan_in_bulk(request.range_end, cursor, view, end, max_bytes, rows)
     start, bound = last + b"\0" if last else cursor.start_key, store.row_id_bound(cursor.revision)
     wanted = end - sent + 1  # the extra row shows whether more follow
-    for row in store.select_range(
-        view.session, start, request.range_end, bound, limit=wanted, with_value=with_value
-    ):
+    for row in store.select_range(view.session, start, request.range_end, bound, limit=wanted, with_value=with_value):
         if sent == limit:
             rows.finish()
             return _ScanResult(rows, last, sent, more=True, next_cursor=None)
@@ -385,12 +348,7 @@ def _scan(
 
 
 def _scan_in_bulk(
-    range_end: bytes,
-    cursor: RangeCursor,
-    view: RevisionView,
-    end: int,
-    max_bytes: int,
-    rows: RangeEncoder,
+    range_end: bytes, cursor: RangeCursor, view: RevisionView, end: int, max_bytes: int, rows: RangeEncoder
 ) -> tuple[bytes, int]:
     """Add rows to the encoder through SQLite's bulk encoding, for as long as they qualify for it.
 
@@ -402,9 +360,7 @@ def _scan_in_bulk(
         batch = min(batch, end - sent)
         free_bytes = min(max_bytes - rows.size_bytes, RANGE_CHUNK_BYTES)
         row_bytes = free_bytes // batch - ROW_OVERHEAD_BYTES
-        encoded = bulk_encoding.encode_range(
-            view.session, start, range_end, bound, limit=batch, max_bytes=row_bytes
-        )
+        encoded = bulk_encoding.encode_range(view.session, start, range_end, bound, limit=batch, max_bytes=row_bytes)
         # Some row is too large or unusual: retry with fewer.
         if encoded is None and batch > MIN_BULK_ROWS:
             max_batch = batch = max(MIN_BULK_ROWS, batch // BULK_SHRINK_FACTOR)
@@ -440,9 +396,7 @@ def measure_from_cache(
     return None if cached is None else RangeMeasurement(cached[1], cached[0], b"", None)
 
 
-def measure_next_rows(
-    request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView
-) -> RangeMeasurement:
+def measure_next_rows(request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView) -> RangeMeasurement:
     """Measure the encoded size of the next rows of a range response. Raises Compacted."""
     _check_rows_exist(view, cursor.revision)
     left = request.limit - cursor.keys_sent if request.limit > 0 else ROWS_PER_MEASUREMENT

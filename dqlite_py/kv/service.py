@@ -74,9 +74,7 @@ class KvService:
         """The committed revision on this member."""
         return self._machine.revision
 
-    def range(
-        self, request: rpc_pb2.RangeRequest, caller: Caller | None = None
-    ) -> Awaitable[rpc_pb2.RangeResponse]:
+    def range(self, request: rpc_pb2.RangeRequest, caller: Caller | None = None) -> Awaitable[rpc_pb2.RangeResponse]:
         """Read a key or a key range. The read is linearizable unless ``serializable`` is set."""
         self.range_requests += 1
         validation.validate_range(request)
@@ -88,25 +86,17 @@ class KvService:
             return self._range(request, caller, barrier)
         query = partial(ranges.execute_range, request)
         promise: Promise[rpc_pb2.RangeResponse] = Promise()
-        promise.retry_on(
-            (InlineReadUnavailable,), partial(self._range, request, caller, inline=False)
-        )
+        promise.retry_on((InlineReadUnavailable,), partial(self._range, request, caller, inline=False))
         if barrier is None:
             self._point_reads.read(query, promise, CURRENT_CLIENT.get(), allow_inline=True)
         elif isinstance(barrier, Promise):
-            barrier.add_done_callback(
-                partial(self._on_barrier, query, promise, CURRENT_CLIENT.get())
-            )
+            barrier.add_done_callback(partial(self._on_barrier, query, promise, CURRENT_CLIENT.get()))
         else:
             return self._range(request, caller, barrier)
         return promise
 
     def _on_barrier(
-        self,
-        query: Callable[[RevisionView], T],
-        promise: Promise[T],
-        client: object | None,
-        barrier: Promise[None],
+        self, query: Callable[[RevisionView], T], promise: Promise[T], client: object | None, barrier: Promise[None]
     ) -> None:
         """Queue a linearizable point read once its read barrier has completed, or pass on the
         error.
@@ -134,11 +124,7 @@ class KvService:
         )
 
     async def range_encoded(
-        self,
-        request: rpc_pb2.RangeRequest,
-        caller: Caller | None = None,
-        *,
-        allow_lazy: bool = False,
+        self, request: rpc_pb2.RangeRequest, caller: Caller | None = None, *, allow_lazy: bool = False
     ) -> rpc_pb2.RangeResponse | EncodedRangeResponse:
         """Read a key range like ``range``, but return a large response already serialized.
 
@@ -166,16 +152,9 @@ class KvService:
         return result
 
     async def _read_range(
-        self,
-        query: Callable[[RevisionView], T],
-        request: rpc_pb2.RangeRequest,
-        caller: Caller | None,
+        self, query: Callable[[RevisionView], T], request: rpc_pb2.RangeRequest, caller: Caller | None
     ) -> T:
-        return await self._read(
-            query,
-            lambda state: permissions.authorize_range(state, caller, request),
-            inline=False,
-        )
+        return await self._read(query, lambda state: permissions.authorize_range(state, caller, request), inline=False)
 
     async def range_stream(
         self,
@@ -193,9 +172,7 @@ class KvService:
             await self._replica.read_barrier()
         await self._streamer.send_stream(request, caller, send)
 
-    def put(
-        self, request: rpc_pb2.PutRequest, caller: Caller | None = None
-    ) -> Awaitable[rpc_pb2.PutResponse]:
+    def put(self, request: rpc_pb2.PutRequest, caller: Caller | None = None) -> Awaitable[rpc_pb2.PutResponse]:
         """Put one key. The response means that the write is durable on a quorum.
 
         Raises NoSpace if the quota is exceeded.
@@ -212,9 +189,7 @@ class KvService:
         validation.validate_delete_range(request)
         return self._write(KvCommandKind.DELETE_RANGE, request, caller)
 
-    def txn(
-        self, request: rpc_pb2.TxnRequest, caller: Caller | None = None
-    ) -> Awaitable[rpc_pb2.TxnResponse]:
+    def txn(self, request: rpc_pb2.TxnRequest, caller: Caller | None = None) -> Awaitable[rpc_pb2.TxnResponse]:
         """Run a transaction. One that contains only reads does not go through the Raft log.
 
         Raises NoSpace if the quota is exceeded and the transaction contains a put.
@@ -230,16 +205,12 @@ class KvService:
             return self._read_only_txn(request, caller)
         return self._write(KvCommandKind.TXN, request, caller)
 
-    async def _read_only_txn(
-        self, request: rpc_pb2.TxnRequest, caller: Caller | None
-    ) -> rpc_pb2.TxnResponse:
+    async def _read_only_txn(self, request: rpc_pb2.TxnRequest, caller: Caller | None) -> rpc_pb2.TxnResponse:
         if not (validation.is_serializable(request) and self._machine.has_schema):
             await self._replica.read_barrier()
         return await self._read(
             partial(txn.execute_txn, request),
-            lambda state: permissions.authorize_txn(
-                state, caller, request, permissions.no_attached_keys
-            ),
+            lambda state: permissions.authorize_txn(state, caller, request, permissions.no_attached_keys),
             inline=_can_run_inline(request),
         )
 
@@ -251,9 +222,7 @@ class KvService:
         With ``physical`` set, the response waits until this member has applied the deletion of the
         rows. The deletion continues even if the caller disconnects.
         """
-        response: rpc_pb2.CompactionResponse = await self._write(
-            KvCommandKind.COMPACT, request, caller
-        )
+        response: rpc_pb2.CompactionResponse = await self._write(KvCommandKind.COMPACT, request, caller)
         if request.physical:
             await self._wait_for_compaction(request.revision)
         return response
@@ -265,16 +234,10 @@ class KvService:
         For a recent compact revision it is the checksum from before that compaction (etcd
         behaviour).
         """
-        before = (
-            await hash_at_compaction(self._reader, request.revision)
-            if request.revision > 0
-            else None
-        )
+        before = await hash_at_compaction(self._reader, request.revision) if request.revision > 0 else None
         return before or await hash_kv(self._reader, request.revision)
 
-    async def alarm(
-        self, request: rpc_pb2.AlarmRequest, caller: Caller | None = None
-    ) -> rpc_pb2.AlarmResponse:
+    async def alarm(self, request: rpc_pb2.AlarmRequest, caller: Caller | None = None) -> rpc_pb2.AlarmResponse:
         """List, activate or deactivate alarms. Listing with the type ``NONE`` returns all types."""
         if request.action != rpc_pb2.AlarmRequest.GET:
             changed: rpc_pb2.AlarmResponse = await self._write(KvCommandKind.ALARM, request, caller)
@@ -288,11 +251,7 @@ class KvService:
         return response
 
     def _write(
-        self,
-        kind: KvCommandKind,
-        request: Message,
-        caller: Caller | None,
-        update: CompareAndPut | None = None,
+        self, kind: KvCommandKind, request: Message, caller: Caller | None, update: CompareAndPut | None = None
     ) -> Awaitable[Any]:
         size_bytes = request.ByteSize()
         named_bytes = 0 if caller is None else len(caller.name) + CALLER_OVERHEAD_BYTES
@@ -301,11 +260,7 @@ class KvService:
         return self._replica.write(KvCommand(kind, request, None, caller, size_bytes, update))
 
     async def _read(
-        self,
-        query: Callable[[RevisionView], T],
-        authorize: Callable[[AuthState], None],
-        *,
-        inline: bool,
+        self, query: Callable[[RevisionView], T], authorize: Callable[[AuthState], None], *, inline: bool
     ) -> T:
         auth = self._machine.auth
         before = auth.state if auth.is_auth_disabled else await auth.committed_state()
@@ -376,6 +331,4 @@ class AuthCommandWriter:
 
         Raises LeaderChanged instead of forwarding if this is not the leader.
         """
-        await self._replica.write(
-            KvCommand(KvCommandKind.TOKEN_EXPIRE, commands.ExpireTokensRequest(tuple(hashes)))
-        )
+        await self._replica.write(KvCommand(KvCommandKind.TOKEN_EXPIRE, commands.ExpireTokensRequest(tuple(hashes))))

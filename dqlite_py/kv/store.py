@@ -103,12 +103,7 @@ def key_value_size_sql(value_length: str) -> str:
     ]
     numbers = [
         f"(CASE {one} WHEN 0 THEN 0 ELSE 1 + {_varint_size_sql(one)} END)"
-        for one in (
-            "row.create_revision",
-            f"(row.id>>{MAIN_REVISION_SHIFT})",
-            "row.version",
-            "row.lease",
-        )
+        for one in ("row.create_revision", f"(row.id>>{MAIN_REVISION_SHIFT})", "row.version", "row.lease")
     ]
     return " + ".join((*blobs, *numbers))
 
@@ -128,20 +123,11 @@ _MEASURES = {
         varint=_varint_size_sql("size"),
         size=key_value_size_sql("ifnull(length(row.value), 0)" if with_value else "0"),
     )
-    for interval in (
-        BOUNDED_RANGE_SQL,
-        OPEN_RANGE_SQL,
-        BOUNDED_RANGE_SQL + _CHANGED,
-        OPEN_RANGE_SQL + _CHANGED,
-    )
+    for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL, BOUNDED_RANGE_SQL + _CHANGED, OPEN_RANGE_SQL + _CHANGED)
     for with_value in (True, False)
 }
-_GROWTHS = {
-    interval: _GROWTH.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)
-}
-_COUNTS = {
-    interval: _COUNT.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)
-}
+_GROWTHS = {interval: _GROWTH.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)}
+_COUNTS = {interval: _COUNT.format(interval=interval) for interval in (BOUNDED_RANGE_SQL, OPEN_RANGE_SQL)}
 _NTH_KEY_SQL = "SELECT key FROM revisions WHERE {interval} ORDER BY key LIMIT 1 OFFSET ?"
 _HAS_MIN_KEYS_SQL = "SELECT COUNT(*)=? FROM {live}"
 _INSERT = """INSERT INTO revisions(id, key, create_revision, version, lease, value)
@@ -179,17 +165,13 @@ def has_tables(session: SqlConnection) -> bool:
     return fetch_first_row(session, query) is not None
 
 
-def fetch_first_row(
-    session: SqlConnection, statement: str, bindings: Sequence[Any] = ()
-) -> tuple[Any, ...] | None:
+def fetch_first_row(session: SqlConnection, statement: str, bindings: Sequence[Any] = ()) -> tuple[Any, ...] | None:
     """Run a query to completion and return its first row, or None if it has no rows."""
     rows = list(session.execute(statement, bindings))
     return rows[0] if rows else None
 
 
-def _fetch_only_row(
-    session: SqlConnection, statement: str, bindings: Sequence[Any]
-) -> tuple[Any, ...]:
+def _fetch_only_row(session: SqlConnection, statement: str, bindings: Sequence[Any]) -> tuple[Any, ...]:
     """Run a query that returns exactly one row, and return that row."""
     (row,) = session.execute(statement, bindings)
     return row
@@ -307,13 +289,7 @@ def find_key(session: SqlConnection, key: bytes, bound: int, *, with_value: bool
 
 
 def select_range(
-    session: SqlConnection,
-    key: bytes,
-    range_end: bytes,
-    bound: int,
-    *,
-    limit: int = -1,
-    with_value: bool,
+    session: SqlConnection, key: bytes, range_end: bytes, bound: int, *, limit: int = -1, with_value: bool
 ) -> Iterable[KeyRow]:
     """Return the live keys of a range as of row id ``bound``, lazily and in key order.
 
@@ -337,18 +313,14 @@ def count_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: int)
     return int(_fetch_only_row(session, _COUNTS[interval], (*bindings, bound))[0])
 
 
-def has_min_keys(
-    session: SqlConnection, key: bytes, range_end: bytes, bound: int, keys: int
-) -> bool:
+def has_min_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: int, keys: int) -> bool:
     """Return whether a range has at least ``keys`` live keys, without counting any further."""
     interval, bindings = range_condition(key, range_end)
     statement = _HAS_MIN_KEYS_SQL.format(live=LIVE_KEYS_SQL.format(interval=interval))
     return bool(_fetch_only_row(session, statement, (keys, *bindings, bound, keys))[0])
 
 
-def key_after_rows(
-    session: SqlConnection, key: bytes, range_end: bytes, changes: int
-) -> bytes | None:
+def key_after_rows(session: SqlConnection, key: bytes, range_end: bytes, changes: int) -> bytes | None:
     """Return the key that lies ``changes`` history rows after ``key`` in the key index.
 
     Returns None if the range ends before that.
@@ -404,11 +376,7 @@ def measure_range(
 
 def range_condition(key: bytes, range_end: bytes) -> tuple[str, tuple[Any, ...]]:
     """Return the SQL condition that selects a key range, and the parameters to bind to it."""
-    return (
-        (OPEN_RANGE_SQL, (key,))
-        if range_end == OPEN_RANGE_END
-        else (BOUNDED_RANGE_SQL, (key, range_end))
-    )
+    return (OPEN_RANGE_SQL, (key,)) if range_end == OPEN_RANGE_END else (BOUNDED_RANGE_SQL, (key, range_end))
 
 
 def to_key_value(row: KeyRow) -> kv_pb2.KeyValue:
@@ -452,10 +420,7 @@ class KeyWriter:
         self._next_sub = 0
 
     def put(
-        self,
-        session: SqlConnection,
-        request: rpc_pb2.PutRequest,
-        response: rpc_pb2.PutResponse | None = None,
+        self, session: SqlConnection, request: rpc_pb2.PutRequest, response: rpc_pb2.PutResponse | None = None
     ) -> rpc_pb2.PutResponse:
         """Execute a PutRequest and return ``response``. In its header only the revision is set.
 
@@ -485,9 +450,7 @@ class KeyWriter:
         A ``lease`` of 0 detaches the key from its previous lease (etcd behaviour). Raises
         LeaseNotFound before anything is changed.
         """
-        previous = self.latest_rows.get(key) or find_key(
-            session, key, UNBOUNDED_ID, with_value=False
-        )
+        previous = self.latest_rows.get(key) or find_key(session, key, UNBOUNDED_ID, with_value=False)
         if previous is None:
             before, created, version = 0, self._main, 1
         else:
@@ -501,16 +464,12 @@ class KeyWriter:
         self._insert_row(session, 0, key, created, version, lease, value)
         return self.revision
 
-    def delete_range(
-        self, session: SqlConnection, request: rpc_pb2.DeleteRangeRequest
-    ) -> rpc_pb2.DeleteRangeResponse:
+    def delete_range(self, session: SqlConnection, request: rpc_pb2.DeleteRangeRequest) -> rpc_pb2.DeleteRangeResponse:
         """Delete the keys of a range in key order. The response header has only the revision."""
         key, end = request.key, request.range_end
         # One row too many makes the request fail instead of being skipped.
         limit = SUB_REVISION_LIMIT + 1
-        rows = list(
-            select_range(session, key, end, UNBOUNDED_ID, limit=limit, with_value=request.prev_kv)
-        )
+        rows = list(select_range(session, key, end, UNBOUNDED_ID, limit=limit, with_value=request.prev_kv))
         self.operations.append(DELETE_OP_MARKER)
         self._delete(session, rows)
         response = rpc_pb2.DeleteRangeResponse(deleted=len(rows))

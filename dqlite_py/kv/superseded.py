@@ -70,9 +70,7 @@ async def superseded_row_batches(
         keys = density.best_band_size(max_pages)
         for at in range(0, len(row_ids), keys):
             band = _KeyBand(density, at, keys, max_pages)
-            parts = await reader.read(
-                partial(_partition_by_id, row_ids[at : at + keys]), inline=False
-            )
+            parts = await reader.read(partial(_partition_by_id, row_ids[at : at + keys]), inline=False)
             while parts:
                 divide = partial(_split_into_steps, parts.pop(0), band, max_bytes)
                 for ids in await reader.read(divide, inline=False):
@@ -97,9 +95,7 @@ async def _collect_ids(reader: CommittedReader, target: int) -> tuple[array[int]
             row_ids = await reader.read(partial(_ids_below, row_ids, limit), inline=False)
 
 
-def _scan_index(
-    target: int, key: bytes, limit: int, view: RevisionView
-) -> tuple[array[int], bytes | None]:
+def _scan_index(target: int, key: bytes, limit: int, view: RevisionView) -> tuple[array[int], bytes | None]:
     """Scan the index after ``key``; return the obsolete ids below ``limit`` and the last key
     scanned.
 
@@ -139,9 +135,7 @@ def _partition_by_id(row_ids: array[int], _view: RevisionView) -> list[array[int
     return parts
 
 
-def _split_into_steps(
-    part: array[int], band: _KeyBand, max_bytes: int, view: RevisionView
-) -> list[Sequence[int]]:
+def _split_into_steps(part: array[int], band: _KeyBand, max_bytes: int, view: RevisionView) -> list[Sequence[int]]:
     """Sort one partition of row ids and split it into batches, one per compaction step."""
     ids, steps, at = sorted(part), list[Sequence[int]](), 0
     while at < len(ids):
@@ -153,9 +147,7 @@ def _split_into_steps(
     return steps
 
 
-def _split_by_value_bytes(
-    session: SqlConnection, ids: Sequence[int], max_bytes: int
-) -> Iterator[Sequence[int]]:
+def _split_by_value_bytes(session: SqlConnection, ids: Sequence[int], max_bytes: int) -> Iterator[Sequence[int]]:
     """Yield the ids in batches, halving each until its values total at most ``max_bytes``."""
     ((value_bytes,),) = session.execute(_VALUE_BYTES, (f"[{','.join(map(str, ids))}]",))
     if value_bytes <= max_bytes or len(ids) == 1:
@@ -179,10 +171,7 @@ class _RowDensity(NamedTuple):
         """Return the band size, in rows, that lets a step delete the most rows within
         ``max_pages``.
         """
-        table_density, index_density = (
-            _median_density(self.per_table_page),
-            _median_density(self.per_index_page),
-        )
+        table_density, index_density = (_median_density(self.per_table_page), _median_density(self.per_index_page))
         best, most, keys = self.rows, 0, self.rows
         while keys:
             rows = _rows_within_pages(max_pages, keys, self.rows, table_density, index_density)
@@ -206,18 +195,13 @@ class _KeyBand(NamedTuple):
         at = max(0, bisect(density.ids, row_id) - 1)
         first = self.first * (len(all_index) - 1) // density.rows
         behind = (self.first + self.keys) * (len(all_index) - 1) // density.rows + 2
-        table_density, index_density = (
-            min(density.per_table_page[at : at + 2]),
-            min(all_index[first:behind]),
-        )
+        table_density, index_density = (min(density.per_table_page[at : at + 2]), min(all_index[first:behind]))
         return _rows_within_pages(
             self.max_pages, min(self.keys, density.rows), density.rows, table_density, index_density
         )
 
 
-def _rows_within_pages(
-    max_pages: int, keys: int, count: int, table_density: float, index_density: float
-) -> int:
+def _rows_within_pages(max_pages: int, keys: int, count: int, table_density: float, index_density: float) -> int:
     """Estimate how many id-adjacent rows from a band of ``keys`` rows dirty ``max_pages``."""
     rows = min(_MAX_STEP_ROWS, keys)
     while rows > 1:
@@ -245,9 +229,7 @@ def _sample_density(row_ids: array[int], view: RevisionView) -> _RowDensity:
         return _RowDensity(len(row_ids), (0,), (1.0,), (1.0,))
     sample = sorted(row_ids[:: max(1, len(row_ids) // _IDS_PER_SORT)])
     wide = ceil(min(4 * _DENSITY_SAMPLE_ROWS / len(row_ids), 0.5) * len(sample))
-    starts = [
-        at * (len(sample) - 1 - wide) // _DENSITY_SAMPLES for at in range(_DENSITY_SAMPLES + 1)
-    ]
+    starts = [at * (len(sample) - 1 - wide) // _DENSITY_SAMPLES for at in range(_DENSITY_SAMPLES + 1)]
     each, last = len(row_ids) / len(sample), len(row_ids) - _DENSITY_SAMPLE_ROWS
     return _RowDensity(
         len(row_ids),
@@ -262,9 +244,7 @@ def _sample_density(row_ids: array[int], view: RevisionView) -> _RowDensity:
 
 def _table_page_density(sample: Sequence[int], each: float, session: SqlConnection) -> float:
     """Estimate the obsolete rows per table page. Each id of the sample represents ``each`` rows."""
-    ((rows, row_bytes, last),) = session.execute(
-        _TABLE_SAMPLE_SQL, (sample[0], sample[-1], _DENSITY_SCAN_ROWS)
-    )
+    ((rows, row_bytes, last),) = session.execute(_TABLE_SAMPLE_SQL, (sample[0], sample[-1], _DENSITY_SCAN_ROWS))
     pages = (row_bytes + _ROW_OVERHEAD_BYTES * rows) / _PAGE_BYTES
     # Pages without an obsolete row do not count.
     return max(1, bisect(sample, last or 0) * each / max(1, pages))

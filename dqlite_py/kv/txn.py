@@ -31,9 +31,7 @@ _UNKNOWN_TARGET: tuple[Callable[[KeyRow], Any], str] = (lambda _row: 0, "")
 _ALWAYS: Callable[[Any, Any], bool] = lambda _found, _wanted: True  # noqa: E731
 
 
-def execute_compare_and_put(
-    parts: CompareAndPut, view: RevisionView, writer: KeyWriter
-) -> rpc_pb2.TxnResponse | None:
+def execute_compare_and_put(parts: CompareAndPut, view: RevisionView, writer: KeyWriter) -> rpc_pb2.TxnResponse | None:
     """Execute a compare-and-put transaction; the fast path of ``execute_txn``.
 
     Returns None, without any effect, if the compare fails. The caller then uses ``execute_txn``.
@@ -88,9 +86,7 @@ def _choose_branch(request: rpc_pb2.TxnRequest, view: RevisionView) -> _Branch:
     steps: list[tuple[str | None, rpc_pb2.RequestOp, _Branch | None]] = []
     for op in request.success if succeeded else request.failure:
         kind = op.WhichOneof("request")
-        steps.append(
-            (kind, op, _choose_branch(op.request_txn, view) if kind == "request_txn" else None)
-        )
+        steps.append((kind, op, _choose_branch(op.request_txn, view) if kind == "request_txn" else None))
     return _Branch(succeeded, steps)
 
 
@@ -105,9 +101,7 @@ def _compare_holds(compare: rpc_pb2.Compare, view: RevisionView) -> bool:
     if cached is not None:
         return bool(test(read(cached), wanted))
     empty = True
-    for row in store.select_range(
-        view.session, compare.key, compare.range_end, view.id_bound, with_value=by_value
-    ):
+    for row in store.select_range(view.session, compare.key, compare.range_end, view.id_bound, with_value=by_value):
         empty = False
         if not test(read(row), wanted):
             return False
@@ -132,9 +126,7 @@ def _check_branch(branch: _Branch, view: RevisionView) -> None:
             raise errors.KeyNotFound
 
 
-def _run_branch(
-    branch: _Branch, view: RevisionView, writer: KeyWriter | None, response: rpc_pb2.TxnResponse
-) -> None:
+def _run_branch(branch: _Branch, view: RevisionView, writer: KeyWriter | None, response: rpc_pb2.TxnResponse) -> None:
     response.succeeded = branch.succeeded
     for kind, op, nested in branch.steps:
         op_response = response.responses.add()

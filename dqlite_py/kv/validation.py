@@ -56,10 +56,7 @@ def validate_txn(request: rpc_pb2.TxnRequest, max_ops: int) -> None:
 
 def is_read_only(request: rpc_pb2.TxnRequest) -> bool:
     """Return whether both branches contain only ranges. A nested transaction counts as a write."""
-    for op in (*request.success, *request.failure):
-        if op.WhichOneof("request") != "request_range":
-            return False
-    return True
+    return all(op.WhichOneof("request") == "request_range" for op in (*request.success, *request.failure))
 
 
 def is_serializable(request: rpc_pb2.TxnRequest) -> bool:
@@ -109,9 +106,7 @@ class _Footprint:
     puts: set[bytes] = field(default_factory=set)
     deletes: list[tuple[bytes, bytes]] = field(default_factory=list)
 
-    def add_puts(
-        self, keys: Collection[bytes], shared_with: frozenset[bytes] = frozenset()
-    ) -> None:
+    def add_puts(self, keys: Collection[bytes], shared_with: frozenset[bytes] = frozenset()) -> None:
         """Add keys that are put. Raises DuplicateKey if one is already put or deleted.
 
         Keys in ``shared_with`` may repeat, because the other branch of the same transaction put

@@ -39,9 +39,7 @@ class RenewalBatcher:
     """
 
     def __init__(
-        self,
-        renew_batch: Callable[[bytes], Awaitable[bytes]],
-        renew_one: Callable[[int], Awaitable[int]],
+        self, renew_batch: Callable[[bytes], Awaitable[bytes]], renew_one: Callable[[int], Awaitable[int]]
     ) -> None:
         self._renew_batch = renew_batch
         self._renew_one = renew_one
@@ -73,9 +71,7 @@ class RenewalBatcher:
     async def _batch_loop(self, group: asyncio.TaskGroup) -> None:
         while True:
             await self._has_pending.wait()
-            batch = {
-                lease: self._pending.pop(lease) for lease in [*self._pending][:MAX_LEASES_PER_BATCH]
-            }
+            batch = {lease: self._pending.pop(lease) for lease in [*self._pending][:MAX_LEASES_PER_BATCH]}
             if not self._pending:
                 self._has_pending.clear()
             for lease, renewed in (await self._send_batch(batch)).items():
@@ -83,9 +79,7 @@ class RenewalBatcher:
                 self._individual[lease] = renewed
                 group.create_task(self._renew_individually(lease, renewed))
 
-    async def _send_batch(
-        self, batch: dict[int, asyncio.Future[int]]
-    ) -> dict[int, asyncio.Future[int]]:
+    async def _send_batch(self, batch: dict[int, asyncio.Future[int]]) -> dict[int, asyncio.Future[int]]:
         """Renew a batch of leases, and return those that must be renewed individually."""
         if not batch:
             return {}

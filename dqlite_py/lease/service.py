@@ -18,12 +18,7 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.machine import EtcdStateMachine, LeaseChanges
 from dqlite_py.kv.quota import LEASE_COST_BYTES, StorageQuota
 from dqlite_py.lease.lessor import Lessor, RenewalFailure
-from dqlite_py.lease.renewals import (
-    RENEW_INDIVIDUALLY,
-    RenewalBatcher,
-    decode_int64s,
-    encode_int64s,
-)
+from dqlite_py.lease.renewals import RENEW_INDIVIDUALLY, RenewalBatcher, decode_int64s, encode_int64s
 from dqlite_py.loop.client_context import bypass_backpressure
 from dqlite_py.metrics.histogram import Histogram
 from dqlite_py.pb import rpc_pb2
@@ -49,9 +44,7 @@ logger = logging.getLogger(__name__)
 class LeaseStore:
     """Reads the replicated lease tables, submits changes to them, and authorizes lease requests."""
 
-    def __init__(
-        self, replica: ReplicaPort, machine: EtcdStateMachine, quota: StorageQuota | None = None
-    ) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, quota: StorageQuota | None = None) -> None:
         self.machine = machine
         self._replica = replica
         self._quota = quota or StorageQuota(replica, machine, -1)
@@ -86,9 +79,7 @@ class LeaseStore:
             return
         state.require_user(caller)
         with bypass_backpressure():
-            keys = await self._replica.read_committed(
-                lambda session: leases.keys_of_lease(session, lease)
-            )
+            keys = await self._replica.read_committed(lambda session: leases.keys_of_lease(session, lease))
         permissions.authorize_lease_write(state, caller, keys)
 
     async def authorize_key_read(self, keys: Sequence[bytes], caller: Caller | None) -> None:
@@ -131,9 +122,7 @@ class LeaseStore:
         except errors.RequestTooLarge:
             left = partial(leases.lease_has_keys, lease=lease)
             while guard() and await self._replica.read_committed(left):
-                await self._replica.write(
-                    KvCommand(KvCommandKind.LEASE_EXPIRE_PART, request, guard)
-                )
+                await self._replica.write(KvCommand(KvCommandKind.LEASE_EXPIRE_PART, request, guard))
             await self._replica.write(revocation)
 
 
@@ -144,13 +133,7 @@ class LeaseExpirer:
     learns of a lease when the grant is applied, never earlier.
     """
 
-    def __init__(
-        self,
-        replica: ReplicaPort,
-        tables: LeaseStore,
-        lessor: Lessor,
-        now_s: Callable[[], float],
-    ) -> None:
+    def __init__(self, replica: ReplicaPort, tables: LeaseStore, lessor: Lessor, now_s: Callable[[], float]) -> None:
         self._replica = replica
         self._tables = tables
         self._lessor = lessor
@@ -376,9 +359,7 @@ class LeaseService:
         self._timeout_s = 5.0 + 2 * election_timeout_s
         self._lessor = Lessor(grace_s=election_timeout_s)
         self._expirer = LeaseExpirer(replica, tables, self._lessor, now_s)
-        self._renewals = RenewalBatcher(
-            partial(self._call_leader, _RENEW_BATCH_CALL), self._renew_one
-        )
+        self._renewals = RenewalBatcher(partial(self._call_leader, _RENEW_BATCH_CALL), self._renew_one)
         # Renewals that this member has served as leader since the process started.
         self.renewed_total = 0
         replica.register_call(_RENEW_BATCH_CALL, self._serve_renewals)
@@ -529,9 +510,7 @@ class LeaseService:
         response.TTL = int(remaining[0])
         response.grantedTTL = remaining[1]
         if request.keys:
-            attached = await self._replica.read_committed(
-                partial(leases.keys_of_lease, lease=request.ID)
-            )
+            attached = await self._replica.read_committed(partial(leases.keys_of_lease, lease=request.ID))
             response.keys.extend(attached)
         return response.SerializeToString()
 

@@ -30,14 +30,7 @@ class ClientState:
     connections under contention.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_resume_callbacks",
-        "auth_check_client",
-        "on_tenant",
-        "reads_paused",
-        "tenant",
-    )
+    __slots__ = ("__weakref__", "_resume_callbacks", "auth_check_client", "on_tenant", "reads_paused", "tenant")
 
     def __init__(self) -> None:
         self.tenant: str | None = None

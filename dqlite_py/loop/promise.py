@@ -23,16 +23,7 @@ class Promise(Generic[T]):
     not raise, and should only queue further work.
     """
 
-    __slots__ = (
-        "_callback",
-        "_done",
-        "_retry",
-        "_retry_errors",
-        "_steps",
-        "_value",
-        "error",
-        "flush_callbacks",
-    )
+    __slots__ = ("_callback", "_done", "_retry", "_retry_errors", "_steps", "_value", "error", "flush_callbacks")
 
     def __init__(self) -> None:
         self._done = False
@@ -58,9 +49,7 @@ class Promise(Generic[T]):
         changed: Promise[Any] = self
         return changed
 
-    def retry_on(
-        self, errors: tuple[type[BaseException], ...], retry: Callable[[], Awaitable[T]]
-    ) -> None:
+    def retry_on(self, errors: tuple[type[BaseException], ...], retry: Callable[[], Awaitable[T]]) -> None:
         """Get the result from ``retry`` instead if the promise fails with one of ``errors``.
 
         The retry runs when the promise is awaited; see ``needs_retry``.

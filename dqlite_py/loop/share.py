@@ -56,9 +56,7 @@ class LoopShare:
             self.is_exhausted = True
             loop = asyncio.get_running_loop()
             if TENANT_THROTTLE.record_activity() and self._spent_s > 0:
-                loop.call_later(
-                    TENANT_THROTTLE.pause_s(self._spent_s * _COST_FACTOR), self._run_deferred
-                )
+                loop.call_later(TENANT_THROTTLE.pause_s(self._spent_s * _COST_FACTOR), self._run_deferred)
             else:
                 loop.call_soon(self._run_deferred)
 

@@ -72,9 +72,7 @@ class TenantThrottle:
         finally:
             self._wake, self.share = None, 1.0
 
-    async def _regulate_while_active(
-        self, min_share: float, priority_work: Callable[[], object]
-    ) -> None:
+    async def _regulate_while_active(self, min_share: float, priority_work: Callable[[], object]) -> None:
         seen, priority_s, tenant_s = priority_work(), -math.inf, monotonic()
         while (now_s := monotonic()) - tenant_s < ACTIVE_FOR_S:
             if self._was_used:

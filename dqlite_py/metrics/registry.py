@@ -54,9 +54,7 @@ class MetricsRegistry:
         if value_or_map is None:
             return None
         values = value_or_map.values() if isinstance(value_or_map, Mapping) else (value_or_map,)
-        return sum(
-            _histogram_part(one, part) if isinstance(one, Histogram) else one for one in values
-        )
+        return sum(_histogram_part(one, part) if isinstance(one, Histogram) else one for one in values)
 
     async def render_exposition(self) -> bytes:
         """Return all metrics in the Prometheus text format, as the body of a scrape response."""

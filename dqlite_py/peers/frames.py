@@ -19,15 +19,7 @@ import msgpack
 
 from dqlite_py.errors import DqliteError, Fatal, PeerFailed, from_wire, to_wire
 from dqlite_py.peers.contract import TransportCounters, TransportLimits
-from dqlite_py.raft.messages import (
-    LOCAL_KINDS,
-    ConfState,
-    Entry,
-    EntryKind,
-    Message,
-    MessageKind,
-    Snapshot,
-)
+from dqlite_py.raft.messages import LOCAL_KINDS, ConfState, Entry, EntryKind, Message, MessageKind, Snapshot
 from dqlite_py.seams import Stream
 
 LENGTH_PREFIX_BYTES = 4
@@ -129,9 +121,7 @@ async def read_frame_body(stream: Stream, limit_bytes: int, prefix: bytes = b"")
     Raises FrameError, without reading the body, if it exceeds ``limit_bytes``. Raises
     ConnectionError if the stream ends.
     """
-    (length,) = _length.unpack(
-        prefix + await stream.read_exactly(LENGTH_PREFIX_BYTES - len(prefix))
-    )
+    (length,) = _length.unpack(prefix + await stream.read_exactly(LENGTH_PREFIX_BYTES - len(prefix)))
     if length > limit_bytes:
         raise _too_long(length, limit_bytes)
     return await stream.read_exactly(length)
@@ -171,22 +161,9 @@ def decode_message(content: list[Any]) -> Message:
     """Return the Raft message in a MESSAGE frame's array; raise FrameError if it is malformed."""
     if len(content) != _MESSAGE_FIELDS:
         raise FrameError(f"a Raft message of {len(content)} fields")
-    (
-        *_,
-        kind,
-        to,
-        from_,
-        term,
-        log_term,
-        index,
-        entries,
-        commit,
-        vote,
-        snapshot,
-        reject,
-        reject_hint,
-        context,
-    ) = content
+    (*_, kind, to, from_, term, log_term, index, entries, commit, vote, snapshot, reject, reject_hint, context) = (
+        content
+    )
     for number in (kind, to, from_, term, log_term, index, commit, vote, reject_hint):
         if type(number) is not int or number < 0:
             raise FrameError("a Raft message field is not a number")
@@ -246,12 +223,7 @@ def _decode_entries(flat: object) -> tuple[Entry, ...]:
 
 def _decode_snapshot(fields: object) -> Snapshot:
     match fields:
-        case [
-            int(index),
-            int(term),
-            [voters, voters_outgoing, learners, learners_next, bool(auto_leave)],
-            bytes(data),
-        ]:
+        case [int(index), int(term), [voters, voters_outgoing, learners, learners_next, bool(auto_leave)], bytes(data)]:
             conf_state = ConfState(
                 _decode_ids(voters),
                 _decode_ids(voters_outgoing),
@@ -303,13 +275,7 @@ class SendQueue:
     ``limits.send_queue_bytes``.
     """
 
-    def __init__(
-        self,
-        limits: TransportLimits,
-        counters: TransportCounters,
-        peer: int,
-        batcher: SendBatcher,
-    ) -> None:
+    def __init__(self, limits: TransportLimits, counters: TransportCounters, peer: int, batcher: SendBatcher) -> None:
         self._limits = limits
         self._counters = counters
         self._peer = counters.peers[peer]

@@ -115,9 +115,7 @@ class Handshaker:
     frame_limit_bytes: int
     former_secret: bytes = b""
 
-    async def initiate(
-        self, stream: Stream, to_id: int, epoch: ConnectionEpoch, address: str = ""
-    ) -> HandshakeResult:
+    async def initiate(self, stream: Stream, to_id: int, epoch: ConnectionEpoch, address: str = "") -> HandshakeResult:
         """Run the handshake as the dialer, and return the acceptor's welcome.
 
         ``address`` is the dialed address, which the acceptor may not know to be its own. Raises
@@ -138,16 +136,12 @@ class Handshaker:
             if hmac.compare_digest(proof, _proof(secret, _ACCEPTOR_LABEL, sent, version, nonce)):
                 break
         else:
-            raise await send_rejection(
-                stream, AuthenticationFailed(detail="the cluster secrets differ")
-            )
+            raise await send_rejection(stream, AuthenticationFailed(detail="the cluster secrets differ"))
         stream.write(encode_frame(["proof", _proof(secret, _DIALER_LABEL, sent, version, nonce)]))
         match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
             case ["welcome", *more]:
                 extensions = _extensions(more)
-                return HandshakeResult(
-                    _peer_info(version, extensions), extensions.get("removed") is True
-                )
+                return HandshakeResult(_peer_info(version, extensions), extensions.get("removed") is True)
             case _:
                 raise FrameError("an unexpected frame at the end of the handshake")
 
@@ -174,9 +168,7 @@ class Handshaker:
             case _:
                 raise FrameError("an unexpected frame in the handshake")
         if not hmac.compare_digest(proof, expected):
-            raise await send_rejection(
-                stream, AuthenticationFailed(detail="the cluster secrets differ")
-            )
+            raise await send_rejection(stream, AuthenticationFailed(detail="the cluster secrets differ"))
         return hello
 
     def send_welcome(self, stream: Stream, hello: Hello, *, is_removed: bool) -> None:
@@ -351,11 +343,7 @@ def _parse_hello(content: list[Any], highest_here: int) -> Hello:
             bytes(incarnation),
             int(attempt),
             *more,
-        ] if (
-            magic == HANDSHAKE_MAGIC
-            and len(nonce) == NONCE_BYTES
-            and len(incarnation) == INCARNATION_BYTES
-        ):
+        ] if magic == HANDSHAKE_MAGIC and len(nonce) == NONCE_BYTES and len(incarnation) == INCARNATION_BYTES:
             epoch = ConnectionEpoch(incarnation, attempt)
             extensions = _extensions(more)
             peer_info = _peer_info(min(highest, highest_here), extensions)

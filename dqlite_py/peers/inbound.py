@@ -10,12 +10,7 @@ from functools import partial
 from typing import Any
 
 from dqlite_py.errors import AuthenticationFailed, DqliteError, Fatal, PeerFailed, TooManyRequests
-from dqlite_py.peers.contract import (
-    CANCEL_METHOD,
-    FeatureVersion,
-    PeerInfo,
-    PeerProbeHandler,
-)
+from dqlite_py.peers.contract import CANCEL_METHOD, FeatureVersion, PeerInfo, PeerProbeHandler
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
@@ -30,12 +25,7 @@ from dqlite_py.peers.frames import (
     encode_message,
     read_frame_body,
 )
-from dqlite_py.peers.handshake import (
-    Hello,
-    describe_peer_error,
-    is_peer_probe,
-    send_rejection,
-)
+from dqlite_py.peers.handshake import Hello, describe_peer_error, is_peer_probe, send_rejection
 from dqlite_py.raft.messages import Message, MessageKind
 from dqlite_py.seams import Stream, delay_to_next_multiple
 
@@ -141,9 +131,7 @@ class InboundConnection:
             if (task := self._bulk_tasks.get(int.from_bytes(payload, "big"))) is not None:
                 asyncio.get_running_loop().call_soon(task.cancel)  # by then it has started
             return
-        if self._calls >= self._limits.max_calls_in_flight or self._queue.should_reject_call(
-            method
-        ):
+        if self._calls >= self._limits.max_calls_in_flight or self._queue.should_reject_call(method):
             self._put(encode_failure(call_id, TooManyRequests()))
             return
         self._counters.calls_served += 1
@@ -274,9 +262,7 @@ class InboundRegistry:
                     first_byte = await stream.read_exactly(1)
                 except ConnectionError:  # closed before its first byte, so it was only a port check
                     return None
-                body = await read_frame_body(
-                    stream, self._limits.max_handshake_frame_bytes, first_byte
-                )
+                body = await read_frame_body(stream, self._limits.max_handshake_frame_bytes, first_byte)
                 probe_handler = self.probe_handler if is_peer_probe(body) else None
                 hello = None if probe_handler else await self._handshaker.accept(stream, body)
                 if hello is not None and (rejection := self._check_hello(hello)) is not None:

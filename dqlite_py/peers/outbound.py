@@ -17,11 +17,7 @@ from dqlite_py.errors import (
     RequestTooLarge,
     TooManyRequests,
 )
-from dqlite_py.peers.contract import (
-    CANCEL_METHOD,
-    FeatureVersion,
-    PeerInfo,
-)
+from dqlite_py.peers.contract import CANCEL_METHOD, FeatureVersion, PeerInfo
 from dqlite_py.peers.env import TransportEnv
 from dqlite_py.peers.frames import (
     LENGTH_PREFIX_BYTES,
@@ -172,9 +168,7 @@ class OutboundPeer:
         self._counters = env.counters
         self._handler = env.handler
         self._on_handshake = on_handshake
-        self._calls = CallTable(
-            env.clock, limits.max_calls_in_flight, limits.call_timeout_resolution_s
-        )
+        self._calls = CallTable(env.clock, limits.max_calls_in_flight, limits.call_timeout_resolution_s)
         self._peer_counters = env.counters.peers[member_id]
         self._queue = SendQueue(limits, env.counters, member_id, env.batcher)
         self._held_calls: list[tuple[PendingCall, bytes]] = []
@@ -315,9 +309,7 @@ class OutboundPeer:
         try:
             async with asyncio.timeout(self._limits.handshake_timeout_s):
                 epoch = ConnectionEpoch(self._incarnation, self._attempt)
-                result = await self._env.handshaker.initiate(
-                    stream, self.member_id, epoch, self._address
-                )
+                result = await self._env.handshaker.initiate(stream, self.member_id, epoch, self._address)
             if result.is_dialer_removed:
                 self._handler.on_removed_from_cluster(self.member_id)
                 raise ConnectionError("it says that this member has been removed")
@@ -426,9 +418,7 @@ class OutboundPeer:
         if stream is None:
             return
         self._silent_pings += 1
-        if self._silent_pings > math.ceil(
-            self._limits.idle_timeout_s / self._limits.ping_interval_s
-        ):
+        if self._silent_pings > math.ceil(self._limits.idle_timeout_s / self._limits.ping_interval_s):
             stream.close()
             return
         self._send_ping()
@@ -461,10 +451,7 @@ class OutboundPeer:
 
     def _report_disconnected(self, reason: str) -> None:
         self._schedule_unreachable()
-        if (
-            reason not in self._reported_reasons
-            and len(self._reported_reasons) < _MAX_REPORTED_REASONS
-        ):
+        if reason not in self._reported_reasons and len(self._reported_reasons) < _MAX_REPORTED_REASONS:
             self._reported_reasons.add(reason)  # each address may fail for a different reason
             self._handler.on_disconnected(self.member_id, reason)
 

@@ -62,9 +62,7 @@ class PeerTransport:
         self._incarnation = random.randbytes(INCARNATION_BYTES)
         self.counters = TransportCounters()  # since the process started
         handshaker = Handshaker(identity, secret, random, limits.max_handshake_frame_bytes)
-        self._env = TransportEnv(
-            network, clock, random, limits, handler, handshaker, self.counters, SendBatcher()
-        )
+        self._env = TransportEnv(network, clock, random, limits, handler, handshaker, self.counters, SendBatcher())
         self.flush = self._env.batcher.flush
         """Write what ``send`` has queued now, instead of in the next event loop iteration."""
         self._inbound = InboundRegistry(self._env, self._on_admitted)
@@ -114,16 +112,12 @@ class PeerTransport:
             if (task := self._tasks.pop(member_id, None)) is not None:
                 task.cancel()
         known = wanted.keys() | self._inbound.connected_members()
-        self._peer_infos = {
-            member_id: one for member_id, one in self._peer_infos.items() if member_id in known
-        }
+        self._peer_infos = {member_id: one for member_id, one in self._peer_infos.items() if member_id in known}
         for member_id, addresses in wanted.items():
             if (peer := self._peers.get(member_id)) is not None:
                 peer.set_addresses(addresses)
                 continue
-            peer = OutboundPeer(
-                self._env, member_id, addresses, self._incarnation, self._on_handshake
-            )
+            peer = OutboundPeer(self._env, member_id, addresses, self._incarnation, self._on_handshake)
             self._peers[member_id] = peer
             if (peer_info := self._peer_infos.get(member_id)) is not None:
                 peer.set_fallback_addresses(map(peer_url_to_address, peer_info.peer_urls))

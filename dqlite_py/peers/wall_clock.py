@@ -30,10 +30,7 @@ class PeerClockEstimate:
         """
         lowest_s, highest_s = wall_s - received_s, wall_s - sent_s
         drift_s = (received_s - self.measured_at_s) * _DRIFT
-        narrowed = (
-            max(lowest_s, self.min_offset_s - drift_s),
-            min(highest_s, self.max_offset_s + drift_s),
-        )
+        narrowed = (max(lowest_s, self.min_offset_s - drift_s), min(highest_s, self.max_offset_s + drift_s))
         is_consistent = narrowed[0] <= narrowed[1]
         self.min_offset_s, self.max_offset_s = narrowed if is_consistent else (lowest_s, highest_s)
         self.measured_at_s = sent_s

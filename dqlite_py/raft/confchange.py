@@ -231,8 +231,7 @@ def _decode_v2(data: bytes) -> ConfChangeV2:
     transition, count = _HEAD.unpack_from(data)
     end = _HEAD.size + count * _CHANGE.size
     steps = tuple(
-        ConfChangeSingle(ConfChangeKind(kind), node_id)
-        for kind, node_id in _CHANGE.iter_unpack(data[_HEAD.size : end])
+        ConfChangeSingle(ConfChangeKind(kind), node_id) for kind, node_id in _CHANGE.iter_unpack(data[_HEAD.size : end])
     )
     if len(steps) != count:
         raise ValueError("membership steps are cut short")
@@ -301,10 +300,7 @@ class ConfigurationDraft:
     """A mutable copy of a configuration and its progress, to which changes are applied."""
 
     def __init__(
-        self,
-        configuration: Configuration,
-        progress: ProgressMap,
-        make_progress: Callable[[bool], Progress],
+        self, configuration: Configuration, progress: ProgressMap, make_progress: Callable[[bool], Progress]
     ) -> None:
         self.incoming = set(configuration.voters.incoming.ids)
         self.outgoing = set(configuration.voters.outgoing.ids)

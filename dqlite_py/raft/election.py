@@ -71,13 +71,7 @@ def _request_votes(raft: RaftState, campaign: CampaignType) -> None:
         raft.trace("sent a vote request", log=log, kind=request, to=voter)
         raft.messages.append(
             Message(
-                request,
-                to=voter,
-                from_=raft.id,
-                term=term,
-                log_term=log.last_term,
-                index=log.last,
-                context=context,
+                request, to=voter, from_=raft.id, term=term, log_term=log.last_term, index=log.last, context=context
             )
         )
 
@@ -106,9 +100,7 @@ def handle_vote_request(raft: RaftState, message: Message) -> None:
             from_=raft.id,
             term=message.term if granted else raft.term,
             reject=not granted,
-            context=MAY_HAVE_LOST_VOTES_CONTEXT
-            if is_pre_vote and raft.may_have_lost_votes
-            else b"",
+            context=MAY_HAVE_LOST_VOTES_CONTEXT if is_pre_vote and raft.may_have_lost_votes else b"",
         )
     )
     if granted and not is_pre_vote:

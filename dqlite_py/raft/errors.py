@@ -30,10 +30,7 @@ class PeerLogDiverged(PeerNotFound):
 
 def describe_second_leader(term: int, leader_id: int) -> str:
     """Return the error text for a peer that claims to lead ``term``, which ``leader_id`` leads."""
-    return (
-        f"it leads term {term} as {leader_id:x} does: a member has voted twice, as one may whose "
-        "disk was put back"
-    )
+    return f"it leads term {term} as {leader_id:x} does: a member has voted twice, as one may whose disk was put back"
 
 
 class LocalMessageFromPeer(RaftError):
@@ -77,9 +74,7 @@ class CommittedEntryConflict(HistoryDiverged):
     """The entry at ``index`` is committed on this member, but the leader has a different one."""
 
     def __init__(self, index: int, committed: int, leader_id: int) -> None:
-        super().__init__(
-            f"{leader_id} leads without the entry {index}, and {committed} are committed here"
-        )
+        super().__init__(f"{leader_id} leads without the entry {index}, and {committed} are committed here")
         self.index = index
         self.committed = committed
         self.leader_id = leader_id

@@ -36,9 +36,7 @@ def _handle_append(raft: RaftState, message: Message) -> None:
     else:
         last = log.try_append(message.index, message.log_term, message.entries, message.commit)
     if last is not None:
-        responses.append(
-            Message(_APP_RESP, to=message.from_, from_=raft.id, term=raft.term, index=last)
-        )
+        responses.append(Message(_APP_RESP, to=message.from_, from_=raft.id, term=raft.term, index=last))
         return
     _require_same_history(raft, message.index, message.log_term)
     raft.trace("rejected MsgApp", log=log, message=message)
@@ -78,13 +76,7 @@ def _handle_heartbeat(raft: RaftState, message: Message) -> None:
     if message.reject:
         return
     raft.messages.append(
-        Message(
-            MessageKind.HEARTBEAT_RESP,
-            to=message.from_,
-            from_=raft.id,
-            term=raft.term,
-            context=message.context,
-        )
+        Message(MessageKind.HEARTBEAT_RESP, to=message.from_, from_=raft.id, term=raft.term, context=message.context)
     )
 
 
@@ -99,11 +91,7 @@ def _handle_snapshot(raft: RaftState, message: Message) -> None:
     raft.trace(description, log=log, snapshot=snapshot)
     raft.messages_after_append.append(
         Message(
-            _APP_RESP,
-            to=message.from_,
-            from_=raft.id,
-            term=raft.term,
-            index=log.last if restored else log.committed,
+            _APP_RESP, to=message.from_, from_=raft.id, term=raft.term, index=log.last if restored else log.committed
         )
     )
 

@@ -5,12 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-from dqlite_py.raft.confchange import (
-    ConfChangeV2,
-    VoteResult,
-    as_v2,
-    decode_conf_change,
-)
+from dqlite_py.raft.confchange import ConfChangeV2, VoteResult, as_v2, decode_conf_change
 from dqlite_py.raft.config import ReadOnlyMode
 from dqlite_py.raft.errors import (
     InvalidConfChange,
@@ -85,9 +80,7 @@ def _check_conf_changes(raft: RaftState, proposed: Sequence[Entry]) -> list[Entr
                 raft.drop_proposal(str(error))
             reason = _rejection_reason(raft, as_v2(change))
             if reason and not raft.config.disable_conf_change_validation:
-                raft.trace(
-                    "ignoring conf change", change=change, reason=reason, at=raft.configuration
-                )
+                raft.trace("ignoring conf change", change=change, reason=reason, at=raft.configuration)
                 checked.append(Entry(0, 0))
                 continue
             raft.pending_conf_index = index
@@ -105,10 +98,7 @@ def _rejection_reason(raft: RaftState, change: ConfChangeV2) -> str:
     applied = raft.log.applied
     joint = raft.configuration.voters.is_joint
     if raft.pending_conf_index > applied:
-        return (
-            f"possible unapplied conf change at index {raft.pending_conf_index} "
-            f"(applied to {applied})"
-        )
+        return f"possible unapplied conf change at index {raft.pending_conf_index} (applied to {applied})"
     if joint and not change.leaves_joint:
         return "must transition out of joint config first"
     if not joint and change.leaves_joint:
@@ -122,11 +112,7 @@ def _rejection_reason(raft: RaftState, change: ConfChangeV2) -> str:
 
 def leave_joint_if_due(raft: RaftState) -> None:
     """As leader, propose to end an auto-leave joint configuration once it has been applied."""
-    if (
-        not raft.configuration.auto_leave
-        or raft.role is not Role.LEADER
-        or raft.log.applied < raft.pending_conf_index
-    ):
+    if not raft.configuration.auto_leave or raft.role is not Role.LEADER or raft.log.applied < raft.pending_conf_index:
         return
     try:
         propose(raft, (Entry(0, 0, EntryKind.CONF_CHANGE_V2),))
@@ -167,12 +153,7 @@ def broadcast_append(raft: RaftState, batches: dict[int, _Batch] | None = None) 
 
 
 def _try_send_append(
-    raft: RaftState,
-    to: int,
-    progress: Progress,
-    *,
-    send_if_empty: bool,
-    batches: dict[int, _Batch] | None = None,
+    raft: RaftState, to: int, progress: Progress, *, send_if_empty: bool, batches: dict[int, _Batch] | None = None
 ) -> bool:
     """Send one append, or a snapshot if the entries are compacted. Return whether it was sent.
 
@@ -231,9 +212,7 @@ def _try_send_snapshot(raft: RaftState, to: int, progress: Progress) -> bool:
     raft.trace("sent snapshot", log=log, snapshot=snapshot, to=to, progress=progress)
     progress.become_snapshot(snapshot.index)
     raft.trace("paused sending replication messages", to=to, progress=progress)
-    raft.messages.append(
-        Message(MessageKind.SNAP, to=to, from_=raft.id, term=raft.term, snapshot=snapshot)
-    )
+    raft.messages.append(Message(MessageKind.SNAP, to=to, from_=raft.id, term=raft.term, snapshot=snapshot))
     return True
 
 

@@ -6,14 +6,7 @@ from collections.abc import Callable, Sequence
 
 from dqlite_py.raft.config import LogReader
 from dqlite_py.raft.errors import EntryUnavailable, LogCompacted, RaftInvariantBroken
-from dqlite_py.raft.messages import (
-    ENTRY_OVERHEAD_BYTES,
-    NO_LIMIT,
-    Entry,
-    EntryKind,
-    Snapshot,
-    entries_size_bytes,
-)
+from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES, NO_LIMIT, Entry, EntryKind, Snapshot, entries_size_bytes
 
 _SCAN_BYTES = 1 << 20
 
@@ -38,10 +31,7 @@ class RaftLog:
     """
 
     def __init__(
-        self,
-        storage: LogReader,
-        max_applying_bytes: int = NO_LIMIT,
-        trace: Callable[..., None] = _no_trace,
+        self, storage: LogReader, max_applying_bytes: int = NO_LIMIT, trace: Callable[..., None] = _no_trace
     ) -> None:
         start, last = storage.first_index() - 1, storage.last_index()
         self.storage = storage
@@ -170,9 +160,7 @@ class RaftLog:
         """
         start = entries[0].index
         if start <= self.committed:
-            raise RaftInvariantBroken(
-                f"append at {start} is not after the commit index {self.committed}"
-            )
+            raise RaftInvariantBroken(f"append at {start} is not after the commit index {self.committed}")
         if start == self.last + 1:
             self.unstable.extend(entries)
         elif start > self.last:
@@ -187,9 +175,7 @@ class RaftLog:
             self.offset_in_progress = min(self.offset_in_progress, start)
         self.last, self.last_term = entries[-1].index, entries[-1].term
 
-    def try_append(
-        self, index: int, term: int, entries: tuple[Entry, ...], commit: int
-    ) -> int | None:
+    def try_append(self, index: int, term: int, entries: tuple[Entry, ...], commit: int) -> int | None:
         """Append a leader's entries that follow (index, term), and return the index of the last
         one.
 
@@ -224,9 +210,7 @@ class RaftLog:
     def commit_to(self, index: int) -> None:
         """Advance the commit index. Raises RaftInvariantBroken if ``index`` is beyond the log."""
         if index > self.last:
-            raise RaftInvariantBroken(
-                f"commit index {index} is beyond the last index {self.last}: log lost?"
-            )
+            raise RaftInvariantBroken(f"commit index {index} is beyond the last index {self.last}: log lost?")
         self.committed = max(self.committed, index)
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -299,9 +283,7 @@ class RaftLog:
         entries = self.slice(self.applying + 1, limit + 1, left_bytes)
         self.applying = entries[-1].index
         self._applying_bytes += entries_size_bytes(entries)
-        self._applying_paused = (
-            self._applying_bytes >= self._max_applying_bytes or self.applying < limit
-        )
+        self._applying_paused = self._applying_bytes >= self._max_applying_bytes or self.applying < limit
         return entries
 
     def applied_to(self, index: int, done_bytes: int) -> None:
@@ -311,9 +293,7 @@ class RaftLog:
         index.
         """
         if not self.applied <= index <= self.committed:
-            raise RaftInvariantBroken(
-                f"applied {index} is outside [{self.applied}, commit {self.committed}]"
-            )
+            raise RaftInvariantBroken(f"applied {index} is outside [{self.applied}, commit {self.committed}]")
         self._applying_bytes = max(0, self._applying_bytes - done_bytes)
         self.applied = index
         self.applying = max(self.applying, index)

@@ -50,13 +50,7 @@ class Progress:
     )
 
     def __init__(
-        self,
-        match: int,
-        next_index: int,
-        max_messages: int,
-        max_bytes: int,
-        *,
-        is_learner: bool = False,
+        self, match: int, next_index: int, max_messages: int, max_bytes: int, *, is_learner: bool = False
     ) -> None:
         self.match = match
         self.next = next_index
@@ -136,9 +130,7 @@ class Progress:
         while inflight and inflight[0][0] <= index:
             self._inflight_bytes -= inflight.popleft()[1]
         if self.is_window_full:
-            self.is_window_full = len(inflight) >= self._max_messages or (
-                0 < self._max_bytes <= self._inflight_bytes
-            )
+            self.is_window_full = len(inflight) >= self._max_messages or (0 < self._max_bytes <= self._inflight_bytes)
         return True
 
     def record_rejection(self, index: int, hint: int) -> bool:

@@ -9,13 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import ClassVar, NamedTuple
 
-from dqlite_py.raft.confchange import (
-    ConfChange,
-    ConfChangeV2,
-    Configuration,
-    as_v2,
-    encode_conf_change,
-)
+from dqlite_py.raft.confchange import ConfChange, ConfChangeV2, Configuration, as_v2, encode_conf_change
 from dqlite_py.raft.config import RawNodeConfig
 from dqlite_py.raft.election import (
     CANDIDATE_HANDLERS,
@@ -26,12 +20,7 @@ from dqlite_py.raft.election import (
     start_election,
     trace_vote,
 )
-from dqlite_py.raft.errors import (
-    LocalMessageFromPeer,
-    PeerLogDiverged,
-    PeerNotFound,
-    RaftInvariantBroken,
-)
+from dqlite_py.raft.errors import LocalMessageFromPeer, PeerLogDiverged, PeerNotFound, RaftInvariantBroken
 from dqlite_py.raft.follower import FOLLOWER_HANDLERS, FROM_LEADER_HANDLERS
 from dqlite_py.raft.leader import (
     LEADER_HANDLERS,
@@ -179,11 +168,7 @@ class RawNode(RaftState):
                 check_quorum(self)
             # A transfer that takes this long has failed; proposals are accepted again.
             self.lead_transferee = 0
-            if (
-                self.config.is_witness
-                and self.role is Role.LEADER
-                and not check_successor_progress(self)
-            ):
+            if self.config.is_witness and self.role is Role.LEADER and not check_successor_progress(self):
                 self.trace("stepped down since nobody can take over")
                 self.become_follower(self.term, 0)
             leave_joint_if_due(self)
@@ -206,9 +191,7 @@ class RawNode(RaftState):
 
     def campaign(self) -> None:
         """Start an election now, if this member is eligible."""
-        start_election(
-            self, CampaignType.PRE_ELECTION if self.config.pre_vote else CampaignType.ELECTION
-        )
+        start_election(self, CampaignType.PRE_ELECTION if self.config.pre_vote else CampaignType.ELECTION)
 
     def propose(self, payloads: Sequence[bytes]) -> None:
         """Propose one entry for each of ``payloads``, atomically and in this order.
@@ -531,11 +514,7 @@ class RawNode(RaftState):
         return True
 
     def _is_in_lease(self) -> bool:
-        return (
-            self.config.check_quorum
-            and self.leader_id != 0
-            and self.election_elapsed < self.election_tick
-        )
+        return self.config.check_quorum and self.leader_id != 0 and self.election_elapsed < self.election_tick
 
     def _handle_lower_term(self, message: Message) -> None:
         """Ignore a message from an earlier term, or respond so that its sender learns the term."""
@@ -544,9 +523,7 @@ class RawNode(RaftState):
         if kind == MessageKind.PRE_VOTE:
             trace_vote(self, "rejected", message)
             response = MessageKind.PRE_VOTE_RESP
-        elif kind in (MessageKind.HEARTBEAT, MessageKind.APP) and (
-            config.check_quorum or config.pre_vote
-        ):
+        elif kind in (MessageKind.HEARTBEAT, MessageKind.APP) and (config.check_quorum or config.pre_vote):
             # With pre-vote or check-quorum, a member in a later term never starts an election that
             # would depose an older leader. Respond so that the leader steps down; otherwise this
             # member would stay cut off.
@@ -574,9 +551,7 @@ class RawNode(RaftState):
         MessageKind.STORAGE_APPLY_RESP: _handle_storage_apply_response,
     }
     _HANDLERS: ClassVar[dict[Role, _Handlers]] = {
-        Role.FOLLOWER: _COMMON_HANDLERS
-        | FOLLOWER_HANDLERS
-        | {MessageKind.TIMEOUT_NOW: handle_timeout_now},
+        Role.FOLLOWER: _COMMON_HANDLERS | FOLLOWER_HANDLERS | {MessageKind.TIMEOUT_NOW: handle_timeout_now},
         Role.PRE_CANDIDATE: _COMMON_HANDLERS | CANDIDATE_HANDLERS,
         Role.CANDIDATE: _COMMON_HANDLERS | CANDIDATE_HANDLERS,
         Role.LEADER: _COMMON_HANDLERS | LEADER_HANDLERS,

@@ -92,19 +92,13 @@ class RaftState:
     def trace(self, description: str, **fields: object) -> None:
         """Pass an event to the trace callback, if one is configured."""
         if self.config.trace is not None:
-            self.config.trace(
-                TraceEvent(description, {"node": self.id, "term": self.term, **fields})
-            )
+            self.config.trace(TraceEvent(description, {"node": self.id, "term": self.term, **fields}))
 
     def restore_configuration(self, state: ConfState) -> None:
         """Switch to the configuration of a snapshot or of storage, and reset all progress."""
-        self._switch_configuration(
-            *self.new_changer(self.configuration, self.progress).restore(state)
-        )
+        self._switch_configuration(*self.new_changer(self.configuration, self.progress).restore(state))
 
-    def new_changer(
-        self, configuration: Configuration, progress: ProgressMap
-    ) -> ConfigurationChanger:
+    def new_changer(self, configuration: Configuration, progress: ProgressMap) -> ConfigurationChanger:
         """Return a ``ConfigurationChanger`` that starts from ``configuration``."""
         config = self.config
         window = config.max_inflight_messages, config.max_inflight_bytes
@@ -157,9 +151,7 @@ class RaftState:
         """Randomize the election timeout, so that split votes are rare (dissertation 3.4)."""
         tick = self.election_tick
         extra_ticks = (WITNESS_ELECTION_TIMEOUTS - 1) * tick if self.config.is_witness else 0
-        self.randomized_election_timeout = extra_ticks + self.config.random.randrange(
-            tick, 2 * tick
-        )
+        self.randomized_election_timeout = extra_ticks + self.config.random.randrange(tick, 2 * tick)
 
     def _enter(self, role: Role) -> None:
         self.role = role

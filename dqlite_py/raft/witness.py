@@ -18,9 +18,7 @@ def campaign_for_lagging_candidate(raft: RaftState, request: Message) -> None:
     witness has led. Nothing happens if the entries that it lacks are already compacted here.
     """
     log = raft.log
-    if request.index + 1 >= log.first_index() and not log.is_up_to_date(
-        request.index, request.log_term
-    ):
+    if request.index + 1 >= log.first_index() and not log.is_up_to_date(request.index, request.log_term):
         raft.trace("stands in", message=request)
         raft.randomized_election_timeout = raft.election_elapsed + 1
 
@@ -52,8 +50,4 @@ def check_successor_progress(raft: RaftState) -> bool:
 def _voter_matches(raft: RaftState) -> dict[int, int]:
     """Return the match index of each other voter that has acknowledged any entry."""
     voters, progress = raft.configuration.voters.ids, raft.progress
-    return {
-        peer: progress[peer].match
-        for peer in raft.peer_ids
-        if peer in voters and progress[peer].match
-    }
+    return {peer: progress[peer].match for peer in raft.peer_ids if peer in voters and progress[peer].match}

@@ -118,22 +118,12 @@ async def assemble_replica(
     files = FileWorker(world.workers.create_worker("files"), datadir.path)
     file_disk = world.file_disk or world.disk
     seams = DatabaseSeams(
-        world.disk,
-        file_disk,
-        world.workers,
-        world.clock,
-        machine_for,
-        settings.warn,
-        world.open_main_file,
+        world.disk, file_disk, world.workers, world.clock, machine_for, settings.warn, world.open_main_file
     )
-    recovered = await recover_state(
-        datadir, seams, log_worker, files, settings.limits, settings.storage_limits
-    )
+    recovered = await recover_state(datadir, seams, log_worker, files, settings.limits, settings.storage_limits)
     if recovered.storage.torn_tail_bytes:  # pragma: no cover - torn log write
         # The dropped batch was never acknowledged, but an operator may still want to know.
-        settings.report(
-            "torn tail of the log dropped", {"bytes": recovered.storage.torn_tail_bytes}
-        )
+        settings.report("torn tail of the log dropped", {"bytes": recovered.storage.torn_tail_bytes})
     assert datadir.identity is not None
     env = ReplicaEnv(
         member_id=datadir.identity.member_id,
@@ -202,9 +192,7 @@ class ReplicaComponents:
     def _build_network(self) -> None:
         env, settings, raft = self.env, self.settings, self.raft
         self.unreachable_peers = UnreachablePeers(env)
-        self.peer_events = PeerEventHandler(
-            env, self.driver, self.unreachable_peers, settings.extra_peer_urls
-        )
+        self.peer_events = PeerEventHandler(env, self.driver, self.unreachable_peers, settings.extra_peer_urls)
         identity = PeerIdentity(
             self.cluster_id,
             self.member_id,
@@ -226,9 +214,7 @@ class ReplicaComponents:
         )
         self.peer_latency = PeerLatencyMonitor(env, raft, transport)
         self.cluster_time = ClusterTime(env, transport)
-        self.peer_view = PeerView(
-            env, raft, transport, self.unreachable_peers, settings.peer_versions
-        )
+        self.peer_view = PeerView(env, raft, transport, self.unreachable_peers, settings.peer_versions)
 
     def _build_write_path(self, machine: PrimaryStateMachine) -> None:
         env, raft, driver, transport = self.env, self.raft, self.driver, self.transport
@@ -242,17 +228,13 @@ class ReplicaComponents:
         self.router = LeaderRouter(env, leadership, driver, transport, machine, self.read_barrier)
         self.membership = MembershipChanger(env, raft, driver, leadership, transport)
         leadership.add_listener(self.membership)
-        self.member_calls = MembershipCalls(
-            env, self.router, self.membership, self.settings.make_member_id
-        )
+        self.member_calls = MembershipCalls(env, self.router, self.membership, self.settings.make_member_id)
 
     def _build_apply_path(self, datadir: DataDir, commit: int) -> None:
         env, raft, databases = self.env, self.raft, self.databases
         self.state_changes = StateChanges(env, raft, databases, self.storage, datadir, commit)
         self.applier = EntryApplier(env, databases, self.state_changes, raft, self.storage)
-        self.checkpointer = Checkpointer(
-            env, databases, self.state_changes, self.leadership, self.driver
-        )
+        self.checkpointer = Checkpointer(env, databases, self.state_changes, self.leadership, self.driver)
         self.space_monitor = SpaceMonitor(
             env, raft, self.transport, self.space_ledger, self.measure_space, self.checkpointer
         )
@@ -262,42 +244,25 @@ class ReplicaComponents:
         driver, transport, membership = self.driver, self.transport, self.membership
         changes, checkpointer, leadership = self.state_changes, self.checkpointer, self.leadership
         self.exporter = DatabaseExporter(env, databases, storage, checkpointer)
-        self.snapshot_sender = SnapshotSender(
-            env, databases, checkpointer, driver, transport, membership
-        )
+        self.snapshot_sender = SnapshotSender(env, databases, checkpointer, driver, transport, membership)
         self.snapshot_receiver = SnapshotReceiver(env, databases)
         self.installer = SnapshotInstaller(
             env, self.snapshot_receiver, databases, checkpointer, self.applier, changes, leadership
         )
-        self.repairer = FileRepairer(
-            env, databases, self.applier, checkpointer, membership, driver, transport
-        )
+        self.repairer = FileRepairer(env, databases, self.applier, checkpointer, membership, driver, transport)
         self.repair_source = RepairSource(env, databases, self.exporter)
         self.scrubber = PageScrubber(env, databases, changes, checkpointer)
-        self.user_databases = UserDatabases(
-            env, databases, leadership, driver, self.router, self.exporter
-        )
+        self.user_databases = UserDatabases(env, databases, leadership, driver, self.router, self.exporter)
 
     def _build_periodic_checks(self) -> None:
         env, raft, membership = self.env, self.raft, self.membership
-        self.peer_url_publisher = PeerUrlPublisher(
-            env, self.settings.peer_urls, self.peer_view, self.router
-        )
+        self.peer_url_publisher = PeerUrlPublisher(env, self.settings.peer_urls, self.peer_view, self.router)
         self.address_lookup = AddressLookup(self.transport, self.router)
-        self._one_way_link_handoff = OneWayLinkHandoff(
-            env, self.peer_view, self.leadership, membership
-        )
+        self._one_way_link_handoff = OneWayLinkHandoff(env, self.peer_view, self.leadership, membership)
         self._log_preallocator = LogPreallocator(env, self.storage)
-        self._stalled_disk_handoff = StalledDiskHandoff(
-            env, raft, self.databases.wal_capacity, membership
-        )
+        self._stalled_disk_handoff = StalledDiskHandoff(env, raft, self.databases.wal_capacity, membership)
         self._full_disk_handoff = FullDiskHandoff(
-            env,
-            self.driver,
-            self.checkpointer,
-            self.databases,
-            membership,
-            self.space_monitor.recent_reports,
+            env, self.driver, self.checkpointer, self.databases, membership, self.space_monitor.recent_reports
         )
         interval_s = env.limits.tick_interval_s
         self.ticker = RaftTicker(self.driver, env.clock, interval_s, env.tasks, self._on_tick)
@@ -317,12 +282,7 @@ class ReplicaComponents:
         """Give each component the receivers of its outputs that were built after it."""
         self.databases.try_repair = self.tasks.try_repair = self.repairer.try_repair
         self.driver.connect(
-            self.transport,
-            self.applier,
-            self.leadership,
-            self.read_barrier,
-            self.snapshot_sender,
-            self.installer,
+            self.transport, self.applier, self.leadership, self.read_barrier, self.snapshot_sender, self.installer
         )
         self.applier.connect(self.driver, self.leadership, self.checkpointer)
         self.state_changes.connect(
@@ -356,9 +316,7 @@ class ReplicaComponents:
         """Return this member's free-space report. Raises DiskFailed."""
         env = self.env
         owed_bytes = self.storage.unallocated_bytes + sum(
-            hosted.db.checkpoint_space_bytes
-            for hosted in self.databases.hosted
-            if hosted.is_sql_open
+            hosted.db.checkpoint_space_bytes for hosted in self.databases.hosted if hosted.is_sql_open
         )
         return SpaceReport.measure(env.disk, env.directory, owed_bytes, env.applied.index)
 

@@ -367,9 +367,7 @@ class ReplicaPort(Protocol):
         once after a read barrier.
         """
 
-    async def call_member(
-        self, member_id: int, method: str, payload: bytes, timeout_s: float
-    ) -> bytes:
+    async def call_member(self, member_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
         """Run a registered peer call on the given member, which may be this one.
 
         Raises PeerUnreachable, OutcomeUnknown, or the handler's error.

@@ -50,9 +50,7 @@ class FullDiskHandoff:
         cannot_apply = self._databases.operations_waiting_for_space and raft.applied < raft.commit
         if cannot_log or cannot_apply:
             pause_s = _STALL_TIMEOUT_S
-        elif is_blocked and not self._full_members().issuperset(
-            self._membership.other_server_ids()
-        ):
+        elif is_blocked and not self._full_members().issuperset(self._membership.other_server_ids()):
             pause_s = _ALL_FULL_PAUSE_S
         else:
             return
@@ -76,11 +74,7 @@ class StalledDiskHandoff:
     """
 
     def __init__(
-        self,
-        env: ReplicaEnv,
-        raft: RawNode,
-        wal_capacity: asyncio.Event,
-        membership: MembershipChanger,
+        self, env: ReplicaEnv, raft: RawNode, wal_capacity: asyncio.Event, membership: MembershipChanger
     ) -> None:
         self._env = env
         self._raft = raft
@@ -94,9 +88,7 @@ class StalledDiskHandoff:
         raft, now_s = self._raft, self._env.clock.now_s()
         written = raft.stable_commit
         is_behind = raft.role is Role.LEADER and written == self._durable_index < raft.commit
-        if not is_behind or (
-            self._wal_capacity.is_set() and self._env.applied.index == raft.commit
-        ):
+        if not is_behind or (self._wal_capacity.is_set() and self._env.applied.index == raft.commit):
             self._durable_index, self._since_s = written, now_s
         elif now_s - self._since_s >= _STALL_TIMEOUT_S:
             self._since_s = now_s  # retry later if the transfer fails
@@ -116,11 +108,7 @@ class OneWayLinkHandoff:
     """
 
     def __init__(
-        self,
-        env: ReplicaEnv,
-        peer_view: PeerView,
-        leadership: Leadership,
-        membership: MembershipChanger,
+        self, env: ReplicaEnv, peer_view: PeerView, leadership: Leadership, membership: MembershipChanger
     ) -> None:
         self._env = env
         self._peer_view = peer_view
@@ -156,10 +144,7 @@ class OneWayLinkHandoff:
         if not candidates:  # pragma: no cover - no reachable voter
             return
         self._env.log_info(
-            "leadership is offered: a member of an older version can not answer this one",
-            {"peer": f"{member_id:x}"},
+            "leadership is offered: a member of an older version can not answer this one", {"peer": f"{member_id:x}"}
         )
         with suppress(NotLeader, BadLeaderTransferee, RequestTimeout):
-            await self._membership.transfer_leadership(
-                max(candidates, key=lambda candidate: progress[candidate].match)
-            )
+            await self._membership.transfer_leadership(max(candidates, key=lambda candidate: progress[candidate].match))

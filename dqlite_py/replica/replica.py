@@ -16,12 +16,7 @@ from dqlite_py.errors import CorruptFile, Fatal, NoLeader, ReadInterrupted
 from dqlite_py.raft import Entry
 from dqlite_py.replica.assembly import ReplicaComponents
 from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
-from dqlite_py.replica.contract import (
-    DatabaseCopy,
-    Member,
-    ReplicaStatus,
-    SqlConnection,
-)
+from dqlite_py.replica.contract import DatabaseCopy, Member, ReplicaStatus, SqlConnection
 from dqlite_py.replica.copy.export import ClusterCopy
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.free_space import SpaceReport
@@ -197,8 +192,7 @@ class Replica:
             is_learner=self.is_learner,
             db_size_bytes=self.db_size_bytes,
             db_size_in_use_bytes=self._in_use_bytes,
-            witness_covers_servers=raw.leader_id != raw.id
-            or self._components.membership.witness_covers_servers,
+            witness_covers_servers=raw.leader_id != raw.id or self._components.membership.witness_covers_servers,
         )
 
     def members(self) -> list[Member]:
@@ -217,9 +211,7 @@ class Replica:
             for member_id, peer_info in transport.peer_infos().items()
             if member_id in connected and peer_info.product_version
         }
-        return known | (
-            {self.member_id: settings.product_version} if settings.product_version else {}
-        )
+        return known | ({self.member_id: settings.product_version} if settings.product_version else {})
 
     def sqlite_versions(self) -> dict[int, str]:
         """Return the SQLite version of each member, including this one, by member id.
@@ -248,27 +240,19 @@ class Replica:
 
     def space_reports(self) -> dict[int, SpaceReport]:
         """Return the free-space reports of this member and of all that have reported recently."""
-        reports = self._components.space_monitor.recent_reports() | {
-            self.member_id: self.space_report()
-        }
+        reports = self._components.space_monitor.recent_reports() | {self.member_id: self.space_report()}
         return {each.id: reports[each.id] for each in self.members() if each.id in reports}
 
     async def require_space(self, size_bytes: int) -> None:
         """On the leader, raise StatementError unless every voter has space for such a database."""
         await self._components.space_monitor.refresh_reports()
-        cost = disk_cost_of(
-            size_bytes, size_bytes, self._components.settings.limits.multi_part_threshold_bytes
-        )
-        shortage = self._components.space_ledger.find_shortage(
-            cost, lambda floors: floors.sql_bytes
-        )
+        cost = disk_cost_of(size_bytes, size_bytes, self._components.settings.limits.multi_part_threshold_bytes)
+        shortage = self._components.space_ledger.find_shortage(cost, lambda floors: floors.sql_bytes)
         if shortage is not None:
             raise disk_full_error(shortage)
 
     # --- peer calls -------------------------------------------------------------------------------
-    async def call_member(
-        self, member_id: int, method: str, payload: bytes, timeout_s: float
-    ) -> bytes:
+    async def call_member(self, member_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
         """Run a registered peer call on the given member, which may be this one."""
         if member_id == self.member_id:
             return await self._components.router.call_local(method, payload)
@@ -322,16 +306,12 @@ class Replica:
         """Return a copy of the primary database at one index; see ``DatabaseExporter.copy``."""
         with self._components.tasks.stop_on_fatal():
             exporter, databases = self._components.exporter, self._components.databases
-            return await exporter.retry_after_repair(
-                lambda: exporter.copy(lambda: databases.primary)
-            )
+            return await exporter.retry_after_repair(lambda: exporter.copy(lambda: databases.primary))
 
     async def copy_all(self) -> ClusterCopy:
         """Return copies of all databases at one index; see ``DatabaseExporter.copy_all``."""
         with self._components.tasks.stop_on_fatal():
-            return await self._components.exporter.retry_after_repair(
-                self._components.exporter.copy_all
-            )
+            return await self._components.exporter.retry_after_repair(self._components.exporter.copy_all)
 
     def applied_entries_after(self, index: int, max_bytes: int) -> Sequence[Entry]:
         """Return applied log entries after ``index``, up to ``max_bytes`` but at least one if any.
@@ -340,9 +320,7 @@ class Replica:
         Compacted if the log has been trimmed beyond ``index``.
         """
         end = min(self._applied.index, self._components.raft.stable_commit)
-        return (
-            self._components.storage.entries(index + 1, end + 1, max_bytes) if index < end else ()
-        )
+        return self._components.storage.entries(index + 1, end + 1, max_bytes) if index < end else ()
 
     def retain_log_after(self, index: int) -> None:
         """Retain the log entries after ``index``, up to ``MAX_ARCHIVER_RETENTION_BYTES``.

@@ -22,11 +22,7 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog, CatalogHistory, CatalogVersion, StampState
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.replica.storage.database_set import (
-    DatabaseSeams,
-    DatabaseSet,
-    require_base_committed,
-)
+from dqlite_py.replica.storage.database_set import DatabaseSeams, DatabaseSet, require_base_committed
 from dqlite_py.replica.storage.partial_transactions import parts_file_record
 from dqlite_py.seams import Worker
 
@@ -103,9 +99,7 @@ def bootstrap_manifest(cluster_id: int, first: Member) -> LogManifest:
 def joining_manifest(cluster_id: int, members: tuple[Member, ...]) -> LogManifest:
     """Return the manifest of a joining member, which has only the other members' addresses."""
     catalog = Catalog(cluster_id=cluster_id, members=members)
-    return LogManifest(
-        generation=1, index=0, term=0, conf_state=ConfState(), payload=catalogs.encode(catalog)
-    )
+    return LogManifest(generation=1, index=0, term=0, conf_state=ConfState(), payload=catalogs.encode(catalog))
 
 
 def _sync_directories(seams: DatabaseSeams, datadir: DataDir, generation: int) -> None:
@@ -123,12 +117,7 @@ def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -
     """Delete temporary copies, and all generations except the current one."""
     root = datadir.databases_path
     for disk in (seams.disk, seams.file_disk):
-        for subdirectory in (
-            EXPORT_DIRECTORY,
-            STAGING_DIRECTORY,
-            REPAIR_DIRECTORY,
-            TEMPORARY_DIRECTORY,
-        ):
+        for subdirectory in (EXPORT_DIRECTORY, STAGING_DIRECTORY, REPAIR_DIRECTORY, TEMPORARY_DIRECTORY):
             copies = f"{datadir.path}/{subdirectory}"
             if disk.exists(copies):
                 disk.rmtree(copies)
@@ -139,9 +128,7 @@ def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -
                 disk.rmtree(f"{root}/{name}")
 
 
-def _remove_dropped(
-    seams: DatabaseSeams, datadir: DataDir, manifest: LogManifest, catalog: Catalog
-) -> None:
+def _remove_dropped(seams: DatabaseSeams, datadir: DataDir, manifest: LogManifest, catalog: Catalog) -> None:
     """Delete the files of databases that were dropped before the start of the log."""
     directory = datadir.generation_path(manifest.generation)
     records = catalog.databases

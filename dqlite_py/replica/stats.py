@@ -50,7 +50,4 @@ class ReplicaStats:
     def peer_counters(self) -> dict[int, PeerCounters]:
         """Return the transport's counters for each current peer, by member id."""
         counters = self._components.transport.counters.peers
-        return {
-            member_id: counters[member_id]
-            for member_id in sorted(self._components.transport.peer_ids())
-        }
+        return {member_id: counters[member_id] for member_id in sorted(self._components.transport.peer_ids())}

@@ -137,18 +137,14 @@ class UserDatabases:
 
     def __post_init__(self) -> None:
         # Spools have their own thread, so that they cannot delay checkpoints and snapshots.
-        self._spool_files = FileWorker(
-            self._env.workers.create_worker("sql-files"), EXPORT_DIRECTORY
-        )
+        self._spool_files = FileWorker(self._env.workers.create_worker("sql-files"), EXPORT_DIRECTORY)
         self._catalog_lock = asyncio.Lock()
         # Called with the name of a database that is about to be dropped, to end its statements.
         self.interrupt_writes: Callable[[str], None] | None = None
         self._proposed = (0, 0)  # the term and index of the last catalog change
         self._router.register("database.create", self._serve_create)
         self._router.register("database.drop", self._serve_drop)
-        self._router.register(
-            _CREATE_WITH_FOREIGN_KEYS_CALL, partial(self._serve_create, foreign_keys=True)
-        )
+        self._router.register(_CREATE_WITH_FOREIGN_KEYS_CALL, partial(self._serve_create, foreign_keys=True))
         self._router.register(_DROP_UNWRITTEN_CALL, partial(self._serve_drop, if_unwritten=True))
         self._router.register("database.quota", self._serve_quota)
 
@@ -175,10 +171,7 @@ class UserDatabases:
         if name == PRIMARY_DATABASE or not DATABASE_NAME_PATTERN.fullmatch(name):
             raise InvalidDatabaseName
         request = [name, quota_bytes]
-        if not (
-            foreign_keys
-            and await self._call_leader_if_supported(_CREATE_WITH_FOREIGN_KEYS_CALL, request)
-        ):
+        if not (foreign_keys and await self._call_leader_if_supported(_CREATE_WITH_FOREIGN_KEYS_CALL, request)):
             await self._call_leader("database.create", request)
 
     async def drop(self, name: str) -> None:
@@ -353,9 +346,7 @@ class UserDatabases:
             except ReadInterrupted:  # the database was dropped, or a snapshot is replacing it
                 await asyncio.sleep(_RETRY_S)
 
-    async def stream(
-        self, name: str, query: Callable[[SqlConnection, StreamingQuery], None]
-    ) -> int:
+    async def stream(self, name: str, query: Callable[[SqlConnection, StreamingQuery], None]) -> int:
         """Like ``read``, for a query that sends rows as soon as its ``StreamingQuery`` allows.
 
         Returns only the index. Also raises ReadOvertaken if the query is interrupted after it has
@@ -365,10 +356,7 @@ class UserDatabases:
         while True:
             hosted = self._find(name)
             streaming = StreamingQuery(
-                hosted,
-                query,
-                self._env.workers.call_on_loop,
-                partial(self._has_wal_capacity, hosted),
+                hosted, query, self._env.workers.call_on_loop, partial(self._has_wal_capacity, hosted)
             )
             try:
                 with self._env.tasks.stop_on_fatal():
@@ -381,10 +369,7 @@ class UserDatabases:
     def _has_wal_capacity(self, hosted: HostedDatabase) -> bool:
         """(any thread) Return whether the WALs are below the limit that interrupts all readers."""
         held_bytes = hosted.db.wal_bytes
-        return (
-            self._databases.wal_capacity.is_set()
-            and held_bytes < self._env.limits.wal_hard_limit_bytes
-        )
+        return self._databases.wal_capacity.is_set() and held_bytes < self._env.limits.wal_hard_limit_bytes
 
     def read_inline(self, name: str, query: Callable[[SqlConnection], T]) -> tuple[T, int] | None:
         """Run a short query on the event loop; see ``HostedDatabase.read_inline``.
@@ -414,9 +399,7 @@ class UserDatabases:
         hosted = self._databases.find_by_name(name)
         return 0 if hosted is None else hosted.db.size_bytes
 
-    def read_on_caller_thread(
-        self, name: str, query: Callable[[SqlConnection], T | None]
-    ) -> T | None:
+    def read_on_caller_thread(self, name: str, query: Callable[[SqlConnection], T | None]) -> T | None:
         """(any thread) Run a query on the calling thread; None if the caller must use ``read``.
 
         See ``HostedDatabase.read_on_caller_thread``. Also returns None if the database does not
@@ -439,13 +422,9 @@ class UserDatabases:
     def new_scratch_directory(self) -> ScratchDirectory:
         """Return temporary files and a worker thread for one long job; the caller closes them."""
         disk, path = self._env.disk, self._exporter.new_temporary_path()
-        return ScratchDirectory(
-            disk, path, self._env.workers.create_worker("scratch"), self._env.tasks.spawn
-        )
+        return ScratchDirectory(disk, path, self._env.workers.create_worker("scratch"), self._env.tasks.spawn)
 
     async def copy(self, name: str) -> DatabaseCopy:
         """Return a copy of a database at one applied index; see ``DatabaseExporter.copy``."""
         with self._env.tasks.stop_on_fatal():
-            return await self._exporter.retry_after_repair(
-                lambda: self._exporter.copy(lambda: self._find(name))
-            )
+            return await self._exporter.retry_after_repair(lambda: self._exporter.copy(lambda: self._find(name)))

@@ -132,16 +132,12 @@ class WitnessRetention:
         known = self._match_indexes
         is_recent = max(match_indexes.values(), default=0) >= max(known.values(), default=0)
         self._match_indexes = {
-            one: index if index and is_recent else max(index, known.get(one, 0))
-            for one, index in match_indexes.items()
+            one: index if index and is_recent else max(index, known.get(one, 0)) for one, index in match_indexes.items()
         }
 
     def record_growth(self, last: int, written_bytes: int) -> bool:
         """Sample the size of the log; return whether it has grown enough to try a trim."""
-        if (
-            self._size_samples
-            and written_bytes - self._size_samples[-1][1] < self._limits.trim_step_bytes
-        ):
+        if self._size_samples and written_bytes - self._size_samples[-1][1] < self._limits.trim_step_bytes:
             return False
         self._size_samples.append((last, written_bytes))
         return True
@@ -177,10 +173,7 @@ class WitnessRetention:
     def trim_index(self, last: int) -> int:
         """Return the index to trim up to: all servers have the entries, or the log is too long."""
         limits, too_old = self._limits, last - self._limits.max_entries
-        while (
-            self._size_samples
-            and self._size_samples[-1][1] - self._size_samples[0][1] >= limits.max_bytes
-        ):
+        while self._size_samples and self._size_samples[-1][1] - self._size_samples[0][1] >= limits.max_bytes:
             too_old = max(too_old, self._size_samples.popleft()[0])
         return max(self.min_match_index() or 0, too_old)
 
@@ -295,20 +288,14 @@ class Witness:
 
     def _connect(self, network: Network) -> None:
         env, settings = self._env, self._settings
-        self.raft = raft = RawNode(
-            raft_config(env, ReplicaLogReader(self.storage, _no_snapshot), is_witness=True)
-        )
+        self.raft = raft = RawNode(raft_config(env, ReplicaLogReader(self.storage, _no_snapshot), is_witness=True))
         self.driver = RaftDriver(env, raft, self.storage)
         interval_s = env.limits.tick_interval_s
         self._ticker = RaftTicker(self.driver, env.clock, interval_s, env.tasks, self._on_tick)
         self._log_preallocator = LogPreallocator(env, self.storage)
         self._unreachable_peers = UnreachablePeers(env)
-        self._peer_events = PeerEventHandler(
-            env, self.driver, self._unreachable_peers, settings.extra_peer_urls
-        )
-        identity = PeerIdentity(
-            self.cluster_id, self.member_id, settings.product_version, settings.peer_urls
-        )
+        self._peer_events = PeerEventHandler(env, self.driver, self._unreachable_peers, settings.extra_peer_urls)
+        identity = PeerIdentity(self.cluster_id, self.member_id, settings.product_version, settings.peer_urls)
         self.transport = PeerTransport(
             network,
             identity,
@@ -322,12 +309,8 @@ class Witness:
         self._peer_latency = PeerLatencyMonitor(env, raft, self.transport)
         self.calls = WitnessCallRouter(raft, self.transport)
         self.calls.register(SPACE_REPORT_CALL, self._serve_space)
-        self.peer_view = PeerView(
-            env, raft, self.transport, self._unreachable_peers, identity.versions
-        )
-        self.peer_url_publisher = PeerUrlPublisher(
-            env, settings.peer_urls, self.peer_view, self.calls
-        )
+        self.peer_view = PeerView(env, raft, self.transport, self._unreachable_peers, identity.versions)
+        self.peer_url_publisher = PeerUrlPublisher(env, settings.peer_urls, self.peer_view, self.calls)
         self._address_lookup = AddressLookup(self.transport, self.calls)
         self.driver.connect(self.transport, self, self, self, self, self)
         self._peer_events.connect(self.transport, self.calls, self, self.removed.set)
@@ -383,9 +366,7 @@ class Witness:
     def space_report(self) -> SpaceReport:
         """Measure and return this witness's free disk space. Raises DiskFailed."""
         owed_bytes = self.storage.unallocated_bytes
-        return SpaceReport.measure(
-            self._env.disk, self._env.directory, owed_bytes, self.applied.index
-        )
+        return SpaceReport.measure(self._env.disk, self._env.directory, owed_bytes, self.applied.index)
 
     async def _serve_space(self, _payload: bytes) -> bytes:
         return self.space_report().encode()
@@ -461,9 +442,7 @@ class Witness:
         assert snapshot is not None
         async with self._trim_lock, self.applied.lock:
             catalog = catalogs.decode(snapshot.data)
-            manifest = LogManifest(
-                1, snapshot.index, snapshot.term, snapshot.conf_state, snapshot.data
-            )
+            manifest = LogManifest(1, snapshot.index, snapshot.term, snapshot.conf_state, snapshot.data)
             await retry_while_disk_full(partial(self._store, manifest))
             install = partial(self.storage.install, manifest)
             installed = await retry_while_disk_full(lambda: self._env.log_worker.run(install))
@@ -509,9 +488,7 @@ class Witness:
         with suppress(DqliteError):  # without a response, only the size limits apply
             # Before the first match indexes arrive, there is no problem to report.
             covers = self.covers_servers if self.retention.has_match_indexes else True
-            coverage = (
-                COVERAGE_UNKNOWN if covers is None else b"" if covers else COVERAGE_INCOMPLETE
-            )
+            coverage = COVERAGE_UNKNOWN if covers is None else b"" if covers else COVERAGE_INCOMPLETE
             response = await self.calls.call_leader(MATCH_INDEXES_CALL, coverage, _POLL_S)
             self._reported_covers = covers
             self.retention.update_match_indexes(dict(msgpack.unpackb(response)))

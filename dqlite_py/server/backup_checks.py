@@ -29,11 +29,7 @@ def require_valid_backup_settings(config: ServerConfig) -> None:
             raise InvalidSetting(setting=f"snapshot-{name}", reason=reason)
     for setting, place in _destinations(config).items():
         with _validating(setting):
-            (
-                storage.require_usable_location
-                if _makes_backups(config)
-                else storage.require_supported_location
-            )(place)
+            (storage.require_usable_location if _makes_backups(config) else storage.require_supported_location)(place)
     if snapshots.mirror and storage.is_same_location(*_destinations(config).values()):
         reason = f"{snapshots.mirror} is already the primary destination: name a different one"
         raise InvalidSetting(setting="snapshot-mirror", reason=reason)

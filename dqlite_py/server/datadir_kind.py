@@ -18,9 +18,7 @@ def require_datadir_kind(datadir: DataDir, *, witness: bool) -> None:
     if witness:
         reason = f"{directory} is a server's: leave out --witness; to make a witness of it, {steps}"
     else:
-        reason = (
-            f"{directory} is a witness's: start it with --witness; to make a server of it, {steps}"
-        )
+        reason = f"{directory} is a witness's: start it with --witness; to make a server of it, {steps}"
     raise StartRefused(reason=reason)
 
 

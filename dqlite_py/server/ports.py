@@ -77,9 +77,7 @@ class LazySqlHttpHandler(PathHandler):
                 log.error("SQL over HTTP can not be loaded", extra={"reason": str(error)})
                 raise BodyReadError(503, IMPORT_FAILED_MESSAGE.format(error.name)) from error
             self._handler = self._handler or handler_class(
-                *self._parts,
-                max_message_bytes=self._max_message_bytes,
-                scratch_directory=self._scratch_directory,
+                *self._parts, max_message_bytes=self._max_message_bytes, scratch_directory=self._scratch_directory
             )
         await self._handler(request, response)
 
@@ -144,9 +142,7 @@ class ServerPorts:
         serving = self._config.serving
         urls = (*self._config.member.advertise_client_urls, *serving.http_urls)
         names = {urlsplit(url).hostname or "" for url in urls}
-        return HttpAuthenticator(
-            users, serving.cors_origins, names.union(map(str.lower, serving.allowed_hosts))
-        )
+        return HttpAuthenticator(users, serving.cors_origins, names.union(map(str.lower, serving.allowed_hosts)))
 
     def _build_web_apps(self, pages: HealthPages, authenticator: HttpAuthenticator) -> WebApp:
         """Build the metrics and HTTP-only servers; return the client port's HTTP handler."""
@@ -154,9 +150,7 @@ class ServerPorts:
         metrics = WebApp(table, self._status)
         self._metrics = HttpServer(metrics, _call_failed, reuse_port=serving.reuse_port)
         max_bytes = self._config.limits.max_request_bytes + REQUEST_OVERHEAD_BYTES
-        gateway = JsonGateway(
-            self._routes, self._dispatcher, authenticator, max_message_bytes=max_bytes
-        )
+        gateway = JsonGateway(self._routes, self._dispatcher, authenticator, max_message_bytes=max_bytes)
         scratch = f"{self._config.member.data_dir}/{EXPORT_DIRECTORY}"  # emptied at every start
         sql = LazySqlHttpHandler(self._routes, self._dispatcher, authenticator, max_bytes, scratch)
         web = WebApp(
@@ -166,9 +160,7 @@ class ServerPorts:
             serving.allowed_hosts,
             sql=sql if serving.json_gateway else None,
         )
-        self._http = HttpServer(
-            web, _call_failed, reuse_port=serving.reuse_port, setting="listen-client-http-urls"
-        )
+        self._http = HttpServer(web, _call_failed, reuse_port=serving.reuse_port, setting="listen-client-http-urls")
         # Even with a separate HTTP port, joiners fetch /cacerts from the client port.
         return WebApp({"/cacerts": table["/cacerts"]}) if serving.http_urls else web
 
@@ -189,9 +181,7 @@ class ServerPorts:
         endpoints = _endpoints(self._config.member.listen_client_urls)
         await self._clients.start(endpoints, self._tls, "listen-client-urls")
 
-    async def _open_http(
-        self, server: HttpServer, urls: tuple[str, ...], tasks: asyncio.TaskGroup
-    ) -> None:
+    async def _open_http(self, server: HttpServer, urls: tuple[str, ...], tasks: asyncio.TaskGroup) -> None:
         endpoints = _endpoints(urls)
         for secure, tls in ((False, None), (True, self._tls)):
             addresses = [endpoint.address for endpoint in endpoints if endpoint.uses_tls is secure]

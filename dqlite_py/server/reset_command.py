@@ -16,22 +16,14 @@ from dqlite_py.journal.datadir import DataDir
 from dqlite_py.replica.contract import Member
 from dqlite_py.seams import Disk
 from dqlite_py.server.log_mtime import preserve_log_mtime
-from dqlite_py.server.reset_safety import (
-    MemberProber,
-    MemberProbeResult,
-    ProbeOutcome,
-    reset_refusal_reason,
-)
+from dqlite_py.server.reset_safety import MemberProber, MemberProbeResult, ProbeOutcome, reset_refusal_reason
 from dqlite_py.server.tls import ServerTls
 from dqlite_py.system import audit
 from dqlite_py.system.network import TcpNetwork
 
 
 def _report_lines(
-    survivor: SurvivingMember,
-    log_written_s: float,
-    cluster_id: int,
-    probes: Sequence[MemberProbeResult],
+    survivor: SurvivingMember, log_written_s: float, cluster_id: int, probes: Sequence[MemberProbeResult]
 ) -> list[str]:
     """Return the operator's report, one paragraph per line."""
     own = survivor.identity
@@ -41,23 +33,17 @@ def _report_lines(
         f"{format_utc(log_written_s)}. Writes that reached only other members are lost."
     )
     uncommitted = (
-        f"Entries from {first} on were not known to be committed. They are kept too, and count "
-        "from now on."
+        f"Entries from {first} on were not known to be committed. They are kept too, and count from now on."
         if first <= survivor.last_index
         else "All entries were known to be committed."
     )
     lines = [kept, uncommitted]
     if missing := [
-        f"{probe.label} at {probe.url} ({probe.error})"
-        for probe in probes
-        if probe.state is ProbeOutcome.UNREACHABLE
+        f"{probe.label} at {probe.url} ({probe.error})" for probe in probes if probe.state is ProbeOutcome.UNREACHABLE
     ]:
         lines.append(f"Missing, and members no more: {'; '.join(missing)}.")
     if running := [probe.label for probe in probes if probe.state is ProbeOutcome.RUNNING]:
-        lines.append(
-            f"Running with no newer data, and no longer members: {', '.join(running)}. Stop "
-            "them now."
-        )
+        lines.append(f"Running with no newer data, and no longer members: {', '.join(running)}. Stop them now.")
     summary = f"Cluster {own.cluster_id:x} is {cluster_id:x} now, with {own.name} alone."
     return [*lines, summary]
 
@@ -74,12 +60,8 @@ def require_member_data(config: ServerConfig, disk: Disk) -> None:
         return
     remedy = "name the survivor's --data-dir"
     if source:
-        remedy = (
-            f"check --data-dir, or, on a new machine, start with --cluster-init --restore {source}"
-        )
-    raise StartRefused(
-        reason=f"{directory} has no member's data, so there is nothing to reset; {remedy}"
-    )
+        remedy = f"check --data-dir, or, on a new machine, start with --cluster-init --restore {source}"
+    raise StartRefused(reason=f"{directory} has no member's data, so there is nothing to reset; {remedy}")
 
 
 async def reset_if_safe(
@@ -94,8 +76,7 @@ async def reset_if_safe(
         survivor = resets.inspect_survivor(datadir, disk)
     if all(member.is_learner for member in survivor.other_members):
         raise StartRefused(
-            reason=f"{survivor.identity.name} is the only voter of its cluster already; start it "
-            "as usual"
+            reason=f"{survivor.identity.name} is the only voter of its cluster already; start it as usual"
         )
     probes = await probe_other_members(config, datadir, survivor.other_members, token, security)
     if objection := reset_refusal_reason(survivor, probes):
@@ -107,11 +88,7 @@ async def reset_if_safe(
 
 
 async def probe_other_members(
-    config: ServerConfig,
-    datadir: DataDir,
-    others: Sequence[Member],
-    token: ClusterToken,
-    security: ServerTls,
+    config: ServerConfig, datadir: DataDir, others: Sequence[Member], token: ClusterToken, security: ServerTls
 ) -> list[MemberProbeResult]:
     """Probe the other members, and apply ``--cluster-reset-ignore`` to the results.
 

@@ -20,12 +20,7 @@ from dqlite_py.errors import DqliteError
 from dqlite_py.journal.datadir import MemberIdentity
 from dqlite_py.peers.contract import PeerIdentity, TransportLimits
 from dqlite_py.peers.frames import FrameKind, decode_frame_body, encode_frame, read_frame_body
-from dqlite_py.peers.handshake import (
-    INCARNATION_BYTES,
-    ConnectionEpoch,
-    Handshaker,
-    describe_peer_error,
-)
+from dqlite_py.peers.handshake import INCARNATION_BYTES, ConnectionEpoch, Handshaker, describe_peer_error
 from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.consensus.log_extent import LogExtent
@@ -101,17 +96,13 @@ class MemberProber:
                 # Plain TCP first, so that no TLS problem on either side can hide a listener.
                 (await self._network.connect(split_scheme(address)[1])).close()
         except OSError as error:
-            return MemberProbeResult(
-                member, url, ProbeOutcome.UNREACHABLE, describe_peer_error(error)
-            )
+            return MemberProbeResult(member, url, ProbeOutcome.UNREACHABLE, describe_peer_error(error))
         try:
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 stream = await self._network.connect(address)
                 try:
                     epoch = ConnectionEpoch(self._random.randbytes(INCARNATION_BYTES), 1)
-                    if (
-                        await self._handshaker.initiate(stream, member.id, epoch)
-                    ).is_dialer_removed:
+                    if (await self._handshaker.initiate(stream, member.id, epoch)).is_dialer_removed:
                         return MemberProbeResult(member, url, ProbeOutcome.REPORTS_REMOVAL)
                     return MemberProbeResult(
                         member, url, ProbeOutcome.RUNNING, log_extent=await _request_extent(stream)
@@ -119,9 +110,7 @@ class MemberProber:
                 finally:
                     stream.close()
         except (OSError, DqliteError) as error:
-            return MemberProbeResult(
-                member, url, ProbeOutcome.UNIDENTIFIED, describe_peer_error(error)
-            )
+            return MemberProbeResult(member, url, ProbeOutcome.UNIDENTIFIED, describe_peer_error(error))
 
 
 async def _request_extent(stream: Stream) -> LogExtent | None:
@@ -167,16 +156,9 @@ def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbe
     present = voters & {survivor.identity.member_id, *(probe.member.id for probe in running)}
     has_majority = len(present) > len(voters) // 2
     servers = [probe for probe in running if not probe.member.is_witness]
-    server_logs = [
-        survivor.log_extent,
-        *(probe.log_extent for probe in servers if probe.log_extent is not None),
-    ]
+    server_logs = [survivor.log_extent, *(probe.log_extent for probe in servers if probe.log_extent is not None)]
     witness = next((probe for probe in running if probe.member.is_witness), None)
-    if (
-        witness is not None
-        and witness.log_extent is not None
-        and all(server.log_extent for server in servers)
-    ):
+    if witness is not None and witness.log_extent is not None and all(server.log_extent for server in servers):
         is_ahead = all(witness.log_extent.recency_key > log.recency_key for log in server_logs)
         can_catch_up = any(_can_catch_up(log, witness.log_extent) for log in server_logs)
         if is_ahead and not (has_majority and can_catch_up):
@@ -205,9 +187,7 @@ def _handshakes_fail(probes: Sequence[MemberProbeResult]) -> str:
     )
 
 
-def _only_witness_has_more(
-    survivor: SurvivingMember, witness: MemberProbeResult, log: LogExtent
-) -> str:
+def _only_witness_has_more(survivor: SurvivingMember, witness: MemberProbeResult, log: LogExtent) -> str:
     return (
         f"the witness {witness.label} has the log up to index {log.last_index}, but cannot bring "
         f"this server up to date, whose log ends at {survivor.last_index}. If a server that is "

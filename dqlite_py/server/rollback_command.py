@@ -107,9 +107,7 @@ def _initial_state(
 
 def _fingerprint(manifest: SnapshotManifest, revisions: RevisionBump) -> str:
     """Return a hash of the state that a rollback produces, to recognize a repeated command."""
-    databases = [
-        (database.name, database.sha256, database.quota_bytes) for database in manifest.databases
-    ]
+    databases = [(database.name, database.sha256, database.quota_bytes) for database in manifest.databases]
     facts = manifest.origin.cluster_id, manifest.origin.index, databases, revisions.amount
     return sha256(repr(facts).encode()).hexdigest()
 
@@ -123,9 +121,7 @@ def _unused_name(datadir: DataDir, disk: Disk) -> str:
     return name
 
 
-def _describe_data(
-    source: str, manifest: SnapshotManifest, staged: StagedDatabases
-) -> Iterator[str]:
+def _describe_data(source: str, manifest: SnapshotManifest, staged: StagedDatabases) -> Iterator[str]:
     yield (
         f"Restored from {source}: the state of {format_utc(manifest.origin.unix_time_s)}, "
         f"at revision {manifest.revision}."
@@ -137,15 +133,10 @@ def _describe_data(
         )
 
 
-def _describe_cluster(
-    datadir: DataDir, cluster_id: int, others: Sequence[Member], saved_name: str
-) -> Iterator[str]:
+def _describe_cluster(datadir: DataDir, cluster_id: int, others: Sequence[Member], saved_name: str) -> Iterator[str]:
     old = datadir.identity
     assert old is not None
     yield f"Cluster {old.cluster_id:x} is {cluster_id:x} now, with {old.name} as its only member."
     if others:
         yield f"No longer members: {', '.join(map(member_label, others))}."
-    yield (
-        f"The previous data is kept in {datadir.path}/{saved_name}. "
-        "Delete it when you no longer need it."
-    )
+    yield (f"The previous data is kept in {datadir.path}/{saved_name}. Delete it when you no longer need it.")

@@ -80,11 +80,7 @@ async def run_server(stop: asyncio.Event, config: ServerConfig, host: HostProgra
 
 
 async def _build_and_run(
-    config: ServerConfig,
-    disk: SyncTimingDisk,
-    counters: ServerCounters,
-    stop: asyncio.Event,
-    host: HostProgram,
+    config: ServerConfig, disk: SyncTimingDisk, counters: ServerCounters, stop: asyncio.Event, host: HostProgram
 ) -> int:
     """Build the server's components in dependency order, and run the server."""
     if config.join.witness:
@@ -104,9 +100,7 @@ async def _build_and_run(
         replica = Replica(parts)
         services = ServerServices(config, membership, replica, machine, seams, limits)
         _serve_enrollment(config, membership, replica, machine)
-        ports = ServerPorts(
-            config, membership.tls, replica, machine, services, counters, membership.token
-        )
+        ports = ServerPorts(config, membership.tls, replica, machine, services, counters, membership.token)
         server = Server(config, membership, replica, services, ports, host)
         return await server.run(stop)
     finally:
@@ -121,9 +115,7 @@ def _serve_enrollment(
     def authenticates_certificates() -> bool:
         return config.security.client.client_cert_auth and not machine.auth.is_auth_disabled
 
-    view = RunningMemberInfo(
-        replica.cluster_id, replica.member_id, replica.members, authenticates_certificates
-    )
+    view = RunningMemberInfo(replica.cluster_id, replica.member_id, replica.members, authenticates_certificates)
     membership.tls.serve_enrollment(membership.token, view)
 
 
@@ -144,9 +136,7 @@ def _replica_limits(config: ServerConfig, direct_readers: int) -> ReplicaLimits:
     )
 
 
-def _replica_settings(
-    config: ServerConfig, membership: ClusterMembership, limits: ReplicaLimits
-) -> ReplicaSettings:
+def _replica_settings(config: ServerConfig, membership: ClusterMembership, limits: ReplicaLimits) -> ReplicaSettings:
     peer_urls = config.member.advertise_peer_urls
     return ReplicaSettings(
         secret=membership.token.key,
@@ -210,9 +200,7 @@ class Server:
         except DqliteError as error:
             log.error("not closed in good order", extra={"reason": str(error)})
 
-    async def _serve(
-        self, stop: asyncio.Event, listening: asyncio.Event, tasks: asyncio.TaskGroup
-    ) -> int:
+    async def _serve(self, stop: asyncio.Event, listening: asyncio.Event, tasks: asyncio.TaskGroup) -> int:
         await listening.wait()
         await self.ports.open_for_metrics(tasks)
         stopping = asyncio.ensure_future(stop.wait())
@@ -276,9 +264,7 @@ class Server:
             if record is None:
                 return False
             if (record.name, record.client_urls) != (own.name, own.advertise_client_urls):
-                await replica.update_member(
-                    replica.member_id, name=own.name, client_urls=own.advertise_client_urls
-                )
+                await replica.update_member(replica.member_id, name=own.name, client_urls=own.advertise_client_urls)
         except Fatal:
             raise
         except DqliteError as error:

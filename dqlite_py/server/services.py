@@ -90,9 +90,7 @@ class ServerServices:
         self.backups = BackupHealth()
         self._backup: BackupService | None = None
         self.auth_service = self._serve_users(membership.tls.jwt_keys)
-        self.gate = AccessGate(
-            self.auth_service, replica, election_timeout_s=limits.election_timeout_s
-        )
+        self.gate = AccessGate(self.auth_service, replica, election_timeout_s=limits.election_timeout_s)
         self._serve_keys()
         self._serve_watches()
         self._serve_members(membership)
@@ -123,9 +121,7 @@ class ServerServices:
             tokens = JwtTokens(signing, ttl_s=settings.jwt.ttl_s, wall_s=clock.wall_s)
         else:
             random = self._world.random
-            tokens = SimpleTokens(
-                replica, auth_cache, commands, random, clock.now_s, ttl_s=settings.token_ttl_s
-            )
+            tokens = SimpleTokens(replica, auth_cache, commands, random, clock.now_s, ttl_s=settings.token_ttl_s)
         service = AuthService(
             replica,
             auth_cache,
@@ -151,11 +147,7 @@ class ServerServices:
             election_timeout_s=self._limits.election_timeout_s,
         )
         self.kv_service = keys = KvService(
-            replica,
-            machine,
-            max_request_bytes=limits.max_request_bytes,
-            max_txn_ops=limits.max_txn_ops,
-            quota=quota,
+            replica, machine, max_request_bytes=limits.max_request_bytes, max_txn_ops=limits.max_txn_ops, quota=quota
         )
         kv_maintenance = KeyspaceMaintenance(replica, machine, cluster_version=CLUSTER_VERSION)
         self._routes += [
@@ -195,9 +187,7 @@ class ServerServices:
             progress_interval_s=config.serving.watch_progress_interval_s,
             fragment_bytes=config.limits.max_request_bytes + REQUEST_OVERHEAD_BYTES,
         )
-        self.watch_hub = WatchHub(
-            self._replica, machine, HistoryReader(), limits, self._world.random
-        )
+        self.watch_hub = WatchHub(self._replica, machine, HistoryReader(), limits, self._world.random)
         machine.subscribe_revision(self.watch_hub.on_revision)
         machine.auth.subscribe(self.watch_hub.pause_for_auth_change)
         self._routes += watch.routes(self.watch_hub, partial(WatchAuthorizer, self.gate))
@@ -218,9 +208,7 @@ class ServerServices:
             joins,
             token,
             membership.origin,
-            by_certificate=has_mutual_peer_tls(
-                config.security.peer, config.member.listen_peer_urls
-            ),
+            by_certificate=has_mutual_peer_tls(config.security.peer, config.member.listen_peer_urls),
             random_bytes=random_bytes,
         )
         self._routes += [*cluster.routes(replica, self._headers), *join.join_routes(joins)]
@@ -236,30 +224,19 @@ class ServerServices:
             new_id=self._world.random.randbytes,
             request_timeout_s=self._limits.request_timeout_s,
             keyspace=KeyspaceTables(self._replica, self._machine),
-            limits=SqlLimits(
-                limits.sql_statement_timeout_s,
-                limits.sql_query_timeout_s,
-                limits.sql_idle_timeout_s,
-            ),
+            limits=SqlLimits(limits.sql_statement_timeout_s, limits.sql_query_timeout_s, limits.sql_idle_timeout_s),
         )
         self.feeds = service.feeds
         self._routes += sql.routes(service, self.gate.run_as_caller)
         # The same routes, for the program that embeds this member.
-        self.make_embedded_sql_routes = partial(
-            sql.embedded_routes, service, self.auth_service.audit
-        )
+        self.make_embedded_sql_routes = partial(sql.embedded_routes, service, self.auth_service.audit)
 
     def _serve_admin(self, dates: ExpiryMonitor) -> None:
         """Build the Admin service and, if configured, scheduled snapshots and log archiving."""
         own, clock = self._config.member, self._world.clock
         saver = SnapshotSaver(self._replica, PRODUCT_VERSION)
         self._routes += admin.AdminHandlers(
-            self._replica,
-            own.name,
-            saver,
-            self.backups,
-            dates.validities,
-            lazy_overview(self._replica),
+            self._replica, own.name, saver, self.backups, dates.validities, lazy_overview(self._replica)
         ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.archive_interval_s:
@@ -280,10 +257,7 @@ class ServerServices:
         Raises StartRefused if the data differs, because the server cannot know which copy is
         correct.
         """
-        if (
-            self._config.maintenance.initial_corrupt_check
-            and await self._corruption.differs_from_peers()
-        ):
+        if self._config.maintenance.initial_corrupt_check and await self._corruption.differs_from_peers():
             raise StartRefused(
                 reason="the data of this member differs from that of others; compare "
                 "`etcdctl endpoint hashkv`, remove the member that is wrong and join it anew"

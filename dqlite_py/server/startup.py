@@ -15,10 +15,7 @@ from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.cluster import initial_state
 from dqlite_py.cluster import reset as resets
 from dqlite_py.cluster.first_start import FirstStart, StartMode, choose_start_mode, ignored_settings
-from dqlite_py.cluster.initial_state import (
-    ClusterOrigin,
-    InitialState,
-)
+from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState
 from dqlite_py.cluster.token_rotation import load_member_token
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, ServerConfig
@@ -86,14 +83,10 @@ async def open_or_join_cluster(
         else:
             state = await _first_start(config, datadir, disk, security, mode, stop)
             token, origin = state.token, state.origin
-        return ClusterMembership(
-            datadir, token, mode, security, origin, resets.former_cluster_ids(datadir)
-        )
+        return ClusterMembership(datadir, token, mode, security, origin, resets.former_cluster_ids(datadir))
     except BaseException as error:
         # Another process may have created or joined a cluster here since ``is_new`` was set.
-        is_empty = (
-            is_new and datadir.identity is None and not initial_state.has_bootstrap_files(datadir)
-        )
+        is_empty = is_new and datadir.identity is None and not initial_state.has_bootstrap_files(datadir)
         if is_empty and isinstance(error, StartRefused | InvalidSetting):
             disk.rmtree(datadir.path)
         datadir.close()
@@ -120,9 +113,7 @@ async def join_as_witness(config: ServerConfig, disk: Disk) -> None:
     (await open_or_join_cluster(config, disk)).datadir.close()
 
 
-async def _resume(
-    config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls
-) -> None:
+async def _resume(config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls) -> None:
     """Complete an interrupted first start or reset, and apply ``--force-new-cluster``."""
     initial_state.remove_bootstrap_files(datadir)
     rollback.delete_record(datadir)
@@ -148,9 +139,7 @@ async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
     require_member_data(config, disk)
     if config.join.restore:
         remedy = "--cluster-reset-restore-path replaces the data of an existing member"
-        log.warning(
-            _ignored_flag_message("--restore"), extra={"flag": "--restore", "remedy": remedy}
-        )
+        log.warning(_ignored_flag_message("--restore"), extra={"flag": "--restore", "remedy": remedy})
     datadir = DataDir.open(disk, directory)
     try:
         require_datadir_kind(datadir, witness=False)
@@ -159,10 +148,7 @@ async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
         was_interrupted = resets.finish_interrupted_reset(datadir, disk)
         if config.reset.restore_path:
             token, security = _stored_token(datadir), load_server_tls(config, datadir, disk)
-            return [
-                *await roll_back_to_backup(config, datadir, disk, token, security),
-                *_next_steps(directory),
-            ]
+            return [*await roll_back_to_backup(config, datadir, disk, token, security), *_next_steps(directory)]
         if was_interrupted:
             return ["The reset that was cut short is complete.", *_next_steps(directory)]
         if resets.has_reset_flag(datadir):
@@ -200,12 +186,7 @@ async def _force_new_cluster(
 
 
 async def _first_start(
-    config: ServerConfig,
-    datadir: DataDir,
-    disk: Disk,
-    security: ServerTls,
-    mode: StartMode,
-    stop: asyncio.Event | None,
+    config: ServerConfig, datadir: DataDir, disk: Disk, security: ServerTls, mode: StartMode, stop: asyncio.Event | None
 ) -> InitialState:
     """Create or join a cluster and store the initial state.
 
@@ -237,9 +218,7 @@ async def _first_start(
     return state
 
 
-async def _stage_snapshot(
-    config: ServerConfig, datadir: DataDir, disk: Disk
-) -> StagedDatabases | None:
+async def _stage_snapshot(config: ServerConfig, datadir: DataDir, disk: Disk) -> StagedDatabases | None:
     """Unpack the snapshot of ``--restore`` into the data directory; None without that flag."""
     join = config.join
     if not join.restore:
@@ -248,14 +227,9 @@ async def _stage_snapshot(
 
     backup = resolve_backup(config, join.restore)
     revisions = RevisionBump(join.bump_revision, join.mark_compacted)
-    staged = await run_in_backup_thread(
-        partial(restore.stage_backup, datadir, disk, backup, revisions)
-    )
+    staged = await run_in_backup_thread(partial(restore.stage_backup, datadir, disk, backup, revisions))
     fields = {"path": join.restore, "timeline": f"{staged.saved_cluster_id:x}"}
-    log.info(
-        "snapshot unpacked",
-        extra={**fields, "index": staged.saved_index, "revision": staged.revision},
-    )
+    log.info("snapshot unpacked", extra={**fields, "index": staged.saved_index, "revision": staged.revision})
     return staged
 
 

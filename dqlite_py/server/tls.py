@@ -13,13 +13,7 @@ from typing import TYPE_CHECKING
 from dqlite_py.cluster.ca_names import USER_ORG_UNIT, WITNESS_ORG_UNIT
 from dqlite_py.cluster.enrollment_service import EnrollmentService, RunningMemberInfo
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.config import (
-    Endpoint,
-    JwtConfig,
-    SecurityConfig,
-    ServerConfig,
-    TlsConfig,
-)
+from dqlite_py.config import Endpoint, JwtConfig, SecurityConfig, ServerConfig, TlsConfig
 from dqlite_py.errors import DiskFull, StartRefused, classify_disk_error
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.seams import Disk, replace_file
@@ -87,9 +81,7 @@ class ServerTls:
     jwt_keys: SigningKeys | None = None
     enrollment: EnrollmentService | None = None  # only with the certificates of install.sh
 
-    def serve_enrollment(
-        self, token: ClusterToken, member_info: RunningMemberInfo | None = None
-    ) -> None:
+    def serve_enrollment(self, token: ClusterToken, member_info: RunningMemberInfo | None = None) -> None:
         """Start serving enrollment requests that prove ``token``.
 
         ``member_info`` is None until the member runs.
@@ -99,10 +91,7 @@ class ServerTls:
 
 
 def load_server_tls(
-    config: ServerConfig,
-    datadir: DataDir,
-    disk: Disk,
-    on_tls_failure: Callable[[str], None] | None = None,
+    config: ServerConfig, datadir: DataDir, disk: Disk, on_tls_failure: Callable[[str], None] | None = None
 ) -> ServerTls:
     """Load the configured certificates and keys, or generate self-signed ones for auto TLS.
 
@@ -111,9 +100,7 @@ def load_server_tls(
     handshake. Raises StartRefused, naming the unusable file, and DiskFailed.
     """
     own, settings = config.member, config.security
-    for line in ineffective_setting_warnings(
-        settings, own.listen_client_urls, own.listen_peer_urls
-    ):
+    for line in ineffective_setting_warnings(settings, own.listen_client_urls, own.listen_peer_urls):
         log.warning("settings without effect", extra={"reason": line})
     policy = _policy(settings)
     refusals = {
@@ -124,13 +111,9 @@ def load_server_tls(
     pairs = _self_signed_factories(config, datadir)
     files = {port: _files(side, pairs.get(port)) for port, side in sides.items() if side.enabled}
     clients, authority, peers = None, None, None
-    enrollment = EnrollmentService.for_ca_files(
-        *(tls_files.ca_bundle for tls_files in files.values())
-    )
+    enrollment = EnrollmentService.for_ca_files(*(tls_files.ca_bundle for tls_files in files.values()))
     if "client" in files:
-        clients = _client_port_context(
-            settings.client, files["client"], policy, refusals["client"], enrollment
-        )
+        clients = _client_port_context(settings.client, files["client"], policy, refusals["client"], enrollment)
         authority = ClientCaBundle(files["client"])
     if "peer" in files:
         peers = _peer_contexts(settings.peer, files["peer"], policy, refusals["peer"], enrollment)
@@ -149,9 +132,7 @@ def load_server_tls(
         log.warning("`dqlite-py token` may name an outdated CA", extra={"reason": str(error)})
     renewal.expiry_monitor.log_problems()
     signing = _load_signing_keys(config.authentication.jwt)
-    return ServerTls(
-        clients, authority, peers, join_tls_files(settings), renewal, signing, enrollment
-    )
+    return ServerTls(clients, authority, peers, join_tls_files(settings), renewal, signing, enrollment)
 
 
 def _periodic_work(
@@ -162,9 +143,7 @@ def _periodic_work(
     Enrollment requests run them too.
     """
     contexts = [clients] if peers is None else [clients, peers.server_context, peers.client_context]
-    work = [
-        context.close_untrusted for context in contexts if isinstance(context, ReloadingTlsContext)
-    ]
+    work = [context.close_untrusted for context in contexts if isinstance(context, ReloadingTlsContext)]
     if enrollment is None:
         return work
     enrollment.refresh_callbacks = work
@@ -212,9 +191,7 @@ def _peer_contexts(
         policy=policy,
         verify_clients=side.verifies_clients,
         monitor=refusals,
-        allowed=SubjectAllowlist(
-            side.allowed_names, side.allowed_hosts, refused_unit=USER_ORG_UNIT
-        ),
+        allowed=SubjectAllowlist(side.allowed_names, side.allowed_hosts, refused_unit=USER_ORG_UNIT),
         responder=enrollment,
     )
     dialling = client_context(
@@ -241,26 +218,19 @@ def _outgoing_tls_files(side: TlsConfig, files: TlsFiles) -> TlsFiles:
     return TlsFiles(side.client_cert_file, side.client_key_file, files.ca_bundle)
 
 
-def _self_signed_factories(
-    config: ServerConfig, datadir: DataDir
-) -> dict[str, SelfSignedPairFactory]:
+def _self_signed_factories(config: ServerConfig, datadir: DataDir) -> dict[str, SelfSignedPairFactory]:
     """Return a factory of self-signed key pairs for each port that uses auto TLS, by port name."""
     own, settings = config.member, config.security
     client_urls = (*own.listen_client_urls, *own.advertise_client_urls, *own.listen_metrics_urls)
     peer_urls = (*own.listen_peer_urls, *own.advertise_peer_urls)
     return {
         port: partial(_ensure_pair, datadir.pki_path, port, urls, settings.self_signed_years)
-        for port, side, urls in (
-            ("client", settings.client, client_urls),
-            ("peer", settings.peer, peer_urls),
-        )
+        for port, side, urls in (("client", settings.client, client_urls), ("peer", settings.peer, peer_urls))
         if side.auto_tls and not side.has_key_pair
     }
 
 
-def _ensure_pair(
-    directory: str, port: str, urls: Sequence[str], validity_years: int
-) -> tuple[str, str]:
+def _ensure_pair(directory: str, port: str, urls: Sequence[str], validity_years: int) -> tuple[str, str]:
     # Imported late: only auto TLS needs `cryptography`.
     from dqlite_py.system.tls.self_signed import ensure_key_pair, now_utc
 
@@ -268,11 +238,7 @@ def _ensure_pair(
     hosts = [endpoint.host for endpoint in endpoints if endpoint.host and not endpoint.is_wildcard]
     try:
         return ensure_key_pair(
-            directory,
-            f"auto-{port}",
-            [*hosts, "localhost"],
-            validity_years=validity_years,
-            now=now_utc(),
+            directory, f"auto-{port}", [*hosts, "localhost"], validity_years=validity_years, now=now_utc()
         )
     except OSError as error:
         failure = classify_disk_error(directory, error)
@@ -337,18 +303,13 @@ def _policy(settings: SecurityConfig) -> TlsPolicy:
     )
 
 
-def ineffective_setting_warnings(
-    security: SecurityConfig, client: Sequence[str], peer: Sequence[str]
-) -> list[str]:
+def ineffective_setting_warnings(security: SecurityConfig, client: Sequence[str], peer: Sequence[str]) -> list[str]:
     """Return a warning for each TLS setting that has no effect, in the same cases as etcd.
 
     ``client`` and ``peer`` are the listen URLs of the two ports.
     """
     lines = []
-    for side, kind, prefix, urls in (
-        (security.client, "client", "", client),
-        (security.peer, "peer", "peer-", peer),
-    ):
+    for side, kind, prefix, urls in ((security.client, "client", "", client), (security.peer, "peer", "peer-", peer)):
         if side.auto_tls and side.has_key_pair:
             lines.append(f"ignoring {kind} auto TLS since certs given")
         for url in urls:

@@ -23,13 +23,7 @@ from dqlite_py.journal.log_writer import LogStorageLimits
 from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 from dqlite_py.metrics.text_format import format_family_header, format_sample
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.replica.witness import (
-    Witness,
-    WitnessLogLimits,
-    WitnessSeams,
-    WitnessSettings,
-    open_witness_log,
-)
+from dqlite_py.replica.witness import Witness, WitnessLogLimits, WitnessSeams, WitnessSettings, open_witness_log
 from dqlite_py.server.datadir_kind import require_datadir_kind
 from dqlite_py.server.tls import ServerTls, load_server_tls
 from dqlite_py.system import audit
@@ -77,14 +71,10 @@ async def run_witness(config: ServerConfig, stop: asyncio.Event, ready: Callable
         datadir.close()
 
 
-async def _open(
-    config: ServerConfig, datadir: DataDir, outside: WitnessSeams, security: ServerTls
-) -> Witness:
+async def _open(config: ServerConfig, datadir: DataDir, outside: WitnessSeams, security: ServerTls) -> Witness:
     raft, urls = config.raft, config.member.advertise_peer_urls
     token = load_member_token(datadir)
-    limits = LogStorageLimits(
-        cache_bytes=LOG_CACHE_BYTES, zeroing_step_bytes=PREALLOCATION_STEP_BYTES
-    )
+    limits = LogStorageLimits(cache_bytes=LOG_CACHE_BYTES, zeroing_step_bytes=PREALLOCATION_STEP_BYTES)
     settings = WitnessSettings(
         secret=token.key,
         listen_addresses=config.member.listen_peer_urls,
@@ -114,9 +104,7 @@ async def _open(
         witness.transport.accept_former_secret(token.former.key)
         audit.log_event("token.rotate")
     witness.calls.register(PING_PEER_CALL, _handle_ping)
-    view = RunningMemberInfo(
-        witness.cluster_id, witness.member_id, lambda: witness.history.latest.catalog.members
-    )
+    view = RunningMemberInfo(witness.cluster_id, witness.member_id, lambda: witness.history.latest.catalog.members)
     security.serve_enrollment(token, view)
     return witness
 
@@ -127,11 +115,7 @@ async def _handle_ping(_payload: bytes) -> bytes:
 
 
 async def _serve(
-    config: ServerConfig,
-    security: ServerTls,
-    witness: Witness,
-    stop: asyncio.Event,
-    ready: Callable[[], None],
+    config: ServerConfig, security: ServerTls, witness: Witness, stop: asyncio.Event, ready: Callable[[], None]
 ) -> int:
     try:
         async with asyncio.TaskGroup() as tasks:
@@ -219,19 +203,13 @@ class WitnessHealthServer:
                 except OSError as error:
                     reason = f"cannot listen at {url}: {error.strerror}"
                     if own.metrics_port_required:
-                        raise StartRefused(
-                            reason=f"{reason}; choose another --listen-metrics-urls"
-                        ) from None
+                        raise StartRefused(reason=f"{reason}; choose another --listen-metrics-urls") from None
                     log.warning("no metrics port", extra={"reason": reason})
                     continue
                 for sock in sockets:
                     tls = security.client_context if endpoint.uses_tls else None
                     server = await asyncio.start_server(
-                        self._handle_connection,
-                        sock=sock,
-                        limit=MAX_REQUEST_BYTES,
-                        backlog=LISTEN_BACKLOG,
-                        ssl=tls,
+                        self._handle_connection, sock=sock, limit=MAX_REQUEST_BYTES, backlog=LISTEN_BACKLOG, ssl=tls
                     )
                     servers.append(server)
             await asyncio.get_running_loop().create_future()
@@ -239,9 +217,7 @@ class WitnessHealthServer:
             for server in servers:
                 server.close()
 
-    async def _handle_connection(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._connection_count += 1
         try:
             with suppress(OSError, TimeoutError, EOFError, asyncio.LimitOverrunError, ValueError):
@@ -259,15 +235,10 @@ class WitnessHealthServer:
     def _response(self, method: str, path: str) -> bytes:
         status, kind, body = self.render_page(path)
         if method not in ("GET", "HEAD"):
-            status, kind, body = (
-                "405 Method Not Allowed",
-                TEXT_CONTENT_TYPE,
-                "GET is all that is served here\n",
-            )
+            status, kind, body = ("405 Method Not Allowed", TEXT_CONTENT_TYPE, "GET is all that is served here\n")
         content = body.encode()
         header = (
-            f"HTTP/1.1 {status}\r\ncontent-type: {kind}\r\ncontent-length: {len(content)}\r\n"
-            "connection: close\r\n\r\n"
+            f"HTTP/1.1 {status}\r\ncontent-type: {kind}\r\ncontent-length: {len(content)}\r\nconnection: close\r\n\r\n"
         )
         return header.encode() + (b"" if method == "HEAD" else content)
 
@@ -277,11 +248,7 @@ class WitnessHealthServer:
         if path == "/metrics":
             return "200 OK", TEXT_CONTENT_TYPE, "".join(self._metrics())
         if path == "/version":
-            return (
-                "200 OK",
-                JSON_CONTENT_TYPE,
-                json.dumps({"etcdserver": SERVER_VERSION, "witness": True}),
-            )
+            return ("200 OK", JSON_CONTENT_TYPE, json.dumps({"etcdserver": SERVER_VERSION, "witness": True}))
         if path == "/livez":
             return "200 OK", TEXT_CONTENT_TYPE, "ok\n"
         if path == "/":
@@ -295,11 +262,7 @@ class WitnessHealthServer:
             return status, TEXT_CONTENT_TYPE, f"{reason or 'ok'}\n"
         if votes:
             reason = HEALTH_REASON_BY_COVERAGE[witness.covers_servers]
-        return (
-            status,
-            JSON_CONTENT_TYPE,
-            json.dumps({"health": str(bool(votes)).lower(), "reason": reason}),
-        )
+        return (status, JSON_CONTENT_TYPE, json.dumps({"health": str(bool(votes)).lower(), "reason": reason}))
 
     def _metrics(self) -> Iterator[str]:
         witness, raw = self._witness, self._witness.raft
@@ -320,6 +283,4 @@ class WitnessHealthServer:
             if value is None:
                 continue  # not known yet
             series = METRIC_FAMILIES[name]
-            yield format_family_header(name, series.kind, series.help_text) + format_sample(
-                name, (), value
-            )
+            yield format_family_header(name, series.kind, series.help_text) + format_sample(name, (), value)

@@ -51,9 +51,7 @@ def require_write_permission(state: AuthState, caller: Caller | None, database: 
     state.require_write(caller, AUTH_KEY_PREFIX + database.encode(), b"")
 
 
-def require_query_permission(
-    state: AuthState, caller: Caller | None, request: pb.QueryRequest
-) -> None:
+def require_query_permission(state: AuthState, caller: Caller | None, request: pb.QueryRequest) -> None:
     """Check that the caller may run a query. A write-only user may run only the connection probe.
 
     The probe reads no table. It reveals only the database's version, which every write returns too.

@@ -57,16 +57,12 @@ class ClientLiveness:
         member_id = int.from_bytes(transaction_id[_RANDOM_BYTES:], "big")
         return 0 if member_id == self._replica.member_id else member_id
 
-    async def find_disconnected(
-        self, member_id: int, transaction_ids: Sequence[bytes]
-    ) -> list[bytes]:
+    async def find_disconnected(self, member_id: int, transaction_ids: Sequence[bytes]) -> list[bytes]:
         """Return those of a member's transactions whose clients are known to have disconnected."""
         payload = msgpack.packb(transaction_ids)
         for _ in range(round(MEMBER_LOST_AFTER_S / POLL_INTERVAL_S)):
             try:
-                response = await self._replica.call_member(
-                    member_id, LIVENESS_CALL, payload, _CALL_TIMEOUT_S
-                )
+                response = await self._replica.call_member(member_id, LIVENESS_CALL, payload, _CALL_TIMEOUT_S)
             except PeerUnreachable:
                 await asyncio.sleep(POLL_INTERVAL_S)
             except DqliteError:
@@ -98,9 +94,7 @@ class PollWhileWaiting:
         """Register a waiter, and start the timer if it is not running."""
         self._waiting += 1
         if self._timer is None and self._task is None:
-            self._timer = asyncio.get_running_loop().call_later(
-                POLL_INTERVAL_S, self._start_polling
-            )
+            self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._start_polling)
 
     def __exit__(self, *_: object) -> None:
         """Unregister a waiter. The last one stops the polling and raises its exception, if any."""

@@ -45,9 +45,7 @@ class LegacyLeaderGuard:
         self._foreign_keys_off = foreign_keys_off
         self._has_run = False  # after one statement the leader has its own counters
 
-    def require_supported(
-        self, statements: Iterable[str], connection: pb.Connection | None = None
-    ) -> None:
+    def require_supported(self, statements: Iterable[str], connection: pb.Connection | None = None) -> None:
         """Raise StatementError if the leader would ignore state that the statements depend on.
 
         ``connection`` is the client's new connection state, if that has changed.
@@ -90,9 +88,7 @@ async def call_with_connection_state(
         if not error.detail.startswith(_UNKNOWN):
             raise
     await replica.read_barrier()
-    enforced, declared = (
-        await replica.databases.read(database, partial(_foreign_key_state, connection))
-    )[0]
+    enforced, declared = (await replica.databases.read(database, partial(_foreign_key_state, connection)))[0]
     leader_id = replica.status().leader_id
     name = next((one.name for one in replica.members() if one.id == leader_id), "another")
     leader = LegacyLeaderGuard(name, connection, foreign_keys_off=not enforced)
@@ -106,7 +102,5 @@ def _foreign_key_state(connection: pb.Connection, session: SqlConnection) -> tup
     """(reader) Return whether the connection enforces foreign keys, and whether any exist."""
     state = values.decode_connection_state(connection)
     run = StatementRunner(session, is_late=bool, max_result_bytes=_RESULT_BYTES, state=state).run
-    ((hold,),), ((declared,),) = (
-        run(sql, [()]).rows for sql in ("PRAGMA foreign_keys", _HAS_FOREIGN_KEYS)
-    )
+    ((hold,),), ((declared,),) = (run(sql, [()]).rows for sql in ("PRAGMA foreign_keys", _HAS_FOREIGN_KEYS))
     return bool(hold), bool(declared)

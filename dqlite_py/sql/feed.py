@@ -121,9 +121,7 @@ class _FeedPosition(NamedTuple):
 class FeedReader:
     """The server-side cursor of one client's change feed. It returns events in batches."""
 
-    def __init__(
-        self, feeds: ChangeFeeds, database: str, tables: Collection[str], since: str
-    ) -> None:
+    def __init__(self, feeds: ChangeFeeds, database: str, tables: Collection[str], since: str) -> None:
         """Follow ``tables`` (all if empty) from position ``since`` (the newest if empty).
 
         Raises UnknownPosition.
@@ -191,9 +189,7 @@ class FeedReader:
         return self._event(self._position, None)
 
     def _event(self, place: _FeedPosition, changes: list[Change] | None) -> FeedEvent:
-        position = self._feeds.format_position(
-            place.number, mid_transaction=place.is_mid_transaction
-        )
+        position = self._feeds.format_position(place.number, mid_transaction=place.is_mid_transaction)
         return FeedEvent(position, changes, place.is_mid_transaction)
 
     async def wait_for_change(self, timeout_s: float) -> bool:
@@ -205,26 +201,19 @@ class FeedReader:
 
     def _may_have_changes(self) -> bool:
         feeds = self._feeds
-        return (
-            feeds.is_stopped
-            or feeds.replica.databases.last_write_index(self._database) != self._seen_index
-        )
+        return feeds.is_stopped or feeds.replica.databases.last_write_index(self._database) != self._seen_index
 
     async def _read(self) -> tuple[list[FeedEvent], _FeedPosition, int]:
         """Return the next events, the position after them, and the last position in the log."""
         databases, place = self._feeds.replica.databases, self._position
         self._seen_index = databases.last_write_index(self._database)
 
-        def query(
-            session: SqlConnection,
-        ) -> tuple[tuple[int, int] | None, list[FeedEvent], _FeedPosition | None]:
+        def query(session: SqlConnection) -> tuple[tuple[int, int] | None, list[FeedEvent], _FeedPosition | None]:
             ends = change_log.position_range(session)
             if ends is None or place is None or not ends[0] - 1 <= place.number < ends[1]:
                 return ends, [], place
             # Decode here, on the reader thread, to keep the event loop free.
-            return ends, *self._events(
-                place, change_log.read_chunks_after(session, place.number, MAX_READ_BYTES)
-            )
+            return ends, *self._events(place, change_log.read_chunks_after(session, place.number, MAX_READ_BYTES))
 
         try:
             # A read may wait for a reader thread, the disk, or the commit of writes that it saw.
@@ -245,9 +234,7 @@ class FeedReader:
             raise UnknownPosition
         return events, reached, last
 
-    def _events(
-        self, place: _FeedPosition, chunks: Sequence[ChangeChunk]
-    ) -> tuple[list[FeedEvent], _FeedPosition]:
+    def _events(self, place: _FeedPosition, chunks: Sequence[ChangeChunk]) -> tuple[list[FeedEvent], _FeedPosition]:
         """(reader) Decode chunks of the change log into events, and return the new position too."""
         events: list[FeedEvent] = []
         changes: list[Change] = []
@@ -269,8 +256,7 @@ def decode_changes(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change
     unpacker = msgpack.Unpacker(max_buffer_size=max(1, len(data)))
     unpacker.feed(data)
     tables = [
-        (name, columns, not wanted or name.lower() in wanted)
-        for name, columns in (unpacker.unpack() if data else ())
+        (name, columns, not wanted or name.lower() in wanted) for name, columns in (unpacker.unpack() if data else ())
     ]
     for kind, *rest in unpacker:
         if kind == "schema":
@@ -294,16 +280,12 @@ def _renamed_into(sql: str, names: Sequence[str], wanted: Collection[str]) -> st
     """
     words = [token.group().strip("'\"`[]").lower() for token in sqltext.tokens(sql)]
     match [word for word in words if word != ";"]:
-        case ["alter", "table", *_, old, "rename", "to", new] if (
-            old not in wanted and new in wanted
-        ):
+        case ["alter", "table", *_, old, "rename", "to", new] if old not in wanted and new in wanted:
             return next((name for name in names if name.lower() == new), "")
     return ""
 
 
-def _row_change(
-    table: str, columns: list[str], old: list[Any] | None, new: list[Any] | None
-) -> Change:
+def _row_change(table: str, columns: list[str], old: list[Any] | None, new: list[Any] | None) -> Change:
     op = "insert" if old is None else "delete" if new is None else "update"
     change: Change = {"op": op, "table": table}
     if old is not None:

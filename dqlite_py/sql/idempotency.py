@@ -95,11 +95,7 @@ def _lookup(session: SqliteConnection, key: str, *, sequenced: bool) -> list[Any
 
     ``store_record`` creates the table, after the quota has been checked.
     """
-    query = (
-        (_NEWEST_OF_CLIENT, idempotency_table.client_key_range(key))
-        if sequenced
-        else (_RECORD, (key,))
-    )
+    query = (_NEWEST_OF_CLIENT, idempotency_table.client_key_range(key)) if sequenced else (_RECORD, (key,))
     try:
         return list(session.execute(*query))
     except MissingTableError:  # the table is missing or has an earlier release's schema
@@ -129,9 +125,7 @@ def store_record(
 
 def migrate_table(session: SqliteConnection) -> bool:
     """Migrate the records that an earlier release has written; return whether the table exists."""
-    if not session.execute(
-        "SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'"
-    ).fetchall():
+    if not session.execute("SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'").fetchall():
         return False
     _load_table(session)
     return True

@@ -110,10 +110,7 @@ class IdempotencyRecord(NamedTuple):
             steps = -(-self.response_bytes // SIZE_STEP_BYTES)
             return {records: size_bytes + steps * SIZE_STEP_BYTES}
         content = "large responses" if self.response_bytes > _LARGE_RESPONSE_BYTES else "responses"
-        return {
-            records: size_bytes,
-            EvictionPoolId(content, sequenced, self.owner): self.response_bytes,
-        }
+        return {records: size_bytes, EvictionPoolId(content, sequenced, self.owner): self.response_bytes}
 
 
 @dataclass(slots=True)
@@ -201,14 +198,7 @@ class IdempotencyTable:
             if pool.size_bytes or pool.floor > self.min_valid_index
         ]
         packed = msgpack.packb(
-            (
-                self.min_valid_index,
-                self.size_bytes,
-                self.freed_pages,
-                self.next_expiry_index,
-                pools,
-                self.page_bytes,
-            )
+            (self.min_valid_index, self.size_bytes, self.freed_pages, self.next_expiry_index, pools, self.page_bytes)
         )
         values = self.min_valid_index_for(None, ""), packed
         self.session.execute(
@@ -310,9 +300,7 @@ class IdempotencyTable:
         limit_bytes = MAX_RECORD_BYTES if records else MAX_RESPONSE_BYTES
         return sum(self._sizes(records=records).values()) - limit_bytes
 
-    def _evict(
-        self, *, records: bool, max_bytes: int = 1 << 62, max_records: int = -1, spared: str = ""
-    ) -> None:
+    def _evict(self, *, records: bool, max_bytes: int = 1 << 62, max_records: int = -1, spared: str = "") -> None:
         """While a limit is exceeded, evict the oldest record or response of the largest pool."""
         while max_bytes > 0 and max_records != 0 and self._excess_bytes(records=records) > 0:
             sizes = self._sizes(records=records)

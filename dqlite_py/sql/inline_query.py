@@ -72,9 +72,7 @@ class InlineQueryRunner:
     loop.
     """
 
-    def __init__(
-        self, replica: Replica, now_s: Callable[[], float], is_auth_off: Callable[[], bool]
-    ) -> None:
+    def __init__(self, replica: Replica, now_s: Callable[[], float], is_auth_off: Callable[[], bool]) -> None:
         """``is_auth_off`` returns whether authentication is off, so that every client may read."""
         self._replica = replica
         self._is_auth_off = is_auth_off
@@ -128,11 +126,7 @@ class InlineQueryRunner:
         now_s = self._now_s()
         self._used_s = max(0.0, self._used_s - (now_s - self._accounted_at_s) / 2)
         self._accounted_at_s = now_s
-        if (
-            self._used_s > ITERATION_BUDGET_S
-            or not self.is_eligible(request)
-            or is_backpressured(CURRENT_CLIENT.get())
-        ):
+        if self._used_s > ITERATION_BUDGET_S or not self.is_eligible(request) or is_backpressured(CURRENT_CLIENT.get()):
             return None
         result = self._run_now(request, now_s)
         if self._cpu_deadline is not None:
@@ -143,9 +137,7 @@ class InlineQueryRunner:
         rest: bytes = pb.QueryResponse(version=2 * newest, packed_rows=rows).SerializeToString()
         return head + rest
 
-    def _run_now(
-        self, request: pb.QueryRequest, began_s: float
-    ) -> tuple[tuple[bytes, bytes], int] | None:
+    def _run_now(self, request: pb.QueryRequest, began_s: float) -> tuple[tuple[bytes, bytes], int] | None:
         """Return the encoded response header and rows, and the log index that the query read.
 
         Return None if the query needs a reader thread.
@@ -154,9 +146,7 @@ class InlineQueryRunner:
             return None
         self._runs_long, self._cpu_deadline = False, None
         cpu_s = time.thread_time() if began_s < self._measures_until_s else None
-        result = self._replica.databases.read_inline(
-            request.database, partial(self._query, request)
-        )
+        result = self._replica.databases.read_inline(request.database, partial(self._query, request))
         # Wall time alone proves nothing, because other processes may have had the CPU.
         is_slow = self._now_s() - began_s > SLOW_QUERY_S
         if is_slow:
@@ -261,9 +251,7 @@ class InlineQueryRunner:
             if request.HasField("connection")
             else DEFAULT_CONNECTION_STATE
         )
-        result = run_direct_query(
-            session, statement.sql, runs[0] if runs else (), state, is_late=self._is_late
-        )
+        result = run_direct_query(session, statement.sql, runs[0] if runs else (), state, is_late=self._is_late)
         if result is None:  # SQLite failed the query; a reader thread reports the reason
             return None
         packed = self._pack(result.rows)
@@ -289,16 +277,12 @@ def _resolve(promise: Promise[pb.QueryResponse], outcome: pb.QueryResponse | Bas
 
 
 @lru_cache(maxsize=256)
-def _encoded_header(
-    columns: tuple[tuple[str, str | None, *tuple[None, ...]], ...], reads: TableSet
-) -> bytes:
+def _encoded_header(columns: tuple[tuple[str, str | None, *tuple[None, ...]], ...], reads: TableSet) -> bytes:
     """Return the encoded columns and tables of a response.
 
     Encoding costs more than a row lookup.
     """
     described = [(name, declared or "") for name, declared, *_ in columns]
-    response = pb.QueryResponse(
-        columns=values.encode_columns(described), tables=values.encode_tables(reads)
-    )
+    response = pb.QueryResponse(columns=values.encode_columns(described), tables=values.encode_tables(reads))
     encoded: bytes = response.SerializeToString()
     return encoded

@@ -56,15 +56,9 @@ class SqlWriteIntent:
         records_bytes = self._stored_bytes + _RECORDS_BYTES
         if self._statements is None or not self._logs_changes:
             return records_bytes
-        return (
-            records_bytes
-            + self._statements.change_log_growth_bytes
-            + change_log.MAX_STATEMENT_CHANGE_BYTES
-        )
+        return records_bytes + self._statements.change_log_growth_bytes + change_log.MAX_STATEMENT_CHANGE_BYTES
 
-    def before_statement(
-        self, session: SqlConnection, statements: StatementRunner, sql: str
-    ) -> None:
+    def before_statement(self, session: SqlConnection, statements: StatementRunner, sql: str) -> None:
         """Classify a statement that is about to run; an empty ``sql`` stands for any other write.
 
         A trigger can make a DELETE write anything, so it then counts as an ordinary write.

@@ -57,10 +57,7 @@ class KeyspaceTables:
         self._reader = CommittedReader(replica, machine)
 
     async def read(
-        self,
-        query: Callable[[Mapping[str, VirtualTableSource]], T],
-        state: AuthState,
-        caller: Caller | None,
+        self, query: Callable[[Mapping[str, VirtualTableSource]], T], state: AuthState, caller: Caller | None
     ) -> tuple[T, int]:
         """Call ``query`` with the tables that the caller may see; return its result and the
         revision.
@@ -101,11 +98,7 @@ class KeyspaceTables:
         Raises StatementError for any other statement, NoSpace, an AuthRefusal unless the caller is
         root, or OutcomeUnknown.
         """
-        kind = (
-            KvCommandKind.CREATE_INDEX
-            if indexes.parse_index_statement(sql).is_create
-            else KvCommandKind.DROP_INDEX
-        )
+        kind = KvCommandKind.CREATE_INDEX if indexes.parse_index_statement(sql).is_create else KvCommandKind.DROP_INDEX
         command = KvCommand(kind, sql_pb2.Statement(sql=sql), caller=caller)
         response: sql_pb2.ExecuteResponse = await self._replica.write(command)
         return response.version
@@ -114,24 +107,14 @@ class KeyspaceTables:
 class _KeysTable:
     """The table ``kv``: the live keys at the committed revision."""
 
-    columns: tuple[str, ...] = (
-        *_CONTENT_COLUMNS,
-        "create_revision",
-        "mod_revision",
-        "version",
-        "lease",
-    )
+    columns: tuple[str, ...] = (*_CONTENT_COLUMNS, "create_revision", "mod_revision", "version", "lease")
     parameters: tuple[str, ...] = ()
     keyed = True
     _statement = _LIVE
     _indexed = _INDEXED + _IS_LIVE
 
     def __init__(
-        self,
-        view: RevisionView,
-        may_read: KeyReadPredicate | None,
-        present: Iterable[ExpressionIndex],
-        tenant: Tenant,
+        self, view: RevisionView, may_read: KeyReadPredicate | None, present: Iterable[ExpressionIndex], tenant: Tenant
     ) -> None:
         self._view = view
         self._tenant = tenant
@@ -146,15 +129,9 @@ class _KeysTable:
         sql, bindings = self._select(wanted)
         may_read, with_json = self._may_read, "json" in wanted.columns
         stop, tenant = current_cancellation(), self._tenant.name
-        for (
-            key,
-            number,
-            created,
-            version,
-            lease,
-            value,
-            *index_values,
-        ) in self._view.session.execute(sql, (bound, *bindings)):
+        for key, number, created, version, lease, value, *index_values in self._view.session.execute(
+            sql, (bound, *bindings)
+        ):
             # These rows are produced in Python, so SQLite's progress handler runs too rarely.
             wait_for_slice(tenant)
             if stop.should_stop():
@@ -162,13 +139,7 @@ class _KeysTable:
             if may_read is None or may_read(key):
                 json_text = _json(value) if with_json else None
                 metadata = self._metadata(number, created, version, lease)
-                yield (
-                    _text(key),
-                    _text(value),
-                    json_text,
-                    *metadata,
-                    *map(_indexed_text, index_values),
-                )
+                yield (_text(key), _text(value), json_text, *metadata, *map(_indexed_text, index_values))
 
     def _select(self, wanted: TableScanRequest) -> tuple[str, list[Value]]:
         """Return the query on etcd's tables, and its parameters after the first (the ID bound)."""
@@ -179,29 +150,18 @@ class _KeysTable:
                 fields.append("entry.value")
             else:
                 needed = index in wanted.columns
-                fields.append(
-                    stored_value_sql(compile_index_expression(expression, "row"))
-                    if needed
-                    else "NULL"
-                )
+                fields.append(stored_value_sql(compile_index_expression(expression, "row")) if needed else "NULL")
         listed = ", ".join(fields)
         if wanted.index_name:
             # The index stores text as bytes, so a comparison with a blob is left to SQLite.
-            terms = [
-                (term, value)
-                for term, value in wanted.index_constraints
-                if not isinstance(value, bytes)
-            ]
+            terms = [(term, value) for term, value in wanted.index_constraints if not isinstance(value, bytes)]
             every = " AND ".join(["TRUE", *(f"entry.value {term} ?" for term, _ in terms)])
             sql = self._indexed.format(fields=listed, index=wanted.index_name, terms=every)
             return sql, [v.encode() if isinstance(v, str) else v for _, v in terms]
         if wanted.end_key is None:
             return self._statement.format(fields=listed, interval="key >= ?"), [wanted.start_key]
         interval = "key >= ? AND key < ?"
-        return self._statement.format(fields=listed, interval=interval), [
-            wanted.start_key,
-            wanted.end_key,
-        ]
+        return self._statement.format(fields=listed, interval=interval), [wanted.start_key, wanted.end_key]
 
     def _metadata(self, number: int, created: int, version: int, lease: int) -> Row:
         return created, number >> MAIN_REVISION_SHIFT, version, lease

@@ -106,7 +106,5 @@ class CpuDeadline:
     def client_error(self, error: StatementError) -> StatementError:
         """Return the error to send to the client: a plain "interrupted" if it was cancelled."""
         if self.stopped and error.code == SQLITE_INTERRUPT:
-            return StatementError(
-                code=SQLITE_INTERRUPT, message="interrupted", statement=error.statement, offset=-1
-            )
+            return StatementError(code=SQLITE_INTERRUPT, message="interrupted", statement=error.statement, offset=-1)
         return error

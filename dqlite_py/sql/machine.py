@@ -24,11 +24,7 @@ from dqlite_py.sql.writer_shares import WriterClaim
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.user import change_log
 from dqlite_py.sqlite.user.authorizer import schema_token
-from dqlite_py.sqlite.user.reindex import (
-    has_current_version_stamp,
-    rebuild_stale_indexes,
-    write_version_stamp,
-)
+from dqlite_py.sqlite.user.reindex import has_current_version_stamp, rebuild_stale_indexes, write_version_stamp
 from dqlite_py.sqlite.user.statements import (
     SQLITE_BUSY_SNAPSHOT,
     SQLITE_FULL,
@@ -59,9 +55,7 @@ TRANSACTION_TOO_LARGE_MESSAGE: Final = (
 )
 
 # These errors fail the whole request, not just one statement.
-_REQUEST_LEVEL_CODES: Final = frozenset(
-    {SQLITE_FULL, SQLITE_INTERNAL, SQLITE_INTERRUPT, SQLITE_NOMEM, SQLITE_TOOBIG}
-)
+_REQUEST_LEVEL_CODES: Final = frozenset({SQLITE_FULL, SQLITE_INTERNAL, SQLITE_INTERRUPT, SQLITE_NOMEM, SQLITE_TOOBIG})
 
 # The exceptions that indicate a bug in this program, as opposed to SQLite or disk errors.
 BUG_EXCEPTIONS: Final = (
@@ -80,9 +74,7 @@ class SqlCommand:
     """A client's write request, with the context that the writer thread needs to execute it."""
 
     request: pb.ExecuteRequest
-    cpu_deadline: CpuDeadline = field(
-        default_factory=lambda: CpuDeadline(0, SqlLimits().write_cpu_s)
-    )
+    cpu_deadline: CpuDeadline = field(default_factory=lambda: CpuDeadline(0, SqlLimits().write_cpu_s))
     may_read: bool = True  # whether the client may receive rows
     change_log_bytes: int | None = None  # set only for PRAGMA change_log: the size to retain
     user: str = ""  # owns the idempotency record; empty if authentication is off
@@ -138,9 +130,7 @@ class SqlMachine:
         self._is_first_batch, self.write_intent.is_subject_to_budget = True, False
         if newest != _ENTRY_METADATA or not has_current_version_stamp(session):
             for dropped in rebuild_stale_indexes(session):
-                log.warning(
-                    "an index of another version of SQLite was dropped", extra=dropped._asdict()
-                )
+                log.warning("an index of another version of SQLite was dropped", extra=dropped._asdict())
         if not newest:
             change_log.reset_log(session)
         idempotency.migrate_table(session)
@@ -174,12 +164,8 @@ class SqlMachine:
         request, fingerprint = command.request, b""
         if request.idempotency_key:
             statements_only = pb.ExecuteRequest(statements=request.statements)
-            fingerprint = idempotency.fingerprint(
-                statements_only.SerializeToString(deterministic=True)
-            )
-            stored = idempotency.find_record(
-                session, request.idempotency_key, fingerprint, command.user
-            )
+            fingerprint = idempotency.fingerprint(statements_only.SerializeToString(deterministic=True))
+            stored = idempotency.find_record(session, request.idempotency_key, fingerprint, command.user)
             if stored is not None:
                 return _stored_outcome(*stored, may_read=command.may_read)
         self._require_unchanged(request)
@@ -193,13 +179,7 @@ class SqlMachine:
             response_bytes = outcome.response.SerializeToString()
             if len(response_bytes) > idempotency.MAX_STORED_RESPONSE_BYTES:
                 raise request_error(SQLITE_TOOBIG, "the result is too large to be kept under a key")
-            record = (
-                request.idempotency_key,
-                self._last_index,
-                fingerprint,
-                response_bytes,
-                command.user,
-            )
+            record = (request.idempotency_key, self._last_index, fingerprint, response_bytes, command.user)
             idempotency.store_record(session, *record, run_cleanup=not self._written[0])
             outcome.may_have_written = True
         outcome.response.previous_version = self._version()
@@ -360,21 +340,14 @@ def database_size_bytes(session: SqlConnection) -> int:
 
 
 def enforce_quota(
-    session: SqlConnection,
-    quota_bytes: int,
-    before_bytes: int,
-    feed_growth_bytes: int = 0,
-    *,
-    deletes: bool = False,
+    session: SqlConnection, quota_bytes: int, before_bytes: int, feed_growth_bytes: int = 0, *, deletes: bool = False
 ) -> None:
     """Raise StatementError if the database exceeds its quota and has grown beyond ``before_bytes``.
 
     Idempotency records do not count. The change feed may exceed the quota by FEED_ALLOWANCE_BYTES,
     and by more if the transaction only ``deletes``, so that a full database can be emptied.
     """
-    if not quota_bytes or (after_bytes := database_size_bytes(session)) <= max(
-        quota_bytes, before_bytes
-    ):
+    if not quota_bytes or (after_bytes := database_size_bytes(session)) <= max(quota_bytes, before_bytes):
         return
     excess_bytes = after_bytes - idempotency.stored_bytes(session) - quota_bytes
     if excess_bytes <= 0:
@@ -383,9 +356,7 @@ def enforce_quota(
     if after_bytes > before_bytes + feed_growth_bytes:
         raise request_error(SQLITE_FULL, limit)
     if excess_bytes > FEED_ALLOWANCE_BYTES and not deletes:
-        raise request_error(
-            SQLITE_FULL, f"{limit}; its change feed is too large (PRAGMA change_log)"
-        )
+        raise request_error(SQLITE_FULL, f"{limit}; its change feed is too large (PRAGMA change_log)")
 
 
 def request_error(code: int, message: str) -> StatementError:

@@ -34,13 +34,7 @@ from dqlite_py.sql.client_liveness import PollWhileWaiting
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
 from dqlite_py.sql.machine import SqlOutcome, catch_bugs
 from dqlite_py.sqlite.replacement import ReplacementSource
-from dqlite_py.sqlite.user.restore import (
-    SQLITE_BUSY,
-    UPLOAD_FILE,
-    RestoreImage,
-    as_restore_errors,
-    restore_error,
-)
+from dqlite_py.sqlite.user.restore import SQLITE_BUSY, UPLOAD_FILE, RestoreImage, as_restore_errors, restore_error
 from dqlite_py.sqlite.user.statements import (
     SQLITE_BUSY_SNAPSHOT,
     SQLITE_ERROR,
@@ -142,9 +136,7 @@ class RestoreService:
         packed: bytes = msgpack.packb([replica.member_id, replica.applied_index, serialized])
         return packed
 
-    async def _begin(
-        self, upload_id: bytes, begin: pb.RestoreRequest.Begin, caller: Caller | None
-    ) -> None:
+    async def _begin(self, upload_id: bytes, begin: pb.RestoreRequest.Begin, caller: Caller | None) -> None:
         databases = self._replica.databases
         await self._replica.read_barrier()
         require_write_permission(await self._auth_cache.committed_state(), caller, begin.database)
@@ -156,9 +148,7 @@ class RestoreService:
         if free <= 0 or (tenant.user and of_user >= free):  # leave slots for other users
             raise errors.TooManyRequests
         self._discard(upload_id)
-        self._uploads[upload_id] = _SpooledUpload(
-            begin, databases.new_scratch_directory(), page_size, tenant
-        )
+        self._uploads[upload_id] = _SpooledUpload(begin, databases.new_scratch_directory(), page_size, tenant)
 
     async def _continue(
         self, upload_id: bytes, request: pb.RestoreRequest, caller: Caller | None
@@ -234,9 +224,7 @@ class RestoreService:
         for _ in range(1 + math.ceil(self._limits.transaction_idle_s / self._timeout_s)):
             try:
                 with self._waiting:
-                    return await self._replica.databases.begin_transaction(
-                        name, self._limits.transaction_idle_s
-                    )
+                    return await self._replica.databases.begin_transaction(name, self._limits.transaction_idle_s)
             except (errors.LeaderChanged, errors.TransactionEnded):
                 raise errors.NotLeader from None
             except errors.RequestTimeout:
@@ -266,17 +254,13 @@ def _replacement(
     if key:
         fingerprint = upload.digest.digest()
         if (known := idempotency.find_record(session, key, fingerprint, user)) is not None:
-            return SqlOutcome(
-                pb.ExecuteResponse(), may_have_written=False, original_index=known[0]
-            ), None
+            return SqlOutcome(pb.ExecuteResponse(), may_have_written=False, original_index=known[0]), None
         idempotency.store_record(session, key, newest, fingerprint, b"", user)
     if upload.begin.HasField("expected_version") and upload.begin.expected_version != 2 * newest:
         raise restore_error(SQLITE_BUSY_SNAPSHOT, "the database has changed since it was read")
     cpu_deadline.start()
     if cpu_deadline.stopped or _page_size(session) != upload.page_size:
-        raise restore_error(
-            SQLITE_ERROR, "the restore was cancelled, or the database was created again"
-        )
+        raise restore_error(SQLITE_ERROR, "the restore was cancelled, or the database was created again")
     idempotency.prepare_table_for_copy(session)
     size_bytes = image.copy_server_tables(session)
     own_bytes = size_bytes - idempotency.stored_bytes(session)
@@ -295,9 +279,7 @@ def _replacement(
 class RestoreProxy:
     """A proxy that forwards the requests of one restore to the leader. Event loop only."""
 
-    def __init__(
-        self, replica: Replica, upload_id: bytes, timeout_s: float, commit_timeout_s: float
-    ) -> None:
+    def __init__(self, replica: Replica, upload_id: bytes, timeout_s: float, commit_timeout_s: float) -> None:
         """A commit may take ``commit_timeout_s``, and longer for a large file."""
         self._replica = replica
         self._id = upload_id
@@ -311,9 +293,7 @@ class RestoreProxy:
         """Whether the restore has begun and accepts further requests."""
         return bool(self._leader_id)
 
-    async def forward(
-        self, request: pb.RestoreRequest, caller: Caller | None
-    ) -> pb.RestoreResponse:
+    async def forward(self, request: pb.RestoreRequest, caller: Caller | None) -> pb.RestoreResponse:
         """Forward a request and return the leader's response.
 
         Raises DatabaseNotFound, an AuthRefusal, InvalidKey, TooManyRequests, NoLeader if the upload
@@ -322,9 +302,7 @@ class RestoreProxy:
         kind = request.WhichOneof("request")
         if kind not in (("data", "commit") if self.is_open else ("begin",)):
             await self.abort()
-            return _error_response(
-                SQLITE_MISUSE, "the requests must be one begin, the data, and one commit"
-            )
+            return _error_response(SQLITE_MISUSE, "the requests must be one begin, the data, and one commit")
         payload = msgpack.packb([caller, self._id, request.SerializeToString()])
         try:
             packed = await self._send(payload, commits=kind == "commit")
@@ -356,9 +334,7 @@ class RestoreProxy:
         leader_id, self._leader_id = self._leader_id, 0
         if leader_id:
             with suppress(errors.DqliteError):  # the upload then expires on the leader
-                await self._replica.call_member(
-                    leader_id, RESTORE_ABORT_CALL, self._id, _SHORT_CALL_S
-                )
+                await self._replica.call_member(leader_id, RESTORE_ABORT_CALL, self._id, _SHORT_CALL_S)
 
 
 def _error_response(code: int, reason: str) -> pb.RestoreResponse:

@@ -30,13 +30,7 @@ from dqlite_py.sql import values
 from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission
 from dqlite_py.sql.limits import CpuDeadline
 from dqlite_py.sql.machine import request_error
-from dqlite_py.sqlite.user.statements import (
-    SQLITE_INTERRUPT,
-    SQLITE_TOOBIG,
-    Row,
-    StatementError,
-    StatementRunner,
-)
+from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT, SQLITE_TOOBIG, Row, StatementError, StatementRunner
 from dqlite_py.sqlite.user.table_access import TableSet
 from dqlite_py.system import time_slices
 
@@ -53,8 +47,7 @@ MAX_PAUSE_S: Final = 0.004  # longer, so that a slow client is not polled consta
 MAX_TOTAL_PAUSE_S: Final = 2.0  # per query
 MAX_SPOOL_BYTES = 4 << 30  # how far a query may run ahead of its client
 QUERY_STARVED_ERROR: Final = request_error(
-    SQLITE_INTERRUPT,
-    "interrupted: too much is written for a query that takes so long; ask for less at once",
+    SQLITE_INTERRUPT, "interrupted: too much is written for a query that takes so long; ask for less at once"
 )
 STREAM_ABORTED_ERROR: Final = request_error(
     SQLITE_INTERRUPT,
@@ -244,8 +237,7 @@ class ResultStream:
             self._file_bytes = 0
         if self._file_bytes > MAX_SPOOL_BYTES:
             raise request_error(
-                SQLITE_TOOBIG,
-                "the result is too large for a client that takes it so slowly: ask for fewer rows",
+                SQLITE_TOOBIG, "the result is too large for a client that takes it so slowly: ask for fewer rows"
             )
         self._spool.append(data)
         self._put_files += 1
@@ -266,9 +258,7 @@ class ResultStream:
             return
         # Read-ahead grows with the number of chunks that the client has consumed.
         pause_s = FIRST_PAUSE_S
-        while (
-            len(self._queue) > min(self._taken, MAX_READ_AHEAD_CHUNKS) and self._pauses_s_left > 0
-        ):
+        while len(self._queue) > min(self._taken, MAX_READ_AHEAD_CHUNKS) and self._pauses_s_left > 0:
             if self._closed or flow.should_yield:
                 return
             time_slices.release_slice()

@@ -41,12 +41,7 @@ from dqlite_py.sql.feed import ChangeFeeds
 from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE, KeyspaceTables
 from dqlite_py.sql.limits import CpuDeadline, SqlLimits
-from dqlite_py.sql.machine import (
-    TRANSACTION_TOO_LARGE_MESSAGE,
-    SqlCommand,
-    SqlOutcome,
-    request_error,
-)
+from dqlite_py.sql.machine import TRANSACTION_TOO_LARGE_MESSAGE, SqlCommand, SqlOutcome, request_error
 from dqlite_py.sql.restore import RestoreService
 from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sql.transaction_proxy import TransactionProxy
@@ -56,13 +51,7 @@ from dqlite_py.sql.writer_shares import Postponed, WriterFairness
 from dqlite_py.sqlite.readers import cancel_with_current_read
 from dqlite_py.sqlite.user import change_log
 from dqlite_py.sqlite.user.index_rewrite import rewrite_indexed_expressions
-from dqlite_py.sqlite.user.statements import (
-    SQLITE_ERROR,
-    SQLITE_FULL,
-    SQLITE_MISUSE,
-    SQLITE_TOOBIG,
-    StatementError,
-)
+from dqlite_py.sqlite.user.statements import SQLITE_ERROR, SQLITE_FULL, SQLITE_MISUSE, SQLITE_TOOBIG, StatementError
 from dqlite_py.sqlite.user.virtual_tables import VirtualTableSource, connect_virtual_tables
 
 EXECUTE_CALL: Final = "sql.execute"
@@ -109,9 +98,7 @@ class SqlService:
         self._freshness = ReadFreshness(replica, now_s)
         self.feeds = ChangeFeeds(replica, auth_cache, self.admission)
         self._inline = InlineQueryRunner(replica, now_s, lambda: auth_cache.is_auth_disabled)
-        self._transactions = LeaderTransactions(
-            replica, auth_cache, self._liveness, self._limits, self._shares
-        )
+        self._transactions = LeaderTransactions(replica, auth_cache, self._liveness, self._limits, self._shares)
         self.restores = RestoreService(
             replica,
             auth_cache,
@@ -132,9 +119,7 @@ class SqlService:
         return self._auth_cache
 
     # --- writing ----------------------------------------------------------------------------
-    async def execute(
-        self, request: pb.ExecuteRequest, caller: Caller | None
-    ) -> pb.ExecuteResponse:
+    async def execute(self, request: pb.ExecuteRequest, caller: Caller | None) -> pb.ExecuteResponse:
         """Run statements in one transaction on the leader, and return after the commit.
 
         A statement's error is part of the response. Raises DatabaseNotFound, InvalidKey, an
@@ -146,9 +131,7 @@ class SqlService:
         with self.admission.admit(caller, request.database, size_bytes):
             return await self._execute(request, caller, size_bytes)
 
-    async def _execute(
-        self, request: pb.ExecuteRequest, caller: Caller | None, size_bytes: int
-    ) -> pb.ExecuteResponse:
+    async def _execute(self, request: pb.ExecuteRequest, caller: Caller | None, size_bytes: int) -> pb.ExecuteResponse:
         try:
             if request.database == KEYSPACE_DATABASE:
                 return await self._change_keyspace(request.statements, caller)
@@ -161,9 +144,7 @@ class SqlService:
             timeout_s = self._timeout_s + self._limits.write_cpu_s
             if request.HasField("connection"):
                 context = request.database, request.connection, (s.sql for s in request.statements)
-                reply, _ = await call_with_connection_state(
-                    self._replica, EXECUTE_CALL, payload, timeout_s, *context
-                )
+                reply, _ = await call_with_connection_state(self._replica, EXECUTE_CALL, payload, timeout_s, *context)
             else:  # the client uses an older driver
                 reply = await self._replica.call_leader(EXECUTE_CALL, payload, timeout_s)
         except asyncio.CancelledError:
@@ -173,17 +154,13 @@ class SqlService:
         except StatementError as error:
             return pb.ExecuteResponse(error=values.encode_error(error))
         except errors.RequestTooLarge:
-            refused = request_error(
-                SQLITE_TOOBIG, f"the request is refused: {TRANSACTION_TOO_LARGE_MESSAGE}"
-            )
+            refused = request_error(SQLITE_TOOBIG, f"the request is refused: {TRANSACTION_TOO_LARGE_MESSAGE}")
             return pb.ExecuteResponse(error=values.encode_error(refused))
         index = int.from_bytes(reply[:APPLIED_INDEX_BYTES], "big")
         await wait_for_own_write(self._replica, index, self._timeout_s)
         return pb.ExecuteResponse.FromString(reply[APPLIED_INDEX_BYTES:])
 
-    async def _change_keyspace(
-        self, statements: Sequence[pb.Statement], caller: Caller | None
-    ) -> pb.ExecuteResponse:
+    async def _change_keyspace(self, statements: Sequence[pb.Statement], caller: Caller | None) -> pb.ExecuteResponse:
         if len(statements) != 1:
             raise request_error(SQLITE_MISUSE, "one statement at a time changes etcd's keyspace")
         revision = await self._keyspace.execute_index_statement(statements[0].sql, caller)
@@ -205,28 +182,17 @@ class SqlService:
         if not self._auth_cache.is_auth_disabled:
             state = await self._auth_cache.committed_state()
             require_write_permission(state, caller, database)
-            sees_rows, user = (
-                may_read(state, caller, database),
-                idempotency.record_owner(state, caller),
-            )
+            sees_rows, user = (may_read(state, caller, database), idempotency.record_owner(state, caller))
         tenant = tenant_of(caller, database)
         cpu_deadline = CpuDeadline(request.timeout_ms, self._limits.write_cpu_s, tenant=tenant.name)
         command = SqlCommand(
-            request,
-            cpu_deadline,
-            sees_rows,
-            self._requested_change_log_bytes(request.statements),
-            user=user,
+            request, cpu_deadline, sees_rows, self._requested_change_log_bytes(request.statements), user=user
         )
         command.memory = memory = self.admission.memory_for_write(tenant)
         named = database, request.idempotency_key
         self._running.setdefault(named, {})[cpu_deadline] = None
-        grant = create_write_grant(
-            self._auth_cache, caller, database, partial(setattr, cpu_deadline, "stopped", True)
-        )
-        submit: SubmitCommand = partial(
-            self._replica.databases.submit, database, size_bytes=size_bytes
-        )
+        grant = create_write_grant(self._auth_cache, caller, database, partial(setattr, cpu_deadline, "stopped", True))
+        submit: SubmitCommand = partial(self._replica.databases.submit, database, size_bytes=size_bytes)
         if tenant.user:
             submit = partial(self._submit_fairly, tenant, size_bytes=size_bytes)
         try:
@@ -250,16 +216,12 @@ class SqlService:
         response: pb.ExecuteResponse = outcome.response
         return response
 
-    async def _submit_fairly(
-        self, tenant: Tenant, command: SqlCommand, size_bytes: int
-    ) -> SqlOutcome:
+    async def _submit_fairly(self, tenant: Tenant, command: SqlCommand, size_bytes: int) -> SqlOutcome:
         """Submit a request, and resubmit it whenever it is postponed for another user."""
         with self._shares.claim_writer(tenant) as command.writer_claim:
             while True:
                 with suppress(Postponed):
-                    outcome: SqlOutcome = await self._replica.databases.submit(
-                        tenant.database, command, size_bytes
-                    )
+                    outcome: SqlOutcome = await self._replica.databases.submit(tenant.database, command, size_bytes)
                     return outcome
 
     def _requested_change_log_bytes(self, statements: Sequence[pb.Statement]) -> int | None:
@@ -271,9 +233,7 @@ class SqlService:
         except ValueError as error:
             raise request_error(SQLITE_MISUSE, str(error)) from None
         if kept_bytes and self._replica.common_protocol_version() < FeatureVersion.CHANGE_LOG:
-            raise request_error(
-                SQLITE_ERROR, "PRAGMA change_log waits for a server that is missing or older"
-            )
+            raise request_error(SQLITE_ERROR, "PRAGMA change_log waits for a server that is missing or older")
         return kept_bytes
 
     async def interrupt(self, name: str, key: str, caller: Caller | None) -> None:
@@ -288,9 +248,7 @@ class SqlService:
 
     async def _serve_interrupt(self, payload: bytes) -> bytes:
         caller, name, key = msgpack.unpackb(payload)
-        require_write_permission(
-            await self._auth_cache.committed_state(), unpack_caller(caller), name
-        )
+        require_write_permission(await self._auth_cache.committed_state(), unpack_caller(caller), name)
         if key and (running := self._running.get((name, key))):
             next(iter(running)).stopped = True
         self._transactions.interrupt(name, key)
@@ -324,9 +282,7 @@ class SqlService:
         mark_sql_connection(caller, request.database)
         spool, limit_s = self._replica.databases.new_spool(), self._limits.query_cpu_s
         ticket = self.admission.admit(caller, request.database, request.ByteSize())
-        stream = ResultStream(
-            request, spool, self._now_s, self._pause, limit_s, self.admission, ticket
-        )
+        stream = ResultStream(request, spool, self._now_s, self._pause, limit_s, self.admission, ticket)
         try:
             await self._query(request, caller, stream)
         except BaseException:
@@ -334,9 +290,7 @@ class SqlService:
             raise
         return stream
 
-    def query_unary(
-        self, request: pb.QueryRequest, caller: Caller | None
-    ) -> Awaitable[pb.QueryResponse]:
+    def query_unary(self, request: pb.QueryRequest, caller: Caller | None) -> Awaitable[pb.QueryResponse]:
         """Run a short query and return its result in one response.
 
         If the query is too slow or its result too large, the response is marked ``unfinished`` and
@@ -344,9 +298,7 @@ class SqlService:
         """
         mark_sql_connection(caller, request.database)
         level = request.consistency
-        if level == pb.BOUNDED or not (
-            self._auth_cache.is_auth_disabled and self._inline.is_eligible(request)
-        ):
+        if level == pb.BOUNDED or not (self._auth_cache.is_auth_disabled and self._inline.is_eligible(request)):
             return self._read(request, caller, partial(self._wait_for_consistency, request))
         barrier = self._replica.read_barrier() if level == pb.LINEARIZABLE else None
         if not isinstance(barrier, Promise | None):
@@ -354,9 +306,7 @@ class SqlService:
         fallback = partial(self._read, request, caller, lambda: barrier)
         return self._inline.submit(request, barrier, fallback)
 
-    def query_unary_encoded(
-        self, message: bytes, _call: object = None
-    ) -> bytes | Awaitable[pb.QueryResponse]:
+    def query_unary_encoded(self, message: bytes, _call: object = None) -> bytes | Awaitable[pb.QueryResponse]:
         """The fast path of ``query_unary`` for an encoded request. Authentication must be off.
 
         A local read that can run immediately returns the encoded response instead of an awaitable.
@@ -370,10 +320,7 @@ class SqlService:
         return self.query_unary(request, None)
 
     async def _read(
-        self,
-        request: pb.QueryRequest,
-        caller: Caller | None,
-        catch_up: Callable[[], Awaitable[None] | None],
+        self, request: pb.QueryRequest, caller: Caller | None, catch_up: Callable[[], Awaitable[None] | None]
     ) -> pb.QueryResponse:
         """Run a short query on a reader thread, after ``catch_up`` has ensured its consistency."""
         with self.admission.admit(caller, request.database, request.ByteSize()) as tenant:
@@ -381,24 +328,16 @@ class SqlService:
                 await fresh
             return await self._read_admitted(request, caller, tenant)
 
-    async def _read_admitted(
-        self, request: pb.QueryRequest, caller: Caller | None, tenant: Tenant
-    ) -> pb.QueryResponse:
+    async def _read_admitted(self, request: pb.QueryRequest, caller: Caller | None, tenant: Tenant) -> pb.QueryResponse:
         if request.database == KEYSPACE_DATABASE:
             return pb.QueryResponse(unfinished=True)
         auth_cache = self._auth_cache
-        before = (
-            auth_cache.state if auth_cache.is_auth_disabled else await auth_cache.committed_state()
-        )
+        before = auth_cache.state if auth_cache.is_auth_disabled else await auth_cache.committed_state()
         require_query_permission(before, caller, request)
         version = self._version(request.database)
-        query = partial(
-            unary_query.run_short_query, request=request, version=version, tenant=tenant.name
-        )
+        query = partial(unary_query.run_short_query, request=request, version=version, tenant=tenant.name)
         if request.more:
-            query = partial(
-                unary_query.run_query_batch, **query.keywords, limit_s=self._limits.query_cpu_s
-            )
+            query = partial(unary_query.run_query_batch, **query.keywords, limit_s=self._limits.query_cpu_s)
         with charged_to(tenant):
             outcome, newest = await self._replica.databases.read(request.database, query)
         response, is_short = outcome
@@ -419,9 +358,7 @@ class SqlService:
         elif request.consistency == pb.BOUNDED:
             await self._freshness.wait_bounded_staleness(request.max_staleness_ms / 1000)
 
-    async def _query(
-        self, request: pb.QueryRequest, caller: Caller | None, stream: ResultStream
-    ) -> None:
+    async def _query(self, request: pb.QueryRequest, caller: Caller | None, stream: ResultStream) -> None:
         await self._wait_for_consistency(request)
         state = await self._auth_cache.committed_state()
         if request.database == KEYSPACE_DATABASE:
@@ -437,9 +374,7 @@ class SqlService:
         # Check again: the result may be newer than the permissions checked above.
         require_query_permission(await self._auth_cache.committed_state(), caller, request)
 
-    async def _forward_query(
-        self, request: pb.QueryRequest, caller: Caller | None, stream: ResultStream
-    ) -> None:
+    async def _forward_query(self, request: pb.QueryRequest, caller: Caller | None, stream: ResultStream) -> None:
         """Forward a query that uses an index which the leader's other SQLite version has filled."""
         payload = msgpack.packb([caller, request.SerializeToString()])
         try:
@@ -447,9 +382,7 @@ class SqlService:
             reply = await self._replica.call_leader(READ_CALL, payload, timeout_s)
         except errors.PeerFailed:  # the leader is older and does not know this call
             databases = self._replica.databases
-            await stream.start_ignoring_version(
-                databases.stream(request.database, stream.run_query)
-            )
+            await stream.start_ignoring_version(databases.stream(request.database, stream.run_query))
         else:
             stream.set_leader_response(pb.QueryResponse.FromString(reply))
 
@@ -471,13 +404,7 @@ class SqlService:
 
         def query(session: SqlConnection) -> pb.QueryResponse | None:
             cpu_deadline.start()
-            return unary_query.run_buffered_query(
-                session,
-                request,
-                version,
-                _MAX_FORWARDED_RESULT_BYTES,
-                cpu_deadline,
-            )
+            return unary_query.run_buffered_query(session, request, version, _MAX_FORWARDED_RESULT_BYTES, cpu_deadline)
 
         with charged_to(tenant):
             response, newest = await databases.read(request.database, query)
@@ -488,18 +415,12 @@ class SqlService:
         return encoded
 
     async def _query_keyspace(
-        self,
-        request: pb.QueryRequest,
-        state: AuthState,
-        caller: Caller | None,
-        stream: ResultStream,
+        self, request: pb.QueryRequest, state: AuthState, caller: Caller | None, stream: ResultStream
     ) -> None:
         def run(tables: Mapping[str, VirtualTableSource]) -> None:
             with connect_virtual_tables(tables) as session:
                 cancel_with_current_read(session)
-                stream.run_query(
-                    session, sql=rewrite_indexed_expressions(request.statement.sql, tables)
-                )
+                stream.run_query(session, sql=rewrite_indexed_expressions(request.statement.sql, tables))
 
         while True:
             _, revision = await self._keyspace.read(run, state, caller)
@@ -509,9 +430,7 @@ class SqlService:
                 stream.version = revision
                 return
 
-    async def backup(
-        self, name: str, caller: Caller | None, *, local: bool = False
-    ) -> DatabaseCopy:
+    async def backup(self, name: str, caller: Caller | None, *, local: bool = False) -> DatabaseCopy:
         """Return a copy of a database with all acknowledged writes. The caller must close it.
 
         A ``local`` copy needs no leader, but may lack the latest writes.

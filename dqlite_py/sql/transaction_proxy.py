@@ -10,11 +10,7 @@ import msgpack
 
 from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import Caller
-from dqlite_py.errors import (
-    DqliteError,
-    OutcomeUnknown,
-    PeerUnreachable,
-)
+from dqlite_py.errors import DqliteError, OutcomeUnknown, PeerUnreachable
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import values
@@ -24,11 +20,7 @@ from dqlite_py.sql.client_liveness import ClientLiveness
 from dqlite_py.sql.compat import LegacyLeaderGuard, call_with_connection_state
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.machine import request_error
-from dqlite_py.sql.transactions import (
-    TRANSACTION_BEGIN_CALL,
-    TRANSACTION_STEP_CALL,
-    rolled_back_response,
-)
+from dqlite_py.sql.transactions import TRANSACTION_BEGIN_CALL, TRANSACTION_STEP_CALL, rolled_back_response
 from dqlite_py.sqlite.user.statements import SQLITE_MISUSE, StatementError
 
 _ABORT_TIMEOUT_S: Final = 1.0
@@ -66,9 +58,7 @@ class TransactionProxy:
         self.is_open = value
         self._liveness.set_connected(self._transaction_id, value)
 
-    async def begin(
-        self, request: pb.TransactRequest, caller: Caller | None
-    ) -> pb.TransactResponse:
+    async def begin(self, request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:
         """Begin the transaction on the leader.
 
         Raises DatabaseNotFound, InvalidKey, KeyForgotten, an AuthRefusal or OutcomeUnknown.
@@ -77,9 +67,7 @@ class TransactionProxy:
             error = request_error(SQLITE_MISUSE, "a transaction starts with begin")
             return pb.TransactResponse(error=values.encode_error(error))
         if request.begin.database == KEYSPACE_DATABASE:
-            error = request_error(
-                SQLITE_MISUSE, "etcd's keyspace has no transactions of SQL: use autocommit"
-            )
+            error = request_error(SQLITE_MISUSE, "etcd's keyspace has no transactions of SQL: use autocommit")
             return pb.TransactResponse(error=values.encode_error(error))
         payload = msgpack.packb([caller, self._transaction_id, request.begin.SerializeToString()])
         response = pb.TransactResponse()
@@ -95,9 +83,7 @@ class TransactionProxy:
         except (OutcomeUnknown, asyncio.CancelledError):
             # The transaction may still begin on the leader, and would then block other writers.
             with suppress(DqliteError):
-                await self._replica.call_leader(
-                    TRANSACTION_STEP_CALL, self._encode(_ROLLBACK, None), _ABORT_TIMEOUT_S
-                )
+                await self._replica.call_leader(TRANSACTION_STEP_CALL, self._encode(_ROLLBACK, None), _ABORT_TIMEOUT_S)
             raise
         finally:
             self._set_open(response.open)
@@ -112,9 +98,7 @@ class TransactionProxy:
         )
         return reply
 
-    async def forward(
-        self, request: pb.TransactRequest, caller: Caller | None
-    ) -> pb.TransactResponse:
+    async def forward(self, request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:
         """Forward a request that follows ``begin``, and return the leader's response.
 
         Raises PermissionDenied if a revocation has rolled the transaction back. Otherwise only a
@@ -154,13 +138,9 @@ class TransactionProxy:
             with suppress(DqliteError):  # the leader ends the transaction when another writer waits
                 await self._call(_ROLLBACK, None, _ABORT_TIMEOUT_S)
 
-    async def _call(
-        self, request: pb.TransactRequest, caller: Caller | None, timeout_s: float
-    ) -> bytes:
+    async def _call(self, request: pb.TransactRequest, caller: Caller | None, timeout_s: float) -> bytes:
         payload = self._encode(request, caller)
-        return await self._replica.call_member(
-            self._leader_id, TRANSACTION_STEP_CALL, payload, timeout_s
-        )
+        return await self._replica.call_member(self._leader_id, TRANSACTION_STEP_CALL, payload, timeout_s)
 
     def _encode(self, request: pb.TransactRequest, caller: Caller | None) -> bytes:
         packed: bytes = msgpack.packb([caller, self._transaction_id, request.SerializeToString()])

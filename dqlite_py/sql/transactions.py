@@ -16,11 +16,7 @@ import msgpack
 
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.grants import RevocableGrant
-from dqlite_py.errors import (
-    NotLeader,
-    RequestTooLarge,
-    TransactionEnded,
-)
+from dqlite_py.errors import NotLeader, RequestTooLarge, TransactionEnded
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
@@ -166,9 +162,7 @@ class LeaderTransactions:
         """End the transactions, open or queued, whose clients have disconnected."""
         by_member: dict[int, list[bytes]] = {}
         for transaction_id in {*self._open, *self._queued}:
-            by_member.setdefault(self._liveness.proxy_member_id(transaction_id), []).append(
-                transaction_id
-            )
+            by_member.setdefault(self._liveness.proxy_member_id(transaction_id), []).append(transaction_id)
         for member_id, numbers in by_member.items():
             if not member_id or member_id in self._polled_members:
                 continue  # one poll serves all waiters
@@ -205,14 +199,9 @@ class LeaderTransactions:
             grant = create_write_grant(
                 self._auth_cache, identity, begin.database, partial(self._abandon, transaction_id)
             )
-            sees_rows, tenant = (
-                may_read(state, identity, begin.database),
-                tenant_of(identity, begin.database),
-            )
+            sees_rows, tenant = (may_read(state, identity, begin.database), tenant_of(identity, begin.database))
             user = idempotency.record_owner(state, identity)
-            response = await self._open_transaction(
-                transaction_id, begin, sees_rows, grant, tenant, user
-            )
+            response = await self._open_transaction(transaction_id, begin, sees_rows, grant, tenant, user)
         finally:
             self._queued.discard(transaction_id)
             opened = self._open.get(transaction_id)
@@ -221,21 +210,14 @@ class LeaderTransactions:
         reply: bytes = msgpack.packb([self._replica.member_id, response.SerializeToString()])
         return reply
 
-    async def _acquire_writer(
-        self, begin: pb.TransactRequest.Begin, tenant: Tenant
-    ) -> InteractiveTransaction:
+    async def _acquire_writer(self, begin: pb.TransactRequest.Begin, tenant: Tenant) -> InteractiveTransaction:
         """Wait for the write lock of the database."""
-        limit_s = min(
-            begin.timeout_ms / 1000 or self._limits.transaction_idle_s,
-            self._limits.transaction_idle_s,
-        )
+        limit_s = min(begin.timeout_ms / 1000 or self._limits.transaction_idle_s, self._limits.transaction_idle_s)
         if not begin.anew:
             await self._replay_priority.wait_for_replay(begin.database)
         try:
             with self.liveness_poller:
-                async with (
-                    self._shares.transaction_queue_slot(tenant) if tenant.user else nullcontext()
-                ):
+                async with self._shares.transaction_queue_slot(tenant) if tenant.user else nullcontext():
                     return await self._replica.databases.begin_transaction(begin.database, limit_s)
         finally:
             if begin.anew:
@@ -255,9 +237,7 @@ class LeaderTransactions:
         try:
             if begin.idempotency_key:
                 known = await writer.run(
-                    lambda session: idempotency.find_record(
-                        session, begin.idempotency_key, b"", user
-                    )
+                    lambda session: idempotency.find_record(session, begin.idempotency_key, b"", user)
                 )
             grant.raise_if_revoked()
             if transaction_id not in self._queued:
@@ -301,9 +281,7 @@ class LeaderTransactions:
         elif request.WhichOneof("request") == "commit":
             # These checks raise before any effect, so the commit may be retried.
             require_write_permission(
-                await self._auth_cache.committed_state(),
-                unpack_caller(caller),
-                transaction.database,
+                await self._auth_cache.committed_state(), unpack_caller(caller), transaction.database
             )
             transaction.grant.raise_if_revoked()
             self._forget(transaction_id)
@@ -314,9 +292,7 @@ class LeaderTransactions:
             transaction.grant.raise_if_revoked()
         return encode_write_reply(self._replica, response)
 
-    async def _run(
-        self, transaction: _OpenTransaction, request: pb.TransactRequest
-    ) -> pb.TransactResponse:
+    async def _run(self, transaction: _OpenTransaction, request: pb.TransactRequest) -> pb.TransactResponse:
         writer, cpu_deadline = transaction.writer, transaction.cpu_deadline
         cpu_deadline.stopped = False  # an earlier interrupt was for a finished statement
 
@@ -330,9 +306,7 @@ class LeaderTransactions:
             return None
 
         try:
-            return pb.TransactResponse(
-                result=await writer.run(partial(catch_bugs, job)), results=batch, open=True
-            )
+            return pb.TransactResponse(result=await writer.run(partial(catch_bugs, job)), results=batch, open=True)
         except StatementError as error:
             # After an internal error, the effects of the statement are unknown.
             if error.code == SQLITE_INTERNAL or transaction.is_tentative:
@@ -359,27 +333,16 @@ class LeaderTransactions:
             machine = transaction.writer.machine
             assert isinstance(machine, SqlMachine)
             if transaction.has_written:
-                sizes = (
-                    database.quota_bytes,
-                    database.size_bytes,
-                    statements.change_log_growth_bytes,
-                )
+                sizes = (database.quota_bytes, database.size_bytes, statements.change_log_growth_bytes)
                 enforce_quota(session, *sizes, deletes=machine.write_intent.only_deletes)
             if transaction.tables is None:
                 machine.stamp_schema_if_changed(session)
             if transaction.idempotency_key:
                 idempotency.store_record(
-                    session,
-                    transaction.idempotency_key,
-                    database.last_write_index,
-                    b"",
-                    b"",
-                    transaction.user,
+                    session, transaction.idempotency_key, database.last_write_index, b"", b"", transaction.user
                 )
             return SqlOutcome(
-                pb.ExecuteResponse(),
-                transaction.has_written or bool(transaction.idempotency_key),
-                transaction.tables,
+                pb.ExecuteResponse(), transaction.has_written or bool(transaction.idempotency_key), transaction.tables
             )
 
         try:
@@ -393,9 +356,7 @@ class LeaderTransactions:
         return pb.TransactResponse(version=outcome.response.version)
 
 
-def _run_one(
-    session: SqlConnection, transaction: _OpenTransaction, request: pb.TransactRequest
-) -> pb.Result:
+def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.TransactRequest) -> pb.Result:
     """(writer) Run a statement or write a blob; raises StatementError."""
     writer, cpu_deadline = transaction.writer, transaction.cpu_deadline
     statements = StatementRunner(
@@ -416,16 +377,14 @@ def _run_one(
         statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
         return pb.Result(rows_affected=1)
     if not request.HasField("execute"):
-        raise request_error(
-            SQLITE_MISUSE, "a transaction begins once, and a request says what it wants"
-        )
+        raise request_error(SQLITE_MISUSE, "a transaction begins once, and a request says what it wants")
     try:
         result = statements.run(request.execute.sql, values.decode_parameters(request.execute))
     except StatementError:
         if statements.failed_halfway:  # earlier parameter sets have taken effect
             transaction.record_write(statements.table_access().written_tables)
-        transaction.is_tentative = (
-            transaction.is_tentative and not statements.last_statement_compiles(request.execute.sql)
+        transaction.is_tentative = transaction.is_tentative and not statements.last_statement_compiles(
+            request.execute.sql
         )
         raise
     transaction.is_tentative = False
@@ -436,10 +395,7 @@ def _run_one(
 
 
 def _run_batch(
-    session: SqlConnection,
-    transaction: _OpenTransaction,
-    request: pb.TransactRequest,
-    results: list[pb.Result],
+    session: SqlConnection, transaction: _OpenTransaction, request: pb.TransactRequest, results: list[pb.Result]
 ) -> None:
     """(writer) Run a batch of statements and append their results, until these get too large.
 

@@ -50,16 +50,11 @@ def run_query_batch(
 
     The second value is always False: a batch never qualifies for running inline.
     """
-    cpu_deadline, left_bytes = (
-        CpuDeadline(request.timeout_ms, limit_s, tenant=tenant),
-        MAX_BATCH_RESULT_BYTES,
-    )
+    cpu_deadline, left_bytes = (CpuDeadline(request.timeout_ms, limit_s, tenant=tenant), MAX_BATCH_RESULT_BYTES)
     cpu_deadline.start()
     responses = []
     for statement in (request.statement, *request.more):
-        single = pb.QueryRequest(
-            statement=statement, connection=request.connection, packs_rows=request.packs_rows
-        )
+        single = pb.QueryRequest(statement=statement, connection=request.connection, packs_rows=request.packs_rows)
         response = run_buffered_query(session, single, version, left_bytes, cpu_deadline)
         if response is None:
             response = pb.QueryResponse(error=values.encode_error(NEEDS_LEADER_ERROR))
@@ -93,8 +88,7 @@ def run_buffered_query(
         return None
     rows = result.rows[: request.max_rows or None]
     response = pb.QueryResponse(
-        columns=values.encode_columns(result.columns),
-        tables=values.encode_tables(touched.read_tables),
+        columns=values.encode_columns(result.columns), tables=values.encode_tables(touched.read_tables)
     )
     if request.packs_rows:
         response.packed_rows = msgpack.packb(rows)

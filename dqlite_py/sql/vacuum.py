@@ -23,10 +23,7 @@ _MAX_STEP_PAGES: Final = 512  # half of the writer's page cache
 def is_vacuum(request: pb.ExecuteRequest) -> bool:
     """Return whether a request is a VACUUM and nothing else."""
     statements = request.statements
-    return (
-        len(statements) == 1
-        and rewrite_for_replication(statements[0].sql) == "PRAGMA incremental_vacuum"
-    )
+    return len(statements) == 1 and rewrite_for_replication(statements[0].sql) == "PRAGMA incremental_vacuum"
 
 
 async def vacuum_in_steps(submit: SubmitCommand, command: SqlCommand) -> SqlOutcome:

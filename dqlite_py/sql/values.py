@@ -134,9 +134,5 @@ def encode_result(result: ExecutionResult, *, packs_rows: bool = False) -> pb.Re
 def encode_error(error: StatementError) -> pb.StatementError:
     """Encode the error of a statement as a message."""
     return pb.StatementError(
-        code=error.code,
-        name=error.name,
-        message=error.message,
-        statement=error.statement,
-        offset=error.offset,
+        code=error.code, name=error.name, message=error.message, statement=error.statement, offset=error.offset
     )

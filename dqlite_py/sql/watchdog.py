@@ -11,12 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from dqlite_py.sqlite.supervisor import (
-    DEFAULT_SQL_MEMORY_BYTES,
-    STATEMENT_SUPERVISOR,
-    StopReason,
-    SupervisedStatement,
-)
+from dqlite_py.sqlite.supervisor import DEFAULT_SQL_MEMORY_BYTES, STATEMENT_SUPERVISOR, StopReason, SupervisedStatement
 from dqlite_py.system.memory import memory_limit_bytes
 
 CHECK_PERIOD_S: Final = 0.01
@@ -89,24 +84,16 @@ class StatementWatchdog:
         if not any(map(STATEMENT_SUPERVISOR.has_heap_grown, running)):
             self._faults_before, self._victim = {}, None
             return
-        faults = {
-            execution: execution.deadline.page_faults() if execution.deadline else 0
-            for execution in running
-        }
+        faults = {execution: execution.deadline.page_faults() if execution.deadline else 0 for execution in running}
         before = self._faults_before = {
-            execution: self._faults_before.get(execution, count)
-            for execution, count in faults.items()
+            execution: self._faults_before.get(execution, count) for execution, count in faults.items()
         }
         self._victim_periods += 1
         if self._victim in faults and self._victim_periods < _VICTIM_PERIODS:
             return
-        suspects = [
-            e for e in running if e.stop_reason is None and STATEMENT_SUPERVISOR.exceeds_budget(e)
-        ]
+        suspects = [e for e in running if e.stop_reason is None and STATEMENT_SUPERVISOR.exceeds_budget(e)]
         if suspects:
-            self._victim = max(
-                suspects, key=lambda execution: faults[execution] - before[execution]
-            )
+            self._victim = max(suspects, key=lambda execution: faults[execution] - before[execution])
             self._victim_periods = 0
             self._victim.stop(StopReason.MEMORY)
 
@@ -125,9 +112,7 @@ def run_watchdog(budget_bytes: int, *, owns_process: bool) -> Iterator[None]:
     with _owners_lock:
         if not _owners:
             owns_heap = owns_process or budget_bytes > 0
-            STATEMENT_SUPERVISOR.configure(
-                budget_bytes or default_memory_budget_bytes(), owns_heap=owns_heap
-            )
+            STATEMENT_SUPERVISOR.configure(budget_bytes or default_memory_budget_bytes(), owns_heap=owns_heap)
             STATEMENT_SUPERVISOR.has_watchdog = True
         _owners.append(_owners[0] if _owners else StatementWatchdog())
     try:

@@ -17,9 +17,7 @@ from typing import Final
 from dqlite_py.errors import RequestTimeout, TooManyRequests
 from dqlite_py.loop.tenants import Tenant
 
-MAX_WRITER_TIME_LEAD_S: Final = (
-    0.05  # how much more writer time a user may have than a waiting user
-)
+MAX_WRITER_TIME_LEAD_S: Final = 0.05  # how much more writer time a user may have than a waiting user
 
 
 class Postponed(TooManyRequests):
@@ -40,9 +38,7 @@ class WriterClaim:
 
     __slots__ = ("_account", "_accounts", "_began_s", "_now_s")
 
-    def __init__(
-        self, account: _Account, accounts: dict[str, _Account], now_s: Callable[[], float]
-    ) -> None:
+    def __init__(self, account: _Account, accounts: dict[str, _Account], now_s: Callable[[], float]) -> None:
         self._account, self._accounts, self._now_s = account, accounts, now_s
         self._began_s = 0.0
 

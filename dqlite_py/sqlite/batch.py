@@ -110,11 +110,7 @@ class BatchRunner:
         """
         refused: dict[int, DqliteError] = {}
         start = mark()
-        attempt = (
-            self._attempt_without_savepoints
-            if validates_before_writing
-            else self._attempt_with_savepoints
-        )
+        attempt = self._attempt_without_savepoints if validates_before_writing else self._attempt_with_savepoints
         while True:
             self._set_limits(frames, max_frames)
             done = False

@@ -57,9 +57,7 @@ def checkpoint_frames(
     if not index.lock_for_checkpoint(frames):
         return False
     try:
-        places = _latest_frames(
-            wal.page_numbers[wal.checkpointed_frames : frames], wal.checkpointed_frames, page_count
-        )
+        places = _latest_frames(wal.page_numbers[wal.checkpointed_frames : frames], wal.checkpointed_frames, page_count)
         before_writing({wal.page_numbers[place] for place in places})
         page_size, unsynced_bytes = wal.page_size, 0
         for place in places:
@@ -81,9 +79,7 @@ def checkpoint_frames(
     return True
 
 
-def opener_retrying_on_disk_full(
-    open_main_file: MainFileOpener | None, release: Callable[[], bool]
-) -> MainFileOpener:
+def opener_retrying_on_disk_full(open_main_file: MainFileOpener | None, release: Callable[[], bool]) -> MainFileOpener:
     """Return an opener whose files retry a write on a full disk while ``release`` frees space."""
 
     def open_file(name: Any, flags: list[int]) -> apsw.VFSFile:

@@ -11,14 +11,7 @@ from typing import Final
 
 import apsw
 
-from dqlite_py.errors import (
-    CorruptFile,
-    DamagedPage,
-    DiskFailed,
-    DqliteError,
-    InvariantBroken,
-    StatementFailed,
-)
+from dqlite_py.errors import CorruptFile, DamagedPage, DiskFailed, DqliteError, InvariantBroken, StatementFailed
 from dqlite_py.sqlite.supervisor import OutOfMemory
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.vfs.checksums import DamagedPageError
@@ -34,10 +27,7 @@ _LOCKS = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError)
 def open_unconfigured(vfs: VirtualWalVFS, path: str) -> apsw.Connection:
     """Open a connection without running any SQL, so that it has not read the file yet."""
     return apsw.Connection(
-        path,
-        flags=apsw.SQLITE_OPEN_READWRITE,
-        vfs=vfs.vfs_name,
-        statementcachesize=STATEMENT_CACHE_SIZE,
+        path, flags=apsw.SQLITE_OPEN_READWRITE, vfs=vfs.vfs_name, statementcachesize=STATEMENT_CACHE_SIZE
     )
 
 
@@ -59,9 +49,7 @@ def open_configured(
     return connection
 
 
-def _configure(
-    connection: apsw.Connection, cache_kib: int, *, query_only: bool, foreign_keys: bool
-) -> None:
+def _configure(connection: apsw.Connection, cache_kib: int, *, query_only: bool, foreign_keys: bool) -> None:
     connection.set_busy_timeout(0)
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)

@@ -21,20 +21,11 @@ from dqlite_py.errors import (
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.batch import BatchRunner, TransactionBudget, WriteJob
 from dqlite_py.sqlite.checkpoint import CheckpointResult, checkpoint_frames
-from dqlite_py.sqlite.connections import (
-    open_configured,
-    open_unconfigured,
-    translate_error,
-    translate_open_error,
-)
+from dqlite_py.sqlite.connections import open_configured, open_unconfigured, translate_error, translate_open_error
 from dqlite_py.sqlite.open_connections import OpenConnections
 from dqlite_py.sqlite.positions import WalPin, WalPins, WalPosition
 from dqlite_py.sqlite.readers import ReadCancellation, ReaderPool
-from dqlite_py.sqlite.replacement import (
-    LOCK_BYTE_OFFSET,
-    ReplacementSource,
-    write_replacement_pages,
-)
+from dqlite_py.sqlite.replacement import LOCK_BYTE_OFFSET, ReplacementSource, write_replacement_pages
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.temporary_files import DatabaseVFS, TemporaryFiles
 from dqlite_py.vfs.checksums import DamagedPageError, PageChecksums
@@ -58,15 +49,7 @@ from dqlite_py.vfs.frames import (
     roll_back_frames,
 )
 from dqlite_py.vfs.overflow import WalOverflow
-from dqlite_py.vfs.wal import (
-    CHECKPOINT_LOCK,
-    LOST_PAGE,
-    NO_LIMIT,
-    MainFileOpener,
-    VirtualWal,
-    WalIndex,
-    open_real_file,
-)
+from dqlite_py.vfs.wal import CHECKPOINT_LOCK, LOST_PAGE, NO_LIMIT, MainFileOpener, VirtualWal, WalIndex, open_real_file
 
 __all__ = ["BatchOutcome", "CheckpointResult", "Database", "WalPosition"]
 
@@ -151,9 +134,7 @@ class Database:
         # The error from reading the page that a delta is based on.
         self._damage: CorruptFile | None = None
         self.checksums = checksums or PageChecksums(page_size)
-        self._vfs = DatabaseVFS(
-            self._wal, open_main_file or open_real_file, self.checksums, temporary
-        )
+        self._vfs = DatabaseVFS(self._wal, open_main_file or open_real_file, self.checksums, temporary)
         self._vfs.refuse_foreign_files(path)
         self._connections: OpenConnections | None = None
         self._replaying, self._closed = True, False
@@ -175,9 +156,7 @@ class Database:
     def _open_lock_connection(self) -> None:
         """Open the connection that holds the file lock and the wal-index, and runs no SQL."""
         try:
-            self._lock_connection = STATEMENT_SUPERVISOR.retry_on_oom(
-                partial(open_unconfigured, self._vfs, self.path)
-            )
+            self._lock_connection = STATEMENT_SUPERVISOR.retry_on_oom(partial(open_unconfigured, self._vfs, self.path))
             file = self._vfs.latest_main_file
             if file is None:
                 raise InvariantBroken(detail="SQLite did not open the database file")
@@ -281,9 +260,7 @@ class Database:
             writer = connect(self._writer_cache_kib, query_only=False)
             runner = BatchRunner(writer, self._wal, self._index, path, self._max_memory_frames)
             readers = ReaderPool([reader() for _ in range(self._reader_count)], clock, path)
-            connections = OpenConnections(
-                writer, runner, readers, ReaderPool([reader()], clock, path)
-            )
+            connections = OpenConnections(writer, runner, readers, ReaderPool([reader()], clock, path))
             cleanup.pop_all()
             return connections
 
@@ -340,9 +317,7 @@ class Database:
     def wal_bytes(self) -> int:
         """The memory used by the virtual WAL, in bytes. Thread-safe."""
         wal = self._wal  # a pruned page counts as a quarter, because the Raft log still has it
-        return (
-            len(wal.page_images) - wal.overflow_frames - wal.superseded_frames * 3 // 4
-        ) * wal.frame_bytes
+        return (len(wal.page_images) - wal.overflow_frames - wal.superseded_frames * 3 // 4) * wal.frame_bytes
 
     @property
     def has_overflow_frames(self) -> bool:
@@ -397,9 +372,7 @@ class Database:
             self.restart_wal(limit_pause=True)
         self._prune_superseded()
         wal, index = self._wal, self._index
-        ahead = inject_frames(
-            wal, index, batch, self._staged_frames, self._max_memory_frames, is_last=is_last
-        )
+        ahead = inject_frames(wal, index, batch, self._staged_frames, self._max_memory_frames, is_last=is_last)
         self._position = self._committed = self._end()
         return ahead
 
@@ -435,12 +408,7 @@ class Database:
         try:
             results = STATEMENT_SUPERVISOR.retry_on_oom(
                 lambda: runner.run(
-                    jobs,
-                    mark,
-                    restore,
-                    frames,
-                    max_frames,
-                    validates_before_writing=validates_before_writing,
+                    jobs, mark, restore, frames, max_frames, validates_before_writing=validates_before_writing
                 )
             )
             done = True
@@ -470,17 +438,13 @@ class Database:
         end = self._committed  # read before the pins, so that a later pin cannot be older
         pinned = self._pins.latest_pinned() or WalPosition(self._wal.generation, 0, 0)
         if end.generation == pinned.generation == self._wal.generation:
-            prune_superseded_pages(
-                self._wal, self._index, self._frame_offset(pinned), self._frame_offset(end)
-            )
+            prune_superseded_pages(self._wal, self._index, self._frame_offset(pinned), self._frame_offset(end))
 
     def _frame_offset(self, position: WalPosition) -> int:
         """Return the number of retained WAL frames up to ``position``. Writer thread only."""
         return position.max_frame - self._wal.dropped_frames
 
-    def _finish_transaction(
-        self, before: WalPosition, done: bool
-    ) -> FrameBatch | LargeCommit | None:
+    def _finish_transaction(self, before: WalPosition, done: bool) -> FrameBatch | LargeCommit | None:
         """Capture the frames of the transaction that began at ``before``; None if it wrote none."""
         wal, first = self._wal, self._frame_offset(before)
         end, page_count = self._index.frame_and_page_count()
@@ -507,9 +471,7 @@ class Database:
         newest = self._wal.latest_frame_by_page(self._frame_offset(self._last_commit_start))
 
         def shared(number: int) -> bytes:
-            is_shared = number <= page_count and (
-                number in newest or checksums.has_checksum(number)
-            )
+            is_shared = number <= page_count and (number in newest or checksums.has_checksum(number))
             return before(number) if is_shared else LOST_PAGE
 
         return encode_deltas(batch, shared)
@@ -566,9 +528,7 @@ class Database:
         No batch may run in the meantime. Checkpoints may run, but cannot empty the WAL.
         """
         runner, self._transaction_start = self._prepare_write()
-        runner.begin(
-            self._frame_offset(self._transaction_start), max(1, max_frames_bytes // self.page_size)
-        )
+        runner.begin(self._frame_offset(self._transaction_start), max(1, max_frames_bytes // self.page_size))
 
     def run_in_transaction(self, job: Callable[[apsw.Connection], T]) -> T:
         """Run ``job`` in the open transaction and return its result, or raise its error.
@@ -587,10 +547,7 @@ class Database:
     @property
     def can_continue_transaction(self) -> bool:
         """Whether an interactive transaction is open and SQLite has not rolled it back."""
-        return (
-            self._transaction_start is not None
-            and self._require_connections().writer.in_transaction
-        )
+        return self._transaction_start is not None and self._require_connections().writer.in_transaction
 
     def commit(self) -> BatchOutcome:
         """Commit the interactive transaction and capture its pages, which are still speculative.
@@ -615,9 +572,7 @@ class Database:
         The schema cookie is incremented, so every connection on every member reloads the schema.
         Raises like ``write_replacement_pages``, after rolling everything back.
         """
-        schema_version: int = self.run_in_transaction(
-            lambda writer: writer.pragma("schema_version")
-        )
+        schema_version: int = self.run_in_transaction(lambda writer: writer.pragma("schema_version"))
         self.abort_transaction()
         _, before = self._prepare_write()
         done = False
@@ -660,9 +615,7 @@ class Database:
         with self._checkpoint_lock():
             self._close_connections()
             self._staged_frames = self.staged_batches = 0
-            roll_back_frames(
-                self._wal, self._index, self._frame_offset(committed), committed.page_count
-            )
+            roll_back_frames(self._wal, self._index, self._frame_offset(committed), committed.page_count)
         self._position = committed
         if was_open:
             self.is_dormant = True  # it stays dormant if the connections cannot be opened
@@ -707,13 +660,9 @@ class Database:
 
     def read_statement(self, query: Callable[[apsw.Connection], T]) -> T:
         """Run a ``query`` of one statement like ``read``, but without an explicit transaction."""
-        return STATEMENT_SUPERVISOR.retry_on_oom(
-            partial(self._require_connections().readers.read, query, None)
-        )
+        return STATEMENT_SUPERVISOR.retry_on_oom(partial(self._require_connections().readers.read, query, None))
 
-    def read_inline(
-        self, query: Callable[[apsw.Connection], T], *, is_one_statement: bool = False
-    ) -> T:
+    def read_inline(self, query: Callable[[apsw.Connection], T], *, is_one_statement: bool = False) -> T:
         """Run a short ``query`` on the event loop thread, which has its own read connection.
 
         With ``is_one_statement`` there is no explicit transaction, which more than halves the cost.
@@ -766,9 +715,7 @@ class Database:
         return self._pins.pin(lambda: self._committed)
 
     def checkpoint(
-        self,
-        end: WalPosition | None = None,
-        save: Callable[[set[int], PreviousPageReader], None] | None = None,
+        self, end: WalPosition | None = None, save: Callable[[set[int], PreviousPageReader], None] | None = None
     ) -> CheckpointResult:
         """Durably write the database state at ``end`` to its file. Checkpoint thread only.
 

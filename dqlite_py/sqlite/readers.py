@@ -68,9 +68,7 @@ def is_read_cancelled() -> bool:
 def cancel_with_current_read(session: object) -> None:
     """Make a second connection's statements stop when this thread's read is cancelled."""
     assert isinstance(session, apsw.Connection)
-    session.set_progress_handler(
-        current_cancellation().should_stop, PROGRESS_CHECK_STEPS, id=ReadCancellation
-    )
+    session.set_progress_handler(current_cancellation().should_stop, PROGRESS_CHECK_STEPS, id=ReadCancellation)
 
 
 class StreamedRead:
@@ -106,9 +104,7 @@ class _Reader:
 class ReaderPool:
     """A fixed pool of read connections. Any thread may use it; each connection runs one read."""
 
-    def __init__(
-        self, connections: Sequence[apsw.Connection], clock: Clock | None, path: str
-    ) -> None:
+    def __init__(self, connections: Sequence[apsw.Connection], clock: Clock | None, path: str) -> None:
         self._all = [_Reader(connection, clock) for connection in connections]
         self._idle = deque(self._all)
         self._clock = clock
@@ -149,9 +145,7 @@ class ReaderPool:
                 _CURRENT.set(stop)
             if isinstance(query, StreamedRead):
                 query.on_start(stop)
-            reader.deadline_s = (
-                reader.started_s + MAX_SINGLE_STATEMENT_S if first_step is None else math.inf
-            )
+            reader.deadline_s = reader.started_s + MAX_SINGLE_STATEMENT_S if first_step is None else math.inf
             return self._run(reader.connection, query, first_step)
         finally:
             if taken:
@@ -159,16 +153,10 @@ class ReaderPool:
                 self._idle.append(taken[0])
 
     def _run(
-        self,
-        connection: apsw.Connection,
-        query: Callable[[apsw.Connection], T],
-        first_step: Callable[[], None] | None,
+        self, connection: apsw.Connection, query: Callable[[apsw.Connection], T], first_step: Callable[[], None] | None
     ) -> T:
         try:
-            if first_step is None:
-                result = query(connection)
-            else:
-                result = _in_transaction(connection, query, first_step)
+            result = query(connection) if first_step is None else _in_transaction(connection, query, first_step)
         except apsw.InterruptError as error:
             raise ReadInterrupted from error
         except apsw.Error as error:
@@ -228,9 +216,7 @@ class ReaderPool:
 
 
 def _in_transaction(
-    connection: apsw.Connection,
-    query: Callable[[apsw.Connection], T],
-    first_step: Callable[[], None],
+    connection: apsw.Connection, query: Callable[[apsw.Connection], T], first_step: Callable[[], None]
 ) -> T:
     connection.execute("BEGIN")
     try:

@@ -52,13 +52,7 @@ def write_replacement_pages(
         is_last = next_page > page_count
         try:
             staged_frames = inject_frames(
-                wal,
-                index,
-                batch,
-                staged_frames,
-                max_memory_frames,
-                is_last=is_last,
-                is_committed=False,
+                wal, index, batch, staged_frames, max_memory_frames, is_last=is_last, is_committed=False
             )
         except DiskFull as error:
             raise RequestTooLarge from error

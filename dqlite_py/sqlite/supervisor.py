@@ -173,9 +173,7 @@ class StatementSupervisor:
         """Whether all user statements must end because the server needs their memory."""
         return bool(self._preempting)
 
-    def start(
-        self, connection: apsw.Connection, deadline: StatementDeadline | None
-    ) -> SupervisedStatement:
+    def start(self, connection: apsw.Connection, deadline: StatementDeadline | None) -> SupervisedStatement:
         """Register a statement that is about to be compiled. The caller calls ``finish``."""
         execution = SupervisedStatement(connection, deadline)
         if not self.running:

@@ -56,9 +56,7 @@ class TemporaryFiles:
     def create(self, *, is_journal: bool = False) -> UnlockedFile:
         """Return a new file, which disappears when it is closed. Raises TemporaryFileFailed."""
         if is_journal:
-            return UnlockedFile(
-                _StatementJournal(partial(self._open, self._require_journal_space)), None
-            )
+            return UnlockedFile(_StatementJournal(partial(self._open, self._require_journal_space)), None)
         return UnlockedFile(self._open(self._require_space), None)
 
     def _open(self, require_space: Callable[[int], None] | None) -> DiskFile:
@@ -77,9 +75,7 @@ class TemporaryFiles:
         self._sizes[serial] = 0
         return _AccountedFile(self, serial, file, require_space)
 
-    def reserve_growth(
-        self, serial: int, size_bytes: int, require_space: Callable[[int], None] | None
-    ) -> None:
+    def reserve_growth(self, serial: int, size_bytes: int, require_space: Callable[[int], None] | None) -> None:
         """Check and record that a file grows to ``size_bytes``.
 
         Raises OSError or TemporaryFileFailed if it would exceed a limit.
@@ -94,11 +90,7 @@ class TemporaryFiles:
                 "the statement needs too much room on the disk: the temporary files of one "
                 f"database can have {MAX_TEMPORARY_BYTES >> 20} MiB. Add an index, or sort less"
             )
-        if (
-            require_space
-            and grown_bytes // _SPACE_CHECK_INTERVAL_BYTES
-            != total_bytes // _SPACE_CHECK_INTERVAL_BYTES
-        ):
+        if require_space and grown_bytes // _SPACE_CHECK_INTERVAL_BYTES != total_bytes // _SPACE_CHECK_INTERVAL_BYTES:
             require_space(size_bytes - before_bytes + _SPACE_CHECK_INTERVAL_BYTES)
         self._sizes[serial] = size_bytes
 
@@ -108,20 +100,14 @@ class TemporaryFiles:
 
 
 def _failure(error: OSError) -> TemporaryFileFailed:
-    return TemporaryFileFailed(
-        f"cannot use a temporary file in the server's data directory: {error.strerror or error}"
-    )
+    return TemporaryFileFailed(f"cannot use a temporary file in the server's data directory: {error.strerror or error}")
 
 
 class _AccountedFile:
     """A ``DiskFile`` that counts against the limits, and raises SQLite's errors."""
 
     def __init__(
-        self,
-        owner: TemporaryFiles,
-        serial: int,
-        file: DiskFile,
-        require_space: Callable[[int], None] | None,
+        self, owner: TemporaryFiles, serial: int, file: DiskFile, require_space: Callable[[int], None] | None
     ) -> None:
         self._owner, self._serial, self._file = owner, serial, file
         self._require_space = require_space
@@ -212,11 +198,7 @@ class DatabaseVFS(VirtualWalVFS):
     """A ``VirtualWalVFS`` that creates temporary files through ``TemporaryFiles``, if given."""
 
     def __init__(
-        self,
-        wal: VirtualWal,
-        open_main_file: MainFileOpener,
-        sums: PageChecksums,
-        temporary: TemporaryFiles | None,
+        self, wal: VirtualWal, open_main_file: MainFileOpener, sums: PageChecksums, temporary: TemporaryFiles | None
     ) -> None:
         super().__init__(wal, open_main_file, sums)
         self._temporary = temporary

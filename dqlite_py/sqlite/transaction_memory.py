@@ -19,9 +19,7 @@ _USED_BYTES: Final[dict[ref[VirtualWal], int]] = {}
 
 def account_frames(wal: VirtualWal, first: int, end: int) -> None:
     """Count an open transaction's frames [first, end) against the limit. Writer thread only."""
-    _USED_BYTES[ref(wal, _drop)] = (
-        max(0, min(end, wal.memory_frame_limit) - first) * wal.frame_bytes
-    )
+    _USED_BYTES[ref(wal, _drop)] = max(0, min(end, wal.memory_frame_limit) - first) * wal.frame_bytes
     if sum(_USED_BYTES.copy().values()) > MAX_UNCOMMITTED_BYTES:
         wal.memory_frame_limit = min(wal.memory_frame_limit, end)
 

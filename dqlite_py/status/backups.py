@@ -12,9 +12,7 @@ from dqlite_py.system.escaping import printable
 ACCESS_REMEDY: Final = "check that the destination is reachable, writable and not full"
 STALL_REMEDY: Final = "check that the destination responds and that the cluster has a leader"
 DELETE_REMEDY: Final = "check that the server may list, read and delete files there"
-REDACTED_DETAILS_HINT: Final = (
-    "the server's log, or `dqlite-py status` as the cluster's root user, has details"
-)
+REDACTED_DETAILS_HINT: Final = "the server's log, or `dqlite-py status` as the cluster's root user, has details"
 
 
 class _Problem(NamedTuple):
@@ -38,9 +36,7 @@ def backup_findings(members: Iterable[tuple[str, DescribeResponse]]) -> Iterator
     for summary, shared in reports.items():
         names, problems, delays_s = zip(*shared, strict=True)
         first = problems[0]
-        delay = (
-            f" ({first.delay_label} {format_duration(max(delays_s))})" if first.delay_label else ""
-        )
+        delay = f" ({first.delay_label} {format_duration(max(delays_s))})" if first.delay_label else ""
         reason = printable(first.reason)
         if any(problem.reason != first.reason for problem in problems):
             reason += f" (on {names[0]})"
@@ -53,12 +49,7 @@ def _problems(described: DescribeResponse) -> Iterator[tuple[_Problem, float]]:
             if destination.place:
                 yield problem, delay_s
             else:  # redacted for this caller
-                yield (
-                    problem._replace(
-                        reason="", remedy=f"{problem.remedy}; {REDACTED_DETAILS_HINT}"
-                    ),
-                    delay_s,
-                )
+                yield (problem._replace(reason="", remedy=f"{problem.remedy}; {REDACTED_DETAILS_HINT}"), delay_s)
     if described.backup_clock_error:
         summary = "changes get no reliable commit time, so a rewind to these times will be refused"
         remedy = "synchronize the clocks of all members with NTP"

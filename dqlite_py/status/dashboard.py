@@ -60,24 +60,14 @@ class DashboardTile:
 class ClusterDashboard:
     """Combines the reports of all members into tiles and warnings."""
 
-    def __init__(
-        self,
-        view: ClusterView,
-        reports: Mapping[int, MemberReport],
-        own: MemberReport,
-        now_s: float,
-    ) -> None:
+    def __init__(self, view: ClusterView, reports: Mapping[int, MemberReport], own: MemberReport, now_s: float) -> None:
         self._view = view
         self._reports = reports
         self._own = own
         self._now_s = now_s
         # Samples from members with clock skew cannot be aligned.
-        self._newest = max(
-            report.newest_sample for report in reports.values() if not self._has_clock_skew(report)
-        )
-        self._applied = {
-            member_id: self._series(report, "applied") for member_id, report in reports.items()
-        }
+        self._newest = max(report.newest_sample for report in reports.values() if not self._has_clock_skew(report))
+        self._applied = {member_id: self._series(report, "applied") for member_id, report in reports.items()}
         self._max_applied = _merge_series(self._applied.values(), max)
         self._writes = [None, *(_rate(*pair) for pair in pairwise(self._max_applied))]
         self._leader = reports.get(own.server.status.leader)
@@ -88,11 +78,7 @@ class ClusterDashboard:
     def _series(self, report: MemberReport, name: str) -> TimeSeries:
         """Return a member's last hour of a series, aligned with those of the other members."""
         series = report.history.get(name) or [None] * RETAINED_SAMPLES
-        late = (
-            0
-            if self._has_clock_skew(report)
-            else min(self._newest - report.newest_sample, RETAINED_SAMPLES)
-        )
+        late = 0 if self._has_clock_skew(report) else min(self._newest - report.newest_sample, RETAINED_SAMPLES)
         return [*series[late:], *[None] * late]
 
     def _all_series(self, name: str) -> list[TimeSeries]:
@@ -114,16 +100,10 @@ class ClusterDashboard:
             "id": f"{member.ID:x}",
             "name": member.name or f"{member.ID:x}",
             "role": _role(member, server, self._own.server.status.leader),
-            "silent": unreachable.reason
-            if unreachable
-            else PEER_UNREACHABLE_REASON
-            if is_disconnected
-            else "",
+            "silent": unreachable.reason if unreachable else PEER_UNREACHABLE_REASON if is_disconnected else "",
             "address": _display_address(member),
             "version": version,
-            "figures": [asdict(figure) for figure in self._member_tiles(member.ID, report)]
-            if report
-            else [],
+            "figures": [asdict(figure) for figure in self._member_tiles(member.ID, report)] if report else [],
         }
 
     def _member_tiles(self, member_id: int, report: MemberReport) -> Iterable[DashboardTile]:
@@ -132,18 +112,12 @@ class ClusterDashboard:
         write_rate = next((rate for rate in reversed(self._writes) if rate is not None), 0)
         behind = missing if missing > write_rate else 0
         lag: TimeSeries = [
-            None
-            if here is None or ahead is None
-            else max(ahead - here, 0) * (ahead - here > (rate or 0))
-            for here, ahead, rate in zip(
-                self._applied[member_id], self._max_applied, self._writes, strict=True
-            )
+            None if here is None or ahead is None else max(ahead - here, 0) * (ahead - here > (rate or 0))
+            for here, ahead, rate in zip(self._applied[member_id], self._max_applied, self._writes, strict=True)
         ]
         lag = [] if self._has_clock_skew(report) else _with_current_value(lag, behind)
         text = f"{format_count(behind)} writes" if behind else "nothing"
-        yield DashboardTile(
-            "Behind by", text, hour=lag, unit="writes", least=100, troubled=behind > 0
-        )
+        yield DashboardTile("Behind by", text, hour=lag, unit="writes", least=100, troubled=behind > 0)
         syncs = _fsync_latency_ms(self._series(report, "syncing_s"), self._series(report, "syncs"))
         recent = self._sync_ms(report)
         shown = "-" if recent is None else f"{format_measurement(recent)} ms"
@@ -169,10 +143,7 @@ class ClusterDashboard:
         )
         yield self._size()
         yield self._slow_calls()
-        watchers, behind = (
-            sum(self._current_values("watchers")),
-            sum(self._current_values("watchers_behind")),
-        )
+        watchers, behind = (sum(self._current_values("watchers")), sum(self._current_values("watchers_behind")))
         yield DashboardTile(
             "Watchers",
             format_count(watchers),
@@ -206,10 +177,7 @@ class ClusterDashboard:
 
     def _slow_calls(self) -> DashboardTile:
         """Return the tile of slow calls, noting any member that restarted during the period."""
-        lines = {
-            member_id: self._series(report, "slow_calls")
-            for member_id, report in self._reports.items()
-        }
+        lines = {member_id: self._series(report, "slow_calls") for member_id, report in self._reports.items()}
         spans_s = {member_id: _span_s(line) for member_id, line in lines.items()}
         longest_s = max(spans_s.values())
         late = [
@@ -251,16 +219,9 @@ class ClusterDashboard:
         disks = self._view.disks.values()
         if disks:
             disk = min(disks, key=lambda each: each.available_bytes - each.sql_floor_bytes)
-            available_bytes, name = (
-                max(0, disk.available_bytes),
-                member_name(self._view, disk.member_id),
-            )
+            available_bytes, name = (max(0, disk.available_bytes), member_name(self._view, disk.member_id))
             report = self._reports.get(disk.member_id)
-            hour = (
-                [None] * RETAINED_SAMPLES
-                if report is None
-                else self._series(report, "available_bytes")
-            )
+            hour = [None] * RETAINED_SAMPLES if report is None else self._series(report, "available_bytes")
             yield DashboardTile(
                 "Disk space",
                 format_size(available_bytes),
@@ -306,16 +267,10 @@ class ClusterDashboard:
 
     def _snapshot(self) -> DashboardTile:
         """Return the tile of the newest scheduled snapshot of any member."""
-        newest = max(
-            self._reports.values(),
-            key=lambda destination: destination.current.get("snapshot_s") or 0,
-        )
+        newest = max(self._reports.values(), key=lambda destination: destination.current.get("snapshot_s") or 0)
         saved_s = newest.current.get("snapshot_s") or 0
         destinations = self._destinations()
-        has_problem = any(
-            destination.snapshot_error or destination.snapshot_overdue
-            for destination in destinations
-        )
+        has_problem = any(destination.snapshot_error or destination.snapshot_overdue for destination in destinations)
         if not saved_s:
             note = "none saved yet" if destinations else "--snapshot-schedule makes some"
             return DashboardTile("Last snapshot", "none", note, troubled=has_problem)
@@ -337,19 +292,14 @@ class ClusterDashboard:
 
     def _archive_lag(self) -> Iterator[DashboardTile]:
         """Yield the tile of the largest archive lag in the cluster, if changes are archived."""
-        archives = [
-            destination for destination in self._destinations() if destination.archive_interval_s
-        ]
+        archives = [destination for destination in self._destinations() if destination.archive_interval_s]
         if archives:
             worst = max(archives, key=lambda destination: destination.archive_lag_s)
             yield DashboardTile(
                 "Archive lag",
                 format_duration(worst.archive_lag_s),
                 f"changes are archived every {format_duration(max(worst.archive_interval_s, 1))}",
-                troubled=any(
-                    destination.archive_error or destination.archive_overdue
-                    for destination in archives
-                ),
+                troubled=any(destination.archive_error or destination.archive_overdue for destination in archives),
             )
 
     def _destinations(self) -> list[admin_pb2.BackupDestination]:
@@ -392,9 +342,7 @@ class ClusterDashboard:
 
 def _capacity_warnings(report: MemberReport) -> Iterator[str]:
     status, files = report.server.status, report.current.get("files") or 0
-    if 0 < status.dbSizeQuota * USAGE_WARNING_RATIO < status.dbSize and "NOSPACE" not in "".join(
-        status.errors
-    ):
+    if 0 < status.dbSizeQuota * USAGE_WARNING_RATIO < status.dbSize and "NOSPACE" not in "".join(status.errors):
         yield (
             f"the keys take {status.dbSize / status.dbSizeQuota:.0%} of the quota, and nothing can "
             "be put when it is full: delete what is not needed and run `etcdctl defrag --cluster`, "
@@ -422,9 +370,7 @@ def _role(member: rpc_pb2.Member, server: ServerReport | None, leader_id: int) -
 
 
 # --- time series ----------------------------------------------------------------------------------
-def _merge_series(
-    lines: Iterable[TimeSeries], pick: Callable[[list[float]], float]
-) -> list[float | None]:
+def _merge_series(lines: Iterable[TimeSeries], pick: Callable[[list[float]], float]) -> list[float | None]:
     """Merge several series by applying ``pick`` to the known values of each sample."""
     return [
         pick(known) if (known := [item for item in values if item is not None]) else None
@@ -444,11 +390,7 @@ def _span_s(line: TimeSeries) -> int:
 
 
 def _rate(before: float | None, now: float | None) -> float | None:
-    return (
-        None
-        if before is None or now is None
-        else round(max(now - before, 0) / SAMPLE_INTERVAL_S, 3)
-    )
+    return None if before is None or now is None else round(max(now - before, 0) / SAMPLE_INTERVAL_S, 3)
 
 
 def _counter_deltas(line: TimeSeries) -> list[float | None]:

@@ -27,13 +27,9 @@ MAX_VALUE_BYTES: Final = 64 << 10  # of a value that is shown alone
 CONTROL_CHARACTERS: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 MAX_CODE_POINT: Final = "\U0010ffff"  # sorts after any character that can follow a prefix
 # Keys are returned in storage order, so the first page needs no sort.
-TEXT_KEYS_SQL: Final = (
-    "SELECT key, {value}, mod_revision FROM kv WHERE key >= ?1 AND key > ?2 AND key < ?3"
-)
+TEXT_KEYS_SQL: Final = "SELECT key, {value}, mod_revision FROM kv WHERE key >= ?1 AND key > ?2 AND key < ?3"
 # In SQLite's order, binary keys come after all text keys.
-BINARY_KEYS_SQL: Final = (
-    " UNION ALL SELECT key, {value}, mod_revision FROM kv WHERE key >= ?3 AND key > ?2"
-)
+BINARY_KEYS_SQL: Final = " UNION ALL SELECT key, {value}, mod_revision FROM kv WHERE key >= ?3 AND key > ?2"
 SINGLE_KEY_SQL: Final = """SELECT {value}, create_revision, mod_revision, version, lease FROM kv
     WHERE key = ?1"""
 LIST_TABLES_SQL: Final = """SELECT name, type FROM sqlite_schema
@@ -57,9 +53,7 @@ class DataBrowser:
     async def list_databases(self, call: CallContext, _params: UrlParams) -> Any:
         """Return the name and size of each user database that the caller may read."""
         response = await self._dispatcher.run(self._list, call, sql_pb2.ListDatabasesRequest())
-        return [
-            {"name": database.name, "bytes": database.size_bytes} for database in response.databases
-        ]
+        return [{"name": database.name, "bytes": database.size_bytes} for database in response.databases]
 
     async def list_tables(self, call: CallContext, params: UrlParams) -> Any:
         """Return the tables and views of a database."""
@@ -71,9 +65,7 @@ class DataBrowser:
         database, table = params.get("database", ""), quote_identifier(params.get("table", ""))
         skipped = _parse_count(params.get("skip", "0"))
         columns, _ = await self._read(call, database, f"SELECT * FROM {table} LIMIT 0")  # noqa: S608
-        shown = ", ".join(
-            _truncated_column_sql(quote_identifier(name)) for name in columns[:MAX_COLUMNS]
-        )
+        shown = ", ".join(_truncated_column_sql(quote_identifier(name)) for name in columns[:MAX_COLUMNS])
         sql = f"SELECT {shown} FROM {table} LIMIT {ROWS_PER_PAGE + 1} OFFSET {skipped}"  # noqa: S608
         _, rows = await self._read(call, database, sql)
         cells = [[_cell(*row[at : at + 3]) for at in range(0, len(row), 3)] for row in rows]
@@ -92,12 +84,7 @@ class DataBrowser:
         given = (prefix, after, prefix + MAX_CODE_POINT if prefix else b"")
         _, rows = await self._read(call, "etcd", sql, *given)
         entries = [
-            {
-                "key": _key_cell(key),
-                "id": _encode_key(key),
-                "value": _cell(*value),
-                "revision": revision,
-            }
+            {"key": _key_cell(key), "id": _encode_key(key), "value": _cell(*value), "revision": revision}
             for key, *value, revision in rows[:ROWS_PER_PAGE]
         ]
         return {"keys": entries, "more": len(rows) > ROWS_PER_PAGE}
@@ -106,10 +93,7 @@ class DataBrowser:
         """Return one key with its value, revisions and lease."""
         key = _decode_key(params.get("key", ""))
         _, rows = await self._read(
-            call,
-            "etcd",
-            SINGLE_KEY_SQL.format(value=_truncated_column_sql("value", MAX_VALUE_BYTES)),
-            key,
+            call, "etcd", SINGLE_KEY_SQL.format(value=_truncated_column_sql("value", MAX_VALUE_BYTES)), key
         )
         if not rows:
             raise GrpcError(Code.NOT_FOUND, "there is no such key any more")
@@ -127,10 +111,7 @@ class DataBrowser:
         self, call: CallContext, database: str, sql: str, *given: str | bytes
     ) -> tuple[list[str], list[Row]]:
         """Run a query on this member, and return its column names and rows."""
-        values = [
-            sql_pb2.Value(text=one) if isinstance(one, str) else sql_pb2.Value(blob=one)
-            for one in given
-        ]
+        values = [sql_pb2.Value(text=one) if isinstance(one, str) else sql_pb2.Value(blob=one) for one in given]
         parameters = [sql_pb2.Parameters(positional=values)] if values else []
         request = sql_pb2.QueryRequest(
             database=database,

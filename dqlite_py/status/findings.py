@@ -14,12 +14,7 @@ from typing import Any, Final
 from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.backups import backup_findings
-from dqlite_py.status.disks import (
-    disk_finding,
-    disk_space_by_member,
-    is_low_on_space,
-    is_too_full_for_puts,
-)
+from dqlite_py.status.disks import disk_finding, disk_space_by_member, is_low_on_space, is_too_full_for_puts
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
     NO_CONNECTION_REASON,
@@ -59,9 +54,7 @@ class ServerReport:
     @property
     def last_log_index(self) -> int | None:
         """The index of the server's last log entry, committed or not; None if not reported."""
-        return (
-            self.description.last_log_index if self.description.HasField("last_log_index") else None
-        )
+        return self.description.last_log_index if self.description.HasField("last_log_index") else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +68,7 @@ class UnreachableServer:
     @property
     def may_be_lost(self) -> bool:
         """Whether nothing accepted a connection. A TLS error or a hang means a running process."""
-        return self.reason.startswith(
-            (CONNECTION_REFUSED_REASON, NO_CONNECTION_REASON, NO_SUCH_HOST_REASON)
-        )
+        return self.reason.startswith((CONNECTION_REFUSED_REASON, NO_CONNECTION_REASON, NO_SUCH_HOST_REASON))
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,18 +84,14 @@ class ClusterView:
         """The member list of the server with the highest term and applied index."""
         with_members = [report for report in self.reports if report.members]
         newest = max(
-            with_members,
-            key=lambda report: (report.status.raftTerm, report.status.raftAppliedIndex),
-            default=None,
+            with_members, key=lambda report: (report.status.raftTerm, report.status.raftAppliedIndex), default=None
         )
         return () if newest is None else newest.members
 
     @property
     def disks(self) -> dict[int, admin_pb2.DiskSpace]:
         """The disk space of each member for which it was reported, by member id."""
-        return disk_space_by_member(
-            (report.member_id, report.description) for report in self.reports
-        )
+        return disk_space_by_member((report.member_id, report.description) for report in self.reports)
 
     def server_name(self, report: ServerReport) -> str:
         """Return a server's name from its own or the newest member list; empty if unknown."""
@@ -117,12 +104,7 @@ class ClusterView:
 
     def peer_observations(self, member_id: int) -> list[admin_pb2.SeenMember]:
         """Return what each responding server reports about its peer ``member_id``."""
-        return [
-            seen
-            for report in self.reports
-            for seen in report.description.others
-            if seen.id == member_id
-        ]
+        return [seen for report in self.reports for seen in report.description.others if seen.id == member_id]
 
     def is_connected(self, member_id: int) -> bool:
         """Return whether any responding server has a peer connection to a member."""
@@ -135,9 +117,7 @@ class ClusterView:
     def failure_of(self, member: rpc_pb2.Member) -> UnreachableServer | None:
         """Return why a member did not respond, or None if it responded or was not queried."""
         places = client_addresses(member)
-        return next(
-            (failure for failure in self.unreachable if str(failure.target) in places), None
-        )
+        return next((failure for failure in self.unreachable if str(failure.target) in places), None)
 
 
 def client_addresses(member: rpc_pb2.Member) -> list[str]:
@@ -188,9 +168,7 @@ def diagnose_cluster(before: ClusterView, now: ClusterView, now_s: float) -> lis
         )
     result += _versions(now)
     result += _certificates(now, now_s)
-    result += map(
-        Finding, backup_findings((_label(now, one), one.description) for one in now.reports)
-    )
+    result += map(Finding, backup_findings((_label(now, one), one.description) for one in now.reports))
     return result
 
 
@@ -229,9 +207,7 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
         if report.status.leader:
             by_leader[report.status.leader] = report
     if len(by_leader) > 1:
-        yield _two_leaders(
-            now, sorted(by_leader.values(), key=lambda report: report.status.raftTerm)
-        )
+        yield _two_leaders(now, sorted(by_leader.values(), key=lambda report: report.status.raftTerm))
         return  # lag is meaningless if the logs may have diverged
     yield from _leadership(now, now_s)
     yield from _unlisted(now)
@@ -256,18 +232,12 @@ def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Findin
     elif not remedy and now.is_connected(member.ID):
         remedy = "see its log; other members are still connected to it"
     elif reason == CONNECTION_REFUSED_REASON or not remedy:
-        first_step = (
-            "start it"
-            if reason in {CONNECTION_REFUSED_REASON, PEER_UNREACHABLE_REASON}
-            else "see its log"
-        )
+        first_step = "start it" if reason in {CONNECTION_REFUSED_REASON, PEER_UNREACHABLE_REASON} else "see its log"
         remedy = _remedy_with_removal(first_step, now, member)
     return Finding(f"{member_name(now, member.ID)} ({address}): {reason}: {remedy}", is_transient)
 
 
-def _remedy_with_removal(
-    first_step: str, now: ClusterView, member: rpc_pb2.Member, afterwards: str = ""
-) -> str:
+def _remedy_with_removal(first_step: str, now: ClusterView, member: rpc_pb2.Member, afterwards: str = "") -> str:
     """Return a remedy for a missing member, which offers its removal only if that can commit."""
     leaders = {one.status.leader for one in now.reports}
     if any(one.isWitness and one.ID in leaders for one in now.members):
@@ -300,8 +270,7 @@ def _is_available(now: ClusterView, member: rpc_pb2.Member) -> bool:
 
 def _different_clusters_finding(now: ClusterView, clusters: Sequence[int]) -> Finding:
     parts = "; ".join(
-        f"{_names_with_addresses(now, _filter_by_cluster(now, cluster_id).reports)} "
-        f"of {cluster_id:x}"
+        f"{_names_with_addresses(now, _filter_by_cluster(now, cluster_id).reports)} of {cluster_id:x}"
         for cluster_id in clusters
     )
     return Finding(
@@ -319,9 +288,7 @@ def _two_leaders(now: ClusterView, by_leader: Sequence[ServerReport]) -> Finding
     ``by_leader`` has one report for each leader, ordered by term.
     """
     names = _names_with_addresses(now, by_leader)
-    lists = {
-        frozenset(member.ID for member in report.members) for report in by_leader if report.members
-    }
+    lists = {frozenset(member.ID for member in report.members) for report in by_leader if report.members}
     terms = {report.status.raftTerm for report in by_leader}
     if len(lists) > 1 or len(terms) < len(by_leader):
         return Finding(
@@ -353,8 +320,7 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
             is_transient=True,
         )
     elif unreachable and (
-        len(voters) - len(unreachable) < quorum_size(voters)
-        or known in {one.ID for one in unreachable}
+        len(voters) - len(unreachable) < quorum_size(voters) or known in {one.ID for one in unreachable}
     ):
         # Members notice within an election timeout that a leader or a quorum is gone.
         yield Finding(
@@ -401,10 +367,7 @@ def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: f
     for member in missing:
         failure = now.failure_of(member)
         if now.is_connected(member.ID) or not (failure is None or failure.may_be_lost):
-            return (
-                "start more, or, if they are running, check their logs for connection and "
-                "certificate errors"
-            )
+            return "start more, or, if they are running, check their logs for connection and certificate errors"
     if len(now.reports) == 1 or all(report.last_log_index is not None for report in now.reports):
         best = max(now.reports, key=lambda report: report.last_log_index or 0)
         survivor = _label(now, best) + (", which has the longest log," if now.reports[1:] else "")
@@ -439,11 +402,7 @@ def _not_started(now: ClusterView) -> Iterator[Finding]:
                 is_transient=True,
                 is_about_other_member=True,
             )
-        elif (
-            member.isLearner
-            and not now.is_permanent_learner(member.ID)
-            and not _was_queried(now, member)
-        ):
+        elif member.isLearner and not now.is_permanent_learner(member.ID) and not _was_queried(now, member):
             yield Finding(
                 f"{name} is a learner and not yet a voter: --cluster says how far it is",
                 is_transient=True,
@@ -466,8 +425,7 @@ def _behind(before: ClusterView, now: ClusterView) -> Iterator[Finding]:
         if report.status.raftAppliedIndex < goal:
             kind = "a learner, " if report.status.isLearner else ""
             yield Finding(
-                f"{name} is {kind}{missing} entries behind: "
-                f"{_catch_up_estimate(before, now, report)}",
+                f"{name} is {kind}{missing} entries behind: {_catch_up_estimate(before, now, report)}",
                 is_transient=True,
             )
         elif report.status.isLearner and not now.is_permanent_learner(report.member_id):
@@ -566,11 +524,7 @@ def _high_rtt(now: ClusterView) -> Iterator[Finding]:
     """Yield a finding if the RTT between members is too high for their election timeout."""
     wanted_ms = {
         member.ID: max(
-            (
-                observation.election_timeout_wanted_ms
-                for observation in now.peer_observations(member.ID)
-            ),
-            default=0,
+            (observation.election_timeout_wanted_ms for observation in now.peer_observations(member.ID)), default=0
         )
         for member in now.members
     }
@@ -595,13 +549,8 @@ def _versions(now: ClusterView) -> Iterator[Finding]:
         if versions and now.report_of(member.ID) is None:
             names_by_version.setdefault(versions[0], []).append(member_name(now, member.ID))
     if len(names_by_version) > 1:
-        parts = "; ".join(
-            f"{version} on {_joined(names)}" for version, names in names_by_version.items()
-        )
-        yield Finding(
-            f"members run different versions: {parts}; finish the upgrade",
-            is_about_other_member=True,
-        )
+        parts = "; ".join(f"{version} on {_joined(names)}" for version, names in names_by_version.items())
+        yield Finding(f"members run different versions: {parts}; finish the upgrade", is_about_other_member=True)
 
 
 def _certificates(now: ClusterView, now_s: float) -> Iterator[Finding]:
@@ -634,15 +583,11 @@ def needs_renewal(file: admin_pb2.DatedFile, now_s: float) -> bool:
     if file.kind == "revocations":
         return file.ends_s < now_s
     life_s = file.ends_s - file.begins_s
-    return file.ends_s - now_s <= (
-        EXPIRY_WARNING_S if life_s > SHORT_CERTIFICATE_LIFETIME_S else life_s / 3
-    )
+    return file.ends_s - now_s <= (EXPIRY_WARNING_S if life_s > SHORT_CERTIFICATE_LIFETIME_S else life_s / 3)
 
 
 def _filter_by_cluster(view: ClusterView, cluster_id: int) -> ClusterView:
-    reports = tuple(
-        report for report in view.reports if report.status.header.cluster_id == cluster_id
-    )
+    reports = tuple(report for report in view.reports if report.status.header.cluster_id == cluster_id)
     return ClusterView(view.taken_at_s, reports, view.unreachable)
 
 
@@ -653,9 +598,7 @@ def _label(view: ClusterView, report: ServerReport) -> str:
 
 def _names_with_addresses(view: ClusterView, reports: Iterable[ServerReport]) -> str:
     """Return servers as "name at address", for cases in which their names may be equal."""
-    return _joined(
-        f"{printable(view.server_name(report)) or 'one'} at {report.target}" for report in reports
-    )
+    return _joined(f"{printable(view.server_name(report)) or 'one'} at {report.target}" for report in reports)
 
 
 def _joined(names: Iterable[str]) -> str:

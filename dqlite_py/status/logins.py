@@ -39,12 +39,7 @@ LOGIN_REQUIRED_MESSAGE: Final = "log in first"
 class StatusPageLogins:
     """Issues and checks the session tokens that browsers send in the Authorization header."""
 
-    def __init__(
-        self,
-        dependencies: StatusDependencies,
-        authenticator: HttpAuthenticator,
-        token: ClusterToken,
-    ) -> None:
+    def __init__(self, dependencies: StatusDependencies, authenticator: HttpAuthenticator, token: ClusterToken) -> None:
         self._auth_cache = authenticator.auth_service.cache
         self._authenticator = authenticator
         self._route = dependencies.routes[AUTHENTICATE_PATH]
@@ -55,10 +50,7 @@ class StatusPageLogins:
     def login_requirements(self, request: WebRequest) -> dict[str, Any]:
         """Return whether login needs a user or the cluster token, and why it is closed, if so."""
         users = not self._auth_cache.is_auth_disabled
-        return {
-            "users": users,
-            "closed": "" if users or _is_private(request) else PLAINTEXT_MESSAGE,
-        }
+        return {"users": users, "closed": "" if users or _is_private(request) else PLAINTEXT_MESSAGE}
 
     async def log_in(self, request: WebRequest, body: bytes) -> dict[str, str]:
         """Verify a user name and password, or the cluster token, and return a session token.
@@ -69,9 +61,7 @@ class StatusPageLogins:
         self._authenticator.reject_cross_origin(request)
         try:
             fields = json.loads(body)
-            auth_request = rpc_pb2.AuthenticateRequest(
-                name=str(fields["name"]), password=str(fields["password"])
-            )
+            auth_request = rpc_pb2.AuthenticateRequest(name=str(fields["name"]), password=str(fields["password"]))
         except (ValueError, TypeError, KeyError, RecursionError):
             raise GrpcError(Code.INVALID_ARGUMENT, "a login has a name and a password") from None
         if not self._auth_cache.is_auth_disabled:
@@ -114,9 +104,7 @@ class StatusPageLogins:
         """Raise GrpcError unless ``given`` is the cluster's token; audit the attempt."""
         users = self._authenticator.auth_service
         try:
-            is_valid = await users.passwords.run_credential_check(
-                partial(self._is_token, given), client
-            )
+            is_valid = await users.passwords.run_credential_check(partial(self._is_token, given), client)
         except TooManyRequests as error:
             raise GrpcError(*grpc_status_of(error)) from error
         outcome = AuditOutcome.OK if is_valid else AuditOutcome.DENIED

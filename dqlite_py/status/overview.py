@@ -18,13 +18,7 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.status import report
 from dqlite_py.status.contract import REPORT_PEER_CALL
 from dqlite_py.status.dashboard import ClusterDashboard
-from dqlite_py.status.findings import (
-    ClusterView,
-    UnreachableServer,
-    client_addresses,
-    diagnose_cluster,
-    member_name,
-)
+from dqlite_py.status.findings import ClusterView, UnreachableServer, client_addresses, diagnose_cluster, member_name
 from dqlite_py.status.formatting import PEER_UNREACHABLE_REASON
 from dqlite_py.status.report import MemberReport
 from dqlite_py.status.samples import SAMPLE_INTERVAL_S
@@ -91,9 +85,7 @@ class OverviewCollector:
         The string is empty if the member runs a version without reports.
         """
         try:
-            return await self._replica.call_member(
-                member_id, REPORT_PEER_CALL, b"", REPORT_TIMEOUT_S
-            )
+            return await self._replica.call_member(member_id, REPORT_PEER_CALL, b"", REPORT_TIMEOUT_S)
         except PeerFailed:
             return ""
         except PeerUnreachable:
@@ -103,11 +95,7 @@ class OverviewCollector:
 
 
 def build_overview(
-    before: ClusterView,
-    now: ClusterView,
-    reports: Mapping[int, MemberReport],
-    own_id: int,
-    now_s: float,
+    before: ClusterView, now: ClusterView, reports: Mapping[int, MemberReport], own_id: int, now_s: float
 ) -> dict[str, Any]:
     """Build the overview as seen by the member ``own_id`` at Unix time ``now_s``.
 

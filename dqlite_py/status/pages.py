@@ -11,21 +11,10 @@ from urllib.parse import parse_qs
 
 from dqlite_py.api.gateway import HTTP_STATUS_BY_CODE
 from dqlite_py.api.http_auth import HttpAuthenticator
-from dqlite_py.api.web import (
-    JSON_CONTENT_TYPE,
-    MAX_PAGE_BODY_BYTES,
-    PageResponse,
-    error_page,
-    send_page,
-)
+from dqlite_py.api.web import JSON_CONTENT_TYPE, MAX_PAGE_BODY_BYTES, PageResponse, error_page, send_page
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import WebRequest, WebResponse
-from dqlite_py.status.contract import (
-    STATUS_PAGE_ALIAS,
-    STATUS_PAGE_PATH,
-    STATUS_PATH_PREFIX,
-    StatusDependencies,
-)
+from dqlite_py.status.contract import STATUS_PAGE_ALIAS, STATUS_PAGE_PATH, STATUS_PATH_PREFIX, StatusDependencies
 from dqlite_py.status.data_browser import DataBrowser
 from dqlite_py.status.logins import StatusPageLogins
 from dqlite_py.status.overview import OverviewCollector
@@ -36,15 +25,7 @@ CONTENT_TYPES: Final = {
     "js": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
 }
-STATIC_FILES: Final = (
-    "data.html",
-    "style.css",
-    "dom.js",
-    "plot.js",
-    "status.js",
-    "data.js",
-    "icon.svg",
-)
+STATIC_FILES: Final = ("data.html", "style.css", "dom.js", "plot.js", "status.js", "data.js", "icon.svg")
 # Allows only this server's files: no inline script or style, no forms, and no framing by other
 # sites.
 CONTENT_SECURITY_POLICY: Final = (
@@ -64,10 +45,7 @@ class StatusPages:
     """Serves the paths of the status page. Keys and rows require a login."""
 
     def __init__(
-        self,
-        dependencies: StatusDependencies,
-        logins: StatusPageLogins,
-        authenticator: HttpAuthenticator,
+        self, dependencies: StatusDependencies, logins: StatusPageLogins, authenticator: HttpAuthenticator
     ) -> None:
         # The overview needs no login.
         self._overview = OverviewCollector(dependencies.replica, detailed=False)
@@ -137,12 +115,7 @@ async def _json_or_error(work: Callable[[], Awaitable[Any]]) -> PageResponse:
 
 
 def _json(value: Any, status: int = 200) -> PageResponse:
-    return PageResponse(
-        json.dumps(value, separators=(",", ":")).encode(),
-        status,
-        JSON_CONTENT_TYPE,
-        SECURITY_HEADERS,
-    )
+    return PageResponse(json.dumps(value, separators=(",", ":")).encode(), status, JSON_CONTENT_TYPE, SECURITY_HEADERS)
 
 
 def _file(name: str) -> PageResponse:

@@ -37,22 +37,14 @@ class MemberReport:
     wall_s: float  # Unix time on that member's clock
 
 
-async def encode_report(
-    handlers: HandlersByPath, metrics: MetricsRegistry, samples: MetricHistory
-) -> bytes:
+async def encode_report(handlers: HandlersByPath, metrics: MetricsRegistry, samples: MetricHistory) -> bytes:
     """Return this member's report as msgpack.
 
     ``handlers`` are its own handlers, without the access gate.
     """
-    status = await handlers["/etcdserverpb.Maintenance/Status"](
-        rpc_pb2.StatusRequest(), CallContext()
-    )
-    listed = await handlers["/etcdserverpb.Cluster/MemberList"](
-        rpc_pb2.MemberListRequest(), CallContext()
-    )
-    described = await handlers["/dqlite.v1.Admin/Describe"](
-        admin_pb2.DescribeRequest(), CallContext()
-    )
+    status = await handlers["/etcdserverpb.Maintenance/Status"](rpc_pb2.StatusRequest(), CallContext())
+    listed = await handlers["/etcdserverpb.Cluster/MemberList"](rpc_pb2.MemberListRequest(), CallContext())
+    described = await handlers["/dqlite.v1.Admin/Describe"](admin_pb2.DescribeRequest(), CallContext())
     series_by_name = (*SAMPLED_SERIES.items(), *CURRENT_ONLY_SERIES.items())
     packed: bytes = msgpack.packb(
         {

@@ -58,9 +58,7 @@ class MetricHistory:
         number = round(self._wall_s() / SAMPLE_INTERVAL_S)
         # If the clock was set back, the history restarts.
         skipped = (
-            number - self.newest_sample
-            if 0 <= number - self.newest_sample < RETAINED_SAMPLES
-            else RETAINED_SAMPLES
+            number - self.newest_sample if 0 <= number - self.newest_sample < RETAINED_SAMPLES else RETAINED_SAMPLES
         )
         for name, ring in self._rings.items():
             for skipped_number in range(number - skipped + 1, number):

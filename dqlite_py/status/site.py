@@ -43,12 +43,7 @@ def lazy_overview(replica: Replica) -> Callable[[bool], Awaitable[dict[str, Any]
 class StatusSite(PathHandler):
     """Serves the status page and owns this member's metric history. Use only on the event loop."""
 
-    def __init__(
-        self,
-        dependencies: StatusDependencies,
-        authenticator: HttpAuthenticator,
-        token: ClusterToken,
-    ) -> None:
+    def __init__(self, dependencies: StatusDependencies, authenticator: HttpAuthenticator, token: ClusterToken) -> None:
         self._dependencies = dependencies
         self._authenticator = authenticator
         self._token = token

@@ -37,12 +37,7 @@ class AuditOutcome(StrEnum):
 
 
 def log_event(
-    event: str,
-    outcome: AuditOutcome = AuditOutcome.OK,
-    *,
-    user: str = "",
-    client: str = "",
-    **fields: AuditValue,
+    event: str, outcome: AuditOutcome = AuditOutcome.OK, *, user: str = "", client: str = "", **fields: AuditValue
 ) -> None:
     """Log an event without a rate limit. Use `AuditLog` for events that a client can repeat.
 
@@ -94,9 +89,7 @@ class AuditLog:
         ``is_change`` marks an administrative change, which has a larger allowance if it succeeded.
         """
         usage = self._usage(event, outcome, user, client)
-        if usage.written < (
-            MAX_CHANGE_LINES if is_change and outcome is AuditOutcome.OK else MAX_ROUTINE_LINES
-        ):
+        if usage.written < (MAX_CHANGE_LINES if is_change and outcome is AuditOutcome.OK else MAX_ROUTINE_LINES):
             usage.written += 1
             log_event(event, outcome, user=user, client=client, **fields)
         else:

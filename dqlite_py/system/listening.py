@@ -29,11 +29,7 @@ class _SocketAddress(NamedTuple):
 
 
 async def listen_at(
-    host: str,
-    port: int,
-    *,
-    all_addresses: Collection[tuple[str, int]] = (),
-    reuse_port: bool = False,
+    host: str, port: int, *, all_addresses: Collection[tuple[str, int]] = (), reuse_port: bool = False
 ) -> list[socket.socket]:
     """Return sockets that listen on ``port`` at every local address of ``host``.
 
@@ -55,9 +51,7 @@ async def listen_at(
     raise AssertionError("the last try returns or raises")
 
 
-async def _resolve(
-    host: str, port: int, all_addresses: Collection[tuple[str, int]]
-) -> list[_SocketAddress]:
+async def _resolve(host: str, port: int, all_addresses: Collection[tuple[str, int]]) -> list[_SocketAddress]:
     family = WILDCARD_HOSTS.get(host)
     if family is not None and {_family(one) for one, at in all_addresses if at == port} <= {family}:
         return [_SocketAddress(socket.AF_INET6, ("::", port), dual=True)]
@@ -69,10 +63,7 @@ async def _resolve(
         if host != "localhost":
             raise
         # A container may have no /etc/hosts, but RFC 6761 defines what localhost means.
-        return [
-            _SocketAddress(socket.AF_INET, ("127.0.0.1", port)),
-            _SocketAddress(socket.AF_INET6, ("::1", port)),
-        ]
+        return [_SocketAddress(socket.AF_INET, ("127.0.0.1", port)), _SocketAddress(socket.AF_INET6, ("::1", port))]
     return list(dict.fromkeys(_SocketAddress(int(one[0]), tuple(one[4])) for one in resolved))
 
 
@@ -153,9 +144,7 @@ class ListenAddress(NamedTuple):
     setting: str
 
 
-async def require_addresses_free(
-    addresses: Sequence[ListenAddress], *, reuse_port: bool = False
-) -> None:
+async def require_addresses_free(addresses: Sequence[ListenAddress], *, reuse_port: bool = False) -> None:
     """Check that all ``addresses`` can be bound at the same time, by listening on them briefly.
 
     ``reuse_port`` sets ``SO_REUSEPORT``, which allows a shared port. Raises StartRefused with the
@@ -167,13 +156,9 @@ async def require_addresses_free(
             host, port, setting = address
             all_addresses = [(one.host, one.port) for one in addresses if one.setting == setting]
             try:
-                sockets += await listen_at(
-                    host, port, all_addresses=all_addresses, reuse_port=reuse_port
-                )
+                sockets += await listen_at(host, port, all_addresses=all_addresses, reuse_port=reuse_port)
             except (OSError, ValueError) as error:
-                raise StartRefused(
-                    reason=f"cannot listen on {host}:{port}: {_remedy(address, error)}"
-                ) from None
+                raise StartRefused(reason=f"cannot listen on {host}:{port}: {_remedy(address, error)}") from None
     finally:
         for one in sockets:
             one.close()
@@ -182,11 +167,7 @@ async def require_addresses_free(
 def _remedy(address: ListenAddress, error: OSError | ValueError) -> str:
     """Return why the server cannot listen on an address, and what the operator can do."""
     if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
-        own = (
-            " or, if --initial-cluster has it, --name"
-            if address.setting == PEER_URLS_SETTING
-            else ""
-        )
+        own = " or, if --initial-cluster has it, --name" if address.setting == PEER_URLS_SETTING else ""
         return f"this machine has no such address; correct --{address.setting}{own}"
     in_use = isinstance(error, OSError) and error.errno == errno.EADDRINUSE
     other = "stop what listens there, perhaps this very server, or " if in_use else ""

@@ -171,9 +171,7 @@ class TcpStream(asyncio.Protocol):
         """Record why the connection ended, and wake the reader."""
         self._ended = True
         reason = describe_tls_error(exc) if isinstance(exc, ssl.SSLError) else exc
-        self._close_reason = (
-            f"connection to {self._address}: {reason or 'closed by the other side'}"
-        )
+        self._close_reason = f"connection to {self._address}: {reason or 'closed by the other side'}"
         self._wake_reader()
 
     def _wake_reader(self) -> None:
@@ -253,10 +251,7 @@ class _Listener:
     """The listening sockets of one ``listen`` call and the tasks that serve their streams."""
 
     def __init__(
-        self,
-        accept: Callable[[TcpStream], Awaitable[None]],
-        tls: NetworkTls | None,
-        reuse_port: bool,
+        self, accept: Callable[[TcpStream], Awaitable[None]], tls: NetworkTls | None, reuse_port: bool
     ) -> None:
         self._accept = accept
         self._tls = tls
@@ -275,18 +270,14 @@ class _Listener:
         except ValueError as error:
             raise StartRefused(reason=f"cannot listen on {address}: {error}") from error
 
-    async def add(
-        self, address: str, place: tuple[str, int], places: Sequence[tuple[str, int]]
-    ) -> None:
+    async def add(self, address: str, place: tuple[str, int], places: Sequence[tuple[str, int]]) -> None:
         """Listen on ``address``, one of ``places``; raise StartRefused if it cannot be bound."""
         secure, _ = split_scheme(address)
         context = self._tls.server_context if secure and self._tls is not None else None
         try:
             sockets = await listen_at(*place, all_addresses=places, reuse_port=self._reuse_port)
         except (OSError, ValueError) as error:
-            raise StartRefused(
-                reason=f"cannot listen on {address}: {describe_socket_error(error)}"
-            ) from error
+            raise StartRefused(reason=f"cannot listen on {address}: {describe_socket_error(error)}") from error
         for listener in sockets:
             server = await self._loop.create_server(
                 lambda: TcpStream(self._opened),

@@ -21,9 +21,7 @@ class SystemdNotifier:
         self._is_unreachable = False
         limit_us = environ.get("WATCHDOG_USEC", "")
         is_meant = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-        self.watchdog_timeout_s = (
-            int(limit_us) / 1e6 if limit_us.isdigit() and is_meant else math.inf
-        )
+        self.watchdog_timeout_s = int(limit_us) / 1e6 if limit_us.isdigit() and is_meant else math.inf
         """The silence after which systemd sees the service as hung; infinite without a watchdog."""
 
     @property

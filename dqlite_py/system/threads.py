@@ -72,9 +72,7 @@ class _Outbox:
             try:
                 callback(*args)
             except Exception as error:  # one failing callback must not lose the results behind it
-                self._loop.call_exception_handler(
-                    {"message": "a worker's callback failed", "exception": error}
-                )
+                self._loop.call_exception_handler({"message": "a worker's callback failed", "exception": error})
         if items and not self._waking:
             self._waking = True
             self._loop.call_soon(self._drain)

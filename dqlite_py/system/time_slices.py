@@ -89,9 +89,7 @@ class TenantRoundRobin:
                 if now_s - since_s < SLOT_LEASE_S:
                     break
                 del running[oldest]
-            tenant = (
-                next(iter(queues)) if TENANT_THROTTLE.share == 1.0 else self._next_solvent(now_s)
-            )
+            tenant = next(iter(queues)) if TENANT_THROTTLE.share == 1.0 else self._next_solvent(now_s)
             if tenant is None:
                 break
             queue = queues.pop(tenant)
@@ -148,9 +146,7 @@ class TimeSliceScheduler:
         if TENANT_THROTTLE.record_activity() and job.slice_started_s is not None:
             job.slice_start_cpu_s = thread_time()
 
-    def _sleep_in_queue(
-        self, job: SliceJob, slots: TenantRoundRobin, wakeup: threading.Lock
-    ) -> None:
+    def _sleep_in_queue(self, job: SliceJob, slots: TenantRoundRobin, wakeup: threading.Lock) -> None:
         # The sleeping threads check for expired leases and paid debts, together about once per
         # lease.
         while not wakeup.acquire(timeout=min(SLOT_LEASE_S * max(1, slots.waiting), _MAX_POLL_S)):

@@ -65,9 +65,7 @@ def _requests(bolt: BoltReader, warn: WarningCallback) -> Iterator[tuple[str, An
         yield "the setting that enables authentication", rpc.AuthEnableRequest()
 
 
-def _permissions(
-    role: auth_pb2.Role, subject: str, warn: WarningCallback
-) -> list[auth_pb2.Permission]:
+def _permissions(role: auth_pb2.Role, subject: str, warn: WarningCallback) -> list[auth_pb2.Permission]:
     """Return one valid permission for each range that the role gives access to."""
     by_range: dict[tuple[bytes, bytes], auth_pb2.Permission] = {}
     for stored in role.keyPermission:
@@ -99,18 +97,14 @@ def _decoded(kind: str, name: bytes) -> str:
 
 
 def _not_importable(subject: str, cause: str) -> TransferRefused:
-    return TransferRefused(
-        reason=f"cannot import {subject}: {cause}. Correct it in etcd and take a new snapshot"
-    )
+    return TransferRefused(reason=f"cannot import {subject}: {cause}. Correct it in etcd and take a new snapshot")
 
 
 def export_auth(session: apsw.Connection, bolt: BoltWriter) -> None:
     """Add the buckets for authentication. Raises TransferRefused if a name is too long for etcd."""
     state = tables.load_state(session)
     revision = state.revision.to_bytes(8, "big")
-    bolt.add_bucket(
-        b"auth", [(b"authEnabled", bytes([state.enabled])), (b"authRevision", revision)]
-    )
+    bolt.add_bucket(b"auth", [(b"authEnabled", bytes([state.enabled])), (b"authRevision", revision)])
     bolt.add_bucket(b"authRoles", _roles(state))
     bolt.add_bucket(b"authUsers", _users(state))
 
@@ -125,9 +119,7 @@ def _roles(state: AuthState) -> Iterator[tuple[bytes, bytes]]:
 
 def _users(state: AuthState) -> Iterator[tuple[bytes, bytes]]:
     for name, user in sorted(state.users.items()):
-        stored = auth_pb2.User(
-            name=_bolt_key("user", name), password=user.password, roles=user.roles
-        )
+        stored = auth_pb2.User(name=_bolt_key("user", name), password=user.password, roles=user.roles)
         stored.options.no_password = user.no_password
         yield stored.name, stored.SerializeToString()
 

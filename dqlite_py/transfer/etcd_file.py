@@ -25,13 +25,7 @@ from dqlite_py.kv import leases, store
 from dqlite_py.pb import kv_pb2, lease_pb2
 from dqlite_py.transfer import etcd_auth, keyspace
 from dqlite_py.transfer.bolt import BoltReader, BoltWriter, DamagedBolt, is_bolt
-from dqlite_py.transfer.keyspace import (
-    KeyChange,
-    ProgressCallback,
-    TransferRefused,
-    WarningCallback,
-    change_from,
-)
+from dqlite_py.transfer.keyspace import KeyChange, ProgressCallback, TransferRefused, WarningCallback, change_from
 
 _REVISION: Final = struct.Struct(">QcQ")
 _TOMBSTONE: Final = b"t"
@@ -97,9 +91,7 @@ def _only_snapshot(path: str, zipped: zipfile.ZipFile) -> zipfile.ZipInfo:
     if not snapshots:
         raise TransferRefused(reason=f"{path} is a ZIP file that contains no etcd snapshot")
     if len(snapshots) > 1:
-        raise TransferRefused(
-            reason=f"{path} contains {len(snapshots)} etcd snapshots: unzip it and import one"
-        )
+        raise TransferRefused(reason=f"{path} contains {len(snapshots)} etcd snapshots: unzip it and import one")
     return snapshots[0]
 
 
@@ -120,9 +112,7 @@ def _open(path: str, name: str) -> IO[bytes]:
 
 
 @contextmanager
-def open_snapshot(
-    path: str, name: str = "", *, skip_hash_check: bool = False
-) -> Iterator[BoltReader]:
+def open_snapshot(path: str, name: str = "", *, skip_hash_check: bool = False) -> Iterator[BoltReader]:
     """Verify the digest of an etcd snapshot file, and yield a reader for its database.
 
     Error messages use ``name`` instead of the path. Raises TransferRefused, also for damage that is
@@ -137,17 +127,13 @@ def open_snapshot(
                 if name == path
                 else "what these servers have is saved by `dqlite-py snapshot save`"
             )
-            raise TransferRefused(
-                reason=f"{name} gives a SQLite database, no snapshot of etcd's: {remedy}"
-            )
+            raise TransferRefused(reason=f"{name} gives a SQLite database, no snapshot of etcd's: {remedy}")
         if not skip_hash_check:
             _verify(name, file)
         try:
             yield BoltReader(file)
         except (DamagedBolt, DecodeError, struct.error) as error:
-            raise TransferRefused(
-                reason=f"{name} is no snapshot of etcd's, or damaged: {error}"
-            ) from error
+            raise TransferRefused(reason=f"{name} is no snapshot of etcd's, or damaged: {error}") from error
 
 
 def _verify(name: str, file: IO[bytes]) -> None:
@@ -209,11 +195,7 @@ def _changes(bolt: BoltReader) -> Iterator[KeyChange]:
 
 # --- export ---------------------------------------------------------------------------------------
 def export_keyspace(
-    session: apsw.Connection,
-    directory: str,
-    path: str,
-    on_progress: ProgressCallback,
-    warn: WarningCallback,
+    session: apsw.Connection, directory: str, path: str, on_progress: ProgressCallback, warn: WarningCallback
 ) -> None:
     """Write a keyspace to a new etcd snapshot file, and verify the file by reading it back."""
     _preserve_revision(session, warn)
@@ -225,9 +207,7 @@ def export_keyspace(
     with open_snapshot(unfinished) as bolt:
         keyspace.verify_changes(session, _changes(bolt), on_progress)
     keyspace.publish_file(unfinished, path)
-    if unusual := [
-        lease for lease, _ in leases.load_leases(session) if lease not in ETCD_3_5_LEASE_IDS
-    ]:
+    if unusual := [lease for lease, _ in leases.load_leases(session) if lease not in ETCD_3_5_LEASE_IDS]:
         warn(
             f"older releases of etcd, such as 3.5.1, do not load lease {unusual[0]} or any other "
             "whose id is negative or 2^63-1, so its keys would never expire. Use a current etcd"
@@ -242,9 +222,7 @@ def _preserve_revision(session: apsw.Connection, warn: WarningCallback) -> None:
     """
     revision = store.current_revision(session)
     compact_revision = store.get_meta(session, store.META_COMPACT_REVISION, 0)
-    if revision > max(
-        store.FIRST_REVISION, compact_revision, keyspace.newest_change_revision(session)
-    ):
+    if revision > max(store.FIRST_REVISION, compact_revision, keyspace.newest_change_revision(session)):
         warn(
             f"the history before revision {revision} is left out: no key changed at that "
             "revision, and etcd can resume from it only if it is the compact revision"
@@ -269,9 +247,7 @@ def _write(session: apsw.Connection, file: IO[bytes], on_progress: ProgressCallb
     bolt.finish()
 
 
-def _revisions(
-    session: apsw.Connection, on_progress: ProgressCallback
-) -> Iterator[tuple[bytes, bytes]]:
+def _revisions(session: apsw.Connection, on_progress: ProgressCallback) -> Iterator[tuple[bytes, bytes]]:
     for change in keyspace.read_changes(session):
         on_progress(1)
         main = change.id >> store.MAIN_REVISION_SHIFT

@@ -107,9 +107,7 @@ def create_keyspace(directory: str) -> Iterator[apsw.Connection]:
         yield session
 
 
-def insert_changes(
-    session: apsw.Connection, changes: Iterable[KeyChange], on_progress: ProgressCallback
-) -> None:
+def insert_changes(session: apsw.Connection, changes: Iterable[KeyChange], on_progress: ProgressCallback) -> None:
     """Store changes, which must be sorted by id. The iterator may query the earlier ones."""
     changes = iter(changes)
     while True:
@@ -128,9 +126,7 @@ def append_changes(session: apsw.Connection, changes: Iterable[KeyChange]) -> No
         session.executemany(_INSERT, changes)
 
 
-def verify_changes(
-    session: apsw.Connection, expected: Iterable[KeyChange], on_progress: ProgressCallback
-) -> None:
+def verify_changes(session: apsw.Connection, expected: Iterable[KeyChange], on_progress: ProgressCallback) -> None:
     """Read back all stored changes, and raise TransferRefused unless they equal ``expected``."""
     stored = session.execute("SELECT * FROM revisions ORDER BY id")
     count = 0
@@ -146,9 +142,7 @@ def verify_changes(
         raise TransferRefused(reason="more was stored than there is: try again")
 
 
-def finish_import(
-    session: apsw.Connection, revision: int, compact_revision: int
-) -> KeyspaceSummary:
+def finish_import(session: apsw.Connection, revision: int, compact_revision: int) -> KeyspaceSummary:
     """Complete an import: attach keys to their leases, and delete the compacted history.
 
     ``revision`` becomes the current revision if it is later than the last change.
@@ -158,9 +152,7 @@ def finish_import(
         session.execute(_ATTACH)
         store.set_meta(session, store.META_REVISION_FLOOR, revision)
         if compact_revision > 0:
-            compaction.set_compact_revision(
-                session, compact_revision, store.NEVER_COMPACTED, revision
-            )
+            compaction.set_compact_revision(session, compact_revision, store.NEVER_COMPACTED, revision)
     compact(session, compact_revision)
     return summarize(session)
 
@@ -175,10 +167,7 @@ def compact(session: apsw.Connection, revision: int) -> None:
 
 def newest_change_revision(session: apsw.Connection) -> int:
     """Return the revision of the newest stored change, or 0 if there is none."""
-    return (
-        int(session.execute("SELECT IFNULL(MAX(id), 0) FROM revisions").get)
-        >> store.MAIN_REVISION_SHIFT
-    )
+    return int(session.execute("SELECT IFNULL(MAX(id), 0) FROM revisions").get) >> store.MAIN_REVISION_SHIFT
 
 
 def summarize(session: apsw.Connection) -> KeyspaceSummary:
@@ -194,16 +183,12 @@ def summarize(session: apsw.Connection) -> KeyspaceSummary:
 def save_snapshot(directory: str, path: str) -> None:
     """Write the keyspace that ``create_keyspace`` built to ``path``, as a cluster snapshot."""
     origin = snapshot_file.SnapshotOrigin(PRODUCT_VERSION, 0, 0, 0, time.time())
-    snapshot_file.write_snapshot(
-        path, origin, [snapshot_file.DatabaseSource(PRIMARY_DATABASE, _path(directory))]
-    )
+    snapshot_file.write_snapshot(path, origin, [snapshot_file.DatabaseSource(PRIMARY_DATABASE, _path(directory))])
 
 
 # --- export ---------------------------------------------------------------------------------------
 @contextmanager
-def open_from_snapshot(
-    snapshot: str, directory: str, identity_files: Sequence[str] = ()
-) -> Iterator[apsw.Connection]:
+def open_from_snapshot(snapshot: str, directory: str, identity_files: Sequence[str] = ()) -> Iterator[apsw.Connection]:
     """Extract the keyspace of a snapshot into a directory, finish its compaction, and yield it.
 
     ``identity_files`` hold the private keys for an encrypted snapshot.

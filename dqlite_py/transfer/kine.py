@@ -22,12 +22,7 @@ import apsw
 
 from dqlite_py.kv import leases, store
 from dqlite_py.transfer import keyspace
-from dqlite_py.transfer.keyspace import (
-    KeyChange,
-    KeyspaceSummary,
-    ProgressCallback,
-    TransferRefused,
-)
+from dqlite_py.transfer.keyspace import KeyChange, KeyspaceSummary, ProgressCallback, TransferRefused
 
 COMPACT_MARKER_KEY: Final = b"compact_rev_key"
 APISERVER_COMPACT_KEY: Final = b"compact_rev_key_apiserver"
@@ -77,15 +72,12 @@ def require_known_columns(name: str, columns: Collection[str]) -> None:
     """Raise TransferRefused unless the table has exactly kine's known columns."""
     if strange := set(columns) ^ set(COLUMNS):
         raise TransferRefused(
-            reason=f"{name}: the layout of its table kine is not known; what differs: "
-            + ", ".join(sorted(strange))
+            reason=f"{name}: the layout of its table kine is not known; what differs: " + ", ".join(sorted(strange))
         )
 
 
 # --- import ---------------------------------------------------------------------------------------
-def import_table(
-    table: KineTable, session: apsw.Connection, on_progress: ProgressCallback
-) -> KeyspaceSummary:
+def import_table(table: KineTable, session: apsw.Connection, on_progress: ProgressCallback) -> KeyspaceSummary:
     """Fill an empty keyspace from kine's table and verify it. Progress counts each row twice."""
     if not 0 <= table.compact_revision <= table.revision < keyspace.REVISION_LIMIT:
         raise TransferRefused(
@@ -123,9 +115,7 @@ class _RowConverter:
         if row.created:
             created, version = row.id, 1
         else:
-            before = self._newest.get(row.name) or store.find_key(
-                self._session, key, change_id, with_value=False
-            )
+            before = self._newest.get(row.name) or store.find_key(self._session, key, change_id, with_value=False)
             created = row.create_revision or (before.create_revision if before else row.id)
             version = before.version + 1 if before else 2
         if row.name == APISERVER_COMPACT_KEY:
@@ -182,13 +172,8 @@ def split_revisions(session: apsw.Connection) -> int:
     them are compacted away. If keys were put together, all but one move to new revisions at the
     end, and all history is compacted. Kubernetes never puts keys together.
     """
-    if (
-        store.find_key(session, APISERVER_COMPACT_KEY, store.UNBOUNDED_ID, with_value=False)
-        is not None
-    ):
-        raise TransferRefused(
-            reason=f"kine keeps {APISERVER_COMPACT_KEY.decode()} for itself: delete that key"
-        )
+    if store.find_key(session, APISERVER_COMPACT_KEY, store.UNBOUNDED_ID, with_value=False) is not None:
+        raise TransferRefused(reason=f"kine keeps {APISERVER_COMPACT_KEY.decode()} for itself: delete that key")
     compact_revision = max(0, store.get_meta(session, store.META_COMPACT_REVISION, 0))
     compact_revision = max(compact_revision, _first(session, _TOGETHER))
     # The newest change may be compacted away, and the revision must not decrease.
@@ -214,9 +199,7 @@ def _first(session: apsw.Connection, query: str) -> int:
 def _compact(session: apsw.Connection, compact_revision: int) -> None:
     keyspace.compact(session, compact_revision)
     with session:  # kine keeps no deletion at the compact revision either
-        session.execute(
-            "DELETE FROM revisions WHERE id<? AND id&1", (store.row_id_bound(compact_revision),)
-        )
+        session.execute("DELETE FROM revisions WHERE id<? AND id&1", (store.row_id_bound(compact_revision),))
 
 
 def export_rows(session: apsw.Connection, compact_revision: int) -> Iterator[ExportedRow]:

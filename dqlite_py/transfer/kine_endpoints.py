@@ -54,17 +54,12 @@ def sqlite_path(endpoint: str) -> str:
 
 
 # --- PostgreSQL -----------------------------------------------------------------------------------
-_POSTGRESQL_EXAMPLE: Final = (
-    "postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded"
-)
+_POSTGRESQL_EXAMPLE: Final = "postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded"
 _POSTGRESQL_URL: Final = re.compile(
-    r"(?:(?P<credentials>[^/?]*)@)?(?P<hosts>[^/?]*)(?:/(?P<path>[^?]*))?(?:\?(?P<query>.*))?",
-    re.DOTALL,
+    r"(?:(?P<credentials>[^/?]*)@)?(?P<hosts>[^/?]*)(?:/(?P<path>[^?]*))?(?:\?(?P<query>.*))?", re.DOTALL
 )
 # These tune pgx's statement cache. The import prepares no statement.
-_PGX_TUNING: Final = frozenset(
-    {"default_query_exec_mode", "statement_cache_capacity", "description_cache_capacity"}
-)
+_PGX_TUNING: Final = frozenset({"default_query_exec_mode", "statement_cache_capacity", "description_cache_capacity"})
 _PGX_ALIASES: Final = {"database": "dbname"}
 
 
@@ -106,16 +101,10 @@ def parse_postgresql(endpoint: str, tls: DatastoreTlsFiles) -> PostgreSqlEndpoin
 
 # --- MySQL ----------------------------------------------------------------------------------------
 _MYSQL_EXAMPLE: Final = "mysql://USER:PASSWORD@tcp(HOST:PORT)/DATABASE"
-_MYSQL_SERVER: Final = (
-    r"(?:(?P<credentials>.*)@)?(?P<network>tcp[46]?|unix|)(?:\((?P<address>[^@]*)\))?"
-)
+_MYSQL_SERVER: Final = r"(?:(?P<credentials>.*)@)?(?P<network>tcp[46]?|unix|)(?:\((?P<address>[^@]*)\))?"
 # Go's driver splits at the last slash, and then at the last @ before it.
-_MYSQL_DSN: Final = re.compile(
-    _MYSQL_SERVER + r"/(?P<database>[^/?]*)(?:\?(?P<query>[^/]*))?", re.DOTALL
-)
-_MYSQL_WITHOUT_SLASH: Final = re.compile(
-    _MYSQL_SERVER + r"(?:/(?P<database>[^/?]*))?(?:\?(?P<query>.*))?", re.DOTALL
-)
+_MYSQL_DSN: Final = re.compile(_MYSQL_SERVER + r"/(?P<database>[^/?]*)(?:\?(?P<query>[^/]*))?", re.DOTALL)
+_MYSQL_WITHOUT_SLASH: Final = re.compile(_MYSQL_SERVER + r"(?:/(?P<database>[^/?]*))?(?:\?(?P<query>.*))?", re.DOTALL)
 _MYSQL_TLS_MODES: Final = {
     **{mode: mode for mode in ("", "true", "false", "skip-verify", "preferred")},
     "1": "true",
@@ -151,8 +140,7 @@ def parse_mysql(endpoint: str, tls: DatastoreTlsFiles) -> MySqlEndpoint:
     tls_mode = _MYSQL_TLS_MODES.get(query.get("tls", "").lower())
     if tls_mode is None:
         raise TransferRefused(
-            reason=f"invalid tls={query['tls']} in the endpoint; "
-            "expected true, false, skip-verify or preferred"
+            reason=f"invalid tls={query['tls']} in the endpoint; expected true, false, skip-verify or preferred"
         )
     if any(tls) and tls_mode != "skip-verify":
         tls_mode = "true"

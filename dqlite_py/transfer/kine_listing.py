@@ -40,9 +40,7 @@ def download_keys(name: str, call: RangeCall, directory: str) -> str:
         connection.executemany(_INSERT, _rows(first, call))
         count, newest = connection.execute("SELECT COUNT(*), MAX(id) FROM kine").get
         if count != first.count:
-            raise TransferRefused(
-                reason=f"{name} reported {first.count} keys but listed {count}. Retry the import"
-            )
+            raise TransferRefused(reason=f"{name} reported {first.count} keys but listed {count}. Retry the import")
         # The highest id is the table's revision, so the marker takes it unless a key has it.
         marker_id = 0 if newest == revision else revision
         connection.execute(_INSERT, (marker_id, kine.COMPACT_MARKER_KEY, 1, 0, revision, 0, b""))
@@ -61,7 +59,5 @@ def _pages(page: rpc.RangeResponse, call: RangeCall) -> Iterator[rpc.RangeRespon
     yield page
     while page.more and page.kvs:
         start = page.kvs[-1].key + b"\0"
-        page = call(
-            rpc.RangeRequest(key=start, range_end=_RANGE_END, limit=_PAGE_KEYS, revision=revision)
-        )
+        page = call(rpc.RangeRequest(key=start, range_end=_RANGE_END, limit=_PAGE_KEYS, revision=revision))
         yield page

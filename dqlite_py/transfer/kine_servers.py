@@ -35,9 +35,7 @@ _COLUMNS: Final = """SELECT column_name FROM information_schema.columns
 class _ServerTable:
     """kine's table on a database server, read within the connection's open transaction."""
 
-    def __init__(
-        self, name: str, connection: Any, row_name: str, schema: str, unbuffered: Callable[[], Any]
-    ) -> None:
+    def __init__(self, name: str, connection: Any, row_name: str, schema: str, unbuffered: Callable[[], Any]) -> None:
         """Check the table and read its revisions. Raises TransferRefused if it is missing.
 
         ``row_name`` is the SQL for a key's name as bytes, and ``schema`` for the current schema.
@@ -50,9 +48,7 @@ class _ServerTable:
             cursor.execute(_COLUMNS.format(schema=schema))
             columns = [row[0].lower() for row in cursor.fetchall()]
             if not columns:
-                raise TransferRefused(
-                    reason=f"{name} is no database of kine's: it has no table kine"
-                )
+                raise TransferRefused(reason=f"{name} is no database of kine's: it has no table kine")
             require_known_columns(name, columns)
             cursor.execute(REVISIONS_QUERY)
             self.row_count, revision, compact_revision = cursor.fetchone()
@@ -76,17 +72,12 @@ def open_table(endpoint: str, tls: DatastoreTlsFiles) -> Iterator[_ServerTable]:
     if endpoint.startswith(kine_endpoints.MYSQL_SCHEME):
         server, driver = kine_endpoints.parse_mysql(endpoint, tls), _driver("pymysql", "mysql")
     else:
-        server, driver = (
-            kine_endpoints.parse_postgresql(endpoint, tls),
-            _driver("psycopg", "postgresql"),
-        )
+        server, driver = (kine_endpoints.parse_postgresql(endpoint, tls), _driver("psycopg", "postgresql"))
     try:
         if isinstance(server, MySqlEndpoint):
             with closing(_connect_mysql(driver, server, tls)) as connection:
                 unbuffered = partial(connection.cursor, driver.cursors.SSCursor)
-                yield _ServerTable(
-                    server.name, connection, "CAST(name AS BINARY)", "DATABASE()", unbuffered
-                )
+                yield _ServerTable(server.name, connection, "CAST(name AS BINARY)", "DATABASE()", unbuffered)
         else:
             with closing(_connect_postgresql(driver, server)) as connection:
                 unbuffered = partial(connection.cursor, name="rows")  # a named one is server-side
@@ -102,8 +93,7 @@ def _driver(module: str, extra: str) -> Any:
         return import_module(module)
     except ImportError:
         raise TransferRefused(
-            reason=f"the driver {module} is not installed: "
-            f"run `pip install '.[{extra}]'` in a clone of dqlite_py"
+            reason=f"the driver {module} is not installed: run `pip install '.[{extra}]'` in a clone of dqlite_py"
         ) from None
 
 

@@ -91,9 +91,7 @@ def open_table(path: str, directory: str) -> Iterator[SqliteKineTable]:
     original.
     """
     if os.path.isfile(os.path.join(path, "cluster.yaml")):
-        raise TransferRefused(
-            reason=f"{path} is a data directory of dqlite: use `dqlite-py import dqlite {path}`"
-        )
+        raise TransferRefused(reason=f"{path} is a data directory of dqlite: use `dqlite-py import dqlite {path}`")
     in_use = os.path.exists(f"{path}-shm")
     with translate_errors(path):
         source = f"file:{quote(path)}?mode=ro" if in_use else copy_database(path, directory)
@@ -136,18 +134,14 @@ def copy_database(path: str, directory: str) -> str:
     for ending in ("", "-wal", "-journal"):
         if not ending or os.path.exists(path + ending):
             with open(path + ending, "rb") as source, open(copy + ending, "wb") as target:
-                storage.write_with_periodic_sync(
-                    target, iter(partial(source.read, _CHUNK_BYTES), b"")
-                )
+                storage.write_with_periodic_sync(target, iter(partial(source.read, _CHUNK_BYTES), b""))
     after = os.stat(path)
     if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
         raise TransferRefused(reason=f"{path} was written to while it was read: try again")
     return copy
 
 
-def export_keyspace(
-    session: apsw.Connection, directory: str, path: str, on_progress: ProgressCallback
-) -> int:
+def export_keyspace(session: apsw.Connection, directory: str, path: str, on_progress: ProgressCallback) -> int:
     """Write a keyspace to a new ``state.db`` for k3s, verify it, and return its row count."""
     compact_revision = kine.split_revisions(session)
     unfinished = os.path.join(directory, "state.db")
@@ -159,9 +153,7 @@ def export_keyspace(
 
 
 def _write(
-    connection: apsw.Connection,
-    rows: Callable[[], Iterator[ExportedRow]],
-    on_progress: ProgressCallback,
+    connection: apsw.Connection, rows: Callable[[], Iterator[ExportedRow]], on_progress: ProgressCallback
 ) -> int:
     def bindings() -> Iterator[tuple[Any, ...]]:
         for row, old_value in rows():

@@ -52,17 +52,14 @@ def read_cluster(directory: str) -> DqliteCluster:
         addresses = []
     if not addresses:
         raise TransferRefused(
-            reason=f"{path} is not a list of dqlite servers. "
-            "Name a server instead, as HOST:PORT with --cert and --key"
+            reason=f"{path} is not a list of dqlite servers. Name a server instead, as HOST:PORT with --cert and --key"
         )
     cert, key = (os.path.join(directory, name) for name in ("cluster.crt", "cluster.key"))
     return DqliteCluster(addresses, cert, key) if os.path.exists(cert) else DqliteCluster(addresses)
 
 
 @contextmanager
-def download_table(
-    cluster: DqliteCluster, directory: str, warn: WarningCallback
-) -> Iterator[SqliteKineTable]:
+def download_table(cluster: DqliteCluster, directory: str, warn: WarningCallback) -> Iterator[SqliteKineTable]:
     """Yield the table in a dump of the leader's database, which is written to ``directory``.
 
     ``warn`` is called if the database has changed by the time the caller is done with the table.
@@ -103,8 +100,7 @@ def open_dump(path: str, directory: str) -> Iterator[SqliteKineTable]:
         copy = kine_sqlite.copy_database(path, directory)
     if not os.path.exists(f"{copy}-wal"):
         raise TransferRefused(
-            reason=f"{path}-wal is missing. A dqlite dump is two files, and that one has the "
-            "newest changes; copy both"
+            reason=f"{path}-wal is missing. A dqlite dump is two files, and that one has the newest changes; copy both"
         )
     with _open_dump_copy(copy, path) as table:
         yield table
@@ -119,9 +115,7 @@ def _open_dump_copy(path: str, name: str) -> Iterator[SqliteKineTable]:
             # SQLite treats a damaged frame as the end of the WAL, and silently loses the rest.
             _, valid_frames, _ = connection.execute("PRAGMA wal_checkpoint").get
             if max(valid_frames, 0) != frames:
-                raise TransferRefused(
-                    reason=f"{name}: its write-ahead log is damaged or truncated. Dump it again"
-                )
+                raise TransferRefused(reason=f"{name}: its write-ahead log is damaged or truncated. Dump it again")
             table = SqliteKineTable(name, connection)
         yield table
 
@@ -147,8 +141,7 @@ def _tls_context(cluster: DqliteCluster) -> ssl.SSLContext:
         context.load_cert_chain(cluster.cert, cluster.key)
     except OSError as error:
         raise TransferRefused(
-            reason=f"cannot load the certificate {cluster.cert} with the key {cluster.key}: "
-            f"{error.strerror}"
+            reason=f"cannot load the certificate {cluster.cert} with the key {cluster.key}: {error.strerror}"
         ) from error
     return context
 

@@ -97,9 +97,7 @@ def capture_commit(
         places = wal.latest_frames_between(first, max_frame)
         commit = LargeCommit(wal, page_count, places, wal.dropped_frames)
         return commit if max_frame - first > max_batch_frames else commit.read_batch(0, max_frame)
-    pages = dict(
-        zip(wal.page_numbers[first:max_frame], wal.page_images[first:max_frame], strict=True)
-    )
+    pages = dict(zip(wal.page_numbers[first:max_frame], wal.page_images[first:max_frame], strict=True))
     return FrameBatch(wal.page_size, page_count, tuple(pages.items()))  # type: ignore[arg-type]
 
 
@@ -233,12 +231,8 @@ def encode(batch: FrameBatch, acceleration: int = 1) -> bytes:
     count = len(batch.pages)
     numbers, images = zip(*batch.pages, strict=True)
     body = struct.pack(f"<{count}I", *numbers) + b"".join(images)
-    header = _HEADER.pack(
-        FULL_IMAGES_LZ4, batch.page_size.bit_length() - 1, batch.page_count, count, len(body)
-    )
-    packed: bytes = lz4.block.compress(
-        body, store_size=False, mode="fast", acceleration=acceleration
-    )
+    header = _HEADER.pack(FULL_IMAGES_LZ4, batch.page_size.bit_length() - 1, batch.page_count, count, len(body))
+    packed: bytes = lz4.block.compress(body, store_size=False, mode="fast", acceleration=acceleration)
     return header + packed
 
 
@@ -328,9 +322,7 @@ def decode(data: bytes, read_previous: PreviousPageReader = _no_previous_page) -
     if body_bytes != count * (4 + page_size):
         raise InvariantBroken(detail=f"frame batch of {count} pages claims {body_bytes} bytes")
     try:
-        body: bytes = lz4.block.decompress(
-            memoryview(data)[_HEADER.size :], uncompressed_size=body_bytes
-        )
+        body: bytes = lz4.block.decompress(memoryview(data)[_HEADER.size :], uncompressed_size=body_bytes)
     except lz4.block.LZ4BlockError as error:
         raise InvariantBroken(detail=f"frame batch does not decompress: {error}") from error
     if len(body) != body_bytes:

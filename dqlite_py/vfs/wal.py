@@ -223,9 +223,7 @@ class VirtualWal:
             raise InvariantBroken(detail=f"WAL frame {frame} has no page")
         return self._overflow.read(self.page_size, (self._overflow_start + frame) * self.page_size)
 
-    def append_frames(
-        self, numbers: Sequence[int], images: Sequence[bytes], max_memory_frames: int
-    ) -> None:
+    def append_frames(self, numbers: Sequence[int], images: Sequence[bytes], max_memory_frames: int) -> None:
         """Append frames without a commit mark; the first ``max_memory_frames`` stay in memory.
 
         Raises DiskFailed, or DiskFull without appending anything.
@@ -284,9 +282,7 @@ class VirtualWal:
                 self._write_overflow(frame, data)
         elif rest == 0 and length == FRAME_HEADER_BYTES:
             self.page_numbers[frame], self.commit_sizes[frame] = _TWO_WORDS.unpack_from(data)
-            if self.budget_check and (
-                self.commit_sizes[frame] or not frame % BUDGET_CHECK_INTERVAL_FRAMES
-            ):
+            if self.budget_check and (self.commit_sizes[frame] or not frame % BUDGET_CHECK_INTERVAL_FRAMES):
                 self.budget_check(frame)
         elif offset == 0 and length == WAL_HEADER_BYTES:
             self._header_written(data)
@@ -320,9 +316,7 @@ class VirtualWal:
 
     def xFileSize(self) -> int:  # noqa: N802
         """Return the WAL's length in bytes."""
-        return (
-            WAL_HEADER_BYTES + len(self.page_images) * self.frame_bytes if self.page_images else 0
-        )
+        return WAL_HEADER_BYTES + len(self.page_images) * self.frame_bytes if self.page_images else 0
 
     def xSync(self, flags: int) -> None:  # noqa: N802
         """Do nothing: the Raft log provides durability."""
@@ -379,9 +373,7 @@ class VirtualWal:
 
     def _page_for_checksum(self, frame: int) -> bytes:
         """Return a frame's page for a recovery, which only checksums it; zeros if it is lost."""
-        return (
-            bytes(self.page_size) if self.page_images[frame] == LOST_PAGE else self.read_page(frame)
-        )
+        return bytes(self.page_size) if self.page_images[frame] == LOST_PAGE else self.read_page(frame)
 
     def _begin_recovery(self) -> bytes:
         """Return a WAL header and prepare frame headers with a valid checksum chain."""
@@ -393,9 +385,7 @@ class VirtualWal:
         checksums = _checksum(start, (0, 0))
         header = start + _TWO_WORDS.pack(*checksums)
         headers = []
-        for frame, (number, size) in enumerate(
-            zip(self.page_numbers, self.commit_sizes, strict=True)
-        ):
+        for frame, (number, size) in enumerate(zip(self.page_numbers, self.commit_sizes, strict=True)):
             lead = _TWO_WORDS.pack(number, size)
             checksums = _checksum(self._page_for_checksum(frame), _checksum(lead, checksums))
             headers.append(lead + _TWO_WORDS.pack(*_SALTS) + _TWO_WORDS.pack(*checksums))
@@ -446,9 +436,7 @@ class MainDatabaseFile(apsw.VFSFile):
 
     def _direct_methods(self) -> tuple[int, Any, Any]:
         if self._direct is None:
-            self._direct = apsw.Connection(
-                self._path, flags=apsw.SQLITE_OPEN_READWRITE, vfs=BASE_VFS
-            )
+            self._direct = apsw.Connection(self._path, flags=apsw.SQLITE_OPEN_READWRITE, vfs=BASE_VFS)
             file, methods = sqlite3_file_of(self._direct)
             self._methods = file, _WriteCall(methods[_WRITE]), _SyncCall(methods[_SYNC])
         return self._methods
@@ -486,9 +474,7 @@ class VirtualWalVFS(apsw.VFS):
     needed.
     """
 
-    def __init__(
-        self, wal: VirtualWal, open_main_file: MainFileOpener, checksums: PageChecksums
-    ) -> None:
+    def __init__(self, wal: VirtualWal, open_main_file: MainFileOpener, checksums: PageChecksums) -> None:
         self.vfs_name = f"dqlite-{next(_serial)}"
         super().__init__(self.vfs_name, BASE_VFS)
         self._wal = wal
@@ -527,9 +513,7 @@ class VirtualWalVFS(apsw.VFS):
         """
         for suffix in ("-wal", "-shm", "-journal"):
             if super().xAccess(path + suffix, apsw.SQLITE_ACCESS_EXISTS):
-                raise CorruptFile(
-                    path=path + suffix, detail="another program has opened the database file"
-                )
+                raise CorruptFile(path=path + suffix, detail="another program has opened the database file")
 
 
 class TemporaryFileFull(apsw.FullError):

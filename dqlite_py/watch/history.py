@@ -6,21 +6,10 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Any, NamedTuple
 
-from dqlite_py.errors import (
-    Compacted,
-    NoLeader,
-    ReadInterrupted,
-    ReadOvertaken,
-    TooManyRequests,
-)
+from dqlite_py.errors import Compacted, NoLeader, ReadInterrupted, ReadOvertaken, TooManyRequests
 from dqlite_py.kv import bulk_encoding, store
 from dqlite_py.kv.bulk_encoding import EncodedHistoryRows
-from dqlite_py.kv.range_encoding import (
-    VARINT_TABLE,
-    VARINT_TABLE_SIZE,
-    encode_key_value,
-    field_header,
-)
+from dqlite_py.kv.range_encoding import VARINT_TABLE, VARINT_TABLE_SIZE, encode_key_value, field_header
 from dqlite_py.kv.store import MAIN_REVISION_SHIFT, OPEN_RANGE_END, TOMBSTONE_BIT
 from dqlite_py.pb import kv_pb2
 from dqlite_py.replica.contract import SqlConnection
@@ -111,12 +100,7 @@ class HistoryReader:
         return map(_stored_event, session.execute(_FROM, (start, end, key)))
 
     def read_encoded_events(
-        self,
-        session: SqlConnection,
-        watch_filter: WatchFilter,
-        first_id: int,
-        end_id: int,
-        limit: int,
+        self, session: SqlConnection, watch_filter: WatchFilter, first_id: int, end_id: int, limit: int
     ) -> EncodedHistoryRows | None:
         """Return a key range's next events between two row ids, encoded in bulk by SQLite.
 
@@ -127,9 +111,7 @@ class HistoryReader:
             session, (watch_filter.key, watch_filter.range_end), first_id, end_id, limit=limit
         )
 
-    def previous_key_value(
-        self, session: SqlConnection, key: bytes, revision: int
-    ) -> kv_pb2.KeyValue | None:
+    def previous_key_value(self, session: SqlConnection, key: bytes, revision: int) -> kv_pb2.KeyValue | None:
         """Return the KeyValue of ``key`` just before ``revision``, or None if the key was absent.
 
         The result is also None if compaction has deleted that version (etcd behaviour).
@@ -176,9 +158,7 @@ def _encode_event(kind: int, encoded: bytes, previous: bytes = b"") -> bytes:
     head = field_header(_KV_TAG, size_bytes)
     if kind == DELETE_EVENT:
         head = _DELETE_TYPE_FIELD + head
-    return b"".join(
-        (field_header(_EVENT_TAG, len(head) + size_bytes + len(previous)), head, encoded, previous)
-    )
+    return b"".join((field_header(_EVENT_TAG, len(head) + size_bytes + len(previous)), head, encoded, previous))
 
 
 class EncodedEvent(NamedTuple):
@@ -216,9 +196,7 @@ def read_event_chunk(
     prev_kv_floor = max(prev_kv_floor, history.oldest_complete_revision(session, first))
     changes: list[EncodedEvent] = []
     revisions, size, current = 0, 0, 0
-    for stored in history.read_events(
-        session, watch_filter.key, watch_filter.range_end, first, last
-    ):
+    for stored in history.read_events(session, watch_filter.key, watch_filter.range_end, first, last):
         key, revision, created, kind, encoded = stored
         if revision != current:
             if revisions >= REVISIONS_PER_CHUNK or size >= max_bytes:
@@ -232,9 +210,7 @@ def read_event_chunk(
         if watch_filter.with_prev_kv and created != revision > prev_kv_floor:
             previous = history.previous_key_value(session, key, revision)
             if previous is not None:
-                full = _encode_event(
-                    kind, encoded, encode_message_field(_PREV_KV_TAG, previous.SerializeToString())
-                )
+                full = _encode_event(kind, encoded, encode_message_field(_PREV_KV_TAG, previous.SerializeToString()))
         changes.append(_new(EncodedEvent, (revision, key, kind, plain, full)))
         size += len(full or plain)
     return EventChunk(changes, last + 1)
@@ -250,11 +226,7 @@ class BulkEventChunk(NamedTuple):
 
 
 def read_bulk_event_chunk(
-    session: SqlConnection,
-    history: HistoryReader,
-    watch_filter: WatchFilter,
-    span: tuple[int, int],
-    max_bytes: int,
+    session: SqlConnection, history: HistoryReader, watch_filter: WatchFilter, span: tuple[int, int], max_bytes: int
 ) -> BulkEventChunk:
     """Read a chunk like ``read_event_chunk``, for a range watcher without filters or options.
 

@@ -167,9 +167,7 @@ class WatchHub:
     def _update_outbox_limit(self) -> None:
         limits = self.limits
         share = limits.max_queued_bytes // max(1, len(self._streams))
-        self.outbox_limit.limit_bytes = min(
-            limits.stream_max_bytes, max(limits.stream_min_bytes, share)
-        )
+        self.outbox_limit.limit_bytes = min(limits.stream_max_bytes, max(limits.stream_min_bytes, share))
 
     def pause_for_auth_change(self) -> None:
         """Stop delivering events after a change of permissions, until watchers are reauthorized."""
@@ -242,9 +240,7 @@ class WatchHub:
         def query(session: SqlConnection) -> EventChunk:
             prev_kv_floor = machine.compact_revision if catching_up else NEVER_COMPACTED
             span = (first, last)
-            return read_event_chunk(
-                session, self._history, watch_filter, span, max_bytes, prev_kv_floor
-            )
+            return read_event_chunk(session, self._history, watch_filter, span, max_bytes, prev_kv_floor)
 
         return await self._read(query, last - first)
 
@@ -254,9 +250,7 @@ class WatchHub:
         """Read events like ``read_events`` for an unsynced watcher, encoded as one byte string."""
 
         def query(session: SqlConnection) -> BulkEventChunk:
-            return read_bulk_event_chunk(
-                session, self._history, watch_filter, (first, last), max_bytes
-            )
+            return read_bulk_event_chunk(session, self._history, watch_filter, (first, last), max_bytes)
 
         return await self._read(query, last - first)
 
@@ -309,9 +303,7 @@ class WatchHub:
     def _send_requested_progress(self) -> None:
         # Runs after every chunk, because under constant writes the hub may never become idle.
         wanted = self._progress_requests
-        for stream in [
-            one for one, revision in wanted.items() if revision <= self.delivered_revision
-        ]:
+        for stream in [one for one, revision in wanted.items() if revision <= self.delivered_revision]:
             del wanted[stream]
             stream.send_requested_progress()
 
@@ -321,12 +313,8 @@ class WatchHub:
             self.delivered_revision = last
             return
         try:
-            watch_filter = WatchFilter(
-                OPEN_RANGE_END, OPEN_RANGE_END, with_prev_kv=self._prev_kv_watchers > 0
-            )
-            chunk = await self.read_events(
-                watch_filter, first, last, CHUNK_BYTES, catching_up=False
-            )
+            watch_filter = WatchFilter(OPEN_RANGE_END, OPEN_RANGE_END, with_prev_kv=self._prev_kv_watchers > 0)
+            chunk = await self.read_events(watch_filter, first, last, CHUNK_BYTES, catching_up=False)
         except TRANSIENT_READ_ERRORS:
             chunk = None
         if chunk is not None:

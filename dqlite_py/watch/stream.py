@@ -32,9 +32,7 @@ INVALID_WATCH_ID = -1
 COMPACTED_CANCEL_REASON = "etcdserver: mvcc: required revision has been compacted"
 EMPTY_RANGE_CANCEL_REASON = "mvcc: watcher range is empty"
 DUPLICATE_ID_CANCEL_REASON = "mvcc: duplicate watch ID provided on the WatchStream"
-TOO_MANY_WATCHERS_CANCEL_REASON = (
-    "rpc error: code = ResourceExhausted desc = etcdserver: too many requests"
-)
+TOO_MANY_WATCHERS_CANCEL_REASON = "rpc error: code = ResourceExhausted desc = etcdserver: too many requests"
 
 # Sends one serialized response, or a list of them.
 SendWatchResponses = Callable[[bytes | list[bytes]], Awaitable[None]]
@@ -163,9 +161,7 @@ class WatchOutbox:
         """
         limit_bytes = self._limit.limit_bytes
         room_bytes = min(limit_bytes // 2, limit_bytes - self._largest_rejected_bytes)
-        if not self._queue or (
-            self.queued_bytes <= room_bytes and len(self._queue) <= MAX_QUEUED_RESPONSES // 2
-        ):
+        if not self._queue or (self.queued_bytes <= room_bytes and len(self._queue) <= MAX_QUEUED_RESPONSES // 2):
             self._full = False
             self._largest_rejected_bytes = 0
             self._capacity.set()
@@ -354,11 +350,7 @@ class WatchStream:
         self._scheduled = False  # the stream is queued for, or being served by, a catch-up worker
 
     # --- client requests --------------------------------------------------------------------------
-    async def serve(
-        self,
-        requests: AsyncIterator[rpc.WatchRequest],
-        send: SendWatchResponses,
-    ) -> None:
+    async def serve(self, requests: AsyncIterator[rpc.WatchRequest], send: SendWatchResponses) -> None:
         """Handle ``requests`` and send responses until cancelled or failed.
 
         The stream stays open after the client has finished sending requests.
@@ -516,9 +508,7 @@ class WatchStream:
         if watcher not in self._unsynced:
             return  # the watcher was cancelled during the read
         if number:
-            if not self.outbox.try_put(
-                watcher.build_responses(hub.encoded_header(hub.machine.revision), events)
-            ):
+            if not self.outbox.try_put(watcher.build_responses(hub.encoded_header(hub.machine.revision), events)):
                 return
             watcher.is_idle = False
             hub.events_total += number
@@ -527,9 +517,7 @@ class WatchStream:
         del self._unsynced[watcher]
         self._unsynced[watcher] = None
 
-    async def _next_events(
-        self, watcher: Watcher, max_bytes: int
-    ) -> tuple[Sequence[bytes], int, int]:
+    async def _next_events(self, watcher: Watcher, max_bytes: int) -> tuple[Sequence[bytes], int, int]:
         """Read a watcher's next chunk; return the encoded events, their count and the next
         revision.
 
@@ -537,19 +525,11 @@ class WatchStream:
         fragments.
         """
         hub, watch_filter, first = self._hub, watcher.watch_filter, watcher.next_revision
-        is_special = (
-            watch_filter.excluded_types
-            or watch_filter.with_prev_kv
-            or watcher.fragment_bytes is not None
-        )
+        is_special = watch_filter.excluded_types or watch_filter.with_prev_kv or watcher.fragment_bytes is not None
         if watch_filter.range_end and not is_special:
-            bulk = await hub.read_bulk_events(
-                watch_filter, first, hub.delivered_revision, max_bytes
-            )
+            bulk = await hub.read_bulk_events(watch_filter, first, hub.delivered_revision, max_bytes)
             return [bulk.data], bulk.event_count, bulk.next_revision
-        chunk = await hub.read_events(
-            watch_filter, first, hub.delivered_revision, max_bytes, catching_up=True
-        )
+        chunk = await hub.read_events(watch_filter, first, hub.delivered_revision, max_bytes, catching_up=True)
         events = [change.with_prev_kv or change.without_prev_kv for change in chunk.events]
         return events, len(events), chunk.next_revision
 

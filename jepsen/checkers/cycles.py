@@ -191,9 +191,7 @@ def _anomalies(graph: DependencyGraph, nodes: list[int], extra: int) -> Iterator
             break
 
 
-def _find_cycle_through(
-    graph: DependencyGraph, part: list[int], needed: int, kinds: int
-) -> list[int] | None:
+def _find_cycle_through(graph: DependencyGraph, part: list[int], needed: int, kinds: int) -> list[int] | None:
     """Return a cycle whose first edge is of kind ``needed``, and the others of ``kinds``."""
     among = set(part)
     for node in sorted(part):
@@ -205,9 +203,7 @@ def _find_cycle_through(
     return None
 
 
-def _make_cycle(
-    graph: DependencyGraph, name: str, nodes: list[int], kinds: int, first: int
-) -> Cycle:
+def _make_cycle(graph: DependencyGraph, name: str, nodes: list[int], kinds: int, first: int) -> Cycle:
     chosen = []
     for place, node in enumerate(nodes):
         kind = graph.successors[node][nodes[(place + 1) % len(nodes)]]
@@ -221,7 +217,6 @@ def report_cycles(result: Result, graph: DependencyGraph, operations: Sequence[O
     for cycle in find_cycles(graph):
         members = [operations[node] for node in cycle.nodes]
         steps = " ".join(
-            f"{describe(member)} --{EDGE_NAMES[kind]}-->"
-            for member, kind in zip(members, cycle.kinds, strict=True)
+            f"{describe(member)} --{EDGE_NAMES[kind]}-->" for member, kind in zip(members, cycle.kinds, strict=True)
         )
         result.add(cycle.name, f"{steps} back to the first", *members)

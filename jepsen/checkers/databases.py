@@ -32,11 +32,5 @@ def _without_unseen_swaps(operations: Sequence[Operation]) -> list[Operation]:
 
     No result depends on them, so any valid order stays valid without them.
     """
-    seen = {
-        each.response[0] for each in operations if each.is_ok and isinstance(each.response, list)
-    }
-    return [
-        each
-        for each in operations
-        if each.f != "swap" or each.is_ok or each.request["value"] in seen
-    ]
+    seen = {each.response[0] for each in operations if each.is_ok and isinstance(each.response, list)}
+    return [each for each in operations if each.f != "swap" or each.is_ok or each.request["value"] in seen]

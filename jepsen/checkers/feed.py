@@ -48,9 +48,7 @@ def _check_delivered(
         matching_writers = {writers[one].start: writers[one] for one in appends if one in writers}
         result.operations += 1
         if len(matching_writers) != 1 or not all(one in writers for one in appends):
-            result.add(
-                "no one's", f"{appends} is no transaction", reading, *matching_writers.values()
-            )
+            result.add("no one's", f"{appends} is no transaction", reading, *matching_writers.values())
             continue
         (writer,) = matching_writers.values()
         if writer.type == FAIL:

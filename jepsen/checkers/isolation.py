@@ -51,6 +51,5 @@ def _merge_steps(steps: Sequence[Operation]) -> Operation:
     requested = [micro for step in steps for micro in step.request]
     results = [micro for step in steps for micro in step.response]
     return Operation(
-        replace(first.invocation, value=requested, extra=last.invocation.extra),
-        replace(last.completion, value=results),
+        replace(first.invocation, value=requested, extra=last.invocation.extra), replace(last.completion, value=results)
     )

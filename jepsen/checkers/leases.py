@@ -118,9 +118,7 @@ def completed_ns(operation: Operation) -> int:
     return operation.invocation.time_ns if completion is None else completion.time_ns
 
 
-def disturbances_ns(
-    events: Iterable[Event], operations: Iterable[Operation]
-) -> list[tuple[int, int]]:
+def disturbances_ns(events: Iterable[Event], operations: Iterable[Operation]) -> list[tuple[int, int]]:
     """Return the (start, end) periods in which a new leader may have restarted every lease's TTL.
 
     A period starts at each nemesis event. If operations failed after the event, the period lasts
@@ -128,9 +126,7 @@ def disturbances_ns(
     """
     faults_ns = sorted(e.time_ns for e in events if e.process == NEMESIS and e.type == INFO)
     ended = sorted(
-        (completed_ns(each), each.is_ok)
-        for each in operations
-        if each.completion is not None and not each.serializable
+        (completed_ns(each), each.is_ok) for each in operations if each.completion is not None and not each.serializable
     )
     periods = []
     for fault_ns in faults_ns:
@@ -142,9 +138,7 @@ def disturbances_ns(
     return periods
 
 
-def latest_end_ns(
-    acts: Iterable[Operation], disturbances: Iterable[tuple[int, int]], span_s: float
-) -> int:
+def latest_end_ns(acts: Iterable[Operation], disturbances: Iterable[tuple[int, int]], span_s: float) -> int:
     """Return when a lease must have expired: ``span_s`` after its last renewal or disturbance."""
     span_ns = int(span_s * SECOND_NS)
     last_ns = max(completed_ns(each) for each in acts)
@@ -174,9 +168,7 @@ def _check_early(result: Result, lease: _Lease, early_s: float) -> None:
             break
 
 
-def _check_late(
-    result: Result, lease: _Lease, disturbances: Sequence[tuple[int, int]], late_s: float
-) -> None:
+def _check_late(result: Result, lease: _Lease, disturbances: Sequence[tuple[int, int]], late_s: float) -> None:
     acts = [*lease.renewals, *lease.attempts]
     if not acts:
         return

@@ -97,10 +97,7 @@ class LinearizationSearch:
             raise Undecided(f"no answer within {self._deadline.time_limit_s} s")
         before = self.configurations
         self.configurations = self._extend(before, slot)
-        if (
-            self._max_configurations is not None
-            and len(self.configurations) > self._max_configurations
-        ):
+        if self._max_configurations is not None and len(self.configurations) > self._max_configurations:
             self.is_pruned = True
             fewest = sorted(self.configurations, key=unknown_calls_used)[: self._max_configurations]
             self.configurations = set(fewest)
@@ -153,16 +150,12 @@ class LinearizationSearch:
                 twins.add(call.effect_key)
             after = self._model.step(state, call)
             if after is not None:
-                yield (
-                    (after, done | bit, maybe) if call.has_response else (after, done, maybe | bit)
-                )
+                yield ((after, done | bit, maybe) if call.has_response else (after, done, maybe | bit))
 
     def _next_ranked(self, done: int) -> int | None:
         """Return the slot of the call that comes next in the order of revisions."""
         waiting = [
-            (call.rank, slot)
-            for slot, call in self._open.items()
-            if call.rank is not None and not done & (1 << slot)
+            (call.rank, slot) for slot, call in self._open.items() if call.rank is not None and not done & (1 << slot)
         ]
         return min(waiting)[1] if waiting else None
 
@@ -299,9 +292,7 @@ def check_membership(operations: Sequence[Operation], *, time_limit_s: float = 6
         return Result("membership", undecided="no list of members before the first change")
     initial = [(member["peer"], bool(member["learner"])) for member in first.response]
     observed = without_unobserved_members(operations)
-    return check_partitions(
-        "membership", [("members", observed)], lambda _: MembershipModel(initial), time_limit_s
-    )
+    return check_partitions("membership", [("members", observed)], lambda _: MembershipModel(initial), time_limit_s)
 
 
 def without_unobserved_members(operations: Sequence[Operation]) -> list[Operation]:

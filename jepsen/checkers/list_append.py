@@ -66,9 +66,7 @@ class _Lists:
             for value in values
             if (key, value) in self.appender
         }
-        self.nodes = [
-            each for each in operations if each.is_ok or (each.type != FAIL and each.start in seen)
-        ]
+        self.nodes = [each for each in operations if each.is_ok or (each.type != FAIL and each.start in seen)]
 
     def _reads(self, operation: Operation) -> Iterator[tuple[str, list[Any]]]:
         """Yield (key, list) for each read, without the transaction's own appends at the end."""
@@ -105,9 +103,7 @@ class _Lists:
             mine = own.get(key, [])
             wrong = key in expected and value != expected[key]
             if wrong or (mine and value[-len(mine) :] != mine):
-                self._result.add(
-                    "internal", f"contradicts itself: {describe(operation)}", operation
-                )
+                self._result.add("internal", f"contradicts itself: {describe(operation)}", operation)
             expected[key] = value
 
     def _check_read(self, operation: Operation, key: str, values: list[Any]) -> None:
@@ -205,10 +201,7 @@ class _Lists:
         return graph
 
     def _add_unseen(
-        self,
-        graph: DependencyGraph,
-        writers: dict[tuple[str, Any], int],
-        following: dict[tuple[str, Any], list[int]],
+        self, graph: DependencyGraph, writers: dict[tuple[str, Any], int], following: dict[tuple[str, Any], list[int]]
     ) -> None:
         """Order the acknowledged appends that no read observed after all observed appends."""
         seen = {key: set(order) for key, order in self.orders.items()}

@@ -74,9 +74,7 @@ def check_locks(operations: Sequence[Operation], events: Iterable[Event] = ()) -
     result.operations = sum(1 for each in operations if each.is_ok)
     releases = [each for each in operations if each.f == "release" and each.may_have_happened]
     locks = _Locks(
-        _leases(operations),
-        {_token(each): each for each in reversed(releases)},
-        disturbances_ns(events, operations),
+        _leases(operations), {_token(each): each for each in reversed(releases)}, disturbances_ns(events, operations)
     )
     acquired = by_key(each for each in operations if each.f == "acquire" and each.is_ok)
     writes: dict[str, list[Operation]] = {}
@@ -94,9 +92,7 @@ def check_locks(operations: Sequence[Operation], events: Iterable[Event] = ()) -
         for write in tried:
             if write not in accepted:
                 _check_refusal(result, write, locks)
-        result.stats["writes_out_of_turn"] = result.stats.get("writes_out_of_turn", 0) + (
-            len(tried) - len(accepted)
-        )
+        result.stats["writes_out_of_turn"] = result.stats.get("writes_out_of_turn", 0) + (len(tried) - len(accepted))
         _check_write_order(result, accepted)
     _count_unguarded(result, operations)
     return result
@@ -154,16 +150,12 @@ def _check_exclusion(result: Result, holders: Sequence[Operation], locks: _Locks
             until_ns, renewal = locks.lease(holder).guaranteed_until()
             if renewal is None or completed_ns(later) >= until_ns:
                 continue
-            if holder.response["token"] < later.response["token"] and not locks.may_have_released(
-                holder, later.end
-            ):
+            if holder.response["token"] < later.response["token"] and not locks.may_have_released(holder, later.end):
                 text = f"{describe(later)} although {describe(holder)} and {describe(renewal)}"
                 result.add("taken while held", text, holder, renewal, later)
 
 
-def _check_write(
-    result: Result, write: Operation, holders: Sequence[Operation], locks: _Locks
-) -> None:
+def _check_write(result: Result, write: Operation, holders: Sequence[Operation], locks: _Locks) -> None:
     token = write.request["token"]
     release = locks.releases.get(_token(write))
     if release is not None and ended_before(release, write):
@@ -175,31 +167,21 @@ def _check_write(
             result.add("write after the end of the lease", text, end, write)
             break
     if lease.grants_and_renewals:
-        end_ns = latest_end_ns(
-            lease.grants_and_renewals, locks.disturbances, lease.ttl_s + MAX_LATE_EXPIRY_S
-        )
+        end_ns = latest_end_ns(lease.grants_and_renewals, locks.disturbances, lease.ttl_s + MAX_LATE_EXPIRY_S)
         if invoked_ns(write) > end_ns:
-            result.add(
-                "write long after the TTL", describe(write), lease.grants_and_renewals[-1], write
-            )
+            result.add("write long after the TTL", describe(write), lease.grants_and_renewals[-1], write)
     for holder in holders:
         if holder.response["token"] > token and ended_before(holder, write):
             text = f"{describe(write)} though {describe(holder)} had the lock by then"
             result.add("write after loss", text, holder, write)
             break
     if all(holder.response["token"] != token for holder in holders):
-        result.stats["writes_without_answered_acquire"] = (
-            result.stats.get("writes_without_answered_acquire", 0) + 1
-        )
+        result.stats["writes_without_answered_acquire"] = result.stats.get("writes_without_answered_acquire", 0) + 1
 
 
 def _check_refusal(result: Result, write: Operation, locks: _Locks) -> None:
     until_ns, renewal = locks.lease(write).guaranteed_until()
-    if (
-        renewal is not None
-        and completed_ns(write) < until_ns
-        and not locks.may_have_released(write, write.end)
-    ):
+    if renewal is not None and completed_ns(write) < until_ns and not locks.may_have_released(write, write.end):
         text = f"{describe(write)} was refused although {describe(renewal)}"
         result.add("refused while held", text, renewal, write)
 
@@ -214,9 +196,7 @@ def _check_write_order(result: Result, writes: Iterable[Operation]) -> None:
 def _count_unguarded(result: Result, operations: Iterable[Operation]) -> None:
     """Count the unfenced writes that came out of order, which fencing would have prevented."""
     writes = by_key(each for each in operations if each.f == "unfenced" and each.is_ok)
-    result.stats["unguarded_out_of_turn"] = sum(
-        1 for group in writes.values() for _ in _token_regressions(group)
-    )
+    result.stats["unguarded_out_of_turn"] = sum(1 for group in writes.values() for _ in _token_regressions(group))
 
 
 def _token_regressions(writes: Iterable[Operation]) -> list[tuple[Operation, Operation]]:

@@ -56,9 +56,7 @@ def check_permissions(operations: Sequence[Operation], *, time_limit_s: float = 
             result.add("served without a login", describe(each), each)
         elif each.is_ok and _user_of(each) == ROOT and each.response["outcome"] != DONE:
             result.add("root refused", describe(each), each)
-    _check_facts(
-        result, [_resolve_observed_write(each, seen) for each in operations], Deadline(time_limit_s)
-    )
+    _check_facts(result, [_resolve_observed_write(each, seen) for each in operations], Deadline(time_limit_s))
     result.seconds = time.monotonic() - began_s
     return result
 
@@ -100,10 +98,7 @@ def _check_facts(result: Result, operations: Sequence[Operation], deadline: Dead
     result.stats["facts"] = len(facts)
     result.stats["changes"] = sum(each.f in ("permit", "password") for each in operations)
     for fact, accesses in facts.items():
-        calls = [
-            write_call(each, value) if writes else read_call(each, value)
-            for each, value, writes in accesses
-        ]
+        calls = [write_call(each, value) if writes else read_call(each, value) for each, value, writes in accesses]
         try:
             stuck = LinearizationSearch(FactModel(), deadline).run(calls)
         except Undecided as reason:
@@ -117,9 +112,7 @@ def _check_facts(result: Result, operations: Sequence[Operation], deadline: Dead
             result.add(VIOLATION_KINDS[fact[0], stuck.call.response], text, culprit, *changes[-2:])
 
 
-def _accessed_facts(
-    operation: Operation, versions: Mapping[str, set[int]]
-) -> Iterator[tuple[FactName, bool, bool]]:
+def _accessed_facts(operation: Operation, versions: Mapping[str, set[int]]) -> Iterator[tuple[FactName, bool, bool]]:
     """Yield (fact, value, is_write) for each fact that an operation reads or writes."""
     request = operation.request
     if operation.f == "permit" and operation.may_have_happened:

@@ -52,9 +52,7 @@ def check_prefix(operations: Sequence[Operation], events: Iterable[Event]) -> Re
         checked = check_sets([*before, *era])
         _merge_result(result, checked)
         if number < len(cuts):
-            before = _CutCheck(
-                cuts[number], [*before, *era], eras[number + 1], result
-            ).resolve_writes()
+            before = _CutCheck(cuts[number], [*before, *era], eras[number + 1], result).resolve_writes()
     result.stats["cuts"] = len(cuts)
     return result
 
@@ -71,9 +69,7 @@ def _between_cuts(operations: Sequence[Operation], start: int, end: int) -> list
     """Return the operations invoked between two cuts. Those that completed later become unknown."""
     invoked = [each for each in operations if start < each.start < end]
     return [
-        each
-        if each.completion is None or each.completion.index < end
-        else _with_outcome(each, INFO)
+        each if each.completion is None or each.completion.index < end else _with_outcome(each, INFO)
         for each in invoked
     ]
 
@@ -81,9 +77,7 @@ def _between_cuts(operations: Sequence[Operation], start: int, end: int) -> list
 class _CutCheck:
     """Decides which writes survived one cut, and checks that they form a prefix."""
 
-    def __init__(
-        self, cut: Cut, adds: Sequence[Operation], after: Sequence[Operation], result: Result
-    ) -> None:
+    def __init__(self, cut: Cut, adds: Sequence[Operation], after: Sequence[Operation], result: Result) -> None:
         self._cut = cut
         self._adds = [each for each in adds if each.f == "add"]
         self._result = result
@@ -111,11 +105,7 @@ class _CutCheck:
         stats = self._result.stats
         stats["kept"] = stats.get("kept", 0) + len(kept)
         stats["gone"] = stats.get("gone", 0) + len(gone)
-        return [
-            *(_as_inherited(add) for add in kept),
-            *(_with_outcome(add, FAIL) for add in gone),
-            *unknown,
-        ]
+        return [*(_as_inherited(add) for add in kept), *(_with_outcome(add, FAIL) for add in gone), *unknown]
 
     def _is_kept(self, add: Operation) -> bool | None:
         """Return whether an acknowledged write must have survived; None without evidence."""
@@ -128,9 +118,7 @@ class _CutCheck:
             return True
         return add.request in self._seen[add.key] if add.key in self._seen else None
 
-    def _check_order(
-        self, kept: Sequence[Operation], gone: Sequence[Operation], unknown: Sequence[Operation]
-    ) -> None:
+    def _check_order(self, kept: Sequence[Operation], gone: Sequence[Operation], unknown: Sequence[Operation]) -> None:
         there = [*kept, *(add for add in unknown if add.request in self._seen[add.key])]
         newest = max(there, key=lambda add: add.start, default=None)
         highest: dict[str | None, Operation] = {}

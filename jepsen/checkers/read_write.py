@@ -58,9 +58,7 @@ class _Registers:
             for read in self._reads(operation):
                 self._add_version(operation, read)
         seen = {each.start for versions in self.versions.values() for each in versions.values()}
-        self.nodes = [
-            each for each in operations if each.is_ok or (each.type != FAIL and each.start in seen)
-        ]
+        self.nodes = [each for each in operations if each.is_ok or (each.type != FAIL and each.start in seen)]
 
     def _add_writes(self, operation: Operation) -> None:
         written = final_writes(operation)
@@ -127,9 +125,7 @@ class _Registers:
         expected: dict[str, Any] = {}
         for name, key, value in micro_operations(operation):
             if name == "r" and key in expected and expected[key] != value:
-                self._result.add(
-                    "internal", f"contradicts itself: {describe(operation)}", operation
-                )
+                self._result.add("internal", f"contradicts itself: {describe(operation)}", operation)
             expected[key] = value
 
     def _check_read(self, operation: Operation, read: ExternalRead) -> None:
@@ -161,9 +157,7 @@ class _Registers:
                 order = orders.get(read.key, [])
                 place = bisect_right(order, newest)
                 if read.revision != (order[place - 1] if place else 0):
-                    text = (
-                        f"{describe(operation)} saw {read}; versions {order[max(0, place - 2) :]}"
-                    )
+                    text = f"{describe(operation)} saw {read}; versions {order[max(0, place - 2) :]}"
                     self._result.add("wrong at its revision", truncate(text, 600), operation)
 
     def graph(self) -> DependencyGraph:

@@ -56,8 +56,7 @@ def check_order(
         if earlier is not None and (place < least or (writes and place == least)):
             result.add(
                 kind,
-                f"{describe(operation)} took effect before {describe(earlier)}, "
-                "which had ended before it began",
+                f"{describe(operation)} took effect before {describe(earlier)}, which had ended before it began",
                 earlier,
                 operation,
             )
@@ -65,9 +64,6 @@ def check_order(
             other = writers.setdefault(place, operation)
             if other is not operation:
                 result.add(
-                    "two writes at one revision",
-                    f"{describe(other)} and {describe(operation)}",
-                    other,
-                    operation,
+                    "two writes at one revision", f"{describe(other)} and {describe(operation)}", other, operation
                 )
     return floor

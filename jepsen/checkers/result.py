@@ -50,9 +50,7 @@ class Result:
             return False
         return "unknown" if self.undecided else True
 
-    def add(
-        self, kind: str, message: str, *involved: Operation, indexes: Iterable[int] = ()
-    ) -> None:
+    def add(self, kind: str, message: str, *involved: Operation, indexes: Iterable[int] = ()) -> None:
         """Add a violation, with the operations and event indexes that prove it."""
         self.counts[kind] = self.counts.get(kind, 0) + 1
         if self.counts[kind] <= MAX_VIOLATIONS_PER_KIND:
@@ -102,9 +100,7 @@ def events_of(operations: Iterable[Operation]) -> set[int]:
 
 def describe(operation: Operation) -> str:
     """Return a one-line description of an operation's request and response."""
-    answer = (
-        operation.type if operation.response is None else f"{operation.type} {operation.response}"
-    )
+    answer = operation.type if operation.response is None else f"{operation.type} {operation.response}"
     revision = "" if operation.revision is None else f" at revision {operation.revision}"
     key = "" if operation.key is None else f" {operation.key}"
     return f"[{operation.start}] {operation.f}{key} {operation.request} -> {answer}{revision}"

@@ -61,9 +61,7 @@ def _committed(result: Result, group: Sequence[Operation], read: Operation) -> l
 class _Stream:
     """The correct stream of one database and filter, and the offsets of the known positions."""
 
-    def __init__(
-        self, result: Result, committed: Sequence[Operation], tables: Sequence[str]
-    ) -> None:
+    def __init__(self, result: Result, committed: Sequence[Operation], tables: Sequence[str]) -> None:
         self._result = result
         self._items: list[Item] = []
         acknowledged: list[tuple[int, int, Operation]] = []  # history index, end offset, write

@@ -103,9 +103,7 @@ class _Checker:
         for operation in self._operations:
             # A request does not outlive the process that received it, and none runs at a cut.
             returned = NEVER if operation.completion is None else operation.completion.index
-            spanned = timelines[
-                bisect_left(indexes, operation.start) : bisect_left(indexes, returned) + 1
-            ]
+            spanned = timelines[bisect_left(indexes, operation.start) : bisect_left(indexes, returned) + 1]
             is_certain = operation.is_ok and len(spanned) == 1
             if is_certain and "cluster" in operation.extra:
                 spanned[0].cluster = operation.extra["cluster"]
@@ -141,9 +139,7 @@ class _Checker:
             state, elements = rewind.response, from_ranges(rewind.response["elements"])
             timeline = self._by_cluster.get(state["cluster"])
             if timeline is None:
-                self.result.add(
-                    "wrong timeline", f"no cluster had the id {state['cluster']}", rewind
-                )
+                self.result.add("wrong timeline", f"no cluster had the id {state['cluster']}", rewind)
                 continue
             if state["damage"]:
                 self.result.add("damaged state", truncate(state["damage"]), rewind)
@@ -152,9 +148,7 @@ class _Checker:
             self._check_positions(timeline, elements, rewind, position, position)
             self._check_target(timeline, elements, rewind)
             if previous is not None and previous[0] is timeline and previous[2] - elements:
-                text = (
-                    f"the state at a later index lacks {_describe_elements(previous[2] - elements)}"
-                )
+                text = f"the state at a later index lacks {_describe_elements(previous[2] - elements)}"
                 self.result.add("not a prefix", text, previous[1], rewind)
             previous = timeline, rewind, elements
 
@@ -217,15 +211,11 @@ class _Checker:
         if absent:
             oldest = min(absent, key=lambda write: write.end)
             error_s = until_s - self._time_s(oldest.completion)
-            self._record_time_error(
-                error_s, "missing write", "acknowledged", "before", oldest, rewind
-            )
+            self._record_time_error(error_s, "missing write", "acknowledged", "before", oldest, rewind)
         if present:
             newest = max(present, key=lambda write: write.start)
             error_s = self._time_s(newest.invocation) - until_s
-            self._record_time_error(
-                error_s, "write from the future", "begun", "after", newest, rewind
-            )
+            self._record_time_error(error_s, "write from the future", "begun", "after", newest, rewind)
 
     def _record_time_error(
         self, error_s: float, kind: str, verb: str, side: str, write: Operation, rewind: Operation
@@ -250,9 +240,7 @@ class _Checker:
             # before and after the refusal.
             following = bisect_right(starts, command.start)
             around = self._listings[max(0, following - 1) : following + 1]
-            if len(around) == 2 and all(
-                _is_listed_as_recoverable(each.response, command.request) for each in around
-            ):
+            if len(around) == 2 and all(_is_listed_as_recoverable(each.response, command.request) for each in around):
                 self.result.add("listed moment refused", error, command, *around)
 
     def check_branch_points(self) -> None:
@@ -294,9 +282,7 @@ class _Checker:
             self.result.undecided = "the backups were not verified"
 
 
-def _is_listed_as_recoverable(
-    windows: Sequence[Mapping[str, Any]], request: Mapping[str, Any]
-) -> bool:
+def _is_listed_as_recoverable(windows: Sequence[Mapping[str, Any]], request: Mapping[str, Any]) -> bool:
     """Return whether a listing shows the requested moment as recoverable and unambiguous."""
     if "until_s" not in request:
         return False

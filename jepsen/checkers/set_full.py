@@ -36,9 +36,7 @@ def check_sets(operations: Sequence[Operation]) -> Result:
 
 
 class _SetChecker:
-    def __init__(
-        self, name: str, operations: Sequence[Operation], result: Result, counts: Counter[str]
-    ) -> None:
+    def __init__(self, name: str, operations: Sequence[Operation], result: Result, counts: Counter[str]) -> None:
         self._name = name
         self._result = result
         self._counts = counts
@@ -56,9 +54,7 @@ class _SetChecker:
         acknowledged = {each for each, add in self._adds.items() if add.type == OK}
         self._counts["acknowledged"] += len(acknowledged)
         last = max((read.start for read in self._reads if not read.serializable), default=-1)
-        self._counts["never_read"] += sum(
-            1 for element in acknowledged if self._adds[element].end > last
-        )
+        self._counts["never_read"] += sum(1 for element in acknowledged if self._adds[element].end > last)
 
     def _check_contents(self, read: Operation) -> None:
         elements: list[Any] = read.response
@@ -73,9 +69,7 @@ class _SetChecker:
 
     def _missing(self) -> dict[Any, list[Operation]]:
         """Return, for each element, the linearizable reads that lack it although it was known."""
-        moments: list[tuple[int, int, Operation]] = [
-            (add.end, 0, add) for add in self._adds.values() if add.type == OK
-        ]
+        moments: list[tuple[int, int, Operation]] = [(add.end, 0, add) for add in self._adds.values() if add.type == OK]
         for read in self._reads:
             moments.append((read.end, 1, read))
             if not read.serializable:

@@ -27,12 +27,7 @@ def check_stale_registers(result: Result, operations: Sequence[Operation]) -> No
                 _check_register(result, read, group, writes)
 
 
-def _check_register(
-    result: Result,
-    read: Operation,
-    group: Sequence[Operation],
-    writes: dict[int, Operation],
-) -> None:
+def _check_register(result: Result, read: Operation, group: Sequence[Operation], writes: dict[int, Operation]) -> None:
     mod = read.extra.get("mod_revision")
     if mod is None or read.revision is None:
         return
@@ -74,9 +69,7 @@ def _may_be_written(group: Sequence[Operation], read: Operation) -> bool:
 def check_sets_at_revisions(result: Result, operations: Sequence[Operation]) -> None:
     """Add a violation for each read of a set that differs from the set at the read's revision."""
     for name, group in by_key(operations).items():
-        added = {
-            each.request: each for each in group if each.f == "add" and each.revision is not None
-        }
+        added = {each.request: each for each in group if each.f == "add" and each.revision is not None}
         for read in group:
             if read.f != "read" or read.revision is None:
                 continue

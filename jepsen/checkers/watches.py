@@ -75,9 +75,7 @@ def check_watches(
     result = replay.run()
     result.checker = "watch"
     watches = [each for each in operations if each.f == "watch" and each.response is not None]
-    truth = (
-        expected_from_store(replay.store) if replay.complete else expected_from_watchers(watches)
-    )
+    truth = expected_from_store(replay.store) if replay.complete else expected_from_watchers(watches)
     compactions = find_compactions(operations, events)
     delivered = 0
     for watch in watches:
@@ -90,9 +88,7 @@ def check_watches(
     return result
 
 
-def find_compactions(
-    operations: Iterable[Operation], events: Iterable[Event]
-) -> list[tuple[int, int]]:
+def find_compactions(operations: Iterable[Operation], events: Iterable[Event]) -> list[tuple[int, int]]:
     """Return (history index, revision) for every requested compaction."""
     by_clients = [(each.start, int(each.request)) for each in operations if each.f == "compact"]
     by_faults = [
@@ -107,20 +103,14 @@ class WatchChecker:
     """Checks the responses of one watch."""
 
     def __init__(
-        self,
-        watch: Operation,
-        truth: ExpectedEvents,
-        compactions: Sequence[tuple[int, int]],
-        result: Result,
+        self, watch: Operation, truth: ExpectedEvents, compactions: Sequence[tuple[int, int]], result: Result
     ) -> None:
         self._watch = watch
         self._request: Mapping[str, Any] = watch.request
         self._expected = truth
         self._result = result
         end = watch.completion.index if watch.completion is not None else NEVER
-        self._compacted = max(
-            (revision for start, revision in compactions if start < end), default=0
-        )
+        self._compacted = max((revision for start, revision in compactions if start < end), default=0)
         self._start = int(self._request.get("start_revision") or 0)
         self._seen: list[EventKey] = []
         self._unique: set[EventKey] = set()
@@ -196,9 +186,7 @@ class WatchChecker:
         if self._expected.has_previous_pairs:
             self._check_previous(key, event, true.before)
 
-    def _check_previous(
-        self, key: EventKey, event: Mapping[str, Any], before: KeyValue | None
-    ) -> None:
+    def _check_previous(self, key: EventKey, event: Mapping[str, Any], before: KeyValue | None) -> None:
         shown = event.get("prev_kv")
         if not self._request.get("prev_kv"):
             if shown is not None:

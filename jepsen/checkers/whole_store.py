@@ -75,9 +75,7 @@ class StoreReplay:
         self._pinned: dict[int, TxnOperation] = {}
         self._evidence: Evidence = collect_evidence(operations)
         self._floor: RevisionFloor = self._index_operations(operations)
-        self._target = max(
-            (FIRST_REVISION, self._evidence.last_revision, *self._writes, *self._reads)
-        )
+        self._target = max((FIRST_REVISION, self._evidence.last_revision, *self._writes, *self._reads))
         self._first_reported = _earliest_shown(operations, self._target)
         self._pin(operations)
 
@@ -204,10 +202,7 @@ class StoreReplay:
                 continue
             _, _, changes = self.store.apply(request.txn, revision)
             self.store.undo(revision)
-            effect = tuple(
-                (change.key, None if change.after is None else change.after.value)
-                for change in changes
-            )
+            effect = tuple((change.key, None if change.after is None else change.after.value) for change in changes)
             # Unknown writes that have the same effect here are interchangeable later.
             if changes and effect not in tried:
                 tried.add(effect)
@@ -254,11 +249,7 @@ class StoreReplay:
         return True
 
     def _response_agrees(
-        self,
-        request: TxnOperation,
-        held: bool,
-        responses: Sequence[dict[str, object]],
-        revision: int,
+        self, request: TxnOperation, held: bool, responses: Sequence[dict[str, object]], revision: int
     ) -> bool:
         operation = request.operation
         answer = operation.response
@@ -326,12 +317,7 @@ def _earliest_shown(operations: Sequence[Operation], target: int) -> list[Operat
     shown: list[Operation | None] = [None] * (target + 2)
     for operation in operations:
         revision = operation.revision
-        if (
-            operation.f in KV_FUNCTIONS
-            and operation.is_ok
-            and revision is not None
-            and revision > 0
-        ):
+        if operation.f in KV_FUNCTIONS and operation.is_ok and revision is not None and revision > 0:
             at = min(revision, target)
             shown[at] = _earlier(shown[at], operation)
     for revision in range(target, -1, -1):

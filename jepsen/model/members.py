@@ -40,9 +40,7 @@ class MembershipModel:
     def step(self, state: Members, call: Call) -> Hashable | None:
         """Return the members after a call, or None if the call is impossible in this state."""
         if call.f == "list":
-            listed = frozenset(
-                (member["peer"], bool(member["learner"])) for member in call.response
-            )
+            listed = frozenset((member["peer"], bool(member["learner"])) for member in call.response)
             return state if listed == state else None
         peer = call.request["peer"]
         if call.f == "add":

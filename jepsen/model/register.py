@@ -157,9 +157,7 @@ class RevisionRegisterModel:
         mod = call.operation.extra.get("mod_revision")
         if mod is None:
             return VersionedValue(state.value, state.mod_revision, state.is_exact, revision)
-        if mod > revision or (
-            mod != state.mod_revision if state.is_exact else mod < state.mod_revision
-        ):
+        if mod > revision or (mod != state.mod_revision if state.is_exact else mod < state.mod_revision):
             return None
         return VersionedValue(state.value, mod, True, revision)
 

@@ -68,9 +68,7 @@ def txn_of(operation: Operation) -> Txn:
     request = operation.request
     if operation.f == "txn":
         return Txn(
-            tuple(request.get("compare", ())),
-            tuple(request.get("success", ())),
-            tuple(request.get("failure", ())),
+            tuple(request.get("compare", ())), tuple(request.get("success", ())), tuple(request.get("failure", ()))
         )
     if operation.f == "compact":
         return Txn((), (), ())
@@ -102,9 +100,7 @@ class StoreModel:
         place = bisect_right(versions, revision, key=_mod_of)
         return versions[place - 1][1] if place else None
 
-    def pairs(
-        self, start: str, range_end: str | None, revision: int | None = None
-    ) -> list[KeyValue]:
+    def pairs(self, start: str, range_end: str | None, revision: int | None = None) -> list[KeyValue]:
         """Return the pairs of a range at a revision, sorted by key."""
         if range_end is None or range_end == "":
             pair = self.get(start, revision)
@@ -120,9 +116,7 @@ class StoreModel:
         """
         held = all(self._holds(comparison) for comparison in txn.compare)
         changes: list[Change] = []
-        responses = [
-            self._run(op, revision, changes) for op in (txn.success if held else txn.failure)
-        ]
+        responses = [self._run(op, revision, changes) for op in (txn.success if held else txn.failure)]
         if changes:
             self.revision = revision
             self.changes[revision] = changes
@@ -192,12 +186,7 @@ class StoreModel:
         return bool(actual < operand) if relation == "<" else bool(actual > operand)
 
 
-FIELDS = {
-    "version": "version",
-    "create": "create_revision",
-    "mod": "mod_revision",
-    "lease": "lease",
-}
+FIELDS = {"version": "version", "create": "create_revision", "mod": "mod_revision", "lease": "lease"}
 """The field of a pair that each comparison target refers to."""
 
 
@@ -219,8 +208,7 @@ def same_response(op: Mapping[str, Any], expected: Mapping[str, Any], got: Any) 
 def _same_pairs(expected: Sequence[KeyValue], got: Any, *, with_value: bool = True) -> bool:
     pairs = got or []
     return len(pairs) == len(expected) and all(
-        _same_pair(pair, fields, with_value=with_value)
-        for pair, fields in zip(expected, pairs, strict=True)
+        _same_pair(pair, fields, with_value=with_value) for pair, fields in zip(expected, pairs, strict=True)
     )
 
 

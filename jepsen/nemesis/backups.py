@@ -54,9 +54,7 @@ class ClockSkew(ClockJumps):
         leader = self.cluster.leader() if self.random.random() < 0.7 else None
         nodes.sort(key=lambda node: node is not leader)
         chosen = nodes[: self.random.choice([1, 1, 2, len(nodes)])]
-        offsets_s = dict(
-            zip(names(chosen), self.random.sample(OFFSETS_S, len(chosen)), strict=True)
-        )
+        offsets_s = dict(zip(names(chosen), self.random.sample(OFFSETS_S, len(chosen)), strict=True))
         for name, offset_s in offsets_s.items():
             self.equipment.clocks[name].jump(offset_s)
         return offsets_s
@@ -143,9 +141,7 @@ class Disasters(Nemesis):
     """Injects every fault once per round, most of them during clock skew or an outage."""
 
     name = "disasters"
-    needs = NemesisNeeds(
-        clock_shim=True, backups=True, loses_writes=True, snapshot_count=SNAPSHOT_COUNT
-    )
+    needs = NemesisNeeds(clock_shim=True, backups=True, loses_writes=True, snapshot_count=SNAPSHOT_COUNT)
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)

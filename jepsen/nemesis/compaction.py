@@ -31,9 +31,7 @@ class CompactionStorm(Nemesis):
 
     def start(self) -> Any:
         self._stopping.clear()
-        self._thread = threading.Thread(
-            target=self._compact_repeatedly, name="compactions", daemon=True
-        )
+        self._thread = threading.Thread(target=self._compact_repeatedly, name="compactions", daemon=True)
         self._thread.start()
 
     def stop(self) -> Any:

@@ -61,9 +61,7 @@ class Restore(Nemesis):
         founder = self.random.choice(self.cluster.servers)
         founder.erase_data()
         founder.address.data_dir.rmdir()
-        flags = [f"--bump-revision={REVISION_BUMP}", "--mark-compacted"] * (
-            self.random.random() < 0.5
-        )
+        flags = [f"--bump-revision={REVISION_BUMP}", "--mark-compacted"] * (self.random.random() < 0.5)
         run_cli(
             "snapshot",
             "restore",
@@ -136,9 +134,7 @@ def applied_position(node: NodeProcess) -> dict[str, int]:
 def run_cli(*arguments: str | Path) -> str:
     """Run a ``dqlite-py`` command and return its output. Raises NotReady if it fails."""
     command = [sys.executable, "-m", "dqlite_py", *map(str, arguments)]
-    done = subprocess.run(
-        command, cwd=REPOSITORY, capture_output=True, text=True, timeout=COMMAND_S, check=False
-    )
+    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=COMMAND_S, check=False)
     if done.returncode != 0:
         raise NotReady(f"{' '.join(command[2:5])} ended with {done.returncode}: {done.stderr}")
     return done.stdout

@@ -30,11 +30,7 @@ class LostDisk(Nemesis):
         return node.name
 
     def stop(self) -> Any:
-        return {
-            node.name: self._restart_or_replace(node)
-            for node in self.cluster.nodes
-            if not node.running
-        }
+        return {node.name: self._restart_or_replace(node) for node in self.cluster.nodes if not node.running}
 
     def _restart_or_replace(self, node: NodeProcess) -> str:
         if self.cluster.leader() is None:

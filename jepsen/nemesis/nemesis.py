@@ -20,9 +20,7 @@ class Nemesis:
     name: ClassVar[str]
     needs: ClassVar[NemesisNeeds] = NemesisNeeds()
 
-    def __init__(
-        self, cluster: Cluster, equipment: NodeSetup, random: Random, record: RecordAction
-    ) -> None:
+    def __init__(self, cluster: Cluster, equipment: NodeSetup, random: Random, record: RecordAction) -> None:
         self.cluster = cluster
         self.equipment = equipment
         self.random = random

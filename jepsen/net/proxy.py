@@ -118,9 +118,7 @@ class PeerProxy:
             for route in routes:
                 self.add(*route)
 
-    async def _serve(
-        self, connection: socket.socket, source_port: int, target: str, real_port: int
-    ) -> None:
+    async def _serve(self, connection: socket.socket, source_port: int, target: str, real_port: int) -> None:
         reader, writer = await asyncio.open_connection(sock=connection)
         source = owner_of_port(source_port, self._pids())
         link = self._link(source or "unknown", target)
@@ -143,12 +141,7 @@ class PeerProxy:
             far_writer.transport.abort()
 
     async def _pump(
-        self,
-        link: Link,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
-        *,
-        forward: bool,
+        self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, forward: bool
     ) -> None:
         try:
             while data := await reader.read(CHUNK_BYTES):

@@ -80,10 +80,7 @@ class Backups:
     def windows(self) -> list[Window]:
         """Return the recoverable windows; raises CommandFailed."""
         rows = json.loads(self.run("list", "--windows", "-o", "json"))
-        return [
-            row | {end: datetime.fromisoformat(row[end]).timestamp() for end in ("from", "until")}
-            for row in rows
-        ]
+        return [row | {end: datetime.fromisoformat(row[end]).timestamp() for end in ("from", "until")} for row in rows]
 
     def wait_window(self, is_wanted: Callable[[Window], bool], timeout_s: float) -> None:
         """Return once a matching window is listed; raises NeverReady or CommandFailed."""

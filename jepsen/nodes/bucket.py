@@ -35,15 +35,9 @@ class BucketServer:
     ``ports`` yields free ports, of which the server takes eight. Objects survive a restart.
     """
 
-    def __init__(
-        self, directory: Path, ports: Iterator[int], policies: Mapping[str, Any] | None = None
-    ) -> None:
+    def __init__(self, directory: Path, ports: Iterator[int], policies: Mapping[str, Any] | None = None) -> None:
         self._directory = directory
-        self._ports = {
-            f"{service}.{kind}": next(ports)
-            for service in SERVICES
-            for kind in ("port", "port.grpc")
-        }
+        self._ports = {f"{service}.{kind}": next(ports) for service in SERVICES for kind in ("port", "port.grpc")}
         self._policies = policies or {}
         self._process: subprocess.Popen[bytes] | None = None
         self.port = self._ports["s3.port"]
@@ -158,14 +152,11 @@ class BucketServer:
             "identities": [
                 user(ADMIN, actions=["Admin", "Read", "Write", "List"]),
                 *(user(name, policyNames=[name]) for name in self._policies),
-            ],
+            ]
         }
 
     def _iam(self) -> dict[str, Any]:
-        policies = [
-            {"name": name, "document": _for_seaweed(policy)}
-            for name, policy in self._policies.items()
-        ]
+        policies = [{"name": name, "document": _for_seaweed(policy)} for name, policy in self._policies.items()]
         return {"policy": {"defaultEffect": "Deny", "storeType": "memory"}, "policies": policies}
 
     def _wait_until_writable(self, process: subprocess.Popen[bytes]) -> None:

@@ -35,9 +35,7 @@ class Certificates:
         uses = x509.KeyUsage(True, False, False, False, False, True, True, False, False)
         builder = self._builder(self._issuer, self._key)
         builder = builder.add_extension(x509.BasicConstraints(True, None), critical=True)
-        self._ca_pem = _pem(
-            builder.add_extension(uses, critical=True).sign(self._key, hashes.SHA256())
-        )
+        self._ca_pem = _pem(builder.add_extension(uses, critical=True).sign(self._key, hashes.SHA256()))
         self._serials: dict[str, int] = {}
         self._hosts: dict[str, str] = {}
         self._revoked: list[int] = []
@@ -59,9 +57,7 @@ class Certificates:
             "somebody without TLS": None,
             "somebody without a certificate": grpc.ssl_channel_credentials(own),
             "the client of another authority": grpc.ssl_channel_credentials(own, secret, signed),
-            "a client whose certificate is revoked": grpc.ssl_channel_credentials(
-                own, key, certificate
-            ),
+            "a client whose certificate is revoked": grpc.ssl_channel_credentials(own, key, certificate),
         }
 
     @property
@@ -104,11 +100,7 @@ class Certificates:
     def client_files(self) -> dict[str, str]:
         """Return the credentials of a valid client as arguments of the driver's ``connect``."""
         certificate, key = self._paths("client")
-        return {
-            "cafile": str(self._authorities),
-            "certfile": str(certificate),
-            "keyfile": str(key),
-        }
+        return {"cafile": str(self._authorities), "certfile": str(certificate), "keyfile": str(key)}
 
     def _paths(self, name: str) -> tuple[Path, Path]:
         return self._directory / f"{name}.crt", self._directory / f"{name}.key"
@@ -128,15 +120,11 @@ class Certificates:
         certificate = builder.sign(self._key, hashes.SHA256())
         self._serials[name] = certificate.serial_number
         secret = key.private_bytes(
-            serialization.Encoding.PEM,
-            serialization.PrivateFormat.PKCS8,
-            serialization.NoEncryption(),
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
         return _pem(certificate), secret
 
-    def _builder(
-        self, owner: x509.Name, key: ec.EllipticCurvePrivateKey
-    ) -> x509.CertificateBuilder:
+    def _builder(self, owner: x509.Name, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
         now = datetime.now(UTC)
         return (
             x509.CertificateBuilder()

@@ -55,10 +55,7 @@ class Cluster:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         for node in self._created:
             node.close()
@@ -155,9 +152,7 @@ class Cluster:
 
     def timeline(self) -> str:
         """Return the cluster id in the form that backups use. Raises NotReady."""
-        status = self._retry_on_any_member(
-            lambda node: node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S)
-        )
+        status = self._retry_on_any_member(lambda node: node.client.call(rpc.StatusRequest(), STATUS_TIMEOUT_S))
         return f"{status.header.cluster_id:x}"
 
     def majority(self) -> int:
@@ -170,9 +165,7 @@ class Cluster:
         for node in self.nodes:
             node.wait_ready(max(1.0, deadline - time.monotonic()))
 
-    def _retry_on_any_member(
-        self, change: Callable[[NodeProcess], Any], excluding: Sequence[str] = ()
-    ) -> Any:
+    def _retry_on_any_member(self, change: Callable[[NodeProcess], Any], excluding: Sequence[str] = ()) -> Any:
         """Call ``change`` on one member after another until it succeeds or time runs out."""
         deadline = time.monotonic() + LEADER_TIMEOUT_S
         last: RpcFailed | None = None
@@ -190,9 +183,7 @@ class Cluster:
     def member_ids(self) -> dict[str, int]:
         """Return the member ids by name, omitting members that never started."""
         request = rpc.MemberListRequest(linearizable=True)
-        response = self._retry_on_any_member(
-            lambda node: node.client.call(request, CHANGE_TIMEOUT_S)
-        )
+        response = self._retry_on_any_member(lambda node: node.client.call(request, CHANGE_TIMEOUT_S))
         return {member.name: member.ID for member in response.members if member.name}
 
     def add(self, *, is_witness: bool = False) -> NodeProcess:
@@ -220,9 +211,7 @@ class Cluster:
         founder.wait_ready()
         for node in others:
             node.erase_data()
-            node.command = self.product.command(
-                node.address, [founder.address], self._settings, joining=True
-            )
+            node.command = self.product.command(node.address, [founder.address], self._settings, joining=True)
             node.start()
             node.wait_ready()
 

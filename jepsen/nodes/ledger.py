@@ -108,9 +108,7 @@ def remove_resources(entries: dict[str, Any]) -> list[str]:
         if Path("/run/netns", name).exists():
             # A run that was killed between starting a server and recording it leaves that server
             # here.
-            inside = subprocess.run(
-                ["ip", "netns", "pids", name], capture_output=True, text=True, check=False
-            )
+            inside = subprocess.run(["ip", "netns", "pids", name], capture_output=True, text=True, check=False)
             for pid in map(int, inside.stdout.split()):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)

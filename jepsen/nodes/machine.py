@@ -22,11 +22,7 @@ PACKAGES: dict[str, tuple[Callable[[], bool], str]] = {
 
 def missing_prerequisites() -> list[str]:
     """Return one line for each thing that is missing, with what it is needed for."""
-    lines = [
-        f"missing: Debian's {name}, for {use}"
-        for name, (present, use) in PACKAGES.items()
-        if not present()
-    ]
+    lines = [f"missing: Debian's {name}, for {use}" for name, (present, use) in PACKAGES.items() if not present()]
     if os.geteuid() != 0:
         lines.append("not root: no network namespaces and no small disks; a proxy is used")
     return lines
@@ -34,6 +30,4 @@ def missing_prerequisites() -> list[str]:
 
 def describe_machine() -> str:
     """Return a one-line description of the machine: cores, kernel and Python version."""
-    return f"{os.cpu_count()} cores, {platform.system()} {platform.release()}, Python " + (
-        platform.python_version()
-    )
+    return f"{os.cpu_count()} cores, {platform.system()} {platform.release()}, Python " + (platform.python_version())

@@ -61,9 +61,7 @@ class NemesisNeeds:
         )
 
 
-def why_cannot_run(
-    needs: NemesisNeeds, product: Product, *, can_lose_packets: bool, secure: bool
-) -> str | None:
+def why_cannot_run(needs: NemesisNeeds, product: Product, *, can_lose_packets: bool, secure: bool) -> str | None:
     """Return why a nemesis cannot run here, or None if it can."""
     if (needs.disk_shim or needs.clock_shim) and not product.uses_libc:
         return f"{product.name} makes its system calls without libc, where nothing can be preloaded"

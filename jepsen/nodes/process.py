@@ -118,12 +118,7 @@ class NodeProcess:
         self._ledger.add_process(self._process.pid)
 
     def _full_command(self) -> list[str]:
-        command = [
-            *self.command,
-            *["--witness"] * self.is_witness,
-            *self.flags,
-            *self.address_flags,
-        ]
+        command = [*self.command, *["--witness"] * self.is_witness, *self.flags, *self.address_flags]
         if self.address.namespace is None:
             return [*self.launcher, *command]
         return [*self.launcher, "ip", "netns", "exec", self.address.namespace, *command]

@@ -54,9 +54,7 @@ class Product(Protocol):
     has_witness: bool
     program: Sequence[str]  # the command that starts its command line tool
 
-    def command(
-        self, own: Address, others: Sequence[Address], settings: Settings, *, joining: bool
-    ) -> list[str]:
+    def command(self, own: Address, others: Sequence[Address], settings: Settings, *, joining: bool) -> list[str]:
         """Return the command line of the member ``own``, whose peers are ``others``.
 
         ``joining`` means that the cluster already exists.
@@ -78,9 +76,7 @@ class Etcd:
         self.name = name
         self.program: Sequence[str] = [binary]
 
-    def command(
-        self, own: Address, others: Sequence[Address], settings: Settings, *, joining: bool
-    ) -> list[str]:
+    def command(self, own: Address, others: Sequence[Address], settings: Settings, *, joining: bool) -> list[str]:
         everyone = sorted((own, *others), key=lambda address: address.name)
         cluster = ",".join(f"{member.name}={member.peer_url}" for member in everyone)
         return [
@@ -112,9 +108,7 @@ class Dqlite:
     serves_sql = True
     has_witness = False
 
-    def __init__(
-        self, fault: str | None = None, *, together: bool = False, lowered: Sequence[str] = ()
-    ) -> None:
+    def __init__(self, fault: str | None = None, *, together: bool = False, lowered: Sequence[str] = ()) -> None:
         self.starts_together = together
         self.name = "dqlite" if fault is None else f"dqlite with {fault}"
         changes = [*lowered, *([] if fault is None else [fault])]
@@ -122,9 +116,7 @@ class Dqlite:
         module = ["dqlite_py"] if fault is None else ["jepsen.controls", fault]
         self.program: Sequence[str] = [sys.executable, "-m", *module]
 
-    def command(
-        self, own: Address, others: Sequence[Address], settings: Settings, *, joining: bool
-    ) -> list[str]:
+    def command(self, own: Address, others: Sequence[Address], settings: Settings, *, joining: bool) -> list[str]:
         if self.starts_together:
             listed = ",".join(f"{one.name}={one.peer_url}" for one in (own, *others))
             state = "existing" if joining else "new"
@@ -215,6 +207,4 @@ def find_product(
         return Etcd(name, packaged_etcd())
     if name == "etcd-debian":
         return Etcd(name, debian_etcd())
-    raise ValueError(
-        f"no such product: {name} (dqlite, {WITH_WITNESS}, {RELEASE}, etcd, etcd-debian)"
-    )
+    raise ValueError(f"no such product: {name} (dqlite, {WITH_WITNESS}, {RELEASE}, etcd, etcd-debian)")

@@ -35,9 +35,7 @@ def source(commit: str = FIRST) -> Path:
     if place.exists():
         return place
     archive = subprocess.run(
-        ["git", "-C", str(REPOSITORY), "archive", commit, "dqlite_py"],
-        capture_output=True,
-        check=False,
+        ["git", "-C", str(REPOSITORY), "archive", commit, "dqlite_py"], capture_output=True, check=False
     )
     if archive.returncode != 0:
         raise NotInClone(f"the released commit {commit} is not in this clone (a shallow one?)")

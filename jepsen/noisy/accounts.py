@@ -36,10 +36,7 @@ PREFIXES = {
     READER: {DATABASES + ARCHIVE: auth.Permission.READ, REGISTRY: auth.Permission.READ},
     GUEST: {},
     **{
-        name: {
-            DATABASES + name: auth.Permission.READWRITE,
-            DATABASES + ARCHIVE: auth.Permission.READ,
-        }
+        name: {DATABASES + name: auth.Permission.READWRITE, DATABASES + ARCHIVE: auth.Permission.READ}
         for name in WRITERS
     },
 }

@@ -59,9 +59,7 @@ class RequestLoop:
             time.sleep(PAUSE_S)
 
 
-def statement_senders(
-    phase: str, addresses: Sequence[str], random: Random
-) -> Iterator[tuple[str, Send]]:
+def statement_senders(phase: str, addresses: Sequence[str], random: Random) -> Iterator[tuple[str, Send]]:
     """Yield a named sender for each attack, transport and member; users take turns."""
     with closing(etcd_client(addresses[0])) as client:
         users = (*WRITERS, READER, GUEST)

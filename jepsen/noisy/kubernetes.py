@@ -212,9 +212,7 @@ class Watch:
             "start_revision": 1,
             "prev_kv": True,
         }
-        self._invocation = load.history.invoke(
-            next(load.processes), "watch", value=self._fields, node=member
-        )
+        self._invocation = load.history.invoke(next(load.processes), "watch", value=self._fields, node=member)
         self._stream = client.watch(timeout_s=None)
         create = rpc.WatchCreateRequest(
             key=REGISTRY.encode(), range_end=REGISTRY_END.encode(), start_revision=1, prev_kv=True

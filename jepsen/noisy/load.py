@@ -49,9 +49,7 @@ class Load:
     def close(self) -> None:
         """Read the final state, after all scheduled requests have ended."""
 
-    def record(
-        self, f: str, work: Callable[[], Reply], due_ns: int | None, **fields: Any
-    ) -> Reply | None:
+    def record(self, f: str, work: Callable[[], Reply], due_ns: int | None, **fields: Any) -> Reply | None:
         """Run and record one request; return None if it failed.
 
         Requests without ``due_ns`` do not count towards latency.

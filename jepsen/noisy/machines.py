@@ -31,9 +31,7 @@ class Usage:
 class Machine:
     """Prepares a server before its first start. ``cap`` describes how memory is limited."""
 
-    def __init__(
-        self, node: NodeProcess, memory_bytes: int, disk_bytes: int, ledger: ResourceLedger
-    ) -> None:
+    def __init__(self, node: NodeProcess, memory_bytes: int, disk_bytes: int, ledger: ResourceLedger) -> None:
         self.node = node
         self._memory_bytes = memory_bytes
         self.disk = node.address.directory / "disk"
@@ -66,8 +64,7 @@ class Machine:
             if self.cgroup is None and memory_bytes > self._memory_bytes:
                 os.kill(self.node.pid, signal.SIGKILL)  # as a cgroup would, to protect the host
             self._usage = Usage(
-                max(self._usage.peak_memory_bytes, memory_bytes),
-                min(self._usage.min_free_bytes, free_bytes(self.disk)),
+                max(self._usage.peak_memory_bytes, memory_bytes), min(self._usage.min_free_bytes, free_bytes(self.disk))
             )
             return self._usage
 

@@ -78,9 +78,7 @@ ATTACKS: dict[str, Sequence[Attack]] = {
     ],
     "sorts": [
         Attack("sort", f"{counter()} SELECT randomblob(1000) FROM c ORDER BY 1", endless=True),
-        Attack(
-            "distinct", f"{counter()} SELECT count(DISTINCT randomblob(500)) FROM c", endless=True
-        ),
+        Attack("distinct", f"{counter()} SELECT count(DISTINCT randomblob(500)) FROM c", endless=True),
     ],
     "etcd-queries": [
         Attack("count without rights", _COUNT, [GUEST], "etcd", endless=True),
@@ -95,13 +93,7 @@ ATTACKS: dict[str, Sequence[Attack]] = {
     "endless-writes": [
         Attack("endless insert", _insert(None, 1000), WRITERS, writes="grow", endless=True),
         Attack("insert 600 MB", _insert(6000, 100_000), WRITERS, writes="oversize"),
-        Attack(
-            "insert of an endless count",
-            f"INSERT INTO {TABLE} {_COUNT}",
-            WRITERS,
-            writes="spin",
-            endless=True,
-        ),
+        Attack("insert of an endless count", f"INSERT INTO {TABLE} {_COUNT}", WRITERS, writes="spin", endless=True),
     ],
     "huge-rows": [
         Attack("wide row", "SELECT " + ", ".join(["zeroblob(40000000)"] * 30)),
@@ -129,19 +121,11 @@ ATTACKS: dict[str, Sequence[Attack]] = {
     ],
     "huge-transactions": [
         Attack("write 60 MB", _overwrite(600), WRITERS, writes="bulk", must_succeed=True),
-        Attack(
-            "write 12 MB with RETURNING",
-            f"{_overwrite(120)} RETURNING body",
-            WRITERS,
-            writes="returning",
-        ),
+        Attack("write 12 MB with RETURNING", f"{_overwrite(120)} RETURNING body", WRITERS, writes="returning"),
     ],
     "unread-results": [
         Attack(
-            "unread rows",
-            f"{counter()} SELECT randomblob(10000) FROM c",
-            transports=(DRIVER, GRPC, HTTP),
-            unread=True,
+            "unread rows", f"{counter()} SELECT randomblob(10000) FROM c", transports=(DRIVER, GRPC, HTTP), unread=True
         ),
         Attack("unread backup", BACKUP, transports=(GRPC, HTTP, GRPC, HTTP), unread=True),
     ],

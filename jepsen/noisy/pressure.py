@@ -19,9 +19,7 @@ FINITE_PHASES = ("huge-rows", "many-parameters", "huge-transactions")
 MIN_LOGINS = 30
 FULL_BYTES = 64 * 1024
 DISK_FULL = re.compile(r"disk is full|no space|no room|space exceeded", re.IGNORECASE)
-INVALID = re.compile(
-    r"syntax error|no such (table|column|function|database)|bindings|HTTP 40[45]|UNIMPLEMENTED"
-)
+INVALID = re.compile(r"syntax error|no such (table|column|function|database)|bindings|HTTP 40[45]|UNIMPLEMENTED")
 """Errors that mean that the attack itself is wrong."""
 DENIED = re.compile(r"permission denied|auth token|authentication failed|HTTP 40[13]")
 UNDELIVERED = re.compile(r"ConnectionRefused|failed to connect|Connection timed out")
@@ -29,9 +27,7 @@ UNDELIVERED = re.compile(r"ConnectionRefused|failed to connect|Connection timed 
 Tally = Mapping[str, Any]
 
 
-def missing_pressure(
-    phase: str, tallies: Mapping[str, Tally], min_free_bytes: list[int], disk_bytes: int
-) -> list[str]:
+def missing_pressure(phase: str, tallies: Mapping[str, Tally], min_free_bytes: list[int], disk_bytes: int) -> list[str]:
     """Return what the phase has failed to do so far, given each member's least free space."""
     missing = [
         f"{name}: {reason}"

@@ -13,10 +13,7 @@ from jepsen.noisy.phases import PHASES, QUIET
 OVERALL = "all attacks"
 P99_AIM = 3.0
 SHOWN_VIOLATIONS = 3
-COLUMNS = (
-    "{:<17} {:>4} {:>7} {:>7} {:>5} {:>5} {:>6} {:>7} {:>7} {:>7} {:>6} "
-    "{:>7} {:>7} {:>7} {:>6} {:>6} {:>9}"
-)
+COLUMNS = "{:<17} {:>4} {:>7} {:>7} {:>5} {:>5} {:>6} {:>7} {:>7} {:>7} {:>6} {:>7} {:>7} {:>7} {:>6} {:>6} {:>9}"
 HEADINGS = (
     "phase,s,p50 ms,p99 ms,p50/q,p99/q,failed,NOSPACE,SQL p50,SQL p99,failed,"
     "peak MB,free MB,recov s,lag ms,loop %,starved %"
@@ -81,9 +78,7 @@ def render(outcome: Mapping[str, Any]) -> str:
         for kind, count in result["counts"].items():
             lines.append(f"{result['checker']}: {kind} ({count})")
             texts = [each["message"] for each in result["violations"] if each["kind"] == kind]
-            lines += [
-                f"    {text[-400:]}" for text in list(dict.fromkeys(texts))[:SHOWN_VIOLATIONS]
-            ]
+            lines += [f"    {text[-400:]}" for text in list(dict.fromkeys(texts))[:SHOWN_VIOLATIONS]]
         if result["undecided"]:
             lines.append(f"{result['checker']} is undecided: {result['undecided']}")
     lines += [f"error: {error}" for error in outcome["errors"]]

@@ -94,9 +94,7 @@ def basic_authorization(user: str, password: str) -> dict[str, str]:
     return {"Authorization": "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()}
 
 
-def http_call(
-    address: str, path: str, body: bytes | None, headers: dict[str, str], *, unread: bool = False
-) -> str:
+def http_call(address: str, path: str, body: bytes | None, headers: dict[str, str], *, unread: bool = False) -> str:
     """Send one request, and return OK or the text of its error."""
     connection = HTTPConnection(address, timeout=10 * TIMEOUT_S)
     tail = b""
@@ -148,9 +146,7 @@ def _grpc_request(text: str, database: str, writes: bool, parameters: int) -> tu
 
 
 @cache
-def _http_request(
-    text: str, database: str, writes: bool, parameters: int
-) -> tuple[str, bytes | None]:
+def _http_request(text: str, database: str, writes: bool, parameters: int) -> tuple[str, bytes | None]:
     if text == BACKUP:
         return f"/db/backup?database={database}", None
     statement = [text, _named(parameters)] if parameters else text

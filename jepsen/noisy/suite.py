@@ -79,11 +79,7 @@ class Suite:
     """The order of events in one run. It stops early if a server exits or does not recover."""
 
     def __init__(
-        self,
-        options: Options,
-        directory: Path,
-        ledger: ResourceLedger,
-        progress: Callable[[str], None],
+        self, options: Options, directory: Path, ledger: ResourceLedger, progress: Callable[[str], None]
     ) -> None:
         self._options = options
         self._directory = directory
@@ -123,10 +119,7 @@ class Suite:
 
     def _start_loads(self, stack: ExitStack) -> None:
         members = {
-            node.name: {
-                "client": node.address.client,
-                "metrics": f"{node.address.host}:{node.address.metrics_port}",
-            }
+            node.name: {"client": node.address.client, "metrics": f"{node.address.host}:{node.address.metrics_port}"}
             for node in self._nodes
         }
         self._loads = [stack.enter_context(Child(name, self._ledger)) for name in LOADS]
@@ -151,9 +144,7 @@ class Suite:
         """Let the loads read the final state and complete their histories."""
         for load in self._loads:
             load.call(FINISH)
-        self._errors += [
-            f"{node.name} is not running at the end" for node in self._nodes if not node.running
-        ]
+        self._errors += [f"{node.name} is not running at the end" for node in self._nodes if not node.running]
 
     def _run_phase(self, phase: str) -> dict[str, Any]:
         """Attack, then recover; return what was observed."""
@@ -189,9 +180,7 @@ class Suite:
             time.sleep(SETTLE_S)
         return record
 
-    def _event_loop_shares(
-        self, before: list[tuple[float, float]], seconds: float
-    ) -> dict[str, int]:
+    def _event_loop_shares(self, before: list[tuple[float, float]], seconds: float) -> dict[str, int]:
         """Return the highest shares of a period in which an event loop ran or waited for a CPU."""
         after = [machine.event_loop_times_s() for machine in self._machines]
         pairs = list(zip(before, after, strict=True))
@@ -264,9 +253,7 @@ class Suite:
         """Check the histories and the observations, and return the outcome."""
         etcd_events, tenant_events = (self._history(name) for name in LOADS)
         etcd, tenant = pair_events(etcd_events), pair_events(tenant_events)
-        replayed = [
-            operation for operation in etcd if operation.f in KV_FUNCTIONS or operation.f == "watch"
-        ]
+        replayed = [operation for operation in etcd if operation.f in KV_FUNCTIONS or operation.f == "watch"]
         checked = [
             checks.check_servers(self._records, self._options.memory_mb * 10**6),
             checks.check_requests(etcd, etcd_events),
@@ -306,7 +293,5 @@ def _member(machine: Machine) -> dict[str, Any]:
         **asdict(usage),
         "is_capped": machine.cgroup is not None,
         "oom_kills": machine.cgroup.oom_kills() if machine.cgroup else 0,
-        "exit": None
-        if node.running
-        else f"ended with {node.exit_code}; last log line: {last_line}",
+        "exit": None if node.running else f"ended with {node.exit_code}; last log line: {last_line}",
     }

@@ -40,9 +40,7 @@ img { max-width: 100%; }
 """
 
 
-def write_report(
-    directory: str | Path, events: Sequence[Event], summary: Mapping[str, Any]
-) -> Path:
+def write_report(directory: str | Path, events: Sequence[Event], summary: Mapping[str, Any]) -> Path:
     """Write the report of a run into a directory and return the path of its page.
 
     ``summary`` is any JSON object; its ``results`` are the verdicts of the checkers (see
@@ -102,16 +100,11 @@ def _verdicts(results: Sequence[Mapping[str, Any]]) -> str:
         counts = ", ".join(f"{kind}: {count}" for kind, count in each.get("counts", {}).items())
         note = each.get("undecided") or counts
         rows.append((each["checker"], valid, each["operations"], note, each.get("stats", {})))
-    return _table(
-        [("checker", ""), ("valid", "mark"), ("operations", ""), ("found", ""), ("stats", "")],
-        rows,
-    )
+    return _table([("checker", ""), ("valid", "mark"), ("operations", ""), ("found", ""), ("stats", "")], rows)
 
 
 def _violations(
-    events: Sequence[Event],
-    operations: Sequence[Operation],
-    results: Sequence[Mapping[str, Any]],
+    events: Sequence[Event], operations: Sequence[Operation], results: Sequence[Mapping[str, Any]]
 ) -> list[str]:
     found = [(each["checker"], violation) for each in results for violation in each["violations"]]
     parts = [f"<h2>Violations</h2><p>{len(found)} shown.</p>"] if found else []
@@ -124,9 +117,7 @@ def _violations(
     return parts
 
 
-def _picture(
-    operations: Sequence[Operation], events: Sequence[Event], indexes: Sequence[int]
-) -> str:
+def _picture(operations: Sequence[Operation], events: Sequence[Event], indexes: Sequence[int]) -> str:
     return f'<div class="scroll">{draw_timeline(operations, events, indexes)}</div>'
 
 

@@ -51,9 +51,7 @@ def _plot_latency(path: Path, events: Sequence[Event], operations: Sequence[Oper
     _save(axes, path)
 
 
-def _plot_availability(
-    path: Path, events: Sequence[Event], operations: Sequence[Operation]
-) -> None:
+def _plot_availability(path: Path, events: Sequence[Event], operations: Sequence[Operation]) -> None:
     axes = _axes(events, "operations per second, by outcome")
     end_s = max((event.time_ns for event in events), default=SECOND_NS) / SECOND_NS
     width_s = max(end_s / BINS, 0.1)
@@ -61,14 +59,10 @@ def _plot_availability(
     base = [0.0] * len(moments)
     for kind, colour in COLOURS.items():
         counted = Counter(
-            int(each.invocation.time_ns / SECOND_NS / width_s)
-            for each in operations
-            if each.type == kind
+            int(each.invocation.time_ns / SECOND_NS / width_s) for each in operations if each.type == kind
         )
         heights = [counted[step] / width_s for step in range(len(moments))]
-        axes.bar(
-            moments, heights, width=width_s, bottom=base, align="edge", color=colour, label=kind
-        )
+        axes.bar(moments, heights, width=width_s, bottom=base, align="edge", color=colour, label=kind)
         base = [low + height for low, height in zip(base, heights, strict=True)]
     _save(axes, path)
 

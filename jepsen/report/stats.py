@@ -37,25 +37,17 @@ def fault_stats(events: Sequence[Event], operations: Sequence[Operation]) -> lis
         for event in events
         if event.process == NEMESIS and event.f == "start"
     ]
-    successes_ns = sorted(
-        each.completion.time_ns for each in operations if each.is_ok and each.completion
-    )
+    successes_ns = sorted(each.completion.time_ns for each in operations if each.is_ok and each.completion)
     stats = []
     for name, window in zip(names, fault_periods(events), strict=False):
-        invoked = [
-            each
-            for each in operations
-            if window.start_ns <= each.invocation.time_ns < window.stop_ns
-        ]
+        invoked = [each for each in operations if window.start_ns <= each.invocation.time_ns < window.stop_ns]
         stats.append(
             FaultStats(
                 nemesis=name,
                 start_s=_seconds(window.start_ns),
                 stop_s=_seconds(window.stop_ns),
                 operations=len(invoked),
-                ok_share=round(sum(each.is_ok for each in invoked) / len(invoked), 4)
-                if invoked
-                else None,
+                ok_share=round(sum(each.is_ok for each in invoked) / len(invoked), 4) if invoked else None,
                 longest_gap_s=_longest_gap_s(successes_ns, window.start_ns, window.stop_ns),
                 recovery_s=_recovery_s(operations, window.stop_ns),
             )
@@ -71,10 +63,7 @@ def latencies_ms(operations: Sequence[Operation]) -> dict[str, dict[str, float]]
             taken_ns = each.completion.time_ns - each.invocation.time_ns
             kinds.setdefault(each.f, []).append(taken_ns / 1e6)
     return {
-        kind: {
-            f"p{quantile * 100:g}": round(quantile_of(sorted(values), quantile), 3)
-            for quantile in QUANTILES
-        }
+        kind: {f"p{quantile * 100:g}": round(quantile_of(sorted(values), quantile), 3) for quantile in QUANTILES}
         for kind, values in sorted(kinds.items())
     }
 

@@ -34,9 +34,7 @@ def events_of(operation: Operation) -> set[int]:
     return indexes
 
 
-def draw_timeline(
-    operations: Sequence[Operation], events: Sequence[Event], highlighted: Iterable[int]
-) -> str:
+def draw_timeline(operations: Sequence[Operation], events: Sequence[Event], highlighted: Iterable[int]) -> str:
     """Return an SVG picture; ``highlighted`` holds the indexes of the events that matter."""
     columns = sorted({index for each in operations for index in events_of(each)})
     rows = sorted({each.process for each in operations})

@@ -143,8 +143,6 @@ class AlchemyBank(Workload):
             if self._engine is None or names != self._names:
                 self._names = names
                 self._engine = self._sa.create_engine(
-                    url(cluster, self.name),
-                    connect_args=tls_arguments(cluster),
-                    pool_size=self.scale.clients,
+                    url(cluster, self.name), connect_args=tls_arguments(cluster), pool_size=self.scale.clients
                 )
             return self._engine

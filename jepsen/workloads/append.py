@@ -71,12 +71,7 @@ def transact(client: EtcdClient, micro: Sequence[Sequence[Any]]) -> Reply:
         if name == "append":
             after[key].append(value)
     guards = [
-        rpc.Compare(
-            key=key.encode(),
-            target=rpc.Compare.MOD,
-            result=rpc.Compare.EQUAL,
-            mod_revision=revisions[key],
-        )
+        rpc.Compare(key=key.encode(), target=rpc.Compare.MOD, result=rpc.Compare.EQUAL, mod_revision=revisions[key])
         for key in keys
     ]
     writes = [put(key, " ".join(map(str, after[key]))) for key in sorted(appended)]

@@ -92,9 +92,7 @@ class AuthWorkload(Workload):
             self._roles.append((f"on-{name}", name))
         call(rpc.AuthEnableRequest())
         self._rights = [
-            self._right(name, by_role=number % 2 == 0)
-            for name in USERS
-            for number in range(RIGHTS_PER_USER)
+            self._right(name, by_role=number % 2 == 0) for name in USERS for number in range(RIGHTS_PER_USER)
         ]
 
     def _new_range(self) -> str:
@@ -194,9 +192,7 @@ class AuthWorkload(Workload):
             tokens.append((found[0], version))
             del tokens[:-KNOWN_TOKENS]
 
-    def _read_or_write(
-        self, session: Session, user: str, keys: str, token: Token | None
-    ) -> str | None:
+    def _read_or_write(self, session: Session, user: str, keys: str, token: Token | None) -> str | None:
         """Read or write as a user or as root, and return the outcome."""
         text, version = token or ("", None)
         value: dict[str, Any] = {"user": user, "range": keys, "version": version}
@@ -204,9 +200,7 @@ class AuthWorkload(Workload):
         reads = user == ROOT or session.random.random() < 0.5
         if not reads:
             value["value"] = next(self._values)
-        request = (
-            read_request(keys) if reads else write_request(keys, value["value"], session.random)
-        )
+        request = read_request(keys) if reads else write_request(keys, value["value"], session.random)
 
         def call(client: EtcdClient) -> dict[str, Any]:
             asked = node.client if user == ROOT else client
@@ -232,9 +226,7 @@ class AuthWorkload(Workload):
 
     def close(self, session: Session) -> None:
         """Read everything that was written."""
-        session.retry_until(
-            lambda: self._read_or_write(session, ROOT, "p", None) is not None, within_s=CLOSING_S
-        )
+        session.retry_until(lambda: self._read_or_write(session, ROOT, "p", None) is not None, within_s=CLOSING_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_permissions(operations, time_limit_s=self.scale.check_limit_s)]
@@ -252,12 +244,7 @@ def _change(session: Session, f: str, key: str, value: Any, request: Any) -> Rep
 
 
 def _perform_deniable(
-    session: Session,
-    f: str,
-    key: str,
-    value: Any,
-    call: Callable[[EtcdClient], dict[str, Any]],
-    **more: Any,
+    session: Session, f: str, key: str, value: Any, call: Callable[[EtcdClient], dict[str, Any]], **more: Any
 ) -> str | None:
     """Run and record a request that may be denied. A denial counts as its result."""
 

@@ -135,9 +135,7 @@ class DriverAppends(Workload):
         row = connection.execute(read, (key,), **how).fetchone()
         return [name, key, [int(one) for one in ((row and row[0]) or "").split()]]
 
-    def _read(
-        self, session: Session, connection: Any, micro: Sequence[Any], consistency: str = STRICT
-    ) -> bool:
+    def _read(self, session: Session, connection: Any, micro: Sequence[Any], consistency: str = STRICT) -> bool:
         """Read one list at the given consistency, and return whether the read succeeded."""
         extra: dict[str, Any] = {"serializable": consistency != STRICT}
         if consistency == BOUNDED:
@@ -176,9 +174,7 @@ class DriverAppends(Workload):
         connection.execute("ROLLBACK TO undone")
         connection.execute("RELEASE undone")
 
-    def _run_transaction(
-        self, session: Session, connection: Any, micro: Micro, extra: dict[str, Any]
-    ) -> None:
+    def _run_transaction(self, session: Session, connection: Any, micro: Micro, extra: dict[str, Any]) -> None:
         """Run statements as one transaction and commit it."""
 
         def work() -> Reply:

@@ -226,10 +226,7 @@ def _read(session: Session, database: SharedDatabase) -> bool:
 
 
 def _read_with_grpc(
-    client: EtcdClient,
-    request: sql.ChangesRequest,
-    reading: FeedRecording,
-    is_over: Callable[[], bool],
+    client: EtcdClient, request: sql.ChangesRequest, reading: FeedRecording, is_over: Callable[[], bool]
 ) -> None:
     ended = threading.Event()
 
@@ -255,9 +252,7 @@ def _read_with_grpc(
             watchdog.join()
 
 
-async def _read_with_driver(
-    session: Session, request: sql.ChangesRequest, reading: FeedRecording
-) -> None:
+async def _read_with_driver(session: Session, request: sql.ChangesRequest, reading: FeedRecording) -> None:
     """Read a short stretch, and cancel the iterator often."""
     url = driver.url(session.cluster, request.database, session.random)
     try:

@@ -65,9 +65,7 @@ class HttpDatabase(SharedDatabase):
         assert (key, expected_version) == ("", 0)
         return self._post(client.address, "/db/request?transaction", statements)
 
-    def query(
-        self, client: EtcdClient, statement: sql.Statement, **consistency: int
-    ) -> tuple[Rows, int]:
+    def query(self, client: EtcdClient, statement: sql.Statement, **consistency: int) -> tuple[Rows, int]:
         """Return the rows, and 0 in place of a version. Raises Aborted or RpcFailed."""
         level = "linearizable"
         if consistency["consistency"] != sql.LINEARIZABLE:
@@ -81,9 +79,7 @@ class HttpDatabase(SharedDatabase):
         """Enable the change log of the database."""
         self._post(client.address, "/db/execute?", [sql.Statement(sql=ENABLE_CHANGE_LOG)])
 
-    def changes(
-        self, client: EtcdClient, since: str, silent_s: float
-    ) -> Iterator[tuple[str, list[dict[str, Any]]]]:
+    def changes(self, client: EtcdClient, since: str, silent_s: float) -> Iterator[tuple[str, list[dict[str, Any]]]]:
         """Yield (position, changes) until the feed is silent for ``silent_s`` or is closed.
 
         Raises Aborted if the server refuses the feed or reports an error.
@@ -113,17 +109,11 @@ class HttpDatabase(SharedDatabase):
         for result in results:
             if "error" in result:
                 text = str(result["error"])
-                raise (
-                    RpcFailed("UNKNOWN", text)
-                    if text.startswith(UNKNOWN_OUTCOME_PREFIX)
-                    else Aborted(text)
-                )
+                raise (RpcFailed("UNKNOWN", text) if text.startswith(UNKNOWN_OUTCOME_PREFIX) else Aborted(text))
         return [result.get("values", []) for result in results]
 
     @contextmanager
-    def _open_response(
-        self, address: str, path: str, body: bytes | None, timeout_s: float
-    ) -> Iterator[Any]:
+    def _open_response(self, address: str, path: str, body: bytes | None, timeout_s: float) -> Iterator[Any]:
         """Send a request. Raises Aborted for a refused connection or a status other than 200."""
         request = urllib.request.Request(f"{self._scheme}://{address}{path}", body)
         try:

@@ -89,9 +89,7 @@ class HttpFeed(HttpAppends):
                 reached = position
                 if changes:
                     delivered.append([one for change in changes for one in _appended(**change)])
-                if len(delivered) == MAX_TRANSACTIONS or (
-                    last and delivered and last in delivered[-1]
-                ):
+                if len(delivered) == MAX_TRANSACTIONS or (last and delivered and last in delivered[-1]):
                     break
             self._positions[number] = reached
             return Reply(delivered, {"whole": any(last in one for one in delivered)})
@@ -100,9 +98,7 @@ class HttpFeed(HttpAppends):
         return reply is not None and bool((reply.extra or {})["whole"])
 
 
-def _appended(
-    op: str, table: str = "", old: Any = None, new: Any = None, **_: Any
-) -> list[list[Any]]:
+def _appended(op: str, table: str = "", old: Any = None, new: Any = None, **_: Any) -> list[list[Any]]:
     """Return [list, element] for each element that a change appended."""
     assert op in {"insert", "update"}, op
     if table == "elements":

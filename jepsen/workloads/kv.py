@@ -33,14 +33,10 @@ class KvWorkload(Workload):
         kind = random.random()
         if kind < 0.3:
             op = self._put(random)
-            reply = session.perform(
-                "put", lambda client: send_op(client, op), key=op["key"], value=op
-            )
+            reply = session.perform("put", lambda client: send_op(client, op), key=op["key"], value=op)
         elif kind < 0.4:
             op = self._delete(random)
-            reply = session.perform(
-                "delete", lambda client: send_op(client, op), key=op["key"], value=op
-            )
+            reply = session.perform("delete", lambda client: send_op(client, op), key=op["key"], value=op)
         elif kind < 0.7:
             reply = self._read(session)
         else:

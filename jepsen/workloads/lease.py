@@ -97,9 +97,7 @@ def grant(session: Session, lease: int, ttl_s: int) -> Reply | None:
 
     def call(client: EtcdClient) -> Reply:
         response = client.call(rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease), TIMEOUT_S)
-        return Reply(
-            {"id": response.ID, "ttl_s": response.TTL}, {"revision": response.header.revision}
-        )
+        return Reply({"id": response.ID, "ttl_s": response.TTL}, {"revision": response.header.revision})
 
     return session.perform("grant", call, value={"id": lease, "ttl_s": ttl_s})
 
@@ -119,9 +117,7 @@ def keep_alive(session: Session, lease: int) -> Reply | None:
 
     def call(client: EtcdClient) -> Reply:
         response = client.keep_alive(lease, TIMEOUT_S)
-        return Reply(
-            {"id": response.ID, "ttl_s": response.TTL}, {"revision": response.header.revision}
-        )
+        return Reply({"id": response.ID, "ttl_s": response.TTL}, {"revision": response.header.revision})
 
     return session.perform("keepalive", call, value={"id": lease})
 

@@ -72,9 +72,7 @@ class Locks(Workload):
         process = session.process
         if not contender.lease:
             self._begin(session, contender)
-        elif not contender.skips_renewals and (
-            time.monotonic() - contender.renewed_s > contender.ttl_s / 3
-        ):
+        elif not contender.skips_renewals and (time.monotonic() - contender.renewed_s > contender.ttl_s / 3):
             _renew(session, contender)
         elif contender.hold is None:
             _acquire(session, contender)
@@ -161,10 +159,7 @@ def _acquire(session: Session, contender: Contender) -> None:
 
 def _leader(value: dict[str, Any]) -> election.LeaderKey:
     return election.LeaderKey(
-        name=value["lock"].encode(),
-        key=value["lock_key"].encode(),
-        rev=value["token"],
-        lease=value["lease"],
+        name=value["lock"].encode(), key=value["lock_key"].encode(), rev=value["token"], lease=value["lease"]
     )
 
 
@@ -173,10 +168,7 @@ def _write_fenced(session: Session, hold: Hold, value: dict[str, Any]) -> bool:
 
     def compare(client: EtcdClient) -> Reply:
         guard = rpc.Compare(
-            key=hold.key.encode(),
-            target=rpc.Compare.CREATE,
-            result=rpc.Compare.EQUAL,
-            create_revision=hold.token,
+            key=hold.key.encode(), target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=hold.token
         )
         write = put(f"fenced/{hold.name}", str(value["value"]))
         response = client.call(rpc.TxnRequest(compare=[guard], success=[write]), TIMEOUT_S)

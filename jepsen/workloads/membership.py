@@ -35,9 +35,7 @@ class Members(Workload):
         self._known: list[str] = []
 
     def open(self, session: Session) -> None:
-        if not session.retry_until(
-            lambda: self._list(session) is not None, within_s=SETUP_TIMEOUT_S
-        ):
+        if not session.retry_until(lambda: self._list(session) is not None, within_s=SETUP_TIMEOUT_S):
             raise RpcFailed("UNAVAILABLE", "no list of members before the start")
 
     def step(self, session: Session) -> None:
@@ -55,9 +53,7 @@ class Members(Workload):
         answer = _list(session)
         if answer is not None:
             peers = [member["peer"] for member in answer.value]
-            self._known = [
-                peer for peer in peers if peer.startswith(f"http://{UNUSED_ADDRESS_PREFIX}")
-            ]
+            self._known = [peer for peer in peers if peer.startswith(f"http://{UNUSED_ADDRESS_PREFIX}")]
         return answer
 
     def close(self, session: Session) -> None:
@@ -74,10 +70,7 @@ def _members(client: EtcdClient) -> Any:
 
 def _list(session: Session) -> Reply | None:
     def call(client: EtcdClient) -> Reply:
-        listed = [
-            {"peer": ",".join(member.peerURLs), "learner": member.isLearner}
-            for member in _members(client)
-        ]
+        listed = [{"peer": ",".join(member.peerURLs), "learner": member.isLearner} for member in _members(client)]
         return Reply(listed)
 
     return session.perform("list", call, reads_only=True)

@@ -97,20 +97,12 @@ def _write(session: Session, key: str, value: int) -> None:
 
 
 def _swap(session: Session, key: str, old: int, new: int) -> None:
-    compare = rpc.Compare(
-        key=key.encode(),
-        target=rpc.Compare.VALUE,
-        result=rpc.Compare.EQUAL,
-        value=b"%d" % old,
-    )
+    compare = rpc.Compare(key=key.encode(), target=rpc.Compare.VALUE, result=rpc.Compare.EQUAL, value=b"%d" % old)
     request = rpc.TxnRequest(compare=[compare], success=[put(key, str(new))], failure=[get(key)])
 
     def call(client: EtcdClient) -> Reply:
         response = client.call(request, TIMEOUT_S)
-        extra: dict[str, Any] = {
-            "revision": response.header.revision,
-            "succeeded": response.succeeded,
-        }
+        extra: dict[str, Any] = {"revision": response.header.revision, "succeeded": response.succeeded}
         return Reply([old, new], extra)
 
     session.perform("cas", call, key=key, value=[old, new])

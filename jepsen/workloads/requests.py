@@ -18,12 +18,7 @@ TARGETS = {
     "lease": rpc.Compare.LEASE,
 }
 FIELDS = {"version": "version", "create": "create_revision", "mod": "mod_revision"}
-RELATIONS = {
-    "=": rpc.Compare.EQUAL,
-    "!=": rpc.Compare.NOT_EQUAL,
-    "<": rpc.Compare.LESS,
-    ">": rpc.Compare.GREATER,
-}
+RELATIONS = {"=": rpc.Compare.EQUAL, "!=": rpc.Compare.NOT_EQUAL, "<": rpc.Compare.LESS, ">": rpc.Compare.GREATER}
 
 
 def to_request(op: Mapping[str, Any], **more: Any) -> Any:
@@ -31,10 +26,7 @@ def to_request(op: Mapping[str, Any], **more: Any) -> Any:
     key = op["key"].encode()
     if op["op"] == "put":
         return rpc.PutRequest(
-            key=key,
-            value=op["value"].encode(),
-            lease=op.get("lease", 0),
-            prev_kv=op.get("prev_kv", False),
+            key=key, value=op["value"].encode(), lease=op.get("lease", 0), prev_kv=op.get("prev_kv", False)
         )
     end = (op.get("range_end") or "").encode()
     if op["op"] == "delete":
@@ -67,9 +59,7 @@ def response_json(op: Mapping[str, Any], response: Any) -> dict[str, Any]:
     return {"kvs": kvs, "count": response.count, "more": response.more}
 
 
-def send_op(
-    client: EtcdClient, op: Mapping[str, Any], timeout_s: float = TIMEOUT_S, **more: Any
-) -> Reply:
+def send_op(client: EtcdClient, op: Mapping[str, Any], timeout_s: float = TIMEOUT_S, **more: Any) -> Reply:
     """Send one op as a request of its own."""
     response = client.call(to_request(op, **more), timeout_s)
     value = {"succeeded": True, "responses": [response_json(op, response)]}
@@ -80,9 +70,7 @@ def to_compare(compare: tuple[str, str, str, Any] | list[Any]) -> rpc.Compare:
     """Convert a comparison to an etcd message."""
     key, target, relation, operand = compare
     operand_field = {"value": operand.encode()} if target == "value" else {FIELDS[target]: operand}
-    return rpc.Compare(
-        key=key.encode(), target=TARGETS[target], result=RELATIONS[relation], **operand_field
-    )
+    return rpc.Compare(key=key.encode(), target=TARGETS[target], result=RELATIONS[relation], **operand_field)
 
 
 def send_txn(client: EtcdClient, txn: Mapping[str, Any], timeout_s: float = TIMEOUT_S) -> Reply:

@@ -137,9 +137,7 @@ class Rewinds(Workload):
         if is_large:
             rewrite = "UPDATE bulk SET mark = ?, filler = randomblob(?)"
             statements.append(statement(rewrite, element, BULK_ROW_BYTES))
-        response = client.call(
-            sql.ExecuteRequest(database=self.name, statements=statements), TIMEOUT_S
-        )
+        response = client.call(sql.ExecuteRequest(database=self.name, statements=statements), TIMEOUT_S)
         if response.HasField("error"):
             raise StatementRefused(response.error)
         # A version is twice the log index, or one less.

@@ -82,13 +82,7 @@ class Session:
         """Send one operation to one member and record it. Returns None unless it succeeded."""
         node = node or self.pick_server()
         return self.record(
-            f,
-            lambda: call(self.client(node)),
-            key=key,
-            value=value,
-            extra=extra,
-            reads_only=reads_only,
-            node=node.name,
+            f, lambda: call(self.client(node)), key=key, value=value, extra=extra, reads_only=reads_only, node=node.name
         )
 
     def record(
@@ -103,9 +97,7 @@ class Session:
         node: str | None = None,
     ) -> Reply | None:
         """Run ``work`` as one operation and record it. Returns None unless it succeeded."""
-        invocation = self.history.invoke(
-            self.process, f, key=key, value=value, node=node, extra=extra
-        )
+        invocation = self.history.invoke(self.process, f, key=key, value=value, node=node, extra=extra)
         try:
             reply = work()
         except Aborted as reason:

@@ -46,8 +46,7 @@ class Sets(Workload):
     def close(self, session: Session) -> None:
         for group in range(self._last_set + 1):
             session.retry_until(
-                lambda name=f"s{group}": _read(session, name, serializable=False) is not None,
-                within_s=CLOSING_TRIES_S,
+                lambda name=f"s{group}": _read(session, name, serializable=False) is not None, within_s=CLOSING_TRIES_S
             )
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
@@ -64,9 +63,7 @@ def _add(session: Session, name: str, element: int) -> None:
 
 def _read(session: Session, name: str, *, serializable: bool) -> Reply | None:
     def call(client: EtcdClient) -> Reply:
-        response = client.prefix(
-            f"{name}/".encode(), serializable=serializable, keys_only=True, timeout_s=TIMEOUT_S
-        )
+        response = client.prefix(f"{name}/".encode(), serializable=serializable, keys_only=True, timeout_s=TIMEOUT_S)
         elements = [int(kv.key.rpartition(b"/")[2]) for kv in response.kvs]
         return Reply(elements, {"revision": response.header.revision})
 

@@ -83,10 +83,7 @@ class SharedDatabase:
         Raises StatementRefused or RpcFailed.
         """
         request = sql.ExecuteRequest(
-            database=self.name,
-            statements=statements,
-            idempotency_key=key,
-            expected_version=expected_version,
+            database=self.name, statements=statements, idempotency_key=key, expected_version=expected_version
         )
 
         def ask(asked: EtcdClient) -> Any:
@@ -97,9 +94,7 @@ class SharedDatabase:
         self._newest = max(self._newest, response.version)
         return [_rows(result.rows) for result in response.results]
 
-    def query(
-        self, client: EtcdClient, statement: sql.Statement, **consistency: int
-    ) -> tuple[Rows, int]:
+    def query(self, client: EtcdClient, statement: sql.Statement, **consistency: int) -> tuple[Rows, int]:
         """Return the rows and the database version at which they were read.
 
         ``consistency`` holds fields of QueryRequest. Raises StatementRefused or RpcFailed.
@@ -110,16 +105,12 @@ class SharedDatabase:
             _raise_on_error(chunk)
         return [row for chunk in chunks for row in _rows(chunk.rows)], chunks[0].version
 
-    def transact(
-        self, session: Session, client: EtcdClient, work: Callable[[Run], T], *, key: str = ""
-    ) -> T:
+    def transact(self, session: Session, client: EtcdClient, work: Callable[[Run], T], *, key: str = "") -> T:
         """Run ``work`` in an interactive transaction, commit, and return its result.
 
         Raises Aborted if nothing took effect, and RpcFailed if the outcome is unknown.
         """
-        begin = sql.TransactRequest.Begin(
-            database=self.name, timeout_ms=LOCK_WAIT_MS, idempotency_key=key
-        )
+        begin = sql.TransactRequest.Begin(database=self.name, timeout_ms=LOCK_WAIT_MS, idempotency_key=key)
         with client.transact(TRANSACTION_S) as stream:
 
             def run(text: str, *parameters: Any) -> Rows:
@@ -160,16 +151,11 @@ class _Commit:
 
 def statement(text: str, *parameters: Any) -> sql.Statement:
     """Return a statement with integer and text parameters."""
-    values = [
-        sql.Value(integer=value) if isinstance(value, int) else sql.Value(text=value)
-        for value in parameters
-    ]
+    values = [sql.Value(integer=value) if isinstance(value, int) else sql.Value(text=value) for value in parameters]
     return sql.Statement(sql=text, parameters=[sql.Parameters(positional=values)])
 
 
-def _retry_until_known(
-    session: Session, client: EtcdClient, send: Callable[[EtcdClient], Any]
-) -> Any:
+def _retry_until_known(session: Session, client: EtcdClient, send: Callable[[EtcdClient], Any]) -> Any:
     """Retry a request on random members until its outcome is known. Raises RpcFailed.
 
     Once an earlier attempt may be in flight, an SQLite error decides nothing. The exception is a

@@ -95,9 +95,7 @@ class SqlAppends(Workload):
     def close(self, session: Session) -> None:
         """Read every list of the run, to reveal lost or duplicated elements."""
         micro = [["r", key, None] for key in self._used]
-        session.retry_until(
-            lambda: self._read(session, micro, sql.LINEARIZABLE), within_s=SETUP_TIMEOUT_S
-        )
+        session.retry_until(lambda: self._read(session, micro, sql.LINEARIZABLE), within_s=SETUP_TIMEOUT_S)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_list_append(operations), check_staleness(operations)]
@@ -114,17 +112,13 @@ class SqlAppends(Workload):
             extra["max_staleness_ms"] = bound_ms
         return session.perform("txn", call, value=micro, extra=extra, reads_only=True) is not None
 
-    def _lists(
-        self, client: EtcdClient, micro: Micro, **consistency: int
-    ) -> tuple[dict[str, list[int]], int]:
+    def _lists(self, client: EtcdClient, micro: Micro, **consistency: int) -> tuple[dict[str, list[int]], int]:
         """Read a transaction's lists in one query, and return them with their version."""
         keys = json.dumps(sorted({key for _, key, _ in micro}))
         rows, version = self._database.query(client, statement(READ_SOME, keys), **consistency)
         return parse_lists(rows), version
 
-    def _in_one_request(
-        self, session: Session, client: EtcdClient, micro: Micro, key: str
-    ) -> Micro:
+    def _in_one_request(self, session: Session, client: EtcdClient, micro: Micro, key: str) -> Micro:
         results = self._database.execute(session, client, [_statement(*m) for m in micro], key=key)
         return [with_result(m, rows) for m, rows in zip(micro, results, strict=True)]
 
@@ -134,9 +128,7 @@ class SqlAppends(Workload):
 
         return self._database.transact(session, client, work, key=key)
 
-    def _optimistically(
-        self, session: Session, client: EtcdClient, micro: Micro, key: str
-    ) -> Micro:
+    def _optimistically(self, session: Session, client: EtcdClient, micro: Micro, key: str) -> Micro:
         consistency = session.random.choice((sql.LINEARIZABLE, sql.LOCAL))
         lists, version = self._lists(client, micro, consistency=consistency)
         appends = [_statement(*m) for m in micro if m[0] == "append"]

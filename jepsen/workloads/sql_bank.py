@@ -88,23 +88,16 @@ class SqlBank(Workload):
 
     def _read(self, session: Session, consistency: str, node: NodeProcess | None = None) -> bool:
         def call(client: EtcdClient) -> Reply:
-            rows, version = self._database.query(
-                client, statement(READ), **CONSISTENCIES[consistency]
-            )
+            rows, version = self._database.query(client, statement(READ), **CONSISTENCIES[consistency])
             balances = {str(account): balance for account, balance in rows}
             return Reply(balances, {"version": version})
 
         extra = {"consistency": consistency}
         return session.perform("read", call, extra=extra, reads_only=True, node=node) is not None
 
-    def _in_one_request(
-        self, session: Session, client: EtcdClient, value: dict[str, Any], key: str
-    ) -> bool:
+    def _in_one_request(self, session: Session, client: EtcdClient, value: dict[str, Any], key: str) -> bool:
         """Credit the target first, so that a refused debit has something to roll back."""
-        moves = [
-            statement(ADD, value["amount"], value["to"]),
-            statement(ADD, -value["amount"], value["from"]),
-        ]
+        moves = [statement(ADD, value["amount"], value["to"]), statement(ADD, -value["amount"], value["from"])]
         try:
             self._database.execute(session, client, moves, key=key)
         except StatementRefused as error:
@@ -113,9 +106,7 @@ class SqlBank(Workload):
             return False
         return True
 
-    def _interactively(
-        self, session: Session, client: EtcdClient, value: dict[str, Any], key: str
-    ) -> bool:
+    def _interactively(self, session: Session, client: EtcdClient, value: dict[str, Any], key: str) -> bool:
         def move(run: Run) -> bool:
             after = _moved(dict(run(READ)), value)
             for account, balance in after.items():
@@ -124,9 +115,7 @@ class SqlBank(Workload):
 
         return self._database.transact(session, client, move, key=key)
 
-    def _optimistically(
-        self, session: Session, client: EtcdClient, value: dict[str, Any], key: str
-    ) -> bool:
+    def _optimistically(self, session: Session, client: EtcdClient, value: dict[str, Any], key: str) -> bool:
         consistency = CONSISTENCIES[session.random.choice(list(CONSISTENCIES))]
         rows, version = self._database.query(client, statement(READ), **consistency)
         after = _moved(dict(rows), value)

@@ -57,10 +57,7 @@ class Watches(Workload):
         super().__init__(random, scale)
         self._values = itertools.count(1)
         ranges = [ALL_KEYS, (KEYS[0], None), ALL_KEYS]
-        self._watchers = [
-            Watcher(number, key, end, prev_kv=number < 2)
-            for number, (key, end) in enumerate(ranges)
-        ]
+        self._watchers = [Watcher(number, key, end, prev_kv=number < 2) for number, (key, end) in enumerate(ranges)]
         self._behind: list[str] = []
 
     def step(self, session: Session) -> None:

@@ -40,9 +40,7 @@ class ReadsAndWrites(Workload):
             else:
                 written.add(key)
                 micro.append(["w", key, next(self._values)])
-        session.perform(
-            "txn", lambda client: transact(client, micro), value=micro, reads_only=not written
-        )
+        session.perform("txn", lambda client: transact(client, micro), value=micro, reads_only=not written)
 
     def check(self, operations: Sequence[Operation], events: Sequence[Event]) -> list[Result]:
         return [check_read_write(operations)]

@@ -38,9 +38,7 @@ Attack = Callable[[int, float], AttackOutcome]
 Burst = Callable[[int], bytes]  # returns the frames of the n-th burst
 
 
-def flood(
-    port: int, seconds: float, start: bytes, burst: Burst, frames_of_burst: int = BURST
-) -> AttackOutcome:
+def flood(port: int, seconds: float, start: bytes, burst: Burst, frames_of_burst: int = BURST) -> AttackOutcome:
     """Send bursts as fast as the server reads them, and reconnect after each disconnect."""
     deadline = time.monotonic() + seconds
     outcome: AttackOutcome | None = None

@@ -20,9 +20,7 @@ def row(result: AttackResult) -> str:
     """Return one line of the table; times in ms, memory in MB of 10^6 bytes."""
     text = (ATTACKS[result.attack].__doc__ or "").split("\n")[0].rstrip(".")
     outcome = result.outcome
-    frames = (
-        f" after {outcome.frames} frames" if outcome.frames and outcome.first != "closed" else ""
-    )
+    frames = f" after {outcome.frames} frames" if outcome.frames and outcome.first != "closed" else ""
     died = "" if result.alive else " **the server died**"
     return (
         f"| {text} | {outcome.first}{frames}{died} | {outcome.connections - 1} "

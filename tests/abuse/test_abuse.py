@@ -36,27 +36,19 @@ GROWTH_MB = 350.0  # 128 MiB of that are unread responses
 
 
 @pytest.fixture(scope="module")
-def in_the_clear(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> Iterator[tuple[ServerProcess, Bystander]]:
+def in_the_clear(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ServerProcess, Bystander]]:
     with victim_server(tmp_path_factory.mktemp("abuse"), tls=False) as pair:
         yield pair
 
 
 @pytest.fixture(scope="module")
-def under_tls(
-    tmp_path_factory: pytest.TempPathFactory,
-) -> Iterator[tuple[ServerProcess, Bystander]]:
+def under_tls(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[ServerProcess, Bystander]]:
     with victim_server(tmp_path_factory.mktemp("abuse"), tls=True) as pair:
         yield pair
 
 
 @pytest.mark.parametrize(
-    "attack",
-    [
-        attack if attack in QUICK else pytest.param(attack, marks=pytest.mark.long)
-        for attack in ATTACKS
-    ],
+    "attack", [attack if attack in QUICK else pytest.param(attack, marks=pytest.mark.long) for attack in ATTACKS]
 )
 def test_an_attack_does_not_harm_other_clients(attack: str, request: pytest.FixtureRequest) -> None:
     name = "under_tls" if attack in UNDER_TLS else "in_the_clear"

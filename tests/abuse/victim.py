@@ -124,9 +124,7 @@ def victim_server(folder: Path, *, tls: bool) -> Iterator[tuple[ServerProcess, B
             yield from _with_bystander(cluster.start().members[0], None)
 
 
-def _with_bystander(
-    server: ServerProcess, authority: Authority | None
-) -> Iterator[tuple[ServerProcess, Bystander]]:
+def _with_bystander(server: ServerProcess, authority: Authority | None) -> Iterator[tuple[ServerProcess, Bystander]]:
     bystander = Bystander(server, authority)
     try:
         bystander.prepare()
@@ -135,9 +133,7 @@ def _with_bystander(
         bystander.close()
 
 
-def run_attack(
-    attack: str, server: ServerProcess, bystander: Bystander, seconds: float, calm_s: float
-) -> AttackResult:
+def run_attack(attack: str, server: ServerProcess, bystander: Bystander, seconds: float, calm_s: float) -> AttackResult:
     """Measure the client alone for ``calm_s``, then during the attack, run as a subprocess."""
     before, during = Measurements(), Measurements()
     done = threading.Event()
@@ -147,10 +143,7 @@ def run_attack(
     timer.join()
     command = [sys.executable, "-m", "tests.abuse", attack]
     process = subprocess.Popen(
-        [*command, str(server.address.client_port), str(seconds)],
-        stdout=subprocess.PIPE,
-        text=True,
-        cwd=REPOSITORY,
+        [*command, str(server.address.client_port), str(seconds)], stdout=subprocess.PIPE, text=True, cwd=REPOSITORY
     )
     ended = threading.Event()
     client = threading.Thread(target=bystander.watch, args=(during, ended))

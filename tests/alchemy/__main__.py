@@ -34,9 +34,7 @@ def main(arguments: list[str]) -> int:
     """Run the command line; return pytest's exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.alchemy", description=__doc__)
     parser.add_argument("--members", type=int, default=0, help="of a real cluster; 0: the double")
-    parser.add_argument(
-        "--asyncio", action="store_true", help="dqlite+aio:// in place of dqlite://"
-    )
+    parser.add_argument("--asyncio", action="store_true", help="dqlite+aio:// in place of dqlite://")
     parser.add_argument("--part", action="store_true", help="only what takes seconds")
     options, rest = parser.parse_known_args(arguments)
     with servers(options.members) as addresses:

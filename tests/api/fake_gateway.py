@@ -36,9 +36,7 @@ class FakeGateway:
             make_route("/etcdserverpb.Watch/Watch", self.watch, Access.PUBLIC),
             make_route("/etcdserverpb.Maintenance/Snapshot", self.snapshot, Access.ROOT_LOCAL),
         ]
-        self.dispatcher = CallDispatcher(
-            routes, lambda path, error: self.failures.append((path, repr(error)))
-        )
+        self.dispatcher = CallDispatcher(routes, lambda path, error: self.failures.append((path, repr(error))))
         users: Any = DisabledAuth()
         callers = HttpAuthenticator(users, origins)
         self.gateway = JsonGateway(
@@ -74,26 +72,20 @@ class FakeGateway:
         finally:
             self.blocked_handlers -= 1
 
-    async def keep_alive(
-        self, message: AsyncIterator[Any], send: SendResponse, _call: CallContext
-    ) -> None:
+    async def keep_alive(self, message: AsyncIterator[Any], send: SendResponse, _call: CallContext) -> None:
         async for one in message:
             if one.ID == 13:
                 raise self.error or LeaseNotFound
             await send(rpc.LeaseKeepAliveResponse(ID=one.ID, TTL=10))
 
-    async def watch(
-        self, message: AsyncIterator[Any], send: SendResponse, _call: CallContext
-    ) -> None:
+    async def watch(self, message: AsyncIterator[Any], send: SendResponse, _call: CallContext) -> None:
         # Like the real handler, this sends bytes and outlives the request stream.
         async for one in message:
             response = rpc.WatchResponse(watch_id=one.create_request.watch_id, created=True)
             await send(response.SerializeToString())
         await self.block_forever()
 
-    async def snapshot(
-        self, _asked: rpc.SnapshotRequest, send: SendResponse, _call: CallContext
-    ) -> None:
+    async def snapshot(self, _asked: rpc.SnapshotRequest, send: SendResponse, _call: CallContext) -> None:
         parts = [rpc.SnapshotResponse(remaining_bytes=left, blob=b"x") for left in (2, 1, 0)]
         await send(parts[0])
         await send([part.SerializeToString() for part in parts[1:]])

@@ -46,10 +46,7 @@ EXPECTED = {
         "grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
     },
     Access.SERVICE_AUTHORIZES: {
-        *(
-            f"etcdserverpb.KV/{name}"
-            for name in ("Range", "RangeStream", "Put", "DeleteRange", "Txn")
-        ),
+        *(f"etcdserverpb.KV/{name}" for name in ("Range", "RangeStream", "Put", "DeleteRange", "Txn")),
         *(f"etcdserverpb.Lease/Lease{name}" for name in ("Grant", "Revoke")),
         *(f"etcdserverpb.Lease/Lease{name}" for name in ("TimeToLive", "Leases")),
         *(f"etcdserverpb.Auth/User{name}" for name in ("Add", "Get", "List", "Delete")),
@@ -158,9 +155,7 @@ def test_a_lagging_member_allows_anonymous_calls_once_auth_is_disabled(method: s
         path = f"/etcdserverpb.{method}"
         one = make_route(path, handler, every_route()[path].access)
         gate: Any = AccessGate(LaggingAuth(enabled=enabled))  # type: ignore[arg-type]
-        return asyncio.run(
-            gate.guard_routes([one])[0].handler(one.request_type(), CallContext({}, None))
-        )
+        return asyncio.run(gate.guard_routes([one])[0].handler(one.request_type(), CallContext({}, None)))
 
     assert call_route(enabled=False) == "done"
     with pytest.raises(UserEmpty):
@@ -177,9 +172,7 @@ def test_a_lagging_member_allows_anonymous_calls_once_auth_is_disabled(method: s
         "dqlite.v1.SQL/DropDatabase",
     ],
 )
-def test_gate_only_routes_are_denied_on_a_member_unaware_that_auth_is_enabled(
-    method: str,
-) -> None:
+def test_gate_only_routes_are_denied_on_a_member_unaware_that_auth_is_enabled(method: str) -> None:
     async def handler(_request: Any, _call: CallContext) -> str:
         return "done"
 
@@ -188,9 +181,7 @@ def test_gate_only_routes_are_denied_on_a_member_unaware_that_auth_is_enabled(
         member = LaggingAuth(enabled=enabled)
         member.is_auth_disabled, member.heard = True, AuthState()
         gate: Any = AccessGate(member)  # type: ignore[arg-type]
-        return asyncio.run(
-            gate.guard_routes([one])[0].handler(one.request_type(), CallContext({}, None))
-        )
+        return asyncio.run(gate.guard_routes([one])[0].handler(one.request_type(), CallContext({}, None)))
 
     assert call_route(enabled=False) == "done"
     with pytest.raises(UserEmpty):

@@ -97,9 +97,7 @@ def test_extensive_metrics_add_latency_histograms() -> None:
 def test_slow_unary_calls_are_logged_and_streams_are_not(
     longest: str, logged: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
-    dispatcher = make_dispatcher(
-        load({"warning-unary-request-duration": longest}, {}, {}).observability
-    )
+    dispatcher = make_dispatcher(load({"warning-unary-request-duration": longest}, {}, {}).observability)
     with caplog.at_level(logging.WARNING):
         for taken_s in (0.0, 0.3, 0.301, 9.0):
             call(dispatcher, READ, taken_s=taken_s)
@@ -127,15 +125,15 @@ def test_slow_call_logging_is_rate_limited_but_counting_is_not(
 def test_defragment_is_counted_in_flight_and_timed_with_any_status(code: Code) -> None:
     dispatcher = make_dispatcher()
     dispatcher.calls_started[DEFRAGMENT_PATH] += 1
-    assert (
-        dispatcher.in_flight_count(DEFRAGMENT_PATH),
-        dispatcher.long_call_latency_s[DEFRAGMENT_PATH].count,
-    ) == (1, 0)
+    assert (dispatcher.in_flight_count(DEFRAGMENT_PATH), dispatcher.long_call_latency_s[DEFRAGMENT_PATH].count) == (
+        1,
+        0,
+    )
     dispatcher.on_call_finished(DEFRAGMENT_PATH, code, 1.5, "")
-    assert (
-        dispatcher.in_flight_count(DEFRAGMENT_PATH),
-        dispatcher.long_call_latency_s[DEFRAGMENT_PATH].total,
-    ) == (0, 1.5)
+    assert (dispatcher.in_flight_count(DEFRAGMENT_PATH), dispatcher.long_call_latency_s[DEFRAGMENT_PATH].total) == (
+        0,
+        1.5,
+    )
     call(dispatcher, READ, taken_s=9.0)
     assert dispatcher.long_call_latency_s[DEFRAGMENT_PATH].count == 1
 

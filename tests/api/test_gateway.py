@@ -19,9 +19,7 @@ from tests.kit.web_client import call_handler, chunks_of, request
 def test_the_response_is_compact_json(prefix: str) -> None:
     async def scenario(site: FakeGateway) -> None:
         response = await site.post(f"{prefix}/kv/range", RANGE_BODY)
-        assert response.body == (
-            b'{"header":{"revision":"7"},"kvs":[{"key":"Zm9v","value":"dg=="}],"count":"1"}'
-        )
+        assert response.body == (b'{"header":{"revision":"7"},"kvs":[{"key":"Zm9v","value":"dg=="}],"count":"1"}')
         assert (response.status, response.body_bytes) == (200, len(response.body))
         assert response.headers["content-type"] == "application/json"
 
@@ -121,9 +119,7 @@ def test_headers_become_metadata() -> None:
     run_with_gateway(scenario)
 
 
-@pytest.mark.parametrize(
-    ("timeout", "seconds"), [("1H", 3600), ("2M", 120), ("3S", 3), ("4m", 0.004), ("5u", 5e-6)]
-)
+@pytest.mark.parametrize(("timeout", "seconds"), [("1H", 3600), ("2M", 120), ("3S", 3), ("4m", 0.004), ("5u", 5e-6)])
 def test_a_timeout_is_the_calls_deadline(timeout: str, seconds: float) -> None:
     async def scenario(site: FakeGateway) -> None:
         loop = asyncio.get_running_loop()
@@ -164,9 +160,7 @@ def test_cors_allows_any_origin_if_configured() -> None:
         app = WebApp({}, site.gateway, ANY_ORIGIN)
         response = await call_handler(app, request("/v3/kv/range", RANGE_BODY))
         assert response.headers["access-control-allow-origin"] == "*"
-        assert response.headers["access-control-allow-headers"] == (
-            "accept, content-type, authorization"
-        )
+        assert response.headers["access-control-allow-headers"] == ("accept, content-type, authorization")
         before = await call_handler(app, request("/v3/kv/range", method="OPTIONS"))
         assert (before.status, before.body) == (200, b"")
         assert before.headers["access-control-allow-methods"] == "POST, GET, OPTIONS, PUT, DELETE"
@@ -177,12 +171,8 @@ def test_cors_allows_any_origin_if_configured() -> None:
 def test_cors_headers_are_omitted_for_other_origins() -> None:
     async def scenario(site: FakeGateway) -> None:
         app = WebApp({}, site.gateway, ("http://a",))
-        own = await call_handler(
-            app, request("/v3/kv/range", RANGE_BODY, headers={"origin": "http://a"})
-        )
-        other = await call_handler(
-            app, request("/v3/kv/range", RANGE_BODY, headers={"origin": "http://b"})
-        )
+        own = await call_handler(app, request("/v3/kv/range", RANGE_BODY, headers={"origin": "http://a"}))
+        other = await call_handler(app, request("/v3/kv/range", RANGE_BODY, headers={"origin": "http://b"}))
         assert own.headers["access-control-allow-origin"] == "http://a"
         assert "access-control-allow-origin" not in other.headers
 

@@ -18,11 +18,7 @@ KEY_BYTES = 300
 
 @pytest.mark.parametrize(
     ("path", "limit_bytes", "aside"),
-    [
-        ("/v3/kv/range", KEY_BYTES, True),
-        ("/v3/kv/range", 10 * KEY_BYTES, False),
-        ("/v3/lease/keepalive", 1, True),
-    ],
+    [("/v3/kv/range", KEY_BYTES, True), ("/v3/kv/range", 10 * KEY_BYTES, False), ("/v3/lease/keepalive", 1, True)],
 )
 def test_large_messages_are_converted_off_the_event_loop(
     monkeypatch: pytest.MonkeyPatch, path: str, limit_bytes: int, is_offloaded: bool

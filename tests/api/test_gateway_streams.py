@@ -17,9 +17,7 @@ from tests.kit.web_client import RecordedResponse, chunks_of, request
 def test_a_stream_sends_one_line_per_response() -> None:
     async def scenario(site: FakeGateway) -> None:
         response = await site.post("/v3/lease/keepalive", chunks_of(b'{"ID":5}{"I', b'D":"7"}'))
-        assert response.body == (
-            b'{"result":{"ID":"5","TTL":"10"}}\n{"result":{"ID":"7","TTL":"10"}}\n'
-        )
+        assert response.body == (b'{"result":{"ID":"5","TTL":"10"}}\n{"result":{"ID":"7","TTL":"10"}}\n')
         assert (response.status, response.body_bytes) == (200, None)
 
     assert run_with_gateway(scenario).finished_calls == [("LeaseKeepAlive", Code.OK)]

@@ -15,14 +15,7 @@ from dqlite_py.api.dispatch import CallDispatcher
 from dqlite_py.api.error_codes import STATUS_BY_ERROR, Code
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.listeners import ClientPortServer
-from dqlite_py.api.routes import (
-    Access,
-    CallContext,
-    Route,
-    SendResponse,
-    make_route,
-    routes_by_path,
-)
+from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route, routes_by_path
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import DqliteError, LeaseNotFound, StartRefused, StatementFailed
 from dqlite_py.http.grpc.messages import ChunkedMessage
@@ -73,17 +66,13 @@ class FakeServices:
     async def put(self, request: rpc.PutRequest, _caller: object = None) -> rpc.PutResponse:
         return rpc.PutResponse(header=self._header())
 
-    async def delete_range(
-        self, request: rpc.DeleteRangeRequest, _caller: object = None
-    ) -> rpc.DeleteRangeResponse:
+    async def delete_range(self, request: rpc.DeleteRangeRequest, _caller: object = None) -> rpc.DeleteRangeResponse:
         return rpc.DeleteRangeResponse(header=self._header())
 
     async def txn(self, request: rpc.TxnRequest, _caller: object = None) -> rpc.TxnResponse:
         return rpc.TxnResponse(header=self._header())
 
-    async def compact(
-        self, request: rpc.CompactionRequest, _caller: object = None
-    ) -> rpc.CompactionResponse:
+    async def compact(self, request: rpc.CompactionRequest, _caller: object = None) -> rpc.CompactionResponse:
         return rpc.CompactionResponse(header=self._header())
 
     async def hash_kv(self, request: rpc.HashKVRequest) -> rpc.HashKVResponse:
@@ -101,14 +90,10 @@ class FakeServices:
     async def downgrade(self, request: rpc.DowngradeRequest) -> rpc.DowngradeResponse:
         return rpc.DowngradeResponse(header=self._header(), version="3.6")
 
-    async def grant(
-        self, request: rpc.LeaseGrantRequest, _caller: object = None
-    ) -> rpc.LeaseGrantResponse:
+    async def grant(self, request: rpc.LeaseGrantRequest, _caller: object = None) -> rpc.LeaseGrantResponse:
         return rpc.LeaseGrantResponse(header=self._header(), ID=request.ID, TTL=request.TTL)
 
-    async def revoke(
-        self, request: rpc.LeaseRevokeRequest, _caller: object = None
-    ) -> rpc.LeaseRevokeResponse:
+    async def revoke(self, request: rpc.LeaseRevokeRequest, _caller: object = None) -> rpc.LeaseRevokeResponse:
         return rpc.LeaseRevokeResponse(header=self._header())
 
     async def keep_alive(
@@ -124,9 +109,7 @@ class FakeServices:
     ) -> rpc.LeaseTimeToLiveResponse:
         return rpc.LeaseTimeToLiveResponse(header=self._header(), ID=request.ID, TTL=-1)
 
-    async def leases(
-        self, request: rpc.LeaseLeasesRequest, _caller: object = None
-    ) -> rpc.LeaseLeasesResponse:
+    async def leases(self, request: rpc.LeaseLeasesRequest, _caller: object = None) -> rpc.LeaseLeasesResponse:
         return rpc.LeaseLeasesResponse(header=self._header())
 
 
@@ -141,9 +124,7 @@ class RunningServer:
         self.cancelled = asyncio.Event()
         self.channel: grpc.aio.Channel
 
-    async def stuck(
-        self, requests: AsyncIterator[rpc.WatchRequest], send: SendResponse, call: CallContext
-    ) -> None:
+    async def stuck(self, requests: AsyncIterator[rpc.WatchRequest], send: SendResponse, call: CallContext) -> None:
         try:
             async for _ in requests:
                 await send(rpc.WatchResponse(created=True).SerializeToString())
@@ -158,12 +139,7 @@ class RunningServer:
             *lease.routes(self.services, headers),
             *cluster.routes(self.replica, headers),
             *maintenance.MaintenanceHandlers(
-                self.services,
-                self.services,
-                self.services,
-                self.replica,
-                headers,
-                quota_bytes=2**31,
+                self.services, self.services, self.services, self.replica, headers, quota_bytes=2**31
             ).routes(),
             *health.routes(),
             make_route("/etcdserverpb.Watch/Watch", self.stuck, Access.PUBLIC),
@@ -191,16 +167,10 @@ def run_with_server(scenario: Callable[[RunningServer], Awaitable[None]]) -> Non
 
     async def main() -> None:
         world = RunningServer()
-        routes = routes_by_path(
-            gate_without_auth(world.replica, 0.005).guard_routes(world.routes())
-        )
-        calls = CallDispatcher(
-            routes.values(), lambda path, error: world.failures.append((path, repr(error)))
-        )
+        routes = routes_by_path(gate_without_auth(world.replica, 0.005).guard_routes(world.routes()))
+        calls = CallDispatcher(routes.values(), lambda path, error: world.failures.append((path, repr(error))))
         world.calls = calls
-        server = ClientPortServer(
-            routes, no_pages, calls, lambda reason: None, max_request_bytes=1_572_864
-        )
+        server = ClientPortServer(routes, no_pages, calls, lambda reason: None, max_request_bytes=1_572_864)
         [port] = await server.start([ANY_PORT], None, SETTING)
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             world.channel = channel
@@ -224,9 +194,7 @@ def test_response_headers_carry_the_ids_and_term_of_the_member() -> None:
     async def scenario(world: RunningServer) -> None:
         response = await world.call(*RANGE)
         assert response.count == 3
-        assert response.header == rpc.ResponseHeader(
-            cluster_id=22, member_id=11, revision=5, raft_term=3
-        )
+        assert response.header == rpc.ResponseHeader(cluster_id=22, member_id=11, revision=5, raft_term=3)
         assert world.calls.finished_count(["/etcdserverpb.KV/Range"], list(Code)) == 1
         assert world.calls.finished_count(["/etcdserverpb.KV/Range"], [Code.OK]) == 1
 
@@ -265,9 +233,7 @@ def test_an_unknown_error_is_internal_hides_its_details_and_is_reported_once() -
 
 def test_methods_that_are_not_in_the_table_are_unimplemented() -> None:
     async def scenario(world: RunningServer) -> None:
-        call = world.call(
-            "/etcdserverpb.Auth/AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse
-        )
+        call = world.call("/etcdserverpb.Auth/AuthEnable", rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
         assert (await grpc_error_of(call))[0] == "UNIMPLEMENTED"
 
     run_with_server(scenario)
@@ -330,9 +296,7 @@ def test_a_learner_serves_status_and_serializable_range_only() -> None:
         assert await grpc_error_of(stream.read()) == refusal
         local = rpc.RangeRequest(key=b"abc", serializable=True)
         assert (await world.call(RANGE[0], local, RANGE[2])).count == 3
-        status = await world.call(
-            "/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse
-        )
+        status = await world.call("/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse)
         assert status.isLearner
 
     run_with_server(scenario)
@@ -347,10 +311,7 @@ def test_keepalives_get_responses_until_an_error_ends_the_stream() -> None:
             assert (answer.ID, answer.TTL, answer.header.member_id) == (lease_id, 9, 11)
         world.services.outcome = LeaseNotFound()
         await stream.write(rpc.LeaseKeepAliveRequest(ID=6))
-        assert await grpc_error_of(stream.read()) == (
-            "NOT_FOUND",
-            "etcdserver: requested lease not found",
-        )
+        assert await grpc_error_of(stream.read()) == ("NOT_FOUND", "etcdserver: requested lease not found")
 
     run_with_server(scenario)
 
@@ -360,10 +321,7 @@ def test_members_with_unusable_peer_urls_are_refused(url: str) -> None:
     async def scenario(world: RunningServer) -> None:
         request = rpc.MemberAddRequest(peerURLs=[url] if url else [])
         call = world.call("/etcdserverpb.Cluster/MemberAdd", request, rpc.MemberAddResponse)
-        assert await grpc_error_of(call) == (
-            "INVALID_ARGUMENT",
-            "etcdserver: given member URLs are invalid",
-        )
+        assert await grpc_error_of(call) == ("INVALID_ARGUMENT", "etcdserver: given member URLs are invalid")
         assert world.replica.calls == []
 
     run_with_server(scenario)
@@ -384,9 +342,7 @@ def test_a_member_is_added_as_learner_and_listed_linearizably() -> None:
         added = await world.call("/etcdserverpb.Cluster/MemberAdd", request, rpc.MemberAddResponse)
         assert (added.member.ID, added.member.isLearner, added.header.revision) == (12, True, 0)
         listed = await world.call(
-            "/etcdserverpb.Cluster/MemberList",
-            rpc.MemberListRequest(linearizable=True),
-            rpc.MemberListResponse,
+            "/etcdserverpb.Cluster/MemberList", rpc.MemberListRequest(linearizable=True), rpc.MemberListResponse
         )
         assert listed.members == added.members
         assert world.replica.calls[-1] == ("barrier",)
@@ -409,8 +365,7 @@ def test_a_second_server_on_the_same_port_is_refused_in_one_line() -> None:
     async def main() -> None:
         calls = CallDispatcher([], lambda *_: None)
         first, second = (
-            ClientPortServer({}, no_pages, calls, lambda reason: None, max_request_bytes=1)
-            for _ in range(2)
+            ClientPortServer({}, no_pages, calls, lambda reason: None, max_request_bytes=1) for _ in range(2)
         )
         [port] = await first.start([ANY_PORT], None, SETTING)
         with pytest.raises(StartRefused) as caught:
@@ -423,9 +378,7 @@ def test_a_second_server_on_the_same_port_is_refused_in_one_line() -> None:
 
 
 def test_the_status_table_covers_every_request_error() -> None:
-    covered = {
-        cls for cls in DqliteError.registry.values() if set(cls.__mro__) & set(STATUS_BY_ERROR)
-    }
+    covered = {cls for cls in DqliteError.registry.values() if set(cls.__mro__) & set(STATUS_BY_ERROR)}
     requests = [DqliteError.registry[name] for name in ("RequestRefused", "OutcomeUnknown")]
     missing = {
         cls

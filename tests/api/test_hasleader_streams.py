@@ -16,9 +16,7 @@ TIMEOUT_S = 1.0
 HASLEADER_CALL = CallContext({"hasleader": "true"})
 
 
-def streams(
-    scenario: Callable[[FakeReplica, Callable[[CallContext], Any]], Awaitable[None]],
-) -> None:
+def streams(scenario: Callable[[FakeReplica, Callable[[CallContext], Any]], Awaitable[None]]) -> None:
     """Run a scenario, giving it a function that starts an endless stream for a call."""
 
     async def endless(*_: Any) -> None:
@@ -29,9 +27,7 @@ def streams(
         watch = make_route("/etcdserverpb.Watch/Watch", endless, Access.PUBLIC)
         [guarded] = gate_without_auth(replica, TIMEOUT_S).guard_routes([watch])
         loop = asyncio.get_running_loop()
-        await scenario(
-            replica, lambda call: loop.create_task(guarded.handler(iter(()), endless, call))
-        )
+        await scenario(replica, lambda call: loop.create_task(guarded.handler(iter(()), endless, call)))
 
     run_virtual(main)
 

@@ -45,12 +45,9 @@ class PageServer:
         self.metrics = MetricsRegistry()
         self.failures: list[tuple[str, str]] = []
         self.port = 0
-        pages = HealthPages(
-            self.replica, self.store, self.metrics.render_exposition
-        ).pages_by_path()
+        pages = HealthPages(self.replica, self.store, self.metrics.render_exposition).pages_by_path()
         self.server = HttpServer(
-            WebApp({**pages, "/broken": self._broken}),
-            lambda path, error: self.failures.append((path, repr(error))),
+            WebApp({**pages, "/broken": self._broken}), lambda path, error: self.failures.append((path, repr(error)))
         )
 
     async def _broken(self, query: object) -> object:
@@ -262,12 +259,8 @@ def test_a_taken_port_is_refused_in_one_line() -> None:
     run_with_server(scenario)
 
 
-def test_sql_over_http_returns_503_if_its_modules_were_replaced(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setitem(
-        sys.modules, "dqlite_py.api.sql_http.handler", None
-    )  # makes the import fail
+def test_sql_over_http_returns_503_if_its_modules_were_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "dqlite_py.api.sql_http.handler", None)  # makes the import fail
     pages = LazySqlHttpHandler({}, Mock(), Mock(), 1000)
     with pytest.raises(BodyReadError) as refused:
         asyncio.run(pages(request("/db/execute"), RecordedResponse()))

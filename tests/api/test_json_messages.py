@@ -208,9 +208,7 @@ def test_damaged_json_is_rejected_or_parsed_as_by_protobuf(seed: int) -> None:
     kind = random.choice(TYPES)
     text = bytearray(to_json(filled(random, kind())).encode())
     at = random.randrange(len(text))
-    text[at : at + random.randrange(3)] = random.choice(
-        (b"", b"0", b'"', b"{", b"null", b"a", b"=")
-    )
+    text[at : at + random.randrange(3)] = random.choice((b"", b"0", b'"', b"{", b"null", b"a", b"="))
     damaged = text.decode(errors="replace")
     try:
         message = from_json(damaged, kind)

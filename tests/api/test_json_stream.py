@@ -32,9 +32,7 @@ def split(*data: bytes, max_bytes: int = 1000) -> list[str]:
         ('{"ü":"ü"}'.encode(), ['{"ü":"ü"}']),
     ],
 )
-def test_objects_are_split_from_one_chunk_and_from_single_bytes(
-    data: bytes, expected: list[str]
-) -> None:
+def test_objects_are_split_from_one_chunk_and_from_single_bytes(data: bytes, expected: list[str]) -> None:
     assert split(data) == expected
     assert split(*[bytes((byte,)) for byte in data]) == expected
 
@@ -46,9 +44,7 @@ def test_an_object_is_yielded_as_soon_as_it_is_complete() -> None:
     assert list(splitter.feed(b"}")) == ["{}"]
 
 
-@pytest.mark.parametrize(
-    "data", [b"x", b"{}x", b"[]", b"1", b"{}\xff", b'{"a":"\xff"}', b"{", b'{"a']
-)
+@pytest.mark.parametrize("data", [b"x", b"{}x", b"[]", b"1", b"{}\xff", b'{"a":"\xff"}', b"{", b'{"a'])
 def test_input_that_is_not_a_sequence_of_objects_is_rejected(data: bytes) -> None:
     with pytest.raises(MalformedJson):
         split(data)
@@ -69,8 +65,7 @@ def test_the_size_limit_applies_to_each_object_separately() -> None:
 def test_random_objects_in_random_chunks(seed: int) -> None:
     random = Random(seed)
     values = [
-        {"k": "".join(random.choice('{}[]"\\a é') for _ in range(9)), "n": [random.random(), {}]}
-        for _ in range(8)
+        {"k": "".join(random.choice('{}[]"\\a é') for _ in range(9)), "n": [random.random(), {}]} for _ in range(8)
     ]
     data = "\n".join(json.dumps(value, ensure_ascii=False) for value in values).encode()
     cut = sorted(random.randrange(len(data)) for _ in range(6))

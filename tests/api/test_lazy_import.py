@@ -12,9 +12,7 @@ import pytest
 from dqlite_py.server import ports
 
 
-def test_the_first_sql_requests_over_http_do_not_import_on_the_event_loop(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_first_sql_requests_over_http_do_not_import_on_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     importers, served = [], []
 
     async def handler(request: Any, _response: Any) -> None:

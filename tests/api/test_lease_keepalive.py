@@ -69,9 +69,7 @@ class SharedRenewals:
         return self.revision, self.shared
 
 
-async def renew_all(
-    ids: list[int], responded: list[int], leader: AuthorizingLeases | SharedRenewals
-) -> None:
+async def renew_all(ids: list[int], responded: list[int], leader: AuthorizingLeases | SharedRenewals) -> None:
     """Renew leases on one stream, and record the ids in the responses."""
 
     async def requests() -> AsyncIterator[rpc.LeaseKeepAliveRequest]:

@@ -23,9 +23,7 @@ from tests.kit.loop import run_virtual
 def test_status_names_alarms_and_a_missing_leader() -> None:
     async def scenario(world: RunningServer) -> None:
         world.replica.leader_id = 0
-        status = await world.call(
-            "/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse
-        )
+        status = await world.call("/etcdserverpb.Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse)
         assert list(status.errors) == ["etcdserver: no leader", "memberID:11 alarm:NOSPACE "]
         assert (status.version, status.storageVersion) == ("3.6.14", "3.6.0")
         assert (status.raftIndex, status.raftAppliedIndex, status.dbSize) == (8, 7, 8192)
@@ -53,10 +51,7 @@ def test_move_leader_requires_a_target() -> None:
     async def scenario(world: RunningServer) -> None:
         path = "/etcdserverpb.Maintenance/MoveLeader"
         call = world.call(path, rpc.MoveLeaderRequest(), rpc.MoveLeaderResponse)
-        assert await grpc_error_of(call) == (
-            "FAILED_PRECONDITION",
-            "etcdserver: bad leader transferee",
-        )
+        assert await grpc_error_of(call) == ("FAILED_PRECONDITION", "etcdserver: bad leader transferee")
         assert world.replica.calls == []
 
     run_with_server(scenario)
@@ -81,17 +76,9 @@ def test_maintenance_responses_have_the_same_headers_as_etcds() -> None:
         path = "/etcdserverpb.Maintenance/"
         response = await world.call(path + "Hash", rpc.HashRequest(), rpc.HashResponse)
         assert (response.hash, response.header.revision, response.header.member_id) == (2, 5, 11)
-        response = await world.call(
-            path + "Downgrade", rpc.DowngradeRequest(), rpc.DowngradeResponse
-        )
-        assert (response.version, response.header.revision, response.header.raft_term) == (
-            "3.6",
-            5,
-            3,
-        )
-        response = await world.call(
-            path + "Defragment", rpc.DefragmentRequest(), rpc.DefragmentResponse
-        )
+        response = await world.call(path + "Downgrade", rpc.DowngradeRequest(), rpc.DowngradeResponse)
+        assert (response.version, response.header.revision, response.header.raft_term) == ("3.6", 5, 3)
+        response = await world.call(path + "Defragment", rpc.DefragmentRequest(), rpc.DefragmentResponse)
         assert not response.HasField("header")
 
     run_with_server(scenario)

@@ -28,9 +28,7 @@ async def connect_and_send(port: int, text: bytes) -> tuple[bytes, asyncio.Strea
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 @pytest.mark.parametrize("text", [REQUEST, REQUEST[:9], b""], ids=["idle", "half", "silent"])
-def test_a_probe_evicts_an_idle_connection(
-    run: Callable[[Coroutine[Any, Any, None]], None], text: bytes
-) -> None:
+def test_a_probe_evicts_an_idle_connection(run: Callable[[Coroutine[Any, Any, None]], None], text: bytes) -> None:
     async def scene() -> None:
         server = HttpServer(WebApp({"/health": healthy}), failed)
         async with asyncio.timeout(20), asyncio.TaskGroup() as tasks:

@@ -18,9 +18,7 @@ VERSIONS = sorted(reflection.PROTO_BY_VERSION)
 
 def reflect(version: str, *fields: dict[str, Any]) -> list[Any]:
     """Send requests on one reflection stream, and return the responses."""
-    route = routes_by_path(reflection.routes(PATHS))[
-        reflection.METHOD_PATH_TEMPLATE.format(version)
-    ]
+    route = routes_by_path(reflection.routes(PATHS))[reflection.METHOD_PATH_TEMPLATE.format(version)]
     responses: list[Any] = []
 
     async def requests() -> Any:
@@ -31,9 +29,7 @@ def reflect(version: str, *fields: dict[str, Any]) -> list[Any]:
         responses.append(response)
 
     asyncio.run(route.handler(requests(), send, CallContext()))
-    assert [response.original_request for response in responses] == [
-        route.request_type(**one) for one in fields
-    ]
+    assert [response.original_request for response in responses] == [route.request_type(**one) for one in fields]
     return responses
 
 
@@ -86,12 +82,7 @@ def _is_known(pool: descriptor_pool.DescriptorPool, name: str) -> bool:
 
 @pytest.mark.parametrize(
     "symbol",
-    [
-        "etcdserverpb.KV",
-        "etcdserverpb.KV.Range",
-        "etcdserverpb.RangeRequest",
-        "etcdserverpb.RangeRequest.SortOrder",
-    ],
+    ["etcdserverpb.KV", "etcdserverpb.KV.Range", "etcdserverpb.RangeRequest", "etcdserverpb.RangeRequest.SortOrder"],
 )
 def test_symbols_of_every_kind_are_found(symbol: str) -> None:
     [response] = reflect("v1", {"file_containing_symbol": symbol})
@@ -101,10 +92,7 @@ def test_symbols_of_every_kind_are_found(symbol: str) -> None:
 def test_each_import_is_sent_once_per_stream() -> None:
     name = rpc_pb2.DESCRIPTOR.name
     first, again, other = reflect(
-        "v1",
-        {"file_by_filename": name},
-        {"file_by_filename": name},
-        {"file_containing_symbol": "v3lockpb.LockRequest"},
+        "v1", {"file_by_filename": name}, {"file_by_filename": name}, {"file_containing_symbol": "v3lockpb.LockRequest"}
     )
     assert len(files_of(first)) > 1
     assert [one.name for one in files_of(again)] == [name]

@@ -62,10 +62,7 @@ def proxy(server: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    with (
-        (folder / "log").open("wb") as log,
-        spawn([program, "-e", "stderr", "-c", str(configuration)], log) as nginx,
-    ):
+    with (folder / "log").open("wb") as log, spawn([program, "-e", "stderr", "-c", str(configuration)], log) as nginx:
         try:
             eventually(listens, "nginx listens")
             yield f"127.0.0.1:{port}"

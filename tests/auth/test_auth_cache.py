@@ -11,13 +11,7 @@ import pytest
 from dqlite_py import errors
 from dqlite_py.auth import refusals, tables
 from dqlite_py.auth.cache import AuthCache
-from dqlite_py.kv.commands import (
-    KvCommand,
-    KvCommandKind,
-    decode_command,
-    decode_kv_metadata,
-    encode_command,
-)
+from dqlite_py.kv.commands import KvCommand, KvCommandKind, decode_command, decode_kv_metadata, encode_command
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_auth import SingleAuth
@@ -199,9 +193,7 @@ def test_a_database_without_auth_tables_has_no_users(tmp_path: Path) -> None:
     assert tables.token_user(session, b"x") is None
 
 
-def test_a_request_times_out_if_the_reload_takes_too_long(
-    member: AuthMember, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_request_times_out_if_the_reload_takes_too_long(member: AuthMember, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dqlite_py.auth.cache.RELOAD_TIMEOUT_S", 0.01)
     member.auth_cache.on_applied(b"unknown!")
 

@@ -17,9 +17,7 @@ def etcd() -> SingleAuth:
     return SingleAuth()
 
 
-def test_the_revision_starts_at_one_and_every_change_but_enabling_adds_one(
-    etcd: SingleAuth,
-) -> None:
+def test_the_revision_starts_at_one_and_every_change_but_enabling_adds_one(etcd: SingleAuth) -> None:
     assert etcd.book.state.revision == 1
     etcd.populate(enable=False)
     assert etcd.book.state.revision == 7
@@ -38,11 +36,7 @@ def test_the_cached_state_equals_the_tables(etcd: SingleAuth) -> None:
     etcd.change(grant("as", b"x", b"", READ), etcd.root)
     etcd.change(grant("as", b"x", b"y", WRITE), etcd.root)
     etcd.change(grant("as", b"x", b"", WRITE), etcd.root)  # replaces the first
-    assert [one[:2] for one in etcd.book.state.roles["as"]] == [
-        (b"a", b"b"),
-        (b"x", b""),
-        (b"x", b"y"),
-    ]
+    assert [one[:2] for one in etcd.book.state.roles["as"]] == [(b"a", b"b"), (b"x", b""), (b"x", b"y")]
     etcd.change(rpc.AuthUserRevokeRoleRequest(name="alice", role="as"), etcd.root)
     assert tables.load_state(etcd.replica.session) == etcd.book.state
 
@@ -71,16 +65,10 @@ REFUSED: list[tuple[Any, type[refusals.AuthRefusal]]] = [
     (rpc.AuthUserDeleteRequest(name="root"), refusals.InvalidAuthManagement),
     (rpc.AuthUserDeleteRequest(name="nobody"), refusals.UserNotFound),
     (rpc.AuthUserChangePasswordRequest(name="nobody", password="x"), refusals.UserNotFound),
-    (
-        rpc.AuthUserChangePasswordRequest(name="alice", hashedPassword="no base64"),
-        refusals.NoPasswordUser,
-    ),
+    (rpc.AuthUserChangePasswordRequest(name="alice", hashedPassword="no base64"), refusals.NoPasswordUser),
     (grant_role("nobody", "as"), refusals.UserNotFound),
     (grant_role("alice", "none"), refusals.RoleNotFound),
-    (
-        rpc.AuthUserRevokeRoleRequest(name="root", role="root"),
-        refusals.InvalidAuthManagement,
-    ),
+    (rpc.AuthUserRevokeRoleRequest(name="root", role="root"), refusals.InvalidAuthManagement),
     (rpc.AuthUserRevokeRoleRequest(name="alice", role="none"), refusals.RoleNotGranted),
     (rpc.AuthUserRevokeRoleRequest(name="nobody", role="as"), refusals.UserNotFound),
     (rpc.AuthRoleAddRequest(name=""), refusals.RoleEmpty),
@@ -100,9 +88,7 @@ REFUSED: list[tuple[Any, type[refusals.AuthRefusal]]] = [
 
 
 @pytest.mark.parametrize(("request_", "refusal"), REFUSED)
-def test_an_invalid_change_has_no_effect(
-    etcd: SingleAuth, request_: Any, refusal: type[refusals.AuthRefusal]
-) -> None:
+def test_an_invalid_change_has_no_effect(etcd: SingleAuth, request_: Any, refusal: type[refusals.AuthRefusal]) -> None:
     etcd.populate()
     before = etcd.book.state
     with pytest.raises(refusal):

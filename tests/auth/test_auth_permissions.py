@@ -70,28 +70,20 @@ def compare(key: bytes, end: bytes = b"") -> list[rpc.Compare]:
 
 def grant_lease(lease: int) -> RequestSender:
     request = rpc.LeaseGrantRequest(ID=lease, TTL=100)
-    return lambda etcd, caller: etcd.run(
-        LeaseStore(etcd.replica, etcd.machine).grant(request, caller)
-    )
+    return lambda etcd, caller: etcd.run(LeaseStore(etcd.replica, etcd.machine).grant(request, caller))
 
 
 def revoke(lease: int) -> RequestSender:
     request = rpc.LeaseRevokeRequest(ID=lease)
-    return lambda etcd, caller: etcd.run(
-        LeaseStore(etcd.replica, etcd.machine).revoke(request, caller)
-    )
+    return lambda etcd, caller: etcd.run(LeaseStore(etcd.replica, etcd.machine).revoke(request, caller))
 
 
 def renew(lease: int) -> RequestSender:
-    return lambda etcd, caller: etcd.run(
-        LeaseStore(etcd.replica, etcd.machine).authorize_renewal(lease, caller)
-    )
+    return lambda etcd, caller: etcd.run(LeaseStore(etcd.replica, etcd.machine).authorize_renewal(lease, caller))
 
 
 def list_lease_keys(*keys: bytes) -> RequestSender:
-    return lambda etcd, caller: etcd.run(
-        LeaseStore(etcd.replica, etcd.machine).authorize_key_read(keys, caller)
-    )
+    return lambda etcd, caller: etcd.run(LeaseStore(etcd.replica, etcd.machine).authorize_key_read(keys, caller))
 
 
 def list_leases(etcd: SingleAuth, caller: Caller | None) -> Any:
@@ -147,10 +139,7 @@ DENIED_FOR_BOB: dict[str, RequestSender] = {
     "see a key of a lease": list_lease_keys(b"rk", b"zl"),
     "list leases": list_leases,
 }
-ALL_REQUESTS = {
-    **PERMITTED_FOR_BOB,
-    **{f"not for bob: {name}": ask for name, ask in DENIED_FOR_BOB.items()},
-}
+ALL_REQUESTS = {**PERMITTED_FOR_BOB, **{f"not for bob: {name}": ask for name, ask in DENIED_FOR_BOB.items()}}
 
 
 @pytest.mark.parametrize("ask", PERMITTED_FOR_BOB.values(), ids=PERMITTED_FOR_BOB)
@@ -174,9 +163,7 @@ def test_root_may_make_every_request(etcd: SingleAuth, ask: RequestSender) -> No
 
 @pytest.mark.parametrize("ask", ALL_REQUESTS.values(), ids=ALL_REQUESTS)
 @pytest.mark.parametrize("forwarded", [False, True])
-def test_an_anonymous_caller_may_make_no_request(
-    etcd: SingleAuth, ask: RequestSender, forwarded: bool
-) -> None:
+def test_an_anonymous_caller_may_make_no_request(etcd: SingleAuth, ask: RequestSender, forwarded: bool) -> None:
     etcd.replica.forwards = forwarded
     for caller in (None, Caller("", 0)):
         with pytest.raises(refusals.UserEmpty):
@@ -192,9 +179,7 @@ REQUESTS_WITHOUT_KEYS = {
 
 
 @pytest.mark.parametrize("name", ALL_REQUESTS)
-def test_a_user_without_roles_may_make_only_requests_without_keys(
-    etcd: SingleAuth, name: str
-) -> None:
+def test_a_user_without_roles_may_make_only_requests_without_keys(etcd: SingleAuth, name: str) -> None:
     if name in REQUESTS_WITHOUT_KEYS:
         ALL_REQUESTS[name](etcd, etcd.who("carol"))
         return
@@ -206,9 +191,7 @@ REQUESTS_WITH_KEYS = [name for name in PERMITTED_FOR_BOB if name not in REQUESTS
 
 
 @pytest.mark.parametrize("name", REQUESTS_WITH_KEYS)
-def test_a_caller_authenticated_before_a_change_gets_old_revision(
-    etcd: SingleAuth, name: str
-) -> None:
+def test_a_caller_authenticated_before_a_change_gets_old_revision(etcd: SingleAuth, name: str) -> None:
     before = etcd.who("bob")
     etcd.change(add_user("dave", "x"), etcd.root)
     with pytest.raises(refusals.AuthOldRevision):
@@ -240,9 +223,7 @@ def test_a_command_is_authorized_by_the_state_that_it_executes_on(etcd: SingleAu
             KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"wk"), caller=bob),
             KvCommand(KvCommandKind.USER_REVOKE_ROLE, revoked, caller=etcd.root),
             KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"wk"), caller=bob),
-            KvCommand(
-                KvCommandKind.PUT, rpc.PutRequest(key=b"wk"), caller=bob._replace(revision=1000)
-            ),
+            KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"wk"), caller=bob._replace(revision=1000)),
         ]
     )
     assert isinstance(results[2], refusals.AuthOldRevision)
@@ -258,9 +239,7 @@ def test_a_command_authorized_by_the_keys_of_a_lease_does_not_run_inline(etcd: S
         assert not etcd.machine.can_run_inline(KvCommand(kind, request, caller=bob))
     plain = KvCommand(KvCommandKind.PUT, rpc.PutRequest(key=b"wk"), caller=bob)
     assert etcd.machine.can_run_inline(plain)
-    assert not etcd.machine.can_run_inline(
-        KvCommand(KvCommandKind.AUTH_ENABLE, rpc.AuthEnableRequest())
-    )
+    assert not etcd.machine.can_run_inline(KvCommand(KvCommandKind.AUTH_ENABLE, rpc.AuthEnableRequest()))
 
 
 def test_enabling_applies_to_the_rest_of_its_batch(etcd: SingleAuth) -> None:
@@ -273,25 +252,15 @@ def test_enabling_applies_to_the_rest_of_its_batch(etcd: SingleAuth) -> None:
 
 
 @pytest.mark.parametrize("kind", [KvCommandKind.COMPACT, KvCommandKind.ALARM])
-def test_maintenance_is_allowed_for_root_and_for_members(
-    etcd: SingleAuth, kind: KvCommandKind
-) -> None:
-    request = {
-        KvCommandKind.COMPACT: rpc.CompactionRequest(revision=2),
-        KvCommandKind.ALARM: rpc.AlarmRequest(),
-    }
-    for caller, refusal in (
-        (etcd.who("bob"), refusals.PermissionDenied),
-        (Caller("", 0), refusals.UserEmpty),
-    ):
+def test_maintenance_is_allowed_for_root_and_for_members(etcd: SingleAuth, kind: KvCommandKind) -> None:
+    request = {KvCommandKind.COMPACT: rpc.CompactionRequest(revision=2), KvCommandKind.ALARM: rpc.AlarmRequest()}
+    for caller, refusal in ((etcd.who("bob"), refusals.PermissionDenied), (Caller("", 0), refusals.UserEmpty)):
         with pytest.raises(refusal):
             etcd.run(etcd.replica.write(KvCommand(kind, request[kind], caller=caller)))
     etcd.run(etcd.replica.write(KvCommand(kind, request[kind])))
 
 
-def test_a_read_fails_if_users_change_during_it(
-    etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_read_fails_if_users_change_during_it(etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch) -> None:
     bob, read = etcd.who("bob"), etcd.replica.read_inline
     revoked = rpc.AuthUserRevokeRoleRequest(name="bob", role="rw")
 
@@ -322,9 +291,7 @@ def test_a_read_during_which_authentication_is_enabled_needs_a_user(
         range_(b"rk")(etcd, None)
 
 
-def test_lease_keys_are_withheld_while_the_auth_state_is_stale(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_lease_keys_are_withheld_while_the_auth_state_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = SingleAuth()
     etcd.populate(enable=False)
     tables = LeaseStore(etcd.replica, etcd.machine)
@@ -382,8 +349,6 @@ def test_a_streamed_range_continues_while_users_change(
 
     found = rpc.RangeResponse.FromString(etcd.run(take()))
     assert [pair.key for pair in found.kvs] == [*names, b"rk"]
-    monkeypatch.setattr(
-        etcd.auth, "user_add", lambda *_: etcd.auth.apply_change(revoked, etcd.root)
-    )
+    monkeypatch.setattr(etcd.auth, "user_add", lambda *_: etcd.auth.apply_change(revoked, etcd.root))
     with pytest.raises(refusals.PermissionDenied):
         etcd.run(take())

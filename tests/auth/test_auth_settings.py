@@ -11,9 +11,7 @@ from dqlite_py.errors import InvalidSetting
 
 
 def settings(**flags: Any) -> AuthConfig:
-    return load(
-        {name.replace("_", "-"): value for name, value in flags.items()}, {}, {}
-    ).authentication
+    return load({name.replace("_", "-"): value for name, value in flags.items()}, {}, {}).authentication
 
 
 def test_the_defaults_are_etcds() -> None:
@@ -56,10 +54,7 @@ def test_invalid_auth_token_settings_are_refused(text: str) -> None:
     assert refused.value.setting == "auth-token"
 
 
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [("bcrypt_cost", 3), ("bcrypt_cost", 32), ("auth_token_ttl", "5m")],
-)
+@pytest.mark.parametrize(("name", "value"), [("bcrypt_cost", 3), ("bcrypt_cost", 32), ("auth_token_ttl", "5m")])
 def test_numbers_out_of_bounds_are_refused(name: str, value: Any) -> None:
     with pytest.raises(InvalidSetting):
         settings(**{name: value})

@@ -61,9 +61,7 @@ class UserMember(SimReplica):
             clock.now_s,
             ttl_s=LIMIT_S,
         )
-        self.auth = AuthService(
-            self.replica, self.machine.auth, commands, self.tokens, PasswordHasher(MIN_BCRYPT_COST)
-        )
+        self.auth = AuthService(self.replica, self.machine.auth, commands, self.tokens, PasswordHasher(MIN_BCRYPT_COST))
         headers = HeaderFiller(self.replica)
         routes = [*kv.routes(self.kv, headers), *auth.routes(self.auth, headers)]
         self.calls: dict[str, Route] = routes_by_path(AccessGate(self.auth).guard_routes(routes))
@@ -80,9 +78,7 @@ class UserCluster(SimCluster):
         return UserMember(self, number)
 
 
-async def call_until_response(
-    cluster: SimCluster, method: str, request: Any, token: str = ""
-) -> Any:
+async def call_until_response(cluster: SimCluster, method: str, request: Any, token: str = "") -> Any:
     """Heal all faults and retry until a member responds. A rejection of the request is raised."""
     cluster.network.heal()
     for member in cluster.members:
@@ -121,8 +117,7 @@ class RoleModel:
 
     async def step(self) -> None:
         pick = self._random.choices(
-            (self._switch, self._write, self._read, self._intrude, self._disturb),
-            (4, 5, 4, 2, 3),
+            (self._switch, self._write, self._read, self._intrude, self._disturb), (4, 5, 4, 2, 3)
         )[0]
         await pick()
 
@@ -158,9 +153,7 @@ class RoleModel:
         elif outcome == "unknown":
             # It may still take effect later, so follow it with a call that is certain to come
             # after.
-            await call_until_response(
-                self._cluster, "Auth/UserAdd", _nobody(len(self.told)), self._root
-            )
+            await call_until_response(self._cluster, "Auth/UserAdd", _nobody(len(self.told)), self._root)
             answer = await call_until_response(
                 self._cluster, "Auth/UserGet", rpc.AuthUserGetRequest(name="alice"), self._root
             )

@@ -10,12 +10,7 @@ from typing import Any
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-    PublicFormat,
-)
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from dqlite_py.auth.jwt_tokens import InvalidSigningKey, JwtTokens, load_signing_keys
 from dqlite_py.auth.refusals import InvalidAuthToken, VerifyOnlyKey

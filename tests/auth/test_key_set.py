@@ -45,9 +45,7 @@ def held(key: bytes, start: bytes, end: bytes) -> bool:
         ([(b"a", b"c")], b"c", b"b", False),
     ],
 )
-def test_an_interval_is_covered(
-    granted: list[tuple[bytes, bytes]], key: bytes, end: bytes, covered: bool
-) -> None:
+def test_an_interval_is_covered(granted: list[tuple[bytes, bytes]], key: bytes, end: bytes, covered: bool) -> None:
     assert KeySet(granted).covers(key, end) is covered
     assert KeySet(reversed(granted)).covers(key, end) is covered
 
@@ -56,10 +54,7 @@ def test_an_interval_is_covered(
 def test_coverage_matches_that_of_the_individual_keys(seed: int) -> None:
     random = Random(seed)
     for _ in range(50):
-        granted = [
-            (random.choice(KEYS), random.choice([*KEYS, b"", NO_END]))
-            for _ in range(random.randint(0, 4))
-        ]
+        granted = [(random.choice(KEYS), random.choice([*KEYS, b"", NO_END])) for _ in range(random.randint(0, 4))]
         granted = [pair for pair in granted if is_valid_range(*pair)]
         united = KeySet(granted)
         key, end = random.choice(KEYS), random.choice([*KEYS, b"", NO_END])

@@ -83,9 +83,7 @@ def test_login_needs_an_existing_user_and_its_password(etcd: SingleAuth) -> None
         etcd.log_in("alice", "wonder")
 
 
-def test_a_huge_login_is_refused_without_waiting_for_a_check(
-    etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_huge_login_is_refused_without_waiting_for_a_check(etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr("dqlite_py.auth.passwords.PasswordHasher.check_password")
     for name, password in (("alice", "w" * 100_000), ("n" * 100_000, "wonder")):
         with pytest.raises(refusals.WrongPassword):
@@ -122,9 +120,7 @@ def test_a_recreated_user_does_not_inherit_tokens(etcd: SingleAuth) -> None:
     assert not is_known(etcd, token)
 
 
-def test_a_token_invalidated_during_its_lookup_is_not_cached(
-    etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_token_invalidated_during_its_lookup_is_not_cached(etcd: SingleAuth, monkeypatch: pytest.MonkeyPatch) -> None:
     token = etcd.log_in("alice", "wonder")
     read, changes = etcd.replica.read_committed, [rpc.AuthUserChangePasswordRequest(name="alice")]
 

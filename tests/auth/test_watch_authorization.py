@@ -25,11 +25,7 @@ class WatchingClient:
 
     def __init__(self, etcd: SingleAuth, call: CallContext) -> None:
         self.hub = WatchHub(
-            etcd.replica,
-            etcd.machine,
-            HistoryReader(),
-            WatchLimits(stream_max_bytes=1),
-            random.Random(1),
+            etcd.replica, etcd.machine, HistoryReader(), WatchLimits(stream_max_bytes=1), random.Random(1)
         )
         gate = AccessGate(etcd.auth)
         self._route = routes(self.hub, lambda call: WatchAuthorizer(gate, call))[0]
@@ -65,9 +61,7 @@ def test_a_permission_revoked_during_backpressure_is_enforced(enabled: bool) -> 
         client = WatchingClient(etcd, CallContext(metadata))
         async with asyncio.TaskGroup() as group:
             stream = group.create_task(client.run())
-            await (
-                run_loop_iterations()
-            )  # the second request was authorized, and waits for the client to read
+            await run_loop_iterations()  # the second request was authorized, and waits for the client to read
             await etcd.auth.apply_change(REVOKE if enabled else rpc.AuthEnableRequest(), etcd.root)
             await client.hub.reauthorize_watchers()
             client.reads.set()
@@ -76,11 +70,7 @@ def test_a_permission_revoked_during_backpressure_is_enforced(enabled: bool) -> 
         return client.answers
 
     answers = asyncio.run(scene())
-    assert [(one.created, one.canceled) for one in answers] == [
-        (True, False),
-        (False, True),
-        (True, True),
-    ]
+    assert [(one.created, one.canceled) for one in answers] == [(True, False), (False, True), (True, True)]
 
 
 def test_no_write_after_a_revocation_is_delivered() -> None:

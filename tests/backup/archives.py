@@ -34,8 +34,7 @@ def wait_archived(member: ServerProcess, place: Path) -> None:
     status = member.client.status()
     eventually(
         lambda: any(
-            segment.cluster_id == status.header.cluster_id
-            and segment.last_index >= status.raftAppliedIndex
+            segment.cluster_id == status.header.cluster_id and segment.last_index >= status.raftAppliedIndex
             for segment in segments_in(place)
         ),
         "the changes to be archived",
@@ -49,8 +48,7 @@ def wait_recoverable(member: ServerProcess, place: Path) -> None:
     wait_archived(member, place)
     eventually(
         lambda: any(
-            window.last_index >= status.raftAppliedIndex
-            and window.period.from_ms < window.period.until_ms
+            window.last_index >= status.raftAppliedIndex and window.period.from_ms < window.period.until_ms
             for window in lister.list().timeline(status.header.cluster_id).recovery_windows()
         ),
         "a recoverable window up to the last change",

@@ -58,11 +58,7 @@ class DestinationModel:
         storage.remove_unfinished(self._place, NAMES.__contains__)
         present = {name for name, origin in self._stored.items() if origin}
         sidecars = {f"{name}.json" for name in present if name.endswith(".age")}
-        assert {name for name, _ in storage.list_files(self._place)} == {
-            *present,
-            *sidecars,
-            *FOREIGN_FILES,
-        }
+        assert {name for name, _ in storage.list_files(self._place)} == {*present, *sidecars, *FOREIGN_FILES}
 
     def _change(self, name: str, origin: SnapshotOrigin | None) -> None:
         path, before = f"{self._place}/{name}", self._stored[name]
@@ -72,9 +68,7 @@ class DestinationModel:
                 if origin is None:
                     snapshot_file.delete_snapshot(path)
                 else:
-                    snapshot_file.write_snapshot(
-                        path, origin, self._sources, self._tick, recipients
-                    )
+                    snapshot_file.write_snapshot(path, origin, self._sources, self._tick, recipients)
             allowed = [origin]
             self._may_lack_sidecar.discard(name)
         except (SnapshotRefused, Crash):

@@ -29,9 +29,7 @@ def write_empty_snapshot(path: Path | str, origin: SnapshotOrigin) -> SnapshotMa
     """Write a valid snapshot of an empty keyspace."""
     with tempfile.TemporaryDirectory() as scratch:
         snapshot_file.create_database(f"{scratch}/etcd")
-        return snapshot_file.write_snapshot(
-            str(path), origin, [DatabaseSource("etcd", f"{scratch}/etcd")]
-        )
+        return snapshot_file.write_snapshot(str(path), origin, [DatabaseSource("etcd", f"{scratch}/etcd")])
 
 
 class FakeBackupMember:
@@ -71,17 +69,13 @@ class FakeBackupMember:
         indexes = range(index + 1, self.applied_index + 1)
         return [Entry(1, number, EntryKind.NORMAL, b"") for number in indexes]
 
-    async def save(
-        self, path: str, trigger: str, _recipients: object, *, stale: bool
-    ) -> SnapshotManifest:
+    async def save(self, path: str, trigger: str, _recipients: object, *, stale: bool) -> SnapshotManifest:
         await asyncio.sleep(0.5)
         if self._failures:
             raise self._failures.pop(0)
         self.saved.append(Path(path).name)
         position = CLUSTER, self.applied_index, 1, self.now_s()
-        return write_empty_snapshot(
-            path, SnapshotOrigin("", *position, stale=stale, trigger=trigger)
-        )
+        return write_empty_snapshot(path, SnapshotOrigin("", *position, stale=stale, trigger=trigger))
 
     def run_backups(self, config: SnapshotConfig, duration_s: float) -> DestinationHealth:
         """Run the backup service from noon for a virtual duration, and return its health."""
@@ -110,10 +104,7 @@ class FakeBackupMember:
 
 def fail_first_listings(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     """Make the next ``count`` listings of any destination fail."""
-    files_in, failures = (
-        storage.list_files,
-        [snapshot_file.SnapshotRefused(reason="no response")] * count,
-    )
+    files_in, failures = (storage.list_files, [snapshot_file.SnapshotRefused(reason="no response")] * count)
 
     def unreachable(place: str) -> list[tuple[str, int]]:
         if failures:

@@ -19,12 +19,7 @@ import apsw
 
 from dqlite_py.backup import segments, snapshot_file, snapshot_names
 from dqlite_py.backup.encryption import NO_RECIPIENTS
-from dqlite_py.backup.segment_builder import (
-    COMMIT_TIME_PRECISION_S,
-    CommitSample,
-    CommitSamples,
-    SegmentBuilder,
-)
+from dqlite_py.backup.segment_builder import COMMIT_TIME_PRECISION_S, CommitSample, CommitSamples, SegmentBuilder
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, SnapshotOrigin
 from dqlite_py.kv import store
 from dqlite_py.kv.commands import KvEntryMetadata, encode_kv_metadata
@@ -167,9 +162,7 @@ class HistoryModel:
         self.log.append(Entry(term, index, EntryKind.NORMAL, data))
         self.states.append(new)
         # Without a reliable stamp, the commit time is the middle between two samples.
-        error_ms = (
-            0 if self._stamping == "reliable" else segments.to_ms(COMMIT_TIME_PRECISION_S / 2) + 1
-        )
+        error_ms = 0 if self._stamping == "reliable" else segments.to_ms(COMMIT_TIME_PRECISION_S / 2) + 1
         self._spans.append(StateInterval(self._since_ms, self.now_ms - 1 + error_ms, old))
         self._since_ms = self.now_ms - error_ms
 
@@ -261,17 +254,12 @@ class HistoryModel:
         index = self._rng.randint(1, len(self.log)) if stale else len(self.log)
         position = index, self.log[index - 1].term, self.now_ms / 1000
         origin = SnapshotOrigin("", self.cluster_id, *position, stale=stale, trigger=trigger)
-        series, unix_s = (
-            snapshot_names.series_prefix(name, self._rng.choice(self._members).name),
-            origin.unix_time_s,
-        )
+        series, unix_s = (snapshot_names.series_prefix(name, self._rng.choice(self._members).name), origin.unix_time_s)
         while (path := self.place / snapshot_names.format_file_name(series, unix_s)).exists():
             unix_s += 1
         with tempfile.NamedTemporaryFile() as file:
             Path(file.name).write_bytes(self.states[index].image())
-            snapshot_file.write_snapshot(
-                str(path), origin, [DatabaseSource("etcd", file.name, creation_index=ETCD)]
-            )
+            snapshot_file.write_snapshot(str(path), origin, [DatabaseSource("etcd", file.name, creation_index=ETCD)])
         return path
 
 

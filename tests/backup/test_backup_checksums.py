@@ -33,9 +33,7 @@ def test_a_copy_that_was_damaged_before_it_is_packed_makes_no_snapshot(tmp_path:
 
 def test_every_page_of_a_restored_cluster_has_a_checksum(tmp_path: Path) -> None:
     snapshot, disk = str(tmp_path / "saved.zip"), OsDisk()
-    snapshot_file.write_snapshot(
-        snapshot, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)]
-    )
+    snapshot_file.write_snapshot(snapshot, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)])
     restore_data_dir(RestoreSource(snapshot), str(tmp_path / "data"), disk, beginning())
     paths = list(tmp_path.glob("data/db/1/*.sqlite"))
     assert len(paths) == 2

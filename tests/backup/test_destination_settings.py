@@ -19,9 +19,7 @@ Server = Callable[..., tuple[int, str]]
 
 
 @pytest.fixture
-def server(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> Server:
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Server:
     """Return a function that runs ``dqlite-py server`` and returns its exit code and stderr."""
     monkeypatch.chdir(tmp_path)
 
@@ -67,17 +65,13 @@ def test_an_impossible_setting_is_refused_before_anything_is_created(
         ("pyrage", f"--snapshot-recipients={PUBLIC_KEY}"),
     ],
 )
-def test_a_missing_library_is_named(
-    server: Server, monkeypatch: pytest.MonkeyPatch, package: str, flag: str
-) -> None:
+def test_a_missing_library_is_named(server: Server, monkeypatch: pytest.MonkeyPatch, package: str, flag: str) -> None:
     monkeypatch.setitem(sys.modules, package, None)
     code, complaint = server("--check-config", "--cluster-init", DAILY, flag)
     assert (code, f"the package {package}" in complaint) == (2, True), complaint
 
 
-def test_check_config_warns_about_a_missing_destination_without_creating_it(
-    server: Server, tmp_path: Path
-) -> None:
+def test_check_config_warns_about_a_missing_destination_without_creating_it(server: Server, tmp_path: Path) -> None:
     (tmp_path / "present").mkdir()
     flags = DAILY, "--snapshot-dir=present", "--snapshot-mirror=unmounted/backup"
     code, complaint = server("--check-config", *flags, f"--snapshot-recipients={PUBLIC_KEY}")

@@ -80,11 +80,7 @@ def run_repeatedly(work: Callable[[int], Any]) -> Iterator[list[Any]]:
 def wait_for_growth(*lists: list[Any]) -> None:
     """Wait until each list has gained many more items."""
     wanted = [len(one) + MIN_WRITES for one in lists]
-    eventually(
-        lambda: all(len(one) >= least for one, least in zip(lists, wanted, strict=True)),
-        "writes go on",
-        60.0,
-    )
+    eventually(lambda: all(len(one) >= least for one, least in zip(lists, wanted, strict=True)), "writes go on", 60.0)
 
 
 @dataclass
@@ -258,9 +254,7 @@ def test_a_restored_database_has_its_quota_and_change_log_again(tmp_path: Path) 
 
             def restore_as(name: str) -> None:
                 snapshot("restore", path, "--database=app", f"--as={name}", endpoint)
-                quotas = {
-                    one.name: one.quota_bytes for one in run_blocking(admin.list_databases(servers))
-                }
+                quotas = {one.name: one.quota_bytes for one in run_blocking(admin.list_databases(servers))}
                 assert quotas[name] == 1 << 20
                 with closing(database(cluster, name)) as back:
                     assert back.execute("PRAGMA change_log").fetchone() == log_bytes != (0,)
@@ -276,10 +270,7 @@ def test_a_restored_database_has_its_quota_and_change_log_again(tmp_path: Path) 
 
 
 def test_a_database_that_enforced_foreign_keys_does_so_again(tmp_path: Path) -> None:
-    sources = [
-        DatabaseSource("etcd", str(tmp_path / "etcd")),
-        DatabaseSource("app", str(tmp_path / "app")),
-    ]
+    sources = [DatabaseSource("etcd", str(tmp_path / "etcd")), DatabaseSource("app", str(tmp_path / "app"))]
     snapshot_file.create_database(sources[0].path)
     Path(sources[1].path).write_bytes(empty_database_image(4096, foreign_keys=True))
     path = str(tmp_path / "saved.zip")

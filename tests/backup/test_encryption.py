@@ -46,9 +46,7 @@ def tool(*command: object, stdin: bytes = b"") -> bytes:
 
 
 def test_a_server_manages_a_snapshot_that_it_cannot_read(encrypted: Path) -> None:
-    assert snapshot_file.read_summary(str(encrypted)) == SnapshotSummary(
-        BRANCHED, 5, (), is_encrypted=True
-    )
+    assert snapshot_file.read_summary(str(encrypted)) == SnapshotSummary(BRANCHED, 5, (), is_encrypted=True)
     snapshot_file.verify_stored_snapshot(str(encrypted))
     for identities in (NO_IDENTITIES, new_key()[1]):
         with pytest.raises(KeyRequired, match="--identity"):
@@ -170,9 +168,7 @@ def test_damage_is_found_with_and_without_the_key(encrypted: Path, seed: int) ->
     for _ in range(100):
         sidecar.write_bytes(damaged(text, generator))
         try:
-            assert (
-                snapshot_file.read_summary(path).origin == BRANCHED
-            )  # the damage was to white space
+            assert snapshot_file.read_summary(path).origin == BRANCHED  # the damage was to white space
         except KeyRequired:
             continue
 
@@ -200,14 +196,10 @@ def test_a_stream_that_was_accepted_can_be_restored(tmp_path: Path, seed: int) -
     assert refusals > 100
 
 
-def test_a_snapshot_with_zip64_members_is_accepted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_snapshot_with_zip64_members_is_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zipfile, "ZIP64_LIMIT", 100)  # instead of 2 GiB
     path = f"{tmp_path}/a.zip.age"
-    manifest = snapshot_file.write_snapshot(
-        path, ORIGIN, [keyspace(tmp_path / "etcd")], recipients=RECIPIENTS
-    )
+    manifest = snapshot_file.write_snapshot(path, ORIGIN, [keyspace(tmp_path / "etcd")], recipients=RECIPIENTS)
     with SnapshotFileReader(path, IDENTITIES) as opened:
         opened.verify()
         assert opened.manifest == manifest

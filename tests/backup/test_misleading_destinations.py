@@ -17,13 +17,7 @@ from dqlite_py.backup.retention import RetentionPolicy
 from dqlite_py.backup.rewind import RecoveryTarget, write_snapshot_at
 from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cli.main import main
-from tests.backup.test_multi_entry_replay import (
-    BASE,
-    CLUSTER,
-    other_database_entry,
-    save,
-    write_old_segment,
-)
+from tests.backup.test_multi_entry_replay import BASE, CLUSTER, other_database_entry, save, write_old_segment
 
 AGE_FILE = b"age-encryption.org/v1\n"
 
@@ -33,16 +27,12 @@ def add_snapshot(place: Path, name: str, index: int, time_s: float, **fields: ob
     snapshot_file.create_database(str(source))
     origin = replace(SnapshotOrigin("", CLUSTER, index, 1, time_s), **fields)
     path = place / f"{name}-n1-{int(time_s)}.zip"
-    snapshot_file.write_snapshot(
-        str(path), origin, [DatabaseSource("etcd", str(source), creation_index=3)]
-    )
+    snapshot_file.write_snapshot(str(path), origin, [DatabaseSource("etcd", str(source), creation_index=3)])
 
 
 def newest_index(place: Path, target: RecoveryTarget | None = None) -> int:
     out, warnings = str(place.parent / "out.zip"), []
-    manifest = write_snapshot_at(
-        str(place), target or RecoveryTarget(), out, warn=warnings.append, accepts_older=True
-    )
+    manifest = write_snapshot_at(str(place), target or RecoveryTarget(), out, warn=warnings.append, accepts_older=True)
     return manifest.origin.index
 
 
@@ -92,9 +82,7 @@ def test_a_base_from_a_fast_clock_is_continued_by_its_changes(place: Path) -> No
 
 
 def test_a_revision_that_an_abandoned_timeline_may_have_needs_a_timeline(place: Path) -> None:
-    add_snapshot(
-        place, "base", 5000, 3000.0, cluster_id=8, parent_cluster_id=CLUSTER, branch_index=BASE
-    )
+    add_snapshot(place, "base", 5000, 3000.0, cluster_id=8, parent_cluster_id=CLUSTER, branch_index=BASE)
     assert newest_index(place) == 5000
     with pytest.raises(SnapshotRefused, match="several clusters"):
         newest_index(place, RecoveryTarget(revision=1))
@@ -103,9 +91,7 @@ def test_a_revision_that_an_abandoned_timeline_may_have_needs_a_timeline(place: 
 
 def test_a_snapshot_with_an_unreliable_time_does_not_extend_its_timeline(place: Path) -> None:
     add_snapshot(place, "scheduled", BASE + 2, 9000.0, has_reliable_time=False)
-    add_snapshot(
-        place, "base", 5000, 3000.0, cluster_id=8, parent_cluster_id=CLUSTER, branch_index=BASE
-    )
+    add_snapshot(place, "base", 5000, 3000.0, cluster_id=8, parent_cluster_id=CLUSTER, branch_index=BASE)
     assert newest_index(place) == 5000
 
 

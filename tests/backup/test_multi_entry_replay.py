@@ -10,12 +10,7 @@ import pytest
 
 from dqlite_py.backup import snapshot_file
 from dqlite_py.backup.rewind import RecoveryTarget
-from dqlite_py.backup.snapshot_file import (
-    DatabaseSource,
-    SnapshotFileReader,
-    SnapshotOrigin,
-    SnapshotRefused,
-)
+from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotFileReader, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig
 from dqlite_py.replica.core import entries
@@ -23,12 +18,7 @@ from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.vfs import frames
 from dqlite_py.vfs.frames import FrameBatch
 from tests.backup.archives import rewind_to, segments_in
-from tests.backup.fake_member import (
-    CLUSTER,
-    FakeBackupMember,
-    fail_first_listings,
-    write_empty_snapshot,
-)
+from tests.backup.fake_member import CLUSTER, FakeBackupMember, fail_first_listings, write_empty_snapshot
 
 ETCD, APP, BASE = 3, 4, 100
 PAGE = snapshot_file.PAGE_BYTES
@@ -157,9 +147,7 @@ def test_only_etcds_changes_have_a_revision(tmp_path: Path) -> None:
     assert manifest.origin.index == BASE + 8
 
 
-def test_a_time_after_the_end_of_the_archive_is_refused(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_time_after_the_end_of_the_archive_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     place, out = tmp_path / "kept", tmp_path / "out.zip"
     save(place)
     write_old_segment(place, BASE + 1, *PARTS)
@@ -200,20 +188,14 @@ def test_a_member_deletes_only_its_own_unfinished_segments(tmp_path: Path) -> No
     others = {"n1-x-7-1-2-3.changes.part", "n2-7-1-2-3.changes.part"}
     for name in (*others, "n1-7-3-9-9.changes.part", "n1-1+00000000+5+5-7-3-9-9.changes.part"):
         (tmp_path / name).touch()
-    FakeBackupMember().run_backups(
-        SnapshotConfig(directory=str(tmp_path), archive_interval_s=1.0), 0.1
-    )
+    FakeBackupMember().run_backups(SnapshotConfig(directory=str(tmp_path), archive_interval_s=1.0), 0.1)
     assert {path.name for path in tmp_path.glob("*.part")} == others
     assert segments_in(tmp_path)[0].last_index == 2
 
 
-def test_an_unreachable_bucket_at_startup_leaves_no_gap(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unreachable_bucket_at_startup_leaves_no_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_old_segment(tmp_path, 1, b"", b"", b"")
-    write_empty_snapshot(
-        tmp_path / "on-demand-n1-1000.zip", SnapshotOrigin("", CLUSTER, 0, 1, 1000.0)
-    )
+    write_empty_snapshot(tmp_path / "on-demand-n1-1000.zip", SnapshotOrigin("", CLUSTER, 0, 1, 1000.0))
     fail_first_listings(monkeypatch, 6)
     config = SnapshotConfig(directory=str(tmp_path), archive_interval_s=1.0)
     health = FakeBackupMember().run_backups(config, 10.0)

@@ -9,13 +9,7 @@ import pytest
 
 import dqlite_py
 from dqlite_py.backup.snapshot_file import SnapshotRefused
-from tests.backup.archives import (
-    manifest_of,
-    moment_between_writes,
-    rewind_to,
-    segments_in,
-    wait_recoverable,
-)
+from tests.backup.archives import manifest_of, moment_between_writes, rewind_to, segments_in, wait_recoverable
 from tests.backup.test_disasters import run_snapshot, snapshot
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite, Options
@@ -43,9 +37,7 @@ def test_a_past_moment_is_recovered(tmp_path: Path) -> None:
             member.client.put(b"k%d" % (number % 3), b"%d" % number)
         revision = member.client.revision()
         with closing(dqlite_py.connect(f"{url}/later?create=true")) as later:
-            later.executescript(
-                "CREATE TABLE big(data); INSERT INTO big VALUES(randomblob(9000000))"
-            )
+            later.executescript("CREATE TABLE big(data); INSERT INTO big VALUES(randomblob(9000000))")
             later.executescript("DELETE FROM big; VACUUM")
         wait_recoverable(cluster.members[0], place)
         member.restart()  # archiving resumes where it stopped
@@ -77,11 +69,7 @@ def require_refusals(place: Path, tmp_path: Path) -> None:
     assert "no snapshot" in refused.stderr
     assert run_snapshot("rewind", str(out), "--until=yesterday").returncode == 2
     index = max(manifest_of(path).origin.index for path in place.glob("*.zip"))
-    needed = [
-        place / s.name
-        for s in segments_in(place)
-        if s.last_index >= s.first_index and s.last_index > index
-    ]
+    needed = [place / s.name for s in segments_in(place) if s.last_index >= s.first_index and s.last_index > index]
     data = needed[0].read_bytes()
     needed[0].write_bytes(data[:-1])
     with pytest.raises(SnapshotRefused, match="is damaged"):

@@ -16,25 +16,15 @@ from dqlite_py.backup.rewind import write_snapshot_at
 from dqlite_py.backup.segments import to_ms
 from dqlite_py.backup.snapshot_file import SnapshotManifest, SnapshotRefused
 from dqlite_py.backup.targets import RecoveryTarget, parse_time
-from tests.backup.history_model import (
-    FIRST_REVISION,
-    START_MS,
-    HistoryModel,
-    KeyspaceState,
-    damage_file,
-)
+from tests.backup.history_model import FIRST_REVISION, START_MS, HistoryModel, KeyspaceState, damage_file
 
 SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 100))]
 PROBES = 8  # of each kind
 FOREIGN = ("notes.txt", "photos-2024.zip", "scheduled-n1-x.zip", "n1-7-9-1-3.changes", ".hidden")
 
 
-def rewind(
-    history: HistoryModel, unix_ms: int | None = None, revision: int | None = None
-) -> SnapshotManifest:
-    target = RecoveryTarget(
-        None if unix_ms is None else unix_ms / 1000, revision, history.cluster_id
-    )
+def rewind(history: HistoryModel, unix_ms: int | None = None, revision: int | None = None) -> SnapshotManifest:
+    target = RecoveryTarget(None if unix_ms is None else unix_ms / 1000, revision, history.cluster_id)
     out = history.place.parent / "out.zip"
     out.unlink(missing_ok=True)
     try:
@@ -85,9 +75,7 @@ def probe(history: HistoryModel, rng: Random, *, is_damaged: bool) -> Counter[st
     revisions = range(FIRST_REVISION - 1, history.states[-1].revision + 2)
     attempts = [(exact_at_time, unix_ms) for unix_ms in times]
     outcomes: Counter[str] = Counter()
-    for check, point in attempts + [
-        (exact_at_revision, r) for r in rng.choices(revisions, k=PROBES)
-    ]:
+    for check, point in attempts + [(exact_at_revision, r) for r in rng.choices(revisions, k=PROBES)]:
         try:
             check(history, point)
             outcomes["exact"] += 1
@@ -150,9 +138,7 @@ def served_by(timeline: Timeline, before: dict[int, SnapshotManifest], kept: set
 
     def serves(base: ListedSnapshot, unix_ms: int, index: int) -> bool:
         is_earlier = base.origin.index <= index and to_ms(base.origin.unix_time_s) <= unix_ms
-        return is_earlier and any(
-            c.can_replay_on(base) and c.last_index >= index for c in timeline.segment_chains()
-        )
+        return is_earlier and any(c.can_replay_on(base) and c.last_index >= index for c in timeline.segment_chains())
 
     bases = [snapshot for snapshot in timeline.snapshots if snapshot.file.name in kept]
     # A time that no segment covers is recoverable only from the snapshot of that very moment.
@@ -160,8 +146,7 @@ def served_by(timeline: Timeline, before: dict[int, SnapshotManifest], kept: set
     return [
         unix_ms
         for unix_ms, manifest in before.items()
-        if unix_ms not in lost
-        and any(serves(base, unix_ms, manifest.origin.index) for base in bases)
+        if unix_ms not in lost and any(serves(base, unix_ms, manifest.origin.index) for base in bases)
     ]
 
 
@@ -175,15 +160,11 @@ def test_a_server_prunes_only_its_own_expired_backups(tmp_path: Path, seed: int)
     protected = {*FOREIGN, *manual, *files_of(timeline_of(other))}
     before, deleted, now_s = names_in(place), list[str](), own.now_ms / 1000
     inventory, members = BackupLister(str(place)).list(), ("n1", "n2", "n3")
-    retention.prune_automatic_backups(
-        inventory, own.cluster_id, members, policy, now_s, deleted.append
-    )
+    retention.prune_automatic_backups(inventory, own.cluster_id, members, policy, now_s, deleted.append)
     after = names_in(place)
     assert sorted(Path(path).name for path in deleted) == sorted(before - after)
     assert protected <= after
-    scheduled = [
-        s for s in timeline.snapshots if s.origin.trigger == "schedule" and s.has_trusted_time
-    ]
+    scheduled = [s for s in timeline.snapshots if s.origin.trigger == "schedule" and s.has_trusted_time]
     young = [s for s in scheduled if not 0 < policy.max_age_s < now_s - s.origin.unix_time_s]
     assert newest.name in after
     assert [s for s in scheduled if s.file.name in after] == young[-policy.max_count :]
@@ -203,9 +184,7 @@ def test_prune_keeps_the_newest_good_snapshot_of_each_timeline(tmp_path: Path, s
         damaged.add(path.name)
     before, deleted, now_s = names_in(place), list[str](), histories[-1].now_ms / 1000
     inventory = BackupLister(str(place)).list()
-    retention.prune_destination(
-        inventory, "", random_policy(rng), now_s, deleted.append, lambda _: None
-    )
+    retention.prune_destination(inventory, "", random_policy(rng), now_s, deleted.append, lambda _: None)
     after = names_in(place)
     assert sorted(Path(path).name for path in deleted) == sorted(before - after)
     assert set(FOREIGN) <= after

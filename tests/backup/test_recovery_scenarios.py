@@ -18,12 +18,7 @@ import pytest
 
 from dqlite_py.backup.snapshot_file import SnapshotOrigin
 from dqlite_py.cli.main import main
-from tests.backup.archives import (
-    moment_between_writes,
-    segments_in,
-    wait_archived,
-    wait_recoverable,
-)
+from tests.backup.archives import moment_between_writes, segments_in, wait_archived, wait_recoverable
 from tests.backup.fake_member import write_empty_snapshot
 from tests.backup.history_model import damage_file
 from tests.kit.processes import Cluster, ServerProcess, eventually
@@ -242,9 +237,7 @@ def only_archiver(cluster: Cluster, place: Path) -> ServerProcess:
         before = client.client.status().raftAppliedIndex
         put(client, "filler")
         wait_archived(client, place)
-        streak.append(
-            {s.member_name for s in segments_in(place) if s.first_index <= s.last_index > before}
-        )
+        streak.append({s.member_name for s in segments_in(place) if s.first_index <= s.last_index > before})
         return len(streak) >= 5 and len(set().union(*streak[-5:])) == 1
 
     eventually(has_settled, "one member to archive alone", 60.0)
@@ -253,9 +246,7 @@ def only_archiver(cluster: Cluster, place: Path) -> ServerProcess:
 
 
 @pytest.mark.long
-def test_members_that_share_a_directory_upload_once_and_take_over(
-    operator: SnapshotCommands,
-) -> None:
+def test_members_that_share_a_directory_upload_once_and_take_over(operator: SnapshotCommands) -> None:
     place = operator.place
     with Cluster(Dqlite(), 3) as cluster:
         cluster.start()
@@ -281,10 +272,7 @@ def test_members_that_share_a_directory_upload_once_and_take_over(
         returned_s = time.time()
         archiver.start()
         eventually(
-            lambda: any(
-                s.member_name == archiver.name and s.written_unix_s > returned_s
-                for s in segments_in(place)
-            ),
+            lambda: any(s.member_name == archiver.name and s.written_unix_s > returned_s for s in segments_in(place)),
             "the returning member to archive",
         )
         only_archiver(cluster, place)
@@ -293,9 +281,7 @@ def test_members_that_share_a_directory_upload_once_and_take_over(
 
 
 @pytest.mark.long
-def test_a_gap_gets_a_base_and_a_snapshot_without_a_quorum_is_stale(
-    operator: SnapshotCommands,
-) -> None:
+def test_a_gap_gets_a_base_and_a_snapshot_without_a_quorum_is_stale(operator: SnapshotCommands) -> None:
     short_log = Options(snapshot_count=50, extra=("--snapshot-catchup-entries=10",))
     with Cluster(Dqlite(), 3, options=short_log) as cluster:
         first, second, archiver = cluster.start().members
@@ -336,7 +322,5 @@ def test_a_gap_gets_a_base_and_a_snapshot_without_a_quorum_is_stale(
     assert "is stale" in saved.err
     is_stale = {row["name"]: row["stale"] for row in operator.rows("list")}
     assert not is_stale[fresh.name]
-    assert [name for name in is_stale if is_stale[name]] == [
-        path.name for path in operator.place.glob("on-demand-*")
-    ]
+    assert [name for name in is_stale if is_stale[name]] == [path.name for path in operator.place.glob("on-demand-*")]
     assert "missed" in operator.rewound_keys()

@@ -44,9 +44,7 @@ KILLED = 9
 @pytest.fixture
 def snapshot(tmp_path: Path) -> str:
     path = str(tmp_path / "saved.zip")
-    snapshot_file.write_snapshot(
-        path, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)]
-    )
+    snapshot_file.write_snapshot(path, ORIGIN, [keyspace(tmp_path / "etcd"), table(tmp_path / "app", 10)])
     return path
 
 
@@ -158,9 +156,7 @@ def run_in_child(work: Any) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(
-    snapshot: str, tmp_path: Path
-) -> None:
+def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(snapshot: str, tmp_path: Path) -> None:
     whole = 0
     for left in range(500):
         folder = tmp_path / f"data{left}"
@@ -169,9 +165,7 @@ def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(
             disk = CrashingDisk(left)
             datadir = DataDir.open(disk, str(folder))
             staged = stage_backup(datadir, disk, RestoreSource(snapshot))
-            beginnings.store_initial_state(
-                datadir, disk, with_staged_databases(beginning(), staged)
-            )
+            beginnings.store_initial_state(datadir, disk, with_staged_databases(beginning(), staged))
             install_staged(datadir, disk)
 
         code = run_in_child(begin)
@@ -191,15 +185,11 @@ def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(
     pytest.fail("it never ended")
 
 
-def test_a_command_killed_while_it_restores_leaves_no_directory(
-    snapshot: str, tmp_path: Path
-) -> None:
+def test_a_command_killed_while_it_restores_leaves_no_directory(snapshot: str, tmp_path: Path) -> None:
     target = tmp_path / "data"
     for left in range(0, 500, 3):
         code = run_in_child(
-            lambda left=left: restore_data_dir(
-                RestoreSource(snapshot), str(target), CrashingDisk(left), beginning()
-            )
+            lambda left=left: restore_data_dir(RestoreSource(snapshot), str(target), CrashingDisk(left), beginning())
         )
         assert code in (0, KILLED)
         if target.exists():
@@ -222,9 +212,7 @@ def test_a_restore_removes_state_specific_to_the_old_cluster(tmp_path: Path) -> 
     store.set_meta(connection, store.META_DOWNGRADE_TARGET, 3)
     connection.close()
     snapshot_file.write_snapshot(str(tmp_path / "saved.zip"), ORIGIN, [source])
-    restore_data_dir(
-        RestoreSource(str(tmp_path / "saved.zip")), str(tmp_path / "data"), OsDisk(), beginning()
-    )
+    restore_data_dir(RestoreSource(str(tmp_path / "saved.zip")), str(tmp_path / "data"), OsDisk(), beginning())
     with etcd_of(tmp_path / "data") as session:
         for gone in ("alarms", "auth_tokens"):
             assert session.execute(f"SELECT * FROM {gone}").fetchall() == []
@@ -234,17 +222,13 @@ def test_a_restore_removes_state_specific_to_the_old_cluster(tmp_path: Path) -> 
 
 def test_a_revision_bump_compacts_the_old_revisions(snapshot: str, tmp_path: Path) -> None:
     revisions = RevisionBump(amount=1000, mark_compacted=True)
-    restore_data_dir(
-        RestoreSource(snapshot), str(tmp_path / "data"), OsDisk(), beginning(), revisions
-    )
+    restore_data_dir(RestoreSource(snapshot), str(tmp_path / "data"), OsDisk(), beginning(), revisions)
     with etcd_of(tmp_path / "data") as session:
         assert store.current_revision(session) == 1005
         assert store.get_meta(session, store.META_COMPACT_REVISION, 0) == 1005
 
 
-@pytest.mark.parametrize(
-    ("bump", "mark"), [(1, False), (0, True), (-1, True), (MAX_REVISION_BUMP + 1, True)]
-)
+@pytest.mark.parametrize(("bump", "mark"), [(1, False), (0, True), (-1, True), (MAX_REVISION_BUMP + 1, True)])
 def test_an_invalid_revision_bump_is_refused(bump: int, mark: bool) -> None:
     with pytest.raises(SnapshotRefused, match="--bump-revision"):
         RevisionBump(bump, mark)

@@ -50,9 +50,7 @@ class FailingDisk(OsDisk):
 def saved(directory: Path, rows: int) -> str:
     directory.mkdir()
     sources = [keyspace(directory / "etcd"), table(directory / "app", rows)]
-    snapshot_file.write_snapshot(
-        f"{directory}.zip", SnapshotOrigin("1", rows, 70 + rows, 3, 1.7e9), sources
-    )
+    snapshot_file.write_snapshot(f"{directory}.zip", SnapshotOrigin("1", rows, 70 + rows, 3, 1.7e9), sources)
     return f"{directory}.zip"
 
 
@@ -64,8 +62,7 @@ def roll_back(data: Path, disk: OsDisk, path: str, new: InitialState) -> None:
     ):
         rollback.prepare_rollback(datadir, disk, snapshot, new, NO_REVISION_BUMP)
         rollback.commit_rollback(
-            datadir,
-            rollback.RollbackRecord(new.identity.cluster_id, OLD_DATA_DIRECTORY, "request", ()),
+            datadir, rollback.RollbackRecord(new.identity.cluster_id, OLD_DATA_DIRECTORY, "request", ())
         )
 
 
@@ -75,21 +72,15 @@ def state_of(data: Path) -> tuple[int, int, int, int]:
         rollback.finish_rollback(datadir, OsDisk())
         catalog = catalogs.decode(reset.load_manifest(datadir, OsDisk()).payload)
         assert reset.inspect_survivor(datadir, OsDisk()).identity.cluster_id == catalog.cluster_id
-        with snapshot_file.open_immutable(
-            datadir.database_path(1, catalog.databases[1].file_name)
-        ) as app:
+        with snapshot_file.open_immutable(datadir.database_path(1, catalog.databases[1].file_name)) as app:
             ((rows,),) = app.execute("SELECT count(*) FROM t")
     assert not (data / ROLLBACK_DIRECTORY).exists()
     return catalog.cluster_id, catalog.parent_cluster_id, catalog.branch_index, rows
 
 
 @pytest.mark.parametrize("stays_down", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_an_interrupted_rollback_leaves_one_complete_member(
-    tmp_path: Path, stays_down: bool
-) -> None:
-    old, new = (
-        create_single_member_cluster(ServerConfig(), Random(seed).randbytes) for seed in (1, 2)
-    )
+def test_an_interrupted_rollback_leaves_one_complete_member(tmp_path: Path, stays_down: bool) -> None:
+    old, new = (create_single_member_cluster(ServerConfig(), Random(seed).randbytes) for seed in (1, 2))
     new = replace(new, token=old.token)
     template, data = tmp_path / "template", tmp_path / "data"
     restore_data_dir(RestoreSource(saved(tmp_path / "old", OLD_ROWS)), str(template), OsDisk(), old)

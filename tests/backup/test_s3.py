@@ -31,11 +31,7 @@ from tests.kit.requirements import Requirement, requires
 
 pytestmark = pytest.mark.process
 
-(POLICY,) = (
-    json.loads(block.text)
-    for block in code_blocks(DOCS / "backup-storage.md")
-    if block.language == "json"
-)
+(POLICY,) = (json.loads(block.text) for block in code_blocks(DOCS / "backup-storage.md") if block.language == "json")
 (STATEMENT,) = POLICY["Statement"]
 POLICY_PLACE = "s3://backups/edge"
 SMALL_PART_BYTES = 5 << 20  # the minimum of S3
@@ -51,10 +47,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BucketServer]:
     actions = {"documented": STATEMENT["Action"], "reader": ["s3:GetObject", "s3:ListBucket"]}
     for removed in STATEMENT["Action"]:
         actions[user_without(removed)] = [kept for kept in STATEMENT["Action"] if kept != removed]
-    policies = {
-        user: POLICY | {"Statement": [STATEMENT | {"Action": allowed}]}
-        for user, allowed in actions.items()
-    }
+    policies = {user: POLICY | {"Statement": [STATEMENT | {"Action": allowed}]} for user, allowed in actions.items()}
     with BucketServer(tmp_path_factory.mktemp("seaweed"), free_ports(), policies) as started:
         yield started
 
@@ -66,9 +59,7 @@ def proxy(server: BucketServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Fau
         for name, value in server.environment(endpoint=started.url).items():
             monkeypatch.setenv(name, value)
         # Retries happen without their back-off.
-        monkeypatch.setattr(
-            "botocore.retries.standard.ExponentialBackoff.delay_amount", lambda *_: 0
-        )
+        monkeypatch.setattr("botocore.retries.standard.ExponentialBackoff.delay_amount", lambda *_: 0)
         yield started
         s3._CLIENT.get().close()
 
@@ -109,9 +100,7 @@ def test_a_missing_bucket_is_not_an_empty_destination(proxy: FaultInjectingProxy
     assert "\n" not in refused.value.reason
 
 
-def test_reads_take_few_requests_on_one_connection(
-    proxy: FaultInjectingProxy, place: str, tmp_path: Path
-) -> None:
+def test_reads_take_few_requests_on_one_connection(proxy: FaultInjectingProxy, place: str, tmp_path: Path) -> None:
     sources = [keyspace(tmp_path / "etcd"), incompressible(tmp_path / "app", 18 << 20)]
     path = f"{place}/a.zip"
     snapshot_file.write_snapshot(path, ORIGIN, sources)
@@ -154,9 +143,7 @@ def test_a_transient_fault_is_retried_a_limited_number_of_times(
     assert len(proxy.requests) == 3
 
 
-def test_a_silent_service_times_out(
-    server: BucketServer, place: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_silent_service_times_out(server: BucketServer, place: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(s3, "_READ_TIMEOUT_S", 0.05)
     log_in(monkeypatch, server, "reader")
     server.pause()
@@ -195,10 +182,7 @@ def test_only_own_abandoned_uploads_are_aborted(place: str) -> None:
 
 
 def test_the_documented_policy_is_sufficient(
-    server: BucketServer,
-    proxy: FaultInjectingProxy,
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
+    server: BucketServer, proxy: FaultInjectingProxy, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(s3, "_PART_BYTES", SMALL_PART_BYTES)
     sources = [keyspace(tmp_path / "etcd"), incompressible(tmp_path / "app", SMALL_PART_BYTES)]
@@ -254,15 +238,9 @@ def test_check_config_warns_about_an_unreachable_bucket(
     assert "Could not connect" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))]
-)
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
 def test_a_bucket_under_faults_matches_the_model(
-    proxy: FaultInjectingProxy,
-    place: str,
-    monkeypatch: pytest.MonkeyPatch,
-    tmp_path: Path,
-    seed: int,
+    proxy: FaultInjectingProxy, place: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, seed: int
 ) -> None:
     @contextmanager
     def faults(generator: random.Random) -> Iterator[None]:
@@ -282,9 +260,7 @@ def test_a_bucket_under_faults_matches_the_model(
 
 
 @pytest.mark.long
-def test_a_cluster_is_backed_up_to_a_bucket_and_restored(
-    proxy: FaultInjectingProxy, place: str
-) -> None:
+def test_a_cluster_is_backed_up_to_a_bucket_and_restored(proxy: FaultInjectingProxy, place: str) -> None:
     def snapshot(*arguments: str) -> Any:
         command = [sys.executable, "-m", "dqlite_py", "snapshot", *arguments]
         done = run(command, 120.0, env=dict(os.environ))

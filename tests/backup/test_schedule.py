@@ -15,13 +15,7 @@ from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotOrigin, S
 from dqlite_py.cli.main import main
 from dqlite_py.config import SnapshotConfig, load
 from dqlite_py.errors import DiskFailed, InvalidSetting, TooManyRequests
-from tests.backup.fake_member import (
-    CLUSTER,
-    NOON_S,
-    FakeBackupMember,
-    fail_first_listings,
-    write_empty_snapshot,
-)
+from tests.backup.fake_member import CLUSTER, NOON_S, FakeBackupMember, fail_first_listings, write_empty_snapshot
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite, Options
 from tests.kit.scraping import scrape
@@ -31,9 +25,7 @@ YEARS_S = 1e8
 
 def run_schedule(place: Path, member: FakeBackupMember, minutes: int) -> DestinationHealth:
     """Run a once-a-minute schedule that retains two snapshots, for the given number of minutes."""
-    return member.run_backups(
-        SnapshotConfig("* * * * *", 2, directory=str(place)), 60 * minutes + 30
-    )
+    return member.run_backups(SnapshotConfig("* * * * *", 2, directory=str(place)), 60 * minutes + 30)
 
 
 def save_earlier(place: Path, series: str, unix_s: float) -> Path:
@@ -141,9 +133,7 @@ def test_a_failure_of_retention_is_reported_and_saves_no_more_snapshots(tmp_path
     assert before < names(tmp_path)
 
 
-def test_an_unreadable_directory_at_startup_is_not_fatal(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unreadable_directory_at_startup_is_not_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fail_first_listings(monkeypatch, 1)
     member = FakeBackupMember()
     health = run_schedule(tmp_path, member, 1)
@@ -159,16 +149,13 @@ def test_another_members_file_is_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("word", "fields"),
-    [("@daily", "0 0 * * *"), ("@hourly", "0 * * * *"), ("@weekly", "0 0 * * 0")],
+    ("word", "fields"), [("@daily", "0 0 * * *"), ("@hourly", "0 * * * *"), ("@weekly", "0 0 * * 0")]
 )
 def test_cron_nicknames_are_accepted(word: str, fields: str) -> None:
     assert load({"snapshot-schedule": word}, {}, {}).snapshots.schedule == fields
 
 
-@pytest.mark.parametrize(
-    "wrong", ["@reboot", "daily", "* * * *", "61 * * * *", "0 0 30 2 *", "* * * * * *"]
-)
+@pytest.mark.parametrize("wrong", ["@reboot", "daily", "* * * *", "61 * * * *", "0 0 30 2 *", "* * * * * *"])
 def test_an_invalid_schedule_is_refused(wrong: str) -> None:
     with pytest.raises(InvalidSetting, match="cron"):
         load({"snapshot-schedule": wrong}, {}, {})
@@ -189,18 +176,14 @@ def test_snapshots_are_counted_for_each_purpose_and_member(tmp_path: Path) -> No
 
 
 @pytest.mark.process
-def test_a_server_saves_automatically_and_keeps_the_backup_of_a_lost_cluster(
-    tmp_path: Path,
-) -> None:
+def test_a_server_saves_automatically_and_keeps_the_backup_of_a_lost_cluster(tmp_path: Path) -> None:
     lost = save_earlier(tmp_path, "scheduled-n1", time.time() - 3600)
     with Cluster(Dqlite(), 1, options=Options(extra=(f"--snapshot-dir={tmp_path}",))) as cluster:
         (member,) = cluster.start().members
         member.client.put(b"k", b"v")
         # An overdue snapshot makes the schedule due at the start, so the test waits for no minute.
         overdue = tmp_path / "scheduled-n1-5.zip"
-        write_empty_snapshot(
-            overdue, SnapshotOrigin("", member.client.status().header.cluster_id, 1, 1, 5)
-        )
+        write_empty_snapshot(overdue, SnapshotOrigin("", member.client.status().header.cluster_id, 1, 1, 5))
         member.command += ["--snapshot-schedule=@yearly", "--snapshot-retention=1"]
         member.restart()
         member.wait_log(b"expired backup deleted")

@@ -174,20 +174,14 @@ def test_only_complete_databases_are_saved(tmp_path: Path) -> None:
         snapshot_file.write_snapshot(path, ORIGIN, [table(tmp_path / "app", 1)])
     (tmp_path / "text").write_text("SQLite?")
     with pytest.raises(SnapshotRefused, match="SQLite"):
-        snapshot_file.write_snapshot(
-            path, ORIGIN, [etcd, DatabaseSource("text", str(tmp_path / "text"))]
-        )
+        snapshot_file.write_snapshot(path, ORIGIN, [etcd, DatabaseSource("text", str(tmp_path / "text"))])
     with pytest.raises(SnapshotRefused, match=r"absent.*No such file"):
-        snapshot_file.write_snapshot(
-            path, ORIGIN, [etcd, DatabaseSource("absent", str(tmp_path / "absent"))]
-        )
+        snapshot_file.write_snapshot(path, ORIGIN, [etcd, DatabaseSource("absent", str(tmp_path / "absent"))])
     open_elsewhere = sqlite3.connect(tmp_path / "app")
     open_elsewhere.execute("INSERT INTO t VALUES(1, 'x')")
     open_elsewhere.commit()
     with pytest.raises(SnapshotRefused, match="in use"):
-        snapshot_file.write_snapshot(
-            path, ORIGIN, [etcd, DatabaseSource("app", str(tmp_path / "app"))]
-        )
+        snapshot_file.write_snapshot(path, ORIGIN, [etcd, DatabaseSource("app", str(tmp_path / "app"))])
     open_elsewhere.close()
     assert not list(tmp_path.glob("saved*"))
 
@@ -247,9 +241,7 @@ def test_a_bbolt_file_is_distinguished_from_a_damaged_snapshot(tmp_path: Path) -
     assert f"dqlite-py import etcd {path} NEW.zip" in refusal(path)
 
 
-def test_snapshot_status_shows_the_contents(
-    saved: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_snapshot_status_shows_the_contents(saved: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["snapshot", "status", str(saved), "-w", "json"]) == 0
     found = json.loads(capsys.readouterr().out)
     size_bytes = (saved.parent / "app").stat().st_size
@@ -327,6 +319,4 @@ def test_a_manifest_without_lineage_fields_has_the_defaults(saved: Path) -> None
     for name in ("stale", "trigger", "parent_id", "branch_index"):
         del fields[name]
     assert SnapshotManifest.from_json(json.dumps(fields)).origin == ORIGIN
-    assert snapshot_file.read_summary(str(saved)) == snapshot_file.SnapshotSummary(
-        ORIGIN, 5, ("etcd", "app"), False
-    )
+    assert snapshot_file.read_summary(str(saved)) == snapshot_file.SnapshotSummary(ORIGIN, 5, ("etcd", "app"), False)

@@ -61,9 +61,7 @@ def test_every_operation_refuses_an_unsupported_url(
 
 
 @pytest.mark.parametrize("name", ["2026-12-25T10:00", "a:b", "./gs:/x", "with space", "ü"])
-def test_an_unusual_directory_name_is_accepted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
+def test_an_unusual_directory_name_is_accepted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.chdir(tmp_path)
     storage.create_destination(name)
     storage.probe_destination(name)
@@ -79,9 +77,7 @@ def test_a_missing_directory_is_empty_and_a_missing_file_is_reported(tmp_path: P
             operation(f"{tmp_path}/absent")
 
 
-def test_a_listing_skips_a_file_that_vanishes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_listing_skips_a_file_that_vanishes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in "abc":
         (tmp_path / name).write_text(name)
     entries = sorted(os.scandir(tmp_path), key=lambda entry: entry.name)
@@ -90,9 +86,7 @@ def test_a_listing_skips_a_file_that_vanishes(
     assert storage.list_files(str(tmp_path)) == [("a", 1), ("c", 1)]
 
 
-def test_a_check_returns_although_the_mount_hangs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_check_returns_although_the_mount_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     responds = threading.Event()
     monkeypatch.setattr(os, "fsync", lambda _: responds.wait(60))
     with pytest.raises(SnapshotRefused, match=r"0\.05 s"):
@@ -120,8 +114,7 @@ def test_only_own_abandoned_files_are_removed(tmp_path: Path) -> None:
 
 def is_open(path: str) -> bool:
     return any(
-        os.path.realpath(f"/proc/self/fd/{number}") == os.path.realpath(path)
-        for number in os.listdir("/proc/self/fd")
+        os.path.realpath(f"/proc/self/fd/{number}") == os.path.realpath(path) for number in os.listdir("/proc/self/fd")
     )
 
 
@@ -192,9 +185,7 @@ def test_concurrent_writers_do_not_mix_their_data_without_locks(tmp_path: Path) 
     assert storage.read_bytes(path) == b"first, finished last"
 
 
-def test_a_disk_that_returns_other_data_is_noticed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_disk_that_returns_other_data_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sources = [keyspace(tmp_path / "etcd")]
     monkeypatch.setattr(os, "fsync", lambda descriptor: os.pwrite(descriptor, b"damage", 300))
     with pytest.raises(SnapshotRefused, match="differs"):
@@ -246,9 +237,7 @@ def failing_system_calls(generator: random.Random) -> Iterator[None]:
         yield
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))]
-)
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 40))])
 def test_a_directory_under_faults_matches_the_model(tmp_path: Path, seed: int) -> None:
     model = DestinationModel(f"{tmp_path}/backup", tmp_path, seed, failing_system_calls)
     model.run(steps=150)

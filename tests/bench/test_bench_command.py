@@ -25,9 +25,7 @@ def written(tmp_path: Path) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("flag", ["--only=troughput", "--products=etcd2"])
-def test_an_unknown_name_is_refused(
-    flag: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_an_unknown_name_is_refused(flag: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(tmp_path, flag) == 2
     assert flag.partition("=")[2] in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
@@ -45,9 +43,7 @@ def test_a_server_that_fails_to_start_is_reported_and_fails_the_command(
     assert written(tmp_path)["cold_start_s"] == {"dqlite": []}
 
 
-def test_an_interrupted_run_reports_its_partial_results(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_interrupted_run_reports_its_partial_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter([(0.3, 0.4)])
     monkeypatch.setattr(command, "cold_start_s", lambda _: next(answers))
     with pytest.raises(StopIteration):
@@ -64,18 +60,14 @@ def test_a_report_names_what_was_measured(
     assert f"| {own} | etcd 3.5.1 | etcd 3.7.3 | {own} |" in capsys.readouterr().out
 
 
-def test_a_python_that_cannot_run_the_server_is_refused(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_python_that_cannot_run_the_server_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(tmp_path, "--python=/bin/false") == 2
     assert "--python /bin/false can not run the server" in capsys.readouterr().err
     assert run(tmp_path, f"--python={tmp_path / 'python'}") == 2
     assert "No such file or directory" in capsys.readouterr().err
 
 
-def test_rounds_alternate_the_order_of_products(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rounds_alternate_the_order_of_products(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     order: list[str] = []
 
     def start(product: Any) -> tuple[float, float]:

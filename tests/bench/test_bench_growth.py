@@ -19,9 +19,7 @@ ASKED = "/etcdserverpb.KV/Range"
 
 @pytest.mark.process
 @pytest.mark.requires(ETCD)
-def test_every_step_is_measured_on_both_products(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_every_step_is_measured_on_both_products(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(growth, "REPEAT_S", 0.0)
     monkeypatch.setattr(growth, "TTL_S", 5)
     monkeypatch.setattr(growth, "MAX_LEASES", 20)

@@ -82,9 +82,7 @@ def test_a_missing_ss_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
 
 def test_trailers_only_reads_are_errors_despite_http_200() -> None:
     message = encode_request("range", b"k", b"")
-    answered = h2load.H2loadResult(
-        1.0, done=100, not_2xx=0, response_bytes=100 * 300, latencies_s=[]
-    )
+    answered = h2load.H2loadResult(1.0, done=100, not_2xx=0, response_bytes=100 * 300, latencies_s=[])
     assert h2load.count_failures(member(b"x" * 295), "range", message, answered) == 0
     some = h2load.H2loadResult(1.0, done=100, not_2xx=0, response_bytes=60 * 300, latencies_s=[])
     assert h2load.count_failures(member(b"x" * 295), "range", message, some) == 40
@@ -155,13 +153,9 @@ def test_latencies_without_calls_are_none_rather_than_zero() -> None:
 
 
 def test_check_perf_is_read_whether_it_passed_or_not() -> None:
-    passed = check_perf_verdicts(
-        "\r 10%\rPASS: Throughput is 150 writes/s\nPASS: Slowest request took 0.055s\n"
-    )
+    passed = check_perf_verdicts("\r 10%\rPASS: Throughput is 150 writes/s\nPASS: Slowest request took 0.055s\n")
     assert (passed["per_s"], passed["slowest_s"]) == (150, 0.055)
-    failed = check_perf_verdicts(
-        "FAIL: Throughput too low: 2707 writes/s\nSlowest request took too long: 1.25s\n"
-    )
+    failed = check_perf_verdicts("FAIL: Throughput too low: 2707 writes/s\nSlowest request took too long: 1.25s\n")
     assert (failed["per_s"], failed["slowest_s"]) == (2707, 1.25)
     assert check_perf_verdicts("Error: context deadline exceeded")["per_s"] is None
 
@@ -175,9 +169,7 @@ def test_a_failing_server_is_recorded_with_its_reason() -> None:
 
 def test_an_update_is_what_kube_apiserver_sends() -> None:
     key = rpc.RangeRequest(key=b"k")
-    assert rpc.TxnRequest.FromString(
-        encode_update_txn(b"k", b"v" * 300, 1 << 20)
-    ) == rpc.TxnRequest(
+    assert rpc.TxnRequest.FromString(encode_update_txn(b"k", b"v" * 300, 1 << 20)) == rpc.TxnRequest(
         compare=[rpc.Compare(key=b"k", target=rpc.Compare.MOD, mod_revision=1 << 20)],
         success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"k", value=b"v" * 300))],
         failure=[rpc.RequestOp(request_range=key)],
@@ -186,9 +178,7 @@ def test_an_update_is_what_kube_apiserver_sends() -> None:
 
 def test_updates_compare_the_revision_of_the_last_response(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        load,
-        "read_mod_revisions",
-        lambda _: {load.rotating_key(number): 5 for number in range(KEY_COUNT)},
+        load, "read_mod_revisions", lambda _: {load.rotating_key(number): 5 for number in range(KEY_COUNT)}
     )
     updates = load.UpdateTxnGenerator("127.0.0.1:1", seed=1)
 

@@ -32,9 +32,7 @@ def test_a_recursive_function_counts_once_in_cumulative_time() -> None:
 
 def test_frames_are_attributed_to_product_and_third_party_packages() -> None:
     profile = build_profile(parse_samples(RAW, source), {10: 40.0, 11: 6.0})
-    assert dict(profile.self_by_package) == pytest.approx(
-        {"dqlite_py/api": 30.0, "uv": 10.0, "dqlite_py/http/h2": 6.0}
-    )
+    assert dict(profile.self_by_package) == pytest.approx({"dqlite_py/api": 30.0, "uv": 10.0, "dqlite_py/http/h2": 6.0})
     assert StackFrame("f", "dqlite_py/http/h2_protocol.py").package == "dqlite_py/http"
     assert StackFrame("f", "dqlite_py/server/server.py").package == "dqlite_py/server"
     assert StackFrame("f", "<string>").package == "string"
@@ -47,8 +45,4 @@ def test_perf_libraries_get_readable_names() -> None:
      9.8%  __init__.cpython-311-x86_64-linux-gnu.so
      2%  [kernel.kallsyms]
 """
-    assert parse_perf_report(report) == [
-        ("Python's interpreter", 53.21),
-        ("apsw with SQLite", 9.8),
-        ("kernel", 2.0),
-    ]
+    assert parse_perf_report(report) == [("Python's interpreter", 53.21), ("apsw with SQLite", 9.8), ("kernel", 2.0)]

@@ -8,13 +8,7 @@ from typing import Any
 import pytest
 
 from bench.load import LoadConnection, RequestGenerator
-from bench.watch_load import (
-    FanOutLoad,
-    PacedWriter,
-    TimestampedPutGenerator,
-    WatcherConnection,
-    fields_of,
-)
+from bench.watch_load import FanOutLoad, PacedWriter, TimestampedPutGenerator, WatcherConnection, fields_of
 from bench.wire import DATA, END_STREAM, GOAWAY, HEADERS, PREFACE, frame, with_grpc_prefix
 from dqlite_py.pb import kv_pb2 as kv
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -44,9 +38,7 @@ def watchers(count: int = 2) -> WatcherConnection:
 
 
 def events(count: int, **fields: Any) -> bytes:
-    event = kv.Event(
-        kv=kv.KeyValue(key=b"bench/1", value=TimestampedPutGenerator(1).next(1)[-256:])
-    )
+    event = kv.Event(kv=kv.KeyValue(key=b"bench/1", value=TimestampedPutGenerator(1).next(1)[-256:]))
     return bytes(rpc.WatchResponse(events=[event] * count, **fields).SerializeToString())
 
 
@@ -64,9 +56,7 @@ def test_creations_and_events_are_counted_for_each_stream() -> None:
     client = watchers()
     for stream in (1, 3):
         client.data_received(frame(DATA, 0, stream, with_grpc_prefix(created())))
-    client.data_received(
-        frame(DATA, 0, 1, with_grpc_prefix(events(3)) + with_grpc_prefix(events(2)))
-    )
+    client.data_received(frame(DATA, 0, 1, with_grpc_prefix(events(3)) + with_grpc_prefix(events(2))))
     client.data_received(frame(DATA, 0, 3, with_grpc_prefix(events(2))))
     assert client.created == 2
     assert client.delivered == {1: 5, 3: 2}
@@ -78,13 +68,7 @@ def test_creations_and_events_are_counted_for_each_stream() -> None:
 def test_a_message_is_reassembled_from_any_split(size: int) -> None:
     client = watchers()
     message = with_grpc_prefix(events(2))
-    data = b"".join(
-        [
-            frame(DATA, 0, 1, message[:100]),
-            frame(DATA, 0, 3, message),
-            frame(DATA, 0, 1, message[100:]),
-        ]
-    )
+    data = b"".join([frame(DATA, 0, 1, message[:100]), frame(DATA, 0, 3, message), frame(DATA, 0, 1, message[100:])])
     for at in range(0, len(data), size):
         client.data_received(data[at : at + size])
     assert client.delivered == {1: 2, 3: 2}
@@ -106,9 +90,7 @@ def test_a_watch_that_the_server_ends_is_a_failure(data: bytes) -> None:
 
 
 def answer(stream: int) -> bytes:
-    return frame(DATA, 0, stream, with_grpc_prefix(b"")) + frame(
-        HEADERS, END_STREAM, stream, b"\x88"
-    )
+    return frame(DATA, 0, stream, with_grpc_prefix(b"")) + frame(HEADERS, END_STREAM, stream, b"\x88")
 
 
 def test_undelivered_puts_are_limited_to_the_concurrency() -> None:

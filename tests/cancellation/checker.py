@@ -100,9 +100,7 @@ class InterruptedRun:
         self.history.append(HistoryEvent(step, outcome, client.connection.in_transaction))
         if outcome is STREAM_BROKEN or (outcome is INTERRUPTED and not self._injector.exact):
             client.forget_reads()
-            self.history.append(
-                HistoryEvent(Step("forget_reads"), None, self.history[-1].in_transaction)
-            )
+            self.history.append(HistoryEvent(Step("forget_reads"), None, self.history[-1].in_transaction))
         if outcome in (LOST, UNKNOWN):
             self._run_step(client, ROLLBACK, armed=False)
             self._wait_for_writers()
@@ -134,9 +132,7 @@ def _explanations(history):
     """Yield the history with the interrupted step left out, and with it applied."""
     outcomes = [event.outcome for event in history]
     failures = [position for position, outcome in enumerate(outcomes) if outcome in (LOST, UNKNOWN)]
-    position = next(
-        (position for position, outcome in enumerate(outcomes) if outcome is INTERRUPTED), None
-    )
+    position = next((position for position, outcome in enumerate(outcomes) if outcome is INTERRUPTED), None)
     assert len(failures) <= (position is not None), _report(history, "too many failures")
     if position is None:
         yield "no interruption", history

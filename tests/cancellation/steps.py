@@ -65,10 +65,7 @@ def _fragments(number):
         ],
         "rollback": [insert, ROLLBACK],
         "conflict": [insert, execute("INSERT OR ROLLBACK INTO item(id) VALUES (1)")],
-        "foreign key": [
-            *(execute("INSERT INTO child VALUES (999)"), COMMIT),
-            execute("DELETE FROM child"),
-        ],
+        "foreign key": [*(execute("INSERT INTO child VALUES (999)"), COMMIT), execute("DELETE FROM child")],
         "replay": [insert, CHANGE_LEADER, execute(TOTALS, 4), CHANGE_LEADER, COMMIT],
     }
 

@@ -108,18 +108,13 @@ class InterruptionChecker:
         self._reset(setup)
         injector = self._injector(point, random)
         run = InterruptedRun(
-            injector,
-            self._observer,
-            lambda: self._target.change_leader(random),
-            retries=random.random() < 0.5,
+            injector, self._observer, lambda: self._target.change_leader(random), retries=random.random() < 0.5
         )
         try:
             run.play(lambda: self._connect(injector, level), steps)
             check_history(run.history, lambda: _model(level, setup))
         except Exception as error:
-            error.add_note(
-                f"seed {seed}, {self._kind}, {level}, {injector.error_type}, point {point}"
-            )
+            error.add_note(f"seed {seed}, {self._kind}, {level}, {injector.error_type}, point {point}")
             error.add_note(f"last point: {injector.passed[-1:]}")
             raise
         return injector

@@ -70,9 +70,7 @@ def test_a_signal_at_any_blocking_call(url, observer, error_type):
 
     try:
         transact(None, SECOND)
-        check_every_point(
-            observer, lambda point: SignalAtBlockingCalls(point, error_type), transact
-        )
+        check_every_point(observer, lambda point: SignalAtBlockingCalls(point, error_type), transact)
     finally:
         engine.dispose()
 

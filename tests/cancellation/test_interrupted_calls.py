@@ -95,9 +95,7 @@ def test_an_interrupted_commit_is_completed_by_the_next_one(server, url, connect
     assert committed(url) == [1]
 
 
-def test_an_executemany_that_is_interrupted_between_requests_cannot_be_committed(
-    url, connection, monkeypatch
-):
+def test_an_executemany_that_is_interrupted_between_requests_cannot_be_committed(url, connection, monkeypatch):
     def interrupt(_result):
         raise KeyboardInterrupt
 
@@ -127,9 +125,7 @@ def test_a_timeout_of_a_signal_handler_is_not_taken_for_a_network_failure(server
 
 @pytest.mark.parametrize("level", ["DEFERRED", None])
 @pytest.mark.parametrize("arrives_first", [True, False])
-def test_an_interrupted_write_cannot_overtake_the_next_one(
-    url, connection, monkeypatch, level, arrives_first
-):
+def test_an_interrupted_write_cannot_overtake_the_next_one(url, connection, monkeypatch, level, arrives_first):
     """The request is held back, as a stalled server would do, and delivered later."""
     held = []
 

@@ -17,12 +17,7 @@ from dqlite_py.client import blob, scripts, session
 from jepsen.nodes import released
 from tests.cancellation import steps
 from tests.cancellation.injection import EXPECTED_WARNINGS
-from tests.cancellation.targets import (
-    ClusterTarget,
-    EmbeddedTarget,
-    InterruptionChecker,
-    OlderServerTarget,
-)
+from tests.cancellation.targets import ClusterTarget, EmbeddedTarget, InterruptionChecker, OlderServerTarget
 from tests.kit.fake_sql import FakeSql
 from tests.kit.processes import Cluster
 from tests.kit.products import Dqlite
@@ -55,11 +50,7 @@ def small_requests(monkeypatch):
 @pytest.fixture(scope="module")
 def targets(server, member):
     with FakeSql(users={"ann": "secret"}) as fake:
-        yield {
-            "server": ClusterTarget(server),
-            "older": OlderServerTarget(fake),
-            "embedded": EmbeddedTarget(member),
-        }
+        yield {"server": ClusterTarget(server), "older": OlderServerTarget(fake), "embedded": EmbeddedTarget(member)}
 
 
 @pytest.mark.parametrize(
@@ -79,9 +70,7 @@ def test_interruptions_are_harmless_on_released_servers(commit):
         target = ClusterTarget(cluster.start())
         for kind, level, path in product(KINDS[:2], LEVELS, paths):
             with closing(InterruptionChecker(target, kind)) as checker:
-                checker.run_some_points(
-                    steps.program_for_paths([path], seed=1), level, seed=1, runs=15
-                )
+                checker.run_some_points(steps.program_for_paths([path], seed=1), level, seed=1, runs=15)
 
 
 def check_seed(target, kind, seed, *, runs, general):
@@ -90,9 +79,7 @@ def check_seed(target, kind, seed, *, runs, general):
     level = random.choice(LEVELS)
     with closing(InterruptionChecker(target, kind)) as checker:
         if general:
-            checker.run_some_points(
-                steps.general_program(seed, 60, level), level, seed, runs, setup=""
-            )
+            checker.run_some_points(steps.general_program(seed, 60, level), level, seed, runs, setup="")
         else:
             program = steps.program_for_paths(random.sample(steps.PATHS, 4), seed)
             checker.run_some_points(program, level, seed, runs)

@@ -20,9 +20,7 @@ from tests.kit.sim_cluster import SimReplica
 from tests.kit.sql_cluster import NAME, SqlReplica
 
 
-async def _without_authentication(
-    _call: CallContext, work: Callable[[None], Awaitable[Any]], /
-) -> Any:
+async def _without_authentication(_call: CallContext, work: Callable[[None], Awaitable[Any]], /) -> Any:
     return await work(None)
 
 
@@ -68,9 +66,7 @@ class SimFeedTransport:
         self._member = member
         self._streams: list[SimChangesStream] = []
 
-    async def open_server_stream(
-        self, _method: object, request: Any, _metadata: object
-    ) -> SimChangesStream:
+    async def open_server_stream(self, _method: object, request: Any, _metadata: object) -> SimChangesStream:
         if not self._member.up:
             raise CallFailed("UNAVAILABLE", "failed to connect")
         self._streams.append(SimChangesStream(self._member, request))
@@ -84,9 +80,7 @@ class SimFeedTransport:
             stream.cancel()
 
 
-async def open_feed(
-    members: Sequence[SimReplica], since: str = "", tables: Sequence[str] = ()
-) -> AsyncFeed:
+async def open_feed(members: Sequence[SimReplica], since: str = "", tables: Sequence[str] = ()) -> AsyncFeed:
     """Return the driver's feed, which tries ``members`` in order."""
     by_name = {member.name: member for member in members}
     settings = Settings(addresses=tuple(by_name), database=NAME)

@@ -14,11 +14,7 @@ import pytest
 from dqlite_py.sql.feed import decode_changes
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.sqlite.user import change_log
-from dqlite_py.sqlite.user.change_log import (
-    MIN_RETENTION_BYTES,
-    parse_retention_pragma,
-    set_retention,
-)
+from dqlite_py.sqlite.user.change_log import MIN_RETENTION_BYTES, parse_retention_pragma, set_retention
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.statements import StatementError, StatementRunner
 from tests.changes.feed_copy import apply_changes
@@ -39,12 +35,7 @@ class LoggingWriter:
     def statements(self, **more: Any) -> StatementRunner:
         state, self.state = self.state, None
         return StatementRunner(
-            self.connection,
-            is_late=bool,
-            max_result_bytes=1 << 20,
-            state=state,
-            may_write=True,
-            **more,
+            self.connection, is_late=bool, max_result_bytes=1 << 20, state=state, may_write=True, **more
         )
 
     def request(self, *texts: str, runs: Any = ()) -> None:
@@ -103,11 +94,7 @@ def writer() -> Iterator[LoggingWriter]:
 def test_old_and_new_rows_are_recorded(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE t(id INTEGER PRIMARY KEY, a TEXT, r REAL)")
     assert writer.changes() == [
-        {
-            "op": "schema",
-            "sql": "CREATE TABLE t(id INTEGER PRIMARY KEY, a TEXT, r REAL)",
-            "tables": ["t"],
-        }
+        {"op": "schema", "sql": "CREATE TABLE t(id INTEGER PRIMARY KEY, a TEXT, r REAL)", "tables": ["t"]}
     ]
     writer.request("INSERT INTO t VALUES (1, 5, 2), (2, x'00ff', NULL)")
     first, second = writer.changes()
@@ -236,9 +223,7 @@ def test_the_log_is_reset_after_a_leader_that_recorded_no_changes(writer: Loggin
         assert (after[0] - 1 > before[1]) is begins_anew
 
 
-def test_a_statement_compiled_before_the_log_was_enabled_records_its_rows(
-    writer: LoggingWriter,
-) -> None:
+def test_a_statement_compiled_before_the_log_was_enabled_records_its_rows(writer: LoggingWriter) -> None:
     """Without a preupdate hook, SQLite empties a whole table without visiting its rows."""
     set_retention(writer.connection, 0, newest=8)
     writer.request("CREATE TABLE t(a)")
@@ -262,9 +247,7 @@ def test_rolled_back_changes_are_not_recorded(writer: LoggingWriter) -> None:
     writer.step("ROLLBACK TO one")
     for clause in ("", "OR FAIL", "OR ABORT"):
         with pytest.raises(StatementError):
-            writer.step(
-                f"INSERT {clause} INTO t VALUES (?, ?), (?, ?)", [(5, 5, 6, 6), (7, 7, 8, 1)]
-            )
+            writer.step(f"INSERT {clause} INTO t VALUES (?, ?), (?, ?)", [(5, 5, 6, 6), (7, 7, 8, 1)])
     writer.step("INSERT OR IGNORE INTO t VALUES (9, 1), (10, 10)")
     writer.commit()
     told_rows = [tuple(one["new"].values()) for one in writer.changes()]

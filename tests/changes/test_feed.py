@@ -54,12 +54,8 @@ def test_writes_of_an_isolated_leader_are_never_delivered(tmp_path: Path) -> Non
         since = readers[0].heartbeat().position
         isolate(cluster, old)
         reading = asyncio.ensure_future(next_rows(readers[0]))
-        assert isinstance(
-            await outcome_of(execute(old, "INSERT INTO t VALUES (1)")), OutcomeUnknown
-        )
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        assert isinstance(await outcome_of(execute(old, "INSERT INTO t VALUES (1)")), OutcomeUnknown)
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         await execute(new, "INSERT INTO t VALUES (2)")
         assert await next_rows(readers[1]) == [2]
         assert not reading.done()
@@ -70,9 +66,7 @@ def test_writes_of_an_isolated_leader_are_never_delivered(tmp_path: Path) -> Non
     play_feed(tmp_path, scene)
 
 
-def test_nothing_is_lost_when_permissions_change_during_a_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nothing_is_lost_when_permissions_change_during_a_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The request gate then retries the read, and the first result was never delivered."""
 
     async def scene(cluster: SimCluster) -> None:

@@ -70,14 +70,9 @@ def ids(transactions: Any) -> list[tuple[list[int], bool]]:
 
 
 @pytest.mark.parametrize("tables", [(), ("t",)])
-def test_every_client_receives_the_end_of_a_resumed_transaction(
-    cluster: Cluster, tables: tuple[str, ...]
-) -> None:
+def test_every_client_receives_the_end_of_a_resumed_transaction(cluster: Cluster, tables: tuple[str, ...]) -> None:
     async def resume(url: str, since: str) -> Any:
-        async with (
-            dqlite_py.aconnect(url) as connection,
-            await connection.changes(*tables, since=since) as feed,
-        ):
+        async with dqlite_py.aconnect(url) as connection, await connection.changes(*tables, since=since) as feed:
             return [await anext(feed), await anext(feed)]
 
     endpoint, expected = cluster.endpoints[1], [([], False), ([2], False)]
@@ -116,9 +111,7 @@ def interrupt_at(line_number: int, file: str) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("reconnects", [False, True])
-def test_an_interrupt_at_any_line_neither_skips_nor_repeats(
-    cluster: Cluster, reconnects: bool
-) -> None:
+def test_an_interrupt_at_any_line_neither_skips_nor_repeats(cluster: Cluster, reconnects: bool) -> None:
     module = driver_feed.__file__
     with new_database(cluster.endpoints[0]) as (_, connection), connection.changes() as feed:
         connection.execute("INSERT INTO t VALUES (0, 0)")
@@ -191,9 +184,7 @@ def test_positions_and_drivers_of_the_second_release_resume_a_transaction() -> N
         assert subprocess.check_output(command, cwd=folder, text=True, timeout=60) == "[] 1\n"
 
 
-def test_http_clients_of_an_isolated_member_must_retry_until_it_has_caught_up(
-    cluster: Cluster,
-) -> None:
+def test_http_clients_of_an_isolated_member_must_retry_until_it_has_caught_up(cluster: Cluster) -> None:
     """The last test of this module, because it enables authentication."""
     leader = cluster.wait_leader()
     lagging = next(member for member in cluster.members if member is not leader)

@@ -65,9 +65,7 @@ def write(url: str, writer: int) -> None:
 
 
 @pytest.mark.parametrize("kills", [1, pytest.param(5, marks=pytest.mark.long)])
-def test_each_transaction_arrives_once_while_leaders_are_killed(
-    cluster: Cluster, url: str, kills: int
-) -> None:
+def test_each_transaction_arrives_once_while_leaders_are_killed(cluster: Cluster, url: str, kills: int) -> None:
     random_ = random.Random(1)
     with (
         closing(dqlite_py.connect(url, autocommit=True)) as connection,
@@ -92,11 +90,7 @@ def test_each_transaction_arrives_once_while_leaders_are_killed(
         while len(told) < WRITERS * WRITES:
             transaction = next(feed)
             apply_changes(copy, transaction.changes)
-            told += [
-                tuple(change["new"].values())
-                for change in transaction.changes
-                if change.get("table") == "done"
-            ]
+            told += [tuple(change["new"].values()) for change in transaction.changes if change.get("table") == "done"]
             positions.append(transaction.position)
             if random_.random() < 0.1:  # like a program that restarts and connects elsewhere
                 feed.close()
@@ -152,10 +146,7 @@ def test_a_large_transaction_arrives_in_resumable_parts(url: str) -> None:
 
 def test_an_expired_position_fails_with_a_position_to_restart_from(url: str) -> None:
     async def follow(since: str) -> Any:
-        async with (
-            dqlite_py.aconnect(url) as connection,
-            await connection.changes(since=since) as feed,
-        ):
+        async with dqlite_py.aconnect(url) as connection, await connection.changes(since=since) as feed:
             return await anext(feed)
 
     with closing(dqlite_py.connect(url, autocommit=True)) as connection:
@@ -245,9 +236,7 @@ def test_following_a_database_requires_read_permission(cluster: Cluster, url: st
             feed = connection.changes()
             connection.execute("CREATE TABLE t(a)")
             assert next(feed).changes[0]["op"] == "schema"
-            revoke = rpc.AuthRoleRevokePermissionRequest(
-                role="as", key=f"dqlite/sql/{name}".encode()
-            )
+            revoke = rpc.AuthRoleRevokePermissionRequest(role="as", key=f"dqlite/sql/{name}".encode())
             root = users.log_in("root", "secret")
             users.call(revoke, root)
             with closing(SqlClient(endpoint, root)) as writer:

@@ -18,15 +18,7 @@ from dqlite_py.errors import DqliteError
 from dqlite_py.pb import sql_pb2 as pb
 from tests.changes.sim_transport import SimChangesStream, open_feed
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
-    block_inbound,
-    isolate,
-    leader_of,
-    others_than,
-    outcome_of,
-    run_scenario,
-    slow_down,
-)
+from tests.kit.sim_scenarios import block_inbound, isolate, leader_of, others_than, outcome_of, run_scenario, slow_down
 from tests.kit.sql_cluster import NAME, SqlCluster, execute
 
 TABLES = ("a", "b")
@@ -140,9 +132,7 @@ def test_a_caller_that_polls_leaves_a_member_without_a_quorum(tmp_path: Path, fa
 
 
 @pytest.mark.parametrize("missed", ["the database", "the pragma", "a new database of the name"])
-def test_a_lagging_member_catches_up_before_it_validates_a_position(
-    tmp_path: Path, missed: str
-) -> None:
+def test_a_lagging_member_catches_up_before_it_validates_a_position(tmp_path: Path, missed: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         lagging = others_than(cluster, leader)[0]
@@ -284,18 +274,13 @@ async def break_continuity(cluster: SimCluster, how: str) -> None:
         await run(leader, f"REPLACE INTO a VALUES (0, zeroblob({LARGE_BYTES}))")
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 150))]
-)
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 150))])
 def test_consumers_receive_exactly_the_committed_transactions(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
 
     async def consume_under_faults(cluster: SimCluster, first_key: int) -> list[Consumer]:
         keys = iter(range(first_key, first_key + 100))
-        committed = [
-            [(random.choice(TABLES), next(keys)) for _ in range(random.randint(1, 3))]
-            for _ in range(8)
-        ]
+        committed = [[(random.choice(TABLES), next(keys)) for _ in range(random.randint(1, 3))] for _ in range(8)]
         start = await newest_position(leader_of(cluster))
         consumers = [Consumer(cluster, random, tables) for tables in (TABLES, ("a",), ("b",))]
         async with asyncio.TaskGroup() as group:

@@ -144,9 +144,7 @@ def render_page() -> str:
     lines.append(
         PAGE_FOOTER.format(
             gates=", ".join(f"`{name}`" for name in sorted(KNOWN_GATES)),
-            ineffective="\n".join(
-                f"- `{name}`: {reason}" for name, (_, reason) in sorted(IGNORED_GATES.items())
-            ),
+            ineffective="\n".join(f"- `{name}`: {reason}" for name, (_, reason) in sorted(IGNORED_GATES.items())),
         )
     )
     return "".join(lines)

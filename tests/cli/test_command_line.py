@@ -113,8 +113,7 @@ def test_a_word_without_a_close_match_gets_no_suggestion(capsys) -> None:
 
 
 @pytest.mark.parametrize(
-    "arguments",
-    ["sql --endpoints --cacert x", "member list --endpoints --cacert x", "token --data-dir --help"],
+    "arguments", ["sql --endpoints --cacert x", "member list --endpoints --cacert x", "token --data-dir --help"]
 )
 def test_an_option_is_not_the_value_of_another(arguments: str, capsys) -> None:
     option, following = (word for word in arguments.split() if word.startswith("--"))
@@ -129,9 +128,7 @@ def test_options_before_the_command_get_a_hint(capsys) -> None:
     assert "dqlite-py status --endpoints" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("piped", "told"), [("", "write --user NAME:PASSWORD"), ("open-sesame\n", "127.0.0.1:1")]
-)
+@pytest.mark.parametrize(("piped", "told"), [("", "write --user NAME:PASSWORD"), ("open-sesame\n", "127.0.0.1:1")])
 def test_a_password_is_not_asked_for_without_a_terminal(piped: str, told: str) -> None:
     asked = "member list --user=root --endpoints=127.0.0.1:1"
     done = subprocess.run(
@@ -227,11 +224,7 @@ def test_a_generated_token_is_printed_alone(capsys) -> None:
 def test_endpoints_are_reduced_to_host_and_port() -> None:
     assert parse_endpoints("http://a:1/, b:2") == [ServerTarget("a:1"), ServerTarget("b:2")]
     alone = parse_endpoints("10.0.0.1, http://a/, [::1]")
-    assert alone == [
-        ServerTarget("10.0.0.1:2379"),
-        ServerTarget("a:2379"),
-        ServerTarget("[::1]:2379"),
-    ]
+    assert alone == [ServerTarget("10.0.0.1:2379"), ServerTarget("a:2379"), ServerTarget("[::1]:2379")]
     assert parse_member_id("8e9e05c52164694d") == 0x8E9E05C52164694D
 
 
@@ -257,7 +250,5 @@ def test_the_command_line_starts_without_loading_tables_or_grpc() -> None:
         "import sys; import dqlite_py.cli.main, dqlite_py.cli.logs, dqlite_py.config;"
         "print(sorted({'rich', 'grpc'} & set(sys.modules)))"
     )
-    printed = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=True
-    )
+    printed = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert printed.stdout.strip() == "[]"

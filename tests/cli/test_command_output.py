@@ -16,9 +16,7 @@ COMMAND = [sys.executable, "-m", "dqlite_py"]
 
 def test_a_full_disk_for_the_output_gives_one_line() -> None:
     with open("/dev/full", "wb") as full:
-        done = subprocess.run(
-            [*COMMAND, "token", "--generate"], stdout=full, stderr=subprocess.PIPE, check=False
-        )
+        done = subprocess.run([*COMMAND, "token", "--generate"], stdout=full, stderr=subprocess.PIPE, check=False)
     assert done.returncode == 1
     assert b"No space left on device" in done.stderr
 
@@ -39,9 +37,7 @@ def test_an_interrupted_command_prints_no_traceback() -> None:
         silent.settimeout(20)
         endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
         with subprocess.Popen(
-            [*COMMAND, "member", "list", "--endpoints", endpoint],
-            stderr=subprocess.PIPE,
-            cwd=REPOSITORY,
+            [*COMMAND, "member", "list", "--endpoints", endpoint], stderr=subprocess.PIPE, cwd=REPOSITORY
         ) as process:
             asked, _ = silent.accept()
             process.send_signal(signal.SIGINT)

@@ -73,17 +73,13 @@ def test_status_with_cluster_queries_every_member(cluster: Cluster, capsys) -> N
 @pytest.mark.dqlite_only
 def test_status_shows_the_product_version_and_the_etcd_version(cluster: Cluster, capsys) -> None:
     found = rows(capsys, "status", "--cluster", "--endpoints", cluster.endpoints[0])
-    assert {(row["version"], row["dqlite_py_version"]) for row in found} == {
-        (SERVER_VERSION, PRODUCT_VERSION)
-    }
+    assert {(row["version"], row["dqlite_py_version"]) for row in found} == {(SERVER_VERSION, PRODUCT_VERSION)}
 
 
 def test_an_alarm_is_shown_until_it_is_disarmed(cluster: Cluster, capsys) -> None:
     first = cluster.members[0]
     alarm = rpc_pb2.AlarmRequest(
-        action=rpc_pb2.AlarmRequest.ACTIVATE,
-        memberID=first.client.status().header.member_id,
-        alarm=rpc_pb2.NOSPACE,
+        action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=first.client.status().header.member_id, alarm=rpc_pb2.NOSPACE
     )
     first.client.call(alarm)
     try:
@@ -186,9 +182,7 @@ def test_a_name_that_is_taken_is_not_added(cluster: Cluster, capsys) -> None:
 
 
 @pytest.mark.parametrize("stranger", ["abc", "nobody"])
-def test_removing_an_unknown_member_lists_the_known_ones(
-    cluster: Cluster, stranger: str, capsys
-) -> None:
+def test_removing_an_unknown_member_lists_the_known_ones(cluster: Cluster, stranger: str, capsys) -> None:
     assert main(["member", "remove", stranger, "--endpoints", cluster.endpoints[0]]) == 1
     (line,) = capsys.readouterr().err.splitlines()
     assert "member not found" in line

@@ -75,9 +75,7 @@ def test_a_command_presents_its_certificate_and_verifies_the_server(
     assert rows[0]["endpoint"] == endpoint
 
 
-def test_pem_files_from_any_editor_are_accepted(
-    ca: Authority, client: KeyPair, endpoint: str, capsys
-) -> None:
+def test_pem_files_from_any_editor_are_accepted(ca: Authority, client: KeyPair, endpoint: str, capsys) -> None:
     text = ca.path.read_text()
     ca.path.write_bytes("\ufeffSubject: O = Müller\r\n".encode() + text.encode())
     for path in (client.certificate, client.key):
@@ -137,10 +135,7 @@ def test_a_command_without_a_certificate_gets_a_hint(ca: Authority, endpoint: st
 
 @pytest.mark.parametrize(
     ("flags", "line"),
-    [
-        (["--cert=a.crt"], "--cert and --key belong together"),
-        (["--endpoints=ftp://a:1"], "is not http"),
-    ],
+    [(["--cert=a.crt"], "--cert and --key belong together"), (["--endpoints=ftp://a:1"], "is not http")],
 )
 def test_wrong_tls_usage_is_exit_code_2(flags: list[str], line: str, capsys) -> None:
     assert main(["status", *flags]) == 2
@@ -160,9 +155,6 @@ def test_the_scheme_selects_tls_or_else_the_flags_do() -> None:
         ServerTarget("b:2"),
         ServerTarget("c:3", tls),
     ]
-    assert parse_endpoints("a:1,unix:///run/x.sock") == [
-        ServerTarget("a:1"),
-        ServerTarget("/run/x.sock", is_unix=True),
-    ]
+    assert parse_endpoints("a:1,unix:///run/x.sock") == [ServerTarget("a:1"), ServerTarget("/run/x.sock", is_unix=True)]
     with pytest.raises(click.UsageError):
         parse_endpoints("")

@@ -6,14 +6,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.cluster.first_start import choose_start_mode
-from dqlite_py.config import (
-    DEFAULT_PEER_URLS,
-    SETTINGS,
-    Endpoint,
-    ServerConfig,
-    env_variable_name,
-    load,
-)
+from dqlite_py.config import DEFAULT_PEER_URLS, SETTINGS, Endpoint, ServerConfig, env_variable_name, load
 from dqlite_py.config.settings_file import read_config_file
 from dqlite_py.errors import InvalidSetting, StartRefused
 
@@ -111,9 +104,7 @@ def test_advertised_urls_follow_the_listened_ones() -> None:
 def test_wildcard_addresses_must_be_advertised_by_name() -> None:
     with pytest.raises(InvalidSetting, match="as http://ADDRESS:2380 with a real address"):
         from_flags(listen_peer_urls="http://0.0.0.0:2380")
-    config = from_flags(
-        listen_peer_urls="http://0.0.0.0:2380", initial_advertise_peer_urls="http://h:2380"
-    )
+    config = from_flags(listen_peer_urls="http://0.0.0.0:2380", initial_advertise_peer_urls="http://h:2380")
     assert config.member.advertise_peer_urls == ("http://h:2380",)
 
 
@@ -162,10 +153,7 @@ def test_a_local_joiner_stays_on_loopback() -> None:
 
 @pytest.mark.parametrize(
     ("told", "listened"),
-    [
-        ("http://10.0.0.4:2390", "http://0.0.0.0:2390"),
-        ("http://127.0.0.1:2390", "http://127.0.0.1:2390"),
-    ],
+    [("http://10.0.0.4:2390", "http://0.0.0.0:2390"), ("http://127.0.0.1:2390", "http://127.0.0.1:2390")],
 )
 def test_a_restart_may_omit_the_join_settings(told: str, listened: str, tmp_path: Path) -> None:
     (tmp_path / "peer-urls.json").write_text(json.dumps({"format": 1, "peer_urls": [told]}))
@@ -177,9 +165,7 @@ def test_a_restart_may_omit_the_join_settings(told: str, listened: str, tmp_path
     assert moved.advertise_peer_urls == moved.listen_peer_urls == (new,)
 
 
-def test_a_member_starts_also_while_its_machine_has_no_network(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_member_starts_also_while_its_machine_has_no_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dqlite_py.config.loading.local_address_towards", lambda _urls: "")
     own = from_flags(name="n4", server="http://10.0.0.1:2379").member
     assert own.listen_peer_urls == ("http://0.0.0.0:2380",)
@@ -280,9 +266,7 @@ def test_token_file_is_read(tmp_path) -> None:
 
 def test_config_files_are_yaml_json_or_toml(tmp_path) -> None:
     toml, other = tmp_path / "a.toml", tmp_path / "a.json"
-    toml.write_text(
-        'name = "t"\nlisten-client-urls = ["http://127.0.0.1:1"]\ncluster-init = true\n'
-    )
+    toml.write_text('name = "t"\nlisten-client-urls = ["http://127.0.0.1:1"]\ncluster-init = true\n')
     other.write_text(json.dumps({"name": "j"}))
     config = load({}, {}, read_config_file(str(toml)))
     assert (config.member.name, config.join.cluster_init) == ("t", True)
@@ -301,9 +285,7 @@ def test_an_empty_token_file_is_refused(tmp_path) -> None:
         from_flags(**{"token-file": str(path)})
 
 
-@pytest.mark.parametrize(
-    "content", ["nonsense", "nmae = 'x'", "[name]\nx = 1", f"name = {'[' * 5000}"]
-)
+@pytest.mark.parametrize("content", ["nonsense", "nmae = 'x'", "[name]\nx = 1", f"name = {'[' * 5000}"])
 def test_a_bad_config_file_is_one_line(tmp_path, content: str) -> None:
     path = tmp_path / "bad.toml"
     path.write_text(content)
@@ -314,17 +296,10 @@ def test_a_bad_config_file_is_one_line(tmp_path, content: str) -> None:
 
 def test_ipv6_addresses_keep_their_brackets() -> None:
     endpoint = Endpoint.parse("server", "http://[::1]:2379")
-    assert (endpoint.host, endpoint.address, str(endpoint)) == (
-        "::1",
-        "[::1]:2379",
-        "http://[::1]:2379",
-    )
+    assert (endpoint.host, endpoint.address, str(endpoint)) == ("::1", "[::1]:2379", "http://[::1]:2379")
 
 
 def test_setting_names_are_unique_and_have_variables() -> None:
     names = [setting.name for setting in SETTINGS]
     assert len(set(names)) == len(names)
-    assert {env_variable_name(s.name) for s in SETTINGS} >= {
-        "DQLITE_PY_LISTEN_CLIENT_URLS",
-        "DQLITE_PY_TOKEN",
-    }
+    assert {env_variable_name(s.name) for s in SETTINGS} >= {"DQLITE_PY_LISTEN_CLIENT_URLS", "DQLITE_PY_TOKEN"}

@@ -54,12 +54,10 @@ SAME = {
     "camel case": PLAIN.replace("snapshot-count", "snapshotCount"),
     "numbers in quotes": PLAIN.replace("5000\n", '"5000"\n').replace(" 50\n", " '50'\n"),
     "switches in words": PLAIN.replace("false", "no").replace("true", "Yes"),
-    "a list": PLAIN.replace(
-        "https://127.0.0.1:2379,https:", "[https://127.0.0.1:2379, https:"
-    ).replace(":2378", ":2378]"),
-    "a list of lines": PLAIN.replace(
-        " https://127.0.0.1:2379,https:", "\n  - https://127.0.0.1:2379\n  - https:"
+    "a list": PLAIN.replace("https://127.0.0.1:2379,https:", "[https://127.0.0.1:2379, https:").replace(
+        ":2378", ":2378]"
     ),
+    "a list of lines": PLAIN.replace(" https://127.0.0.1:2379,https:", "\n  - https://127.0.0.1:2379\n  - https:"),
     "a duration as text": PLAIN.replace("60000000000", "1m"),
     "settings without a value": f"{PLAIN}data-dir:\ncors: ~\nmax-wals: null\nsocket-options:\n",
     "a number of Helm's": PLAIN.replace("5000\n", "5.0e+03\n"),
@@ -105,9 +103,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("content", "said"), REFUSED.items())
-def test_an_error_in_a_file_is_reported_with_its_line(
-    tmp_path: Path, content: str, said: str
-) -> None:
+def test_an_error_in_a_file_is_reported_with_its_line(tmp_path: Path, content: str, said: str) -> None:
     found = refusal(tmp_path / "etcd.conf.yml", content)
     assert found.removeprefix(": ").startswith(said), found
 

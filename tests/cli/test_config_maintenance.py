@@ -9,9 +9,7 @@ from dqlite_py.errors import InvalidSetting
 
 
 def settings(**flags: object) -> MaintenanceConfig:
-    return load(
-        {name.replace("_", "-"): value for name, value in flags.items()}, {}, {}
-    ).maintenance
+    return load({name.replace("_", "-"): value for name, value in flags.items()}, {}, {}).maintenance
 
 
 def test_automatic_maintenance_is_off_by_default() -> None:
@@ -30,16 +28,13 @@ def test_automatic_maintenance_is_off_by_default() -> None:
         ("revision", "0", 0.0, 0),
     ],
 )
-def test_retention_is_parsed_according_to_the_mode(
-    mode: str, retention: str, after_s: float, revisions: int
-) -> None:
+def test_retention_is_parsed_according_to_the_mode(mode: str, retention: str, after_s: float, revisions: int) -> None:
     found = settings(auto_compaction_mode=mode, auto_compaction_retention=retention)
     assert (found.retention_s, found.retention_revisions) == (after_s, revisions)
 
 
 @pytest.mark.parametrize(
-    ("mode", "retention"),
-    [("periodic", "x"), ("periodic", "-1h"), ("periodic", ""), ("revision", "1h"), ("x", "1")],
+    ("mode", "retention"), [("periodic", "x"), ("periodic", "-1h"), ("periodic", ""), ("revision", "1h"), ("x", "1")]
 )
 def test_an_invalid_retention_is_refused(mode: str, retention: str) -> None:
     with pytest.raises(InvalidSetting, match="auto-compaction"):

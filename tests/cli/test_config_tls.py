@@ -68,27 +68,18 @@ def test_tls_settings_can_come_from_variables_and_files() -> None:
         ("client-crl-file", {"client_crl_file": "crl"}, "no effect without --client-cert-auth"),
         ("peer-crl-file", {"peer_crl_file": "crl"}, "no effect without --peer-client-cert-auth"),
         ("tls-min-version", {"tls_min_version": "TLS1.1"}, "TLS1.2, TLS1.3"),
-        (
-            "tls-min-version",
-            {"tls_min_version": "TLS1.3", "tls_max_version": "TLS1.2"},
-            "greater than max version",
-        ),
+        ("tls-min-version", {"tls_min_version": "TLS1.3", "tls_max_version": "TLS1.2"}, "greater than max version"),
         ("cipher-suites", {"cipher_suites": "ROT13"}, "unexpected TLS cipher suite 'ROT13'"),
         (
             "cipher-suites",
-            {
-                "cipher_suites": "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
-                "tls_min_version": "TLS1.3",
-            },
+            {"cipher_suites": "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "tls_min_version": "TLS1.3"},
             "only TLS1.3",
         ),
         ("listen-peer-urls", {"listen_peer_urls": "unix://etcd.sock"}, "http://host:port"),
         ("listen-client-urls", {"listen_client_urls": "unix://"}, "names no socket file"),
     ],
 )
-def test_contradictions_are_refused_by_the_settings_name(
-    setting: str, flags: dict[str, object], line: str
-) -> None:
+def test_contradictions_are_refused_by_the_settings_name(setting: str, flags: dict[str, object], line: str) -> None:
     with pytest.raises(InvalidSetting) as refused:
         settings(**flags)
     assert refused.value.setting == setting

@@ -12,10 +12,7 @@ import pytest
 from dqlite_py.cli.demo import cluster
 from tests.kit.processes import eventually, run
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.dqlite_only,
-]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 DEMO = (sys.executable, "-m", "dqlite_py", "demo")
 

@@ -15,10 +15,7 @@ from dqlite_py.cli.demo.tour import DemoTour
 from tests.kit.products import etcd_binary
 from tests.kit.requirements import ETCD
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.requires(ETCD),
-]
+pytestmark = [pytest.mark.process, pytest.mark.requires(ETCD)]
 
 
 def launch_etcd(place: ServerLayout, places: Sequence[ServerLayout]) -> list[str]:

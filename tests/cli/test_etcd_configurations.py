@@ -138,9 +138,7 @@ def test_variables_for_etcd_are_accepted() -> None:
 def test_an_empty_variable_counts_as_unset() -> None:
     names = [name for name in flag_names() if name != "listen-metrics-urls"]
     for prefix in (ETCD, "DQLITE_PY_"):
-        assert load({}, {env_variable_name(name, prefix): "" for name in names}, {}) == load(
-            {}, {}, {}
-        )
+        assert load({}, {env_variable_name(name, prefix): "" for name in names}, {}) == load({}, {}, {})
     both = {"DQLITE_PY_NAME": "", "ETCD_NAME": "second"}
     assert load({}, both, {}).member.name == "second"
     # etcd has no such port without the variable, and none with an empty one.
@@ -229,18 +227,10 @@ tls-max-version: 'TLS1.3'
 
 @pytest.mark.parametrize(
     ("content", "notes"),
-    [
-        (K3S, set()),
-        (
-            EVERY_KEY_OF_THE_SAMPLE,
-            {"--strict-reconfig-check", "--enable-pprof", "--socket-reuse-address"},
-        ),
-    ],
+    [(K3S, set()), (EVERY_KEY_OF_THE_SAMPLE, {"--strict-reconfig-check", "--enable-pprof", "--socket-reuse-address"})],
     ids=["k3s", "sample"],
 )
-def test_a_settings_file_for_etcd_is_accepted(
-    tmp_path: Path, content: str, notes: set[str]
-) -> None:
+def test_a_settings_file_for_etcd_is_accepted(tmp_path: Path, content: str, notes: set[str]) -> None:
     path = tmp_path / "etcd.conf.yml"
     path.write_text(content)
     config = load({}, {}, read_config_file(str(path)))
@@ -263,11 +253,7 @@ def test_a_settings_file_for_etcd_is_accepted(
         ("metrics", "Basic", "basic"),
         ("log-level", "WARN", "warn"),
         ("pre-vote", "T", "true"),
-        (
-            "cipher-suites",
-            "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
-            "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
-        ),
+        ("cipher-suites", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"),
         ("listen-client-urls", "http://a:1,http://a:1", "http://a:1"),
     ],
 )

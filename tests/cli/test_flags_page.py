@@ -10,14 +10,7 @@ import yaml
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options
 from dqlite_py.cli.server import ServerCommand, build_options
-from dqlite_py.config import (
-    SETTINGS,
-    UNSUPPORTED_FLAGS,
-    ServerConfig,
-    flag_aliases,
-    flag_names,
-    load,
-)
+from dqlite_py.config import SETTINGS, UNSUPPORTED_FLAGS, ServerConfig, flag_aliases, flag_names, load
 from dqlite_py.config.etcd_flags import FORMERLY_EXPERIMENTAL_FLAGS
 from dqlite_py.config.settings_file import SECTIONS, read_config_file
 from dqlite_py.errors import InvalidSetting
@@ -227,9 +220,12 @@ def test_sections_accept_etcds_keys(tmp_path: Path) -> None:
 
 def test_flags_may_use_go_syntax() -> None:
     is_switch = {"name": False, "quota-backend-bytes": False, "pre-vote": True}
-    assert as_options(
-        ["-name", "x", "--quota-backend-bytes", "-1", "--pre-vote", "-pre-vote=false"], is_switch
-    ) == ["--name=x", "--quota-backend-bytes=-1", "--pre-vote=true", "--pre-vote=false"]
+    assert as_options(["-name", "x", "--quota-backend-bytes", "-1", "--pre-vote", "-pre-vote=false"], is_switch) == [
+        "--name=x",
+        "--quota-backend-bytes=-1",
+        "--pre-vote=true",
+        "--pre-vote=false",
+    ]
     assert as_options(["--no-pre-vote", "-h"], is_switch) == ["--pre-vote=false", "--help"]
 
 
@@ -239,10 +235,7 @@ def test_flags_may_use_go_syntax() -> None:
         (["stray"], "'stray' is not a valid flag"),
         (["--pre-vote", "false"], "'false' is not a valid flag; write --pre-vote=false"),
         (["name=n1"], "'name=n1' is not a valid flag; write --name=n1"),
-        (
-            ["--wal-dir", "a,", "b"],
-            "'b' is not a valid flag; write the list behind --wal-dir without spaces",
-        ),
+        (["--wal-dir", "a,", "b"], "'b' is not a valid flag; write the list behind --wal-dir without spaces"),
         (["--name"], "flag needs an argument: --name"),
         (["--name", "--wal-dir", "x"], "flag needs an argument: --name"),
         (["-name", "-wal-dir=x"], "flag needs an argument: --name"),
@@ -271,9 +264,7 @@ def test_feature_gates() -> None:
     assert config.maintenance.initial_corrupt_check
     assert not from_flags(feature_gates="TxnModeWriteWithSharedBuffer=true").notices
     assert from_flags(feature_gates="AllAlpha=true").maintenance.initial_corrupt_check
-    assert load(
-        {}, {}, {"feature-gates": {"InitialCorruptCheck": True}}
-    ).maintenance.initial_corrupt_check
+    assert load({}, {}, {"feature-gates": {"InitialCorruptCheck": True}}).maintenance.initial_corrupt_check
     but_one = "AllAlpha=true,InitialCorruptCheck=false"
     assert not from_flags(feature_gates=but_one).maintenance.initial_corrupt_check
     with pytest.raises(InvalidSetting, match="unrecognized feature gate: Nope"):

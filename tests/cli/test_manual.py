@@ -31,9 +31,7 @@ def test_each_command_has_a_page(folder: Path) -> None:
 def test_groff_finds_no_fault_and_shows_what_help_says(folder: Path) -> None:
     groff = require_program("groff", "groff-base")
     pages = sorted(map(str, folder.iterdir()))
-    checked = subprocess.run(
-        [groff, "-man", "-ww", "-z", *pages], capture_output=True, text=True, check=False
-    )
+    checked = subprocess.run([groff, "-man", "-ww", "-z", *pages], capture_output=True, text=True, check=False)
     assert (checked.returncode, checked.stderr) == (0, "")
     shown = subprocess.run(
         [groff, "-man", "-Tascii", "-P-cbou", folder / "dqlite-py-completion.1"],
@@ -51,9 +49,7 @@ def test_a_completion_script_is_printed(shell: str, capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_the_shell_parses_its_completion_script(
-    shell: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_shell_parses_its_completion_script(shell: str, capsys: pytest.CaptureFixture[str]) -> None:
     path = require_program(shell, shell)
     assert main(["completion", shell]) == 0
     subprocess.run([path, "-n"], input=capsys.readouterr().out, text=True, check=True)

@@ -75,9 +75,7 @@ def sql(service: FakeSql, *arguments: str, typed: str = "") -> ShellResult:
 def test_results_go_to_stdout_and_errors_to_stderr(service: FakeSql, database: str) -> None:
     command = [sys.executable, "-m", "dqlite_py", *arguments_for(service, database)]
     typed = "SELECT name FROM drink WHERE id = 1; SELECT wrong;"
-    ended = subprocess.run(
-        command, input=typed, capture_output=True, text=True, timeout=60, check=False
-    )
+    ended = subprocess.run(command, input=typed, capture_output=True, text=True, timeout=60, check=False)
     assert ended.stdout == "name\n----\nte|a\n"
     assert ended.stderr == "dqlite-py: line 1: no such column: wrong\n"
     assert ended.returncode == 1
@@ -115,9 +113,7 @@ def test_each_mode_prints_plain_text_into_a_pipe(service: FakeSql, database: str
         *("-json", "-line", "-list", "-list -header"),
     ],
 )
-def test_sqlite3_flags_give_the_output_of_sqlite3(
-    service: FakeSql, tmp_path: Path, flags: str
-) -> None:
+def test_sqlite3_flags_give_the_output_of_sqlite3(service: FakeSql, tmp_path: Path, flags: str) -> None:
     rows = """CREATE TABLE kept (id, "a name"); INSERT INTO kept VALUES
         (1, '=1+1'), (2, 'tea, "green"'), (NULL, 2.5);"""
     query, name = "SELECT * FROM kept", f"like{len(service.calls)}"
@@ -165,22 +161,15 @@ def test_no_database_is_created_if_the_first_transaction_fails_its_dry_run(
     assert "vain" not in sql(service, "-c", ".databases").stdout
 
 
-def test_a_database_is_created_for_empty_input_and_if_the_dry_run_cannot_decide(
-    service: FakeSql,
-) -> None:
+def test_a_database_is_created_for_empty_input_and_if_the_dry_run_cannot_decide(service: FakeSql) -> None:
     for number, typed in enumerate(("", "-- none\n", ".headers off", "SELECT newer();")):
         made = f"made{number}"
         sql(service, made, "--create", typed=typed)
         assert made in sql(service, "-c", ".databases").stdout
 
 
-def test_a_script_may_relax_checks_by_pragma_in_a_new_database(
-    service: FakeSql, tmp_path: Path
-) -> None:
-    script = (
-        "PRAGMA ignore_check_constraints=ON; CREATE TABLE lax (a CHECK (a > 0));"
-        "INSERT INTO lax VALUES (-1);"
-    )
+def test_a_script_may_relax_checks_by_pragma_in_a_new_database(service: FakeSql, tmp_path: Path) -> None:
+    script = "PRAGMA ignore_check_constraints=ON; CREATE TABLE lax (a CHECK (a > 0));INSERT INTO lax VALUES (-1);"
     (tmp_path / "lax.sql").write_text(script)
     for number, typed in enumerate((f".read {tmp_path}/lax.sql", script)):
         done = sql(service, f"lax{number}", "--create", typed=typed)
@@ -193,9 +182,7 @@ def test_option_c_accepts_an_attached_value(service: FakeSql, database: str) -> 
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
-def test_sql_that_windows_saved_is_read(
-    service: FakeSql, database: str, tmp_path: Path, encoding: str
-) -> None:
+def test_sql_that_windows_saved_is_read(service: FakeSql, database: str, tmp_path: Path, encoding: str) -> None:
     text = "INSERT INTO drink (name)\r\nVALUES ('café');\r\n"
     path = tmp_path / "saved.sql"
     path.write_bytes(text.encode(encoding))
@@ -269,9 +256,7 @@ def test_the_first_error_ends_a_pipe_with_its_line(service: FakeSql, database: s
         (("-c", ".consistency eventual"), "none of linearizable"),
     ],
 )
-def test_mistakes_are_reported_in_one_line(
-    service: FakeSql, arguments: tuple[str, ...], reason: str
-) -> None:
+def test_mistakes_are_reported_in_one_line(service: FakeSql, arguments: tuple[str, ...], reason: str) -> None:
     printed = sql(service, *arguments)
     assert printed.returncode == 1
     assert printed.stderr.startswith("dqlite-py: ")
@@ -297,9 +282,7 @@ def test_a_transaction_may_span_lines_of_a_pipe(service: FakeSql, database: str)
     assert json.loads(printed.stdout) == [{"n": 2}]
 
 
-def test_an_unfinished_transaction_is_rolled_back_with_a_warning(
-    service: FakeSql, database: str
-) -> None:
+def test_an_unfinished_transaction_is_rolled_back_with_a_warning(service: FakeSql, database: str) -> None:
     printed = sql(service, database, "-c", "BEGIN", "-c", "DELETE FROM drink")
     assert printed[:2] == (0, "")
     assert "COMMIT" in printed[2]
@@ -350,9 +333,7 @@ def test_a_backup_is_a_sqlite_file(service: FakeSql, database: str, tmp_path: Pa
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_restore_replaces_a_database_or_changes_nothing(
-    service: FakeSql, database: str, tmp_path: Path
-) -> None:
+def test_a_restore_replaces_a_database_or_changes_nothing(service: FakeSql, database: str, tmp_path: Path) -> None:
     path = tmp_path / "old's.sqlite"
     with sqlite3.connect(path) as old:
         old.executescript("""
@@ -390,9 +371,7 @@ def test_csv_is_imported_into_a_table(service: FakeSql, database: str, tmp_path:
     path = tmp_path / "more.csv"
     path.write_text('name,id\n"two\nlines",10\n\nale,11\n\n')
     printed = sql(service, database, "-c", f".import {path} drink", "-c", f".import {path} fresh")
-    assert printed.stderr == (
-        '2 lines imported\n2 lines imported; new table with "name" TEXT, "id" INTEGER\n'
-    )
+    assert printed.stderr == ('2 lines imported\n2 lines imported; new table with "name" TEXT, "id" INTEGER\n')
     query = "SELECT group_concat(name) FROM drink JOIN fresh USING (name) WHERE drink.id > 9"
     assert "two\\nlines,ale" in sql(service, database, "-c", query).stdout
     assert "with or without a line of names" in sql(service, database, "-c", ".help").stdout
@@ -430,9 +409,7 @@ def test_csv_is_read_as_spreadsheets_save_it(
         query = query.replace("price", "column3")
     elif remark != "TEXT":  # 007 is not a number
         query += " WHERE id IN (5, 6)"
-    count, total, prices = (
-        sql(service, database, "-m", "csv", "-c", query).stdout.split()[1].split(",")
-    )
+    count, total, prices = sql(service, database, "-m", "csv", "-c", query).stdout.split()[1].split(",")
     assert (count, float(total) in {1.5, 2.0}, prices) == ("2", True, "1")
 
 
@@ -444,9 +421,7 @@ def test_a_workbook_is_refused_as_csv(service: FakeSql, database: str, tmp_path:
     assert (refused.returncode, "CSV" in refused.stderr) == (1, True)
 
 
-def test_a_database_given_as_a_text_file_is_refused(
-    service: FakeSql, database: str, tmp_path: Path
-) -> None:
+def test_a_database_given_as_a_text_file_is_refused(service: FakeSql, database: str, tmp_path: Path) -> None:
     path = tmp_path / "old.db"
     with sqlite3.connect(path) as old:
         old.execute("CREATE VIRTUAL TABLE words USING fts5(text)")
@@ -497,9 +472,7 @@ def test_a_quote_open_at_the_end_of_a_file_is_refused_with_its_line(
     assert printed.stdout.split() == ["612C2262", "630A64"]
 
 
-def test_files_with_semicolons_use_decimal_commas(
-    service: FakeSql, database: str, tmp_path: Path
-) -> None:
+def test_files_with_semicolons_use_decimal_commas(service: FakeSql, database: str, tmp_path: Path) -> None:
     path = tmp_path / "prices.csv"
     path.write_text("price;size;note\n1.001,50;3;1,5\n-0,25;;a\n")
     query = "SELECT sum(price), sum(size), group_concat(note, '|') FROM"
@@ -569,15 +542,10 @@ def test_csv_that_does_not_fit_is_refused_before_any_insert(
     printed = sql(service, database, "-c", f".import {path} drink")
     assert printed.returncode == 1
     assert reason in printed.stderr
-    assert (
-        '"n": 2'
-        in sql(service, database, "-m", "json", "-c", "SELECT count(*) n FROM drink").stdout
-    )
+    assert '"n": 2' in sql(service, database, "-m", "json", "-c", "SELECT count(*) n FROM drink").stdout
 
 
-def test_a_heading_with_a_duplicate_name_creates_no_table(
-    service: FakeSql, database: str, tmp_path: Path
-) -> None:
+def test_a_heading_with_a_duplicate_name_creates_no_table(service: FakeSql, database: str, tmp_path: Path) -> None:
     path = tmp_path / "twice.csv"
     path.write_text("id,name, name\n5,ale,gin\n")
     refused = sql(service, database, "-c", f".import {path} fresh")
@@ -587,9 +555,7 @@ def test_a_heading_with_a_duplicate_name_creates_no_table(
     assert sql(service, database, "-c", ".tables").stdout == "drink\n"
 
 
-def test_text_like_a_formula_survives_export_and_import(
-    service: FakeSql, database: str, tmp_path: Path
-) -> None:
+def test_text_like_a_formula_survives_export_and_import(service: FakeSql, database: str, tmp_path: Path) -> None:
     texts = [*FORMULA_CELLS, *PLAIN_CELLS]
     values = ", ".join("('{}', 1)".format(text.replace("'", "''")) for text in texts)
     made = f"CREATE TABLE cell (a, one); INSERT INTO cell VALUES {values}"
@@ -684,6 +650,4 @@ def test_the_failing_row_of_a_batch_is_named(service: FakeSql, database: str) ->
     found = sql(service, database, typed=rows)
     assert found.returncode == 1
     assert "line 3: UNIQUE constraint failed: drink.id" in found.stderr
-    assert sql(service, database, "-m", "csv", "-c", "SELECT max(id) FROM drink").stdout == (
-        "max(id)\n11\n"
-    )
+    assert sql(service, database, "-m", "csv", "-c", "SELECT max(id) FROM drink").stdout == ("max(id)\n11\n")

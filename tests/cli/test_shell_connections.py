@@ -32,10 +32,7 @@ def flags(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, list[s
     with Cluster(size=1) as cluster:
         (server,) = cluster.members
         urls = f"https://127.0.0.1:{port},unix://{directory}/c,unixs://{directory}/s"
-        server.command = [
-            f"{part},{urls}" if part.startswith("--listen-client") else part
-            for part in server.command
-        ]
+        server.command = [f"{part},{urls}" if part.startswith("--listen-client") else part for part in server.command]
         server.command += [f"--cert-file={pair.certificate}", f"--key-file={pair.key}"]
         server.command += [f"--trusted-ca-file={ca.path}", "--client-cert-auth"]
         server.start()
@@ -60,14 +57,7 @@ def select(flags: dict[str, list[str]], names: str) -> int:
 
 @pytest.mark.parametrize(
     "names",
-    [
-        "unix",
-        "unixs ca cert",
-        "unixs insecure cert",
-        "https ca cert",
-        "no-scheme ca cert",
-        "other-host insecure cert",
-    ],
+    ["unix", "unixs ca cert", "unixs insecure cert", "https ca cert", "no-scheme ca cert", "other-host insecure cert"],
 )
 def test_the_shell_connects(flags: dict[str, list[str]], names: str, capsys) -> None:
     assert select(flags, names) == 0
@@ -84,9 +74,7 @@ def test_the_shell_connects(flags: dict[str, list[str]], names: str, capsys) -> 
         ("no-scheme", "https://"),
     ],
 )
-def test_the_shell_names_what_is_wrong_with_tls(
-    flags: dict[str, list[str]], names: str, hint: str, capsys
-) -> None:
+def test_the_shell_names_what_is_wrong_with_tls(flags: dict[str, list[str]], names: str, hint: str, capsys) -> None:
     assert select(flags, names) == 1
     printed = capsys.readouterr()
     assert not printed.out

@@ -69,10 +69,7 @@ def test_a_pipe_gets_the_exact_text(service: FakeSql) -> None:
 @pytest.mark.parametrize("flags", [["-m", "csv"], ["-csv", "-header"]])
 def test_no_cell_of_a_csv_file_is_a_formula(service: FakeSql, flags: list[str]) -> None:
     printed = sql(service, "app", *flags, "SELECT * FROM sheet").stdout
-    assert list(csv.reader(io.StringIO(printed, newline=""))) == [
-        ["'=1+1", "''@SUM(A1)"],
-        ["a\n=2+2", "b\r=3+3"],
-    ]
+    assert list(csv.reader(io.StringIO(printed, newline=""))) == [["'=1+1", "''@SUM(A1)"], ["a\n=2+2", "b\r=3+3"]]
 
 
 def test_an_import_restores_marked_column_names(service: FakeSql, tmp_path: Path) -> None:

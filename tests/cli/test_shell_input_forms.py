@@ -161,9 +161,7 @@ def test_a_command_may_follow_a_comment_but_not_a_statement(service: FakeSql) ->
     assert printed.stderr.startswith('dqlite-py: line 1: near ".": syntax error')
 
 
-def test_rows_are_not_committed_after_a_conflict_has_ended_their_transaction(
-    service: FakeSql,
-) -> None:
+def test_rows_are_not_committed_after_a_conflict_has_ended_their_transaction(service: FakeSql) -> None:
     rows = "".join(f"INSERT INTO t VALUES ({number});\n" for number in (*range(40), 2, 50))
     script = f"CREATE TABLE t (a UNIQUE ON CONFLICT ROLLBACK);\nBEGIN;\n{rows}COMMIT;\n"
     assert "UNIQUE constraint failed" in sql(service, "ended", "--create", typed=script).stderr

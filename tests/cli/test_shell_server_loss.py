@@ -32,11 +32,7 @@ def shell(server: ServerProcess) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-m", "dqlite_py", "sql", "shop", "--create", "-m", "csv"]
     pipe = subprocess.PIPE
     with subprocess.Popen(
-        [*command, "--endpoints", server.address.client],
-        stdin=pipe,
-        stdout=pipe,
-        stderr=pipe,
-        text=True,
+        [*command, "--endpoints", server.address.client], stdin=pipe, stdout=pipe, stderr=pipe, text=True
     ) as process:
         try:
             assert process.stdin is not None

@@ -37,9 +37,7 @@ def status(capsys: Any, endpoints: str, *flags: str) -> tuple[int, str, list[str
 
 
 def test_a_healthy_cluster_has_no_findings(capsys) -> None:
-    with fake_status_servers(
-        FakeStatus(1, "n1"), FakeStatus(2, "n2"), FakeStatus(3, "n3")
-    ) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1"), FakeStatus(2, "n2"), FakeStatus(3, "n3")) as endpoints:
         code, table, lines = status(capsys, endpoints)
     assert (code, lines) == (0, [])
     assert [line.split()[0] for line in table.splitlines()] == ["name", "n1", "n2", "n3"]
@@ -75,9 +73,7 @@ def test_a_leader_that_has_not_heard_of_the_next_one(capsys) -> None:
 
 
 def test_followers_of_different_leaders_of_one_term_are_of_two_histories(capsys) -> None:
-    with fake_status_servers(
-        FakeStatus(1, "n1", leader_id=8), FakeStatus(2, "n2", leader_id=9)
-    ) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1", leader_id=8), FakeStatus(2, "n2", leader_id=9)) as endpoints:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "histories" in line
@@ -95,9 +91,7 @@ def test_a_lagging_member_is_reported_with_an_estimate_if_possible(capsys) -> No
 
 
 def test_a_member_that_catches_up_a_moment_later_is_healthy(capsys) -> None:
-    with fake_status_servers(
-        FakeStatus(1, "n1"), FakeStatus(2, "n2", applied=[90, 95, 100])
-    ) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1"), FakeStatus(2, "n2", applied=[90, 95, 100])) as endpoints:
         assert status(capsys, endpoints)[::2] == (0, [])
 
 
@@ -135,18 +129,14 @@ def test_a_member_that_has_just_died_gets_no_advice_about_its_address(capsys) ->
         return answer
 
     first.described = noticing  # type: ignore[method-assign]
-    with fake_status_servers(
-        first, FakeStatus(3, "n3", members=listed)
-    ) as endpoints:  # a quorum is up
+    with fake_status_servers(first, FakeStatus(3, "n3", members=listed)) as endpoints:  # a quorum is up
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "dqlite-py member remove 2" in line
 
 
 def test_a_learner_that_has_caught_up_and_does_not_vote(capsys) -> None:
-    with fake_status_servers(
-        FakeStatus(1, "n1"), FakeStatus(0xAB, "n2", is_learner=True)
-    ) as endpoints:
+    with fake_status_servers(FakeStatus(1, "n1"), FakeStatus(0xAB, "n2", is_learner=True)) as endpoints:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "n2" in line
@@ -191,11 +181,7 @@ def test_an_alarm_is_reported_once_with_its_remedy(alarm: str, remedies: list[st
 
 
 def test_members_of_different_versions(capsys) -> None:
-    poses = [
-        FakeStatus(1, "n1"),
-        FakeStatus(2, "n2", version="1.1.0"),
-        FakeStatus(3, "n3", version=None),
-    ]
+    poses = [FakeStatus(1, "n1"), FakeStatus(2, "n2", version="1.1.0"), FakeStatus(3, "n3", version=None)]
     with fake_status_servers(*poses) as endpoints:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
@@ -205,8 +191,7 @@ def test_members_of_different_versions(capsys) -> None:
 
 
 @pytest.mark.parametrize(
-    ("days", "code", "words"),
-    [(100, 0, []), (20, 1, ["certificate n1 ends in 19 days", "--cert-file"])],
+    ("days", "code", "words"), [(100, 0, []), (20, 1, ["certificate n1 ends in 19 days", "--cert-file"])]
 )
 def test_a_certificate_that_expires_within_30_days(
     days: int, code: int, words: list[str], tmp_path: Path, capsys
@@ -254,9 +239,7 @@ def test_an_expired_certificate_is_the_reason_given(tmp_path: Path, capsys) -> N
 
 def test_a_column_that_is_too_wide_moves_below_its_row(capsys, monkeypatch) -> None:
     address, peers = "[2001:db8:85a3:1234:5678:8a2e:370:7334]", "http://[2001:db8::7334]:2380"
-    far = rpc_pb2.Member(
-        ID=2, name="n2", clientURLs=[f"http://{address}:2379"], peerURLs=[peers, "http://a:1"]
-    )
+    far = rpc_pb2.Member(ID=2, name="n2", clientURLs=[f"http://{address}:2379"], peerURLs=[peers, "http://a:1"])
     pose = FakeStatus(2**64 - 1, "a-name-as-k3s-makes-them-8a4f2c11", leader_id=2)
     pose.members = [member(pose.member_id, pose.name, 9), far]
     monkeypatch.setenv("COLUMNS", "80")
@@ -308,9 +291,7 @@ class JustJoinedServer(FakeStatus):
 
 
 def test_a_member_that_starts_meanwhile_is_queried_too(capsys) -> None:
-    with fake_status_servers(
-        JustJoinedServer(1, "n1"), FakeStatus(2, "n2"), FakeStatus(3, "n3")
-    ) as endpoints:
+    with fake_status_servers(JustJoinedServer(1, "n1"), FakeStatus(2, "n2"), FakeStatus(3, "n3")) as endpoints:
         code, table, lines = status(capsys, endpoints.partition(",")[0])
     assert (code, lines) == (0, [])
     assert [line.split()[0] for line in table.splitlines()] == ["name", "n1", "n2", "n3"]

@@ -117,9 +117,7 @@ def test_a_port_of_another_service_fails_without_waiting(
     assert "client port" in reason
 
 
-def test_a_port_that_never_responds_is_diagnosed(
-    silent: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_port_that_never_responds_is_diagnosed(silent: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*SQL, "--endpoints", silent]) == 1
     _, reason = error_lines(capsys)
     assert silent in reason

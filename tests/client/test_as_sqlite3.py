@@ -42,9 +42,7 @@ def first_row(connection: Any, sql: str) -> Any:
 
 
 # --- foreign keys -----------------------------------------------------------------------------
-def test_foreign_keys_are_off_until_a_connection_enables_them(
-    driver: Driver, connection: Any
-) -> None:
+def test_foreign_keys_are_off_until_a_connection_enables_them(driver: Driver, connection: Any) -> None:
     orphan = "INSERT INTO child VALUES(9)"
     assert first_row(connection, "PRAGMA foreign_keys") == (0,)
     connection.execute(orphan)
@@ -128,9 +126,7 @@ def test_change_counters_reflect_only_the_connections_own_statements(
 
 
 @pytest.mark.parametrize("isolation_level", ["DEFERRED", None])
-def test_a_constraint_violation_changes_no_rows(
-    driver: Driver, isolation_level: str | None
-) -> None:
+def test_a_constraint_violation_changes_no_rows(driver: Driver, isolation_level: str | None) -> None:
     connection = driver.connect(isolation_level=isolation_level)
     connection.execute("CREATE TABLE small(n UNIQUE)")
     connection.execute("INSERT INTO small VALUES(1), (2)")
@@ -160,9 +156,7 @@ def test_total_changes_includes_cascaded_deletes(connection: Any) -> None:
 
 
 @pytest.mark.parametrize("isolation_level", ["DEFERRED", None])
-def test_shadow_table_rows_count_only_in_total_changes(
-    driver: Driver, isolation_level: str | None
-) -> None:
+def test_shadow_table_rows_count_only_in_total_changes(driver: Driver, isolation_level: str | None) -> None:
     connection = driver.connect(isolation_level=isolation_level)
     connection.execute("CREATE VIRTUAL TABLE note USING fts5(text)")
     assert connection.total_changes > 0
@@ -174,9 +168,7 @@ def test_shadow_table_rows_count_only_in_total_changes(
 
 
 @pytest.mark.parametrize("isolation_level", ["DEFERRED", None])
-def test_changes_in_a_trigger_counts_the_triggers_own_statements(
-    driver: Driver, isolation_level: str | None
-) -> None:
+def test_changes_in_a_trigger_counts_the_triggers_own_statements(driver: Driver, isolation_level: str | None) -> None:
     connection = driver.connect(isolation_level=isolation_level)
     connection.executescript(
         """CREATE TABLE stock(name, n);
@@ -374,9 +366,7 @@ ARGUMENTS = (
 
 
 @pytest.mark.parametrize("arguments", ARGUMENTS, ids=str)
-def test_keyword_arguments_of_sqlite3_are_accepted(
-    driver: Driver, arguments: dict[str, Any]
-) -> None:
+def test_keyword_arguments_of_sqlite3_are_accepted(driver: Driver, arguments: dict[str, Any]) -> None:
     assert first_row(driver.connect(**arguments), "SELECT 1") == (1,)
 
 
@@ -490,9 +480,7 @@ def test_a_script_may_have_savepoints(connection: Any) -> None:
     assert first_row(connection, "SELECT name FROM parent WHERE id = 5") == ("eve",)
 
 
-def test_a_release_that_violates_a_foreign_key_can_be_repaired_and_retried(
-    driver: Driver, connection: Any
-) -> None:
+def test_a_release_that_violates_a_foreign_key_can_be_repaired_and_retried(driver: Driver, connection: Any) -> None:
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("CREATE TABLE late(of REFERENCES parent DEFERRABLE INITIALLY DEFERRED)")
     connection.execute("SAVEPOINT a")

@@ -149,29 +149,12 @@ def test_parameters_bind_by_position_or_name(connection: Any, sql: str, paramete
 
 
 @pytest.mark.parametrize(
-    "value",
-    [
-        None,
-        0,
-        -(2**63),
-        2**63 - 1,
-        1.5,
-        1e308,
-        "",
-        "tea",
-        "日本 \U0001f375",
-        "a\0b",
-        b"",
-        b"\0\xff",
-    ],
-    ids=repr,
+    "value", [None, 0, -(2**63), 2**63 - 1, 1.5, 1e308, "", "tea", "日本 \U0001f375", "a\0b", b"", b"\0\xff"], ids=repr
 )
 def test_values_survive_a_round_trip(connection: Any, value: Any) -> None:
     for found in (
         connection.execute("SELECT ?", (value,)).fetchone()[0],
-        connection.execute(
-            "INSERT INTO drink (litres) VALUES (NULL) RETURNING ?", (value,)
-        ).fetchone()[0],
+        connection.execute("INSERT INTO drink (litres) VALUES (NULL) RETURNING ?", (value,)).fetchone()[0],
     ):
         assert found == value
         assert type(found) is type(value)
@@ -185,12 +168,7 @@ def test_true_is_one_and_buffers_are_blobs(connection: Any) -> None:
 def test_dates_become_iso_text(driver: Driver) -> None:
     if driver.kind == "sqlite3":
         not_applicable("sqlite3's adapters are deprecated")
-    values = (
-        client.Date(2026, 2, 3),
-        client.Time(4, 5, 6),
-        client.Timestamp(2026, 2, 3, 4, 5, 6),
-        client.Binary(b"x"),
-    )
+    values = (client.Date(2026, 2, 3), client.Time(4, 5, 6), client.Timestamp(2026, 2, 3, 4, 5, 6), client.Binary(b"x"))
     row = driver.connect().execute("SELECT ?, ?, ?, ?", values).fetchone()
     assert row == ("2026-02-03", "04:05:06", "2026-02-03 04:05:06", b"x")
 
@@ -203,9 +181,7 @@ def test_ticks_are_local_time() -> None:
     assert client.TimeFromTicks(ticks) == now.time()
 
 
-def test_other_connections_see_a_transaction_only_after_its_commit(
-    driver: Driver, connection: Any
-) -> None:
+def test_other_connections_see_a_transaction_only_after_its_commit(driver: Driver, connection: Any) -> None:
     other = driver.connect()
     connection.execute("INSERT INTO drink (name) VALUES ('tea')")
     assert connection.in_transaction
@@ -261,9 +237,7 @@ FAILING_STATEMENTS: list[tuple[str, str, str | None]] = [
 
 
 @pytest.mark.parametrize(("sql", "kind", "name"), FAILING_STATEMENTS)
-def test_errors_have_their_kind_and_code(
-    driver: Driver, connection: Any, sql: str, kind: str, name: str
-) -> None:
+def test_errors_have_their_kind_and_code(driver: Driver, connection: Any, sql: str, kind: str, name: str) -> None:
     insert_drinks(connection, "tea")
     with pytest.raises(getattr(driver.module, kind)) as caught:
         connection.execute(sql)
@@ -300,9 +274,7 @@ def test_a_wrong_number_of_parameters_raises_programming_error(
         connection.execute("SELECT ?, ?", parameters)
 
 
-def test_invalid_parameters_are_refused_for_a_cached_query_too(
-    driver: Driver, connection: Any
-) -> None:
+def test_invalid_parameters_are_refused_for_a_cached_query_too(driver: Driver, connection: Any) -> None:
     for _ in range(3):
         with pytest.raises(driver.module.ProgrammingError):
             connection.execute("SELECT 1", None)

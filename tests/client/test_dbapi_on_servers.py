@@ -70,9 +70,7 @@ def test_rows_arrive_while_the_query_is_still_running(driver: Driver) -> None:
     connection.close()
 
 
-def test_restore_loads_a_large_database_from_a_connection_or_a_file(
-    driver: Driver, tmp_path: Path
-) -> None:
+def test_restore_loads_a_large_database_from_a_connection_or_a_file(driver: Driver, tmp_path: Path) -> None:
     if driver.kind == "asyncio":
         not_applicable("files are for threads that may wait")
     old = sqlite3.connect(":memory:")
@@ -98,9 +96,7 @@ def test_restore_loads_a_large_database_from_a_connection_or_a_file(
     assert copy.execute("SELECT name FROM sqlite_master").fetchall() == [("other",)]
 
 
-def test_a_serializable_transaction_conflicts_only_on_tables_that_it_has_read(
-    driver: Driver,
-) -> None:
+def test_a_serializable_transaction_conflicts_only_on_tables_that_it_has_read(driver: Driver) -> None:
     connection = driver.connect(isolation_level="SERIALIZABLE")
     other = driver.connect(autocommit=True)
     for table in ("seen", "unseen", "written"):

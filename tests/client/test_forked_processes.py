@@ -166,9 +166,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize(
-    "program",
-    [BLOCKING, TRANSACTION, ASYNCIO, POOL],
-    ids=["blocking", "transaction", "asyncio", "sqlalchemy"],
+    "program", [BLOCKING, TRANSACTION, ASYNCIO, POOL], ids=["blocking", "transaction", "asyncio", "sqlalchemy"]
 )
 def test_parent_and_children_have_working_connections(cluster: Cluster, program: str) -> None:
     url = f"dqlite://{cluster.members[0].address.client}/app{hash(program) % 10**6}"

@@ -85,21 +85,12 @@ def test_a_response_is_used_although_the_connection_breaks_after_it() -> None:
     encoder = HeaderEncoder()
     response = sql_pb2.ExecuteResponse(version=7)
     heads, trailers = (
-        frames.encode_frame(
-            frames.HEADERS, flags | frames.END_HEADERS, 1, encoder.encode([(name, value)])
-        )
-        for flags, name, value in (
-            (0, b":status", b"200"),
-            (frames.END_STREAM, b"grpc-status", b"0"),
-        )
+        frames.encode_frame(frames.HEADERS, flags | frames.END_HEADERS, 1, encoder.encode([(name, value)]))
+        for flags, name, value in ((0, b":status", b"200"), (frames.END_STREAM, b"grpc-status", b"0"))
     )
-    body = frames.encode_frame(
-        frames.DATA, 0, 1, frame_message(response.SerializeToString(), gzip=False)
-    )
+    body = frames.encode_frame(frames.DATA, 0, 1, frame_message(response.SerializeToString(), gzip=False))
     asked = frames.encode_ping(b"12345678", acknowledges=False)
-    sock = ScriptedSocket(
-        frames.encode_settings([]), heads + body + asked, asked + trailers, writes=3
-    )
+    sock = ScriptedSocket(frames.encode_settings([]), heads + body + asked, asked + trailers, writes=3)
     assert call_execute(sock, sql_pb2.ExecuteRequest(), 5.0) == response
 
 
@@ -157,12 +148,8 @@ def relay(listener: socket.socket, address: str) -> None:
                 (far if one is near else near).sendall(data)
 
 
-@pytest.mark.parametrize(
-    "answer", [b"SSH-2.0-OpenSSH_9.2\r\n", b"HTTP/1.1 400 Bad Request\r\n\r\n"]
-)
-def test_a_port_with_another_protocol_fails_immediately(
-    own: DriverAndFake, response: bytes
-) -> None:
+@pytest.mark.parametrize("answer", [b"SSH-2.0-OpenSSH_9.2\r\n", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
+def test_a_port_with_another_protocol_fails_immediately(own: DriverAndFake, response: bytes) -> None:
     driver, _ = own
     said = pytest.raises(client.OperationalError, match=r"does not speak gRPC.*port for clients")
     with scripted_server(response) as address, said:
@@ -219,9 +206,7 @@ def test_a_frozen_server_is_skipped_quickly(own: DriverAndFake) -> None:
         assert connection.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_an_unreferenced_connection_is_freed_without_the_garbage_collector(
-    service: FakeSql,
-) -> None:
+def test_an_unreferenced_connection_is_freed_without_the_garbage_collector(service: FakeSql) -> None:
     connection = client.connect(service.url())
     connection.execute("SELECT 1").fetchall()
     gone = weakref.ref(connection)
@@ -237,13 +222,8 @@ def response_frames(stream_id: int, message: bytes, *, status: bytes = b"0") -> 
     """Return the frames of a complete response, as a server sends them."""
     encoder = HeaderEncoder()
     heads, trailers = (
-        frames.encode_frame(
-            frames.HEADERS, flags | frames.END_HEADERS, stream_id, encoder.encode([field])
-        )
-        for flags, field in (
-            (0, (b":status", b"200")),
-            (frames.END_STREAM, (b"grpc-status", status)),
-        )
+        frames.encode_frame(frames.HEADERS, flags | frames.END_HEADERS, stream_id, encoder.encode([field]))
+        for flags, field in ((0, (b":status", b"200")), (frames.END_STREAM, (b"grpc-status", status)))
     )
     return heads + frames.encode_frame(frames.DATA, 0, stream_id, message) + trailers
 
@@ -276,10 +256,7 @@ def test_responses_in_one_read_and_in_several_are_decoded_alike() -> None:
 
 def test_the_fast_path_sends_the_same_bytes_as_the_general_path() -> None:
     response = sql_pb2.QueryResponse(version=7).SerializeToString()
-    exchange, served = (
-        GrpcClientConnection("server", secure=False),
-        GrpcClientConnection("server", secure=False),
-    )
+    exchange, served = (GrpcClientConnection("server", secure=False), GrpcClientConnection("server", secure=False))
     for one in (exchange, served):
         one.feed(frames.encode_settings([]))
         one.start_call("/a", ())
@@ -290,15 +267,10 @@ def test_the_fast_path_sends_the_same_bytes_as_the_general_path() -> None:
     served.start_call("/a", ())
     served.send(b"second", last=True)
     assert exchange.encode_repeated_call("/a", (), b"second") == served.data_to_send()
-    assert (
-        exchange.decode_repeated_response(response_frames(3, frame_message(response, gzip=False)))
-        == response
-    )
+    assert exchange.decode_repeated_response(response_frames(3, frame_message(response, gzip=False))) == response
     assert not exchange.encode_repeated_call("/b", (), b"")
     assert not exchange.encode_repeated_call("/a", (("token", "t"),), b"")
-    assert not exchange.encode_repeated_call("/a", (), b"x" * frames.DEFAULT_FRAME_BYTES), (
-        "it needs two frames"
-    )
+    assert not exchange.encode_repeated_call("/a", (), b"x" * frames.DEFAULT_FRAME_BYTES), "it needs two frames"
     assert exchange.encode_repeated_call("/a", (), b"third")
     whole = response_frames(5, frame_message(response, gzip=False))
     assert exchange.decode_repeated_response(whole[:20]) is None
@@ -332,9 +304,7 @@ def test_a_cached_query_fails_over_when_its_server_is_gone(own: DriverAndFake) -
 
 
 def test_a_fast_path_call_fails_if_the_server_ignores_pings() -> None:
-    response = response_frames(
-        1, frame_message(sql_pb2.QueryResponse(version=7).SerializeToString(), gzip=False)
-    )
+    response = response_frames(1, frame_message(sql_pb2.QueryResponse(version=7).SerializeToString(), gzip=False))
     sock = ScriptedSocket(frames.encode_settings([]), response)
 
     async def dial(_address: str, _timeout_s: float, *, plain: bool = False) -> ClientSocket:
@@ -346,9 +316,9 @@ def test_a_fast_path_call_fails_if_the_server_ignores_pings() -> None:
     with pytest.raises(CallFailed, match="no sign of life") as caught:
         run_blocking(transport.repeat_unary(READ_RPC, request.SerializeToString(), ()))
     assert caught.value.code == "UNAVAILABLE"
-    assert (
-        run_blocking(transport.repeat_unary(READ_RPC, request.SerializeToString(), ())) is None
-    ), "it has no connection"
+    assert run_blocking(transport.repeat_unary(READ_RPC, request.SerializeToString(), ())) is None, (
+        "it has no connection"
+    )
 
 
 class GeventLikeSocket(socket.socket):

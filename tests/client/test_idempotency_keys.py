@@ -53,9 +53,7 @@ def count(connection: Any) -> int:
     return int(connection.execute("SELECT count(*) FROM t").fetchone()[0])
 
 
-def test_writes_and_transactions_of_a_connection_are_one_client(
-    connection: Any, stored: Any
-) -> None:
+def test_writes_and_transactions_of_a_connection_are_one_client(connection: Any, stored: Any) -> None:
     connection.executescript(f"{INSERT}; BEGIN; {INSERT}; COMMIT; {INSERT}")
     assert (len(set(stored)), clients(stored), stored) == (3, 1, sorted(stored))
 
@@ -69,12 +67,8 @@ def test_a_forked_process_is_another_client(connection: Any, stored: Any, monkey
     assert clients(stored) == 2
 
 
-def test_a_client_id_is_replaced_before_it_is_too_old(
-    connection: Any, stored: Any, monkeypatch: Any
-) -> None:
-    assert (
-        idempotency_keys.CLIENT_ID_LIFETIME_VERSIONS <= idempotency.RETAINED_ENTRIES
-    )  # two versions for each entry
+def test_a_client_id_is_replaced_before_it_is_too_old(connection: Any, stored: Any, monkeypatch: Any) -> None:
+    assert idempotency_keys.CLIENT_ID_LIFETIME_VERSIONS <= idempotency.RETAINED_ENTRIES  # two versions for each entry
     monkeypatch.setattr(idempotency_keys, "CLIENT_ID_LIFETIME_VERSIONS", 18)
     for _ in range(25):
         connection.execute(INSERT)
@@ -95,9 +89,7 @@ def test_an_evicted_connection_recovers_transparently(
     assert count(connection) == len(stored) == 5
 
 
-def test_a_retry_that_finds_no_record_is_not_sent_under_a_new_key(
-    fake: FakeSql, connection: Any
-) -> None:
+def test_a_retry_that_finds_no_record_is_not_sent_under_a_new_key(fake: FakeSql, connection: Any) -> None:
     fake.fail_next("Execute", done=True)
     too_old = "dqlite: the idempotency key is too old to tell whether its request took effect"
     fake.fail_next("Execute", code=grpc.StatusCode.FAILED_PRECONDITION, detail=too_old)

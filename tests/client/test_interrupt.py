@@ -36,10 +36,7 @@ def servers() -> Iterator[str]:
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dqlite_py.Node]:
     own = addresses(1, tmp_path_factory.mktemp("node"), proxied=False)[0]
-    urls = {
-        "listen_client_urls": f"http://{own.client}",
-        "listen_peer_urls": f"http://127.0.0.1:{own.real_peer_port}",
-    }
+    urls = {"listen_client_urls": f"http://{own.client}", "listen_peer_urls": f"http://127.0.0.1:{own.real_peer_port}"}
     inside = dqlite_py.Node(str(own.data_dir), name=own.name, token=TOKEN, **urls).start()
     yield inside
     inside.stop()
@@ -109,9 +106,7 @@ def test_a_transaction_survives_the_interruption_of_a_query(connection: Any) -> 
 def test_a_transaction_is_undone_by_the_interruption_of_a_write(connection: Any) -> None:
     connection.execute("INSERT INTO t VALUES (1)")
     for _ in range(5):  # an interrupt during compilation rolls nothing back
-        interrupted(
-            connection, lambda: connection.execute(f"{ENDLESS} INSERT INTO t SELECT x + 9 FROM r")
-        )
+        interrupted(connection, lambda: connection.execute(f"{ENDLESS} INSERT INTO t SELECT x + 9 FROM r"))
         if not connection.in_transaction:
             break
     assert not connection.in_transaction
@@ -123,9 +118,7 @@ def test_a_transaction_is_undone_by_the_interruption_of_a_write(connection: Any)
 def test_an_interrupted_autocommit_write_has_no_effect(connect: Connect) -> None:
     with closing(connect(isolation_level=None)) as connection:
         connection.execute("CREATE TABLE t (a INTEGER PRIMARY KEY)")
-        interrupted(
-            connection, lambda: connection.execute(f"{ENDLESS} INSERT INTO t SELECT x FROM r")
-        )
+        interrupted(connection, lambda: connection.execute(f"{ENDLESS} INSERT INTO t SELECT x FROM r"))
         assert rows(connection) == []
 
 

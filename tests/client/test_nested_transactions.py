@@ -83,8 +83,6 @@ def test_a_released_savepoint_ends_with_the_outer_transaction(url, run, write, e
     assert run(url, write, end) == rows
 
 
-@pytest.mark.parametrize(
-    ("level", "rows"), [("SERIALIZABLE", 0), ("IMMEDIATE", 0), ("AUTOCOMMIT", 1)]
-)
+@pytest.mark.parametrize(("level", "rows"), [("SERIALIZABLE", 0), ("IMMEDIATE", 0), ("AUTOCOMMIT", 1)])
 def test_only_with_autocommit_is_a_savepoint_a_transaction(url, level, rows):
     assert on_blocking_engine(url, nested, "rollback", isolation_level=level) == rows

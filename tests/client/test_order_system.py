@@ -34,9 +34,7 @@ def expected(directory: Path, seed: int, steps: int) -> tuple[list[bool], dict[s
 
 
 @pytest.mark.parametrize("seed", [1])
-def test_the_fake_service_gives_the_results_of_sqlite3(
-    service: FakeSql, tmp_path: Path, seed: int
-) -> None:
+def test_the_fake_service_gives_the_results_of_sqlite3(service: FakeSql, tmp_path: Path, seed: int) -> None:
     connection = client.connect(service.url(f"shop{len(service.calls)}"))
     shop = Shop(connection, client)
     shop.open()
@@ -77,9 +75,7 @@ def leaders_killed(cluster: Cluster) -> Iterator[list[str]]:
 @pytest.mark.process
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [2])
-def test_a_cluster_whose_leaders_are_killed_gives_the_results_of_sqlite3(
-    tmp_path: Path, seed: int
-) -> None:
+def test_a_cluster_whose_leaders_are_killed_gives_the_results_of_sqlite3(tmp_path: Path, seed: int) -> None:
     allowed, report = expected(tmp_path, seed, steps=1500)
     with Cluster() as cluster:
         cluster.start()

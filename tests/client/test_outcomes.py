@@ -18,9 +18,7 @@ from tests.kit.ports import free_ports
 from tests.kit.sql_drivers import Driver
 
 DriverAndFake = tuple[Driver, FakeSql]
-MANY_ROWS = (
-    "WITH RECURSIVE r AS (SELECT 1 AS a UNION ALL SELECT a + 1 FROM r LIMIT 500) SELECT * FROM r"
-)
+MANY_ROWS = "WITH RECURSIVE r AS (SELECT 1 AS a UNION ALL SELECT a + 1 FROM r LIMIT 500) SELECT * FROM r"
 
 
 def connect_with_table(own: DriverAndFake, **settings: Any) -> Any:
@@ -256,9 +254,7 @@ def test_a_replay_fails_if_a_statement_sees_different_data(own: DriverAndFake, s
     assert connection.execute("SELECT a FROM t").fetchall() == [(5,)]
 
 
-def test_a_transaction_too_large_to_replay_is_lost(
-    own: DriverAndFake, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_transaction_too_large_to_replay_is_lost(own: DriverAndFake, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction, "MAX_REPLAY_BYTES", 300)
     connection, fake = connect_with_table(own), own[1]
     connection.execute("CREATE TABLE text (a)")
@@ -283,9 +279,7 @@ def test_a_commit_that_cannot_be_looked_up_has_an_unknown_outcome(own: DriverAnd
         connection.commit()
 
 
-def test_an_idle_transaction_that_timed_out_is_replayed_after_the_waiting_writer(
-    own: DriverAndFake,
-) -> None:
+def test_an_idle_transaction_that_timed_out_is_replayed_after_the_waiting_writer(own: DriverAndFake) -> None:
     connection, fake = connect_with_table(own), own[1]
     fake.transaction_max_s = 0.05
     connection.execute("INSERT INTO t VALUES (0)")
@@ -438,9 +432,7 @@ def test_tasks_can_share_a_connection(service: FakeSql) -> None:
     assert asyncio.run(ask()) == [number * 2 for number in range(50)]
 
 
-def test_a_connection_reports_what_a_cancelled_task_has_lost(
-    service: FakeSql,
-) -> None:
+def test_a_connection_reports_what_a_cancelled_task_has_lost(service: FakeSql) -> None:
     async def interrupted(work: Coroutine[Any, Any, Any]) -> None:
         task = asyncio.ensure_future(work)
         await asyncio.sleep(0)
@@ -465,9 +457,7 @@ def test_a_connection_reports_what_a_cancelled_task_has_lost(
     asyncio.run(scene())
 
 
-def test_closing_a_connection_fails_its_waiting_write_with_an_unknown_outcome(
-    service: FakeSql,
-) -> None:
+def test_closing_a_connection_fails_its_waiting_write_with_an_unknown_outcome(service: FakeSql) -> None:
     async def scene() -> None:
         url = service.url("closed")
         async with client.aconnect(url) as other:

@@ -71,8 +71,7 @@ def program(random: Random) -> list[tuple[str, list[tuple[int]]]]:
         many = [(number,) for number in numbers[: 1 + numbers[0] % 3]]
         steps.append(
             random.choice(
-                [(text, [])] * 12
-                + [("INSERT INTO item(n) VALUES(?)", many), ("commit", []), ("rollback", [])]
+                [(text, [])] * 12 + [("INSERT INTO item(n) VALUES(?)", many), ("commit", []), ("rollback", [])]
             )
         )
     return steps
@@ -84,10 +83,7 @@ def play(connection: Any, steps: list[tuple[str, list[tuple[int]]]]) -> list[Any
     seen: list[Any] = []
     for text, many in steps:
         cursor = connection.cursor()
-        ends: dict[str, Callable[[], None]] = {
-            "commit": connection.commit,
-            "rollback": connection.rollback,
-        }
+        ends: dict[str, Callable[[], None]] = {"commit": connection.commit, "rollback": connection.rollback}
         try:
             if text in ends:
                 ends[text]()
@@ -104,9 +100,7 @@ def play(connection: Any, steps: list[tuple[str, list[tuple[int]]]]) -> list[Any
 
 @pytest.mark.parametrize("isolation_level", ["DEFERRED", None])
 @pytest.mark.parametrize("seed", range(12))
-def test_a_random_program_gets_the_results_of_sqlite3(
-    service: FakeSql, seed: int, isolation_level: str | None
-) -> None:
+def test_a_random_program_gets_the_results_of_sqlite3(service: FakeSql, seed: int, isolation_level: str | None) -> None:
     steps = program(Random(seed))
     if isolation_level is None:  # executemany is atomic here, unlike in sqlite3: see docs/sql.md
         steps = [(text, many) for text, many in steps if not many]

@@ -22,9 +22,7 @@ async def connected(url: str, **settings: Any) -> None:
         pass
 
 
-def test_certificates_and_passwords_are_presented_and_permissions_apply(
-    tmp_path: Path, capsys: Any
-) -> None:
+def test_certificates_and_passwords_are_presented_and_permissions_apply(tmp_path: Path, capsys: Any) -> None:
     ca = Authority(tmp_path / "pki")
     pair = ca.issue("application")
     files = {"cafile": ca.path, "certfile": pair.certificate, "keyfile": pair.key}

@@ -9,9 +9,7 @@ from dqlite_py.client.session import ClientTransaction
 from tests.kit.fake_sql import FakeSql
 
 
-def test_a_conflict_is_raised_again_after_its_rollback_was_interrupted(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_conflict_is_raised_again_after_its_rollback_was_interrupted(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the next write would be based on data that another client has changed."""
 
     async def interrupted(transaction: ClientTransaction) -> None:

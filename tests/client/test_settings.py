@@ -28,29 +28,18 @@ def test_all_settings_can_be_given_in_a_url() -> None:
 
 
 def test_servers_may_have_ipv6_addresses() -> None:
-    assert Settings.parse("dqlite://a:1,[::1]:2,[::2]/app").addresses == (
-        *("a:1", "[::1]:2", "[::2]:2379"),
-    )
+    assert Settings.parse("dqlite://a:1,[::1]:2,[::2]/app").addresses == (*("a:1", "[::1]:2", "[::2]:2379"),)
 
 
 def test_arguments_win_over_the_url() -> None:
-    assert Settings.parse("dqlite:///app?autocommit=true", autocommit=False, database="b") == (
-        Settings(database="b")
-    )
+    assert Settings.parse("dqlite:///app?autocommit=true", autocommit=False, database="b") == (Settings(database="b"))
 
 
 @pytest.mark.parametrize(
     ("hosts", "addresses"),
-    [
-        ("", ()),
-        ("a", ("a:2379",)),
-        ("a,b,c:1", ("a:1", "b:1", "c:1")),
-        ("a:1,b,c:3", ("a:1", "b:2379", "c:3")),
-    ],
+    [("", ()), ("a", ("a:2379",)), ("a,b,c:1", ("a:1", "b:1", "c:1")), ("a:1,b,c:3", ("a:1", "b:2379", "c:3"))],
 )
-def test_a_single_trailing_port_applies_to_all_hosts(
-    hosts: str, addresses: tuple[str, ...]
-) -> None:
+def test_a_single_trailing_port_applies_to_all_hosts(hosts: str, addresses: tuple[str, ...]) -> None:
     assert parse_addresses(hosts) == addresses
 
 
@@ -88,8 +77,7 @@ def test_a_file_path_is_refused_with_the_url_format(path: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "wrong",
-    [{"timeout": "soon"}, {"timeout": None}, {"timeout_s": "soon"}, {"detect_types": "x"}],
+    "wrong", [{"timeout": "soon"}, {"timeout": None}, {"timeout_s": "soon"}, {"detect_types": "x"}]
 )
 def test_values_of_a_wrong_type_are_refused_as_by_sqlite3(wrong: dict[str, Any]) -> None:
     with pytest.raises(TypeError):

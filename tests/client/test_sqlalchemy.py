@@ -157,9 +157,7 @@ def test_many_new_objects_are_inserted_in_one_statement_and_get_their_keys(engin
         assert sorted(found) == [(drink.id, drink.name) for drink in drinks]
 
 
-def test_an_execution_option_sets_the_consistency_of_a_read(
-    engine: Engine, service: FakeSql
-) -> None:
+def test_an_execution_option_sets_the_consistency_of_a_read(engine: Engine, service: FakeSql) -> None:
     with engine.connect() as connection:
         connection.execute(select(DRINK).execution_options(dqlite_consistency="bounded(2)"))
         assert service.queries[-1].max_staleness_ms == 2000
@@ -247,9 +245,7 @@ def test_alembic_upgrades_and_downgrades(service: FakeSql, tmp_path: Path) -> No
     ]
     for number, (upgrade, downgrade) in enumerate(steps):
         before = str(number - 1) if number else None
-        code = REVISION.format(
-            revision=str(number), before=before, upgrade=upgrade, downgrade=downgrade
-        )
+        code = REVISION.format(revision=str(number), before=before, upgrade=upgrade, downgrade=downgrade)
         (versions / f"r{number}.py").write_text(code)
     config = Config()
     config.set_main_option("script_location", str(tmp_path))

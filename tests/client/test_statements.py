@@ -37,8 +37,7 @@ def test_the_verb_decides_where_a_statement_goes(sql: str, expected: str, is_rea
 
 
 TRIGGER = (
-    "CREATE TEMP TRIGGER t AFTER INSERT ON a BEGIN\n"
-    "  UPDATE a SET b = CASE b WHEN 1 THEN 2 END; SELECT ';';\nEND;"
+    "CREATE TEMP TRIGGER t AFTER INSERT ON a BEGIN\n  UPDATE a SET b = CASE b WHEN 1 THEN 2 END; SELECT ';';\nEND;"
 )
 
 
@@ -80,10 +79,6 @@ class Text(str):
 def test_long_texts_are_not_cached() -> None:
     text = Text(f"INSERT INTO t VALUES ('{'x' * MAX_CACHED_SQL_CHARS}')")
     kept = weakref.ref(text)
-    assert (statement_verb(text), is_read_only(text), parameter_names(text)) == (
-        "INSERT",
-        False,
-        (),
-    )
+    assert (statement_verb(text), is_read_only(text), parameter_names(text)) == ("INSERT", False, ())
     del text
     assert kept() is None

@@ -14,9 +14,7 @@ from tests.kit.fake_sql import FakeSql
 
 
 @pytest.mark.parametrize("code", [SQLITE_TOOBIG, SQLITE_INTERRUPT])
-def test_a_transaction_that_the_server_ended_requires_a_rollback(
-    monkeypatch: pytest.MonkeyPatch, code: int
-) -> None:
+def test_a_transaction_that_the_server_ended_requires_a_rollback(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     """The exception is OR ROLLBACK, whose author knows that it ends the transaction."""
 
     async def undone(transaction: ClientTransaction) -> Any:

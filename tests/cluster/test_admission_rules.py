@@ -17,17 +17,13 @@ URLS = ("http://a:1", "http://b:1")
 REQUEST = JoinRequest("n2", URLS, ("http://a:2",))
 
 
-def member(
-    name: str = "n2", peer_urls: tuple[str, ...] = URLS, client_urls: tuple[str, ...] = ()
-) -> Member:
+def member(name: str = "n2", peer_urls: tuple[str, ...] = URLS, client_urls: tuple[str, ...] = ()) -> Member:
     return Member(5, name, peer_urls, client_urls, is_learner=True)
 
 
 def test_a_new_server_is_admitted() -> None:
     assert decide_admission([], REQUEST) == AddMember()
-    assert (
-        decide_admission([member("n1", ("http://c:1",), ("http://c:2",))], REQUEST) == AddMember()
-    )
+    assert decide_admission([member("n1", ("http://c:1",), ("http://c:2",))], REQUEST) == AddMember()
 
 
 def test_a_joiner_that_crashed_before_storing_its_id_resumes() -> None:
@@ -70,10 +66,7 @@ def test_an_admitted_member_that_never_started_can_be_replaced() -> None:
 
 
 def test_one_witness_may_join_an_even_number_of_servers() -> None:
-    first, second = (
-        Member(number, f"n{number}", (f"http://{number}:1",), ("http://c:2",), False)
-        for number in (1, 2)
-    )
+    first, second = (Member(number, f"n{number}", (f"http://{number}:1",), ("http://c:2",), False) for number in (1, 2))
     witness = Member(3, "w", ("http://w:1",), (), False, is_witness=True)
     assert witness_rejection_reason([first, second], []) == ""
     assert "second server" in witness_rejection_reason([first], [])

@@ -21,13 +21,7 @@ from dqlite_py.cluster.bootstrap import (
     ClusterBootstrap,
 )
 from dqlite_py.cluster.initial_state import ClusterOrigin
-from dqlite_py.cluster.peer_probe import (
-    CERTIFICATE_PROBE_KEY,
-    ProbeRejected,
-    probe_key_of,
-    send_probe,
-    serve_probe,
-)
+from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeRejected, probe_key_of, send_probe, serve_probe
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.peers.frames import read_frame_body
@@ -44,15 +38,12 @@ FOUNDER, *OTHERS = sorted(ROSTER.member_ids, key=ROSTER.member_ids.__getitem__)
 def candidate(name: str, disk_id: str = "", roster: BootstrapRoster = ROSTER) -> BootstrapCandidate:
     urls = dict(roster.servers)[name]
     clients = (f"http://{name}:2379",)
-    return BootstrapCandidate(
-        name, urls, clients, (disk_id or name).encode().ljust(16), roster.digest
-    )
+    return BootstrapCandidate(name, urls, clients, (disk_id or name).encode().ljust(16), roster.digest)
 
 
 def origin(cluster_id: int, *marked: BootstrapCandidate) -> ClusterOrigin:
     members = tuple(
-        Member(ROSTER.member_ids[name], name, urls, (f"http://{name}:2379",), False)
-        for name, urls in ROSTER.servers
+        Member(ROSTER.member_ids[name], name, urls, (f"http://{name}:2379",), False) for name, urls in ROSTER.servers
     )
     marks = {ROSTER.member_ids[one.name]: one.disk_id for one in marked}
     return ClusterOrigin(cluster_id, members, marks)
@@ -70,9 +61,7 @@ class ScriptedNetwork:
         self.network = SimNetwork(asyncio.get_running_loop(), 1)
         self.random = random.Random(1)
 
-    async def script_server(
-        self, name: str, answer: Callable[[str], Coroutine[Any, Any, Any]]
-    ) -> None:
+    async def script_server(self, name: str, answer: Callable[[str], Coroutine[Any, Any, Any]]) -> None:
         """Run a scripted server ``name``, which gets each probe's reply from a callback."""
 
         async def answered(_key: Any, request: list[Any]) -> list[Any]:
@@ -82,9 +71,7 @@ class ScriptedNetwork:
         async def accept(stream: SimStream) -> None:
             try:
                 first = await read_frame_body(stream, 4096)
-                await serve_probe(
-                    stream, first, [probe_key_of(TOKEN)], self.random.randbytes, answered
-                )
+                await serve_probe(stream, first, [probe_key_of(TOKEN)], self.random.randbytes, answered)
             except ConnectionError:
                 return
             finally:
@@ -92,21 +79,15 @@ class ScriptedNetwork:
 
         await self.network.node(name).listen([f"{name}:2380"], accept)
 
-    def bootstrap(
-        self, name: str, roster: BootstrapRoster = ROSTER, disk_id: str = ""
-    ) -> ClusterBootstrap:
+    def bootstrap(self, name: str, roster: BootstrapRoster = ROSTER, disk_id: str = "") -> ClusterBootstrap:
         own = candidate(name, disk_id, roster)
         node = self.network.node(name)
-        return ClusterBootstrap(
-            own, roster, BootstrapCredential(TOKEN), node, own.peer_urls, self.random.randbytes
-        )
+        return ClusterBootstrap(own, roster, BootstrapCredential(TOKEN), node, own.peer_urls, self.random.randbytes)
 
     async def probe(self, prober: str, name: str) -> list[Any]:
         request = [DESCRIBE_REQUEST, candidate(prober).to_list()]
         node = self.network.node(prober)
-        return await send_probe(
-            node, f"http://{name}:2380", probe_key_of(TOKEN), request, random.randbytes
-        )
+        return await send_probe(node, f"http://{name}:2380", probe_key_of(TOKEN), request, random.randbytes)
 
 
 async def reply_with(answer: Any) -> Any:
@@ -165,9 +146,7 @@ def test_a_cluster_is_created_only_after_two_rounds_with_the_same_disk_ids() -> 
             return ["newcomer", candidate(OTHERS[0], next(marks, "e")).to_list()]
 
         await site.script_server(OTHERS[0], restless)
-        await site.script_server(
-            OTHERS[1], lambda _: reply_with(["newcomer", candidate(OTHERS[1]).to_list()])
-        )
+        await site.script_server(OTHERS[1], lambda _: reply_with(["newcomer", candidate(OTHERS[1]).to_list()]))
         founding = await site.bootstrap(FOUNDER).run()
         assert founding.origin is not None
         assert founding.origin.disk_ids[ROSTER.member_ids[OTHERS[0]]] == b"e".ljust(16)
@@ -201,11 +180,7 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
         known = origin(7, own)
 
         async def stale(kind: str) -> Any:
-            return (
-                member_reply(known)
-                if kind == DESCRIBE_REQUEST
-                else ["refused", "ask another", True]
-            )
+            return member_reply(known) if kind == DESCRIBE_REQUEST else ["refused", "ask another", True]
 
         async def newest(kind: str) -> Any:
             if kind == ADMISSION_REQUEST:
@@ -226,10 +201,7 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
     ("answer", "told"),
     [
         (
-            [
-                "newcomer",
-                candidate(OTHERS[0], roster=replace(ROSTER, may_create_cluster=False)).to_list(),
-            ],
+            ["newcomer", candidate(OTHERS[0], roster=replace(ROSTER, may_create_cluster=False)).to_list()],
             "another --initial-cluster",
         ),
         (["newcomer", candidate(OTHERS[1]).to_list()], "leads to"),
@@ -240,16 +212,12 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
     ],
     ids=["another list", "another server", "one disk twice", "nonsense", "unknown", "nobody"],
 )
-def test_the_reason_for_waiting_is_logged_once(
-    caplog: pytest.LogCaptureFixture, answer: Any, expected: str
-) -> None:
+def test_the_reason_for_waiting_is_logged_once(caplog: pytest.LogCaptureFixture, answer: Any, expected: str) -> None:
     async def main() -> None:
         site = ScriptedNetwork()
         if answer is not None:
             await site.script_server(OTHERS[0], lambda _: reply_with(answer))
-        await site.script_server(
-            OTHERS[1], lambda _: reply_with(["newcomer", candidate(OTHERS[1]).to_list()])
-        )
+        await site.script_server(OTHERS[1], lambda _: reply_with(["newcomer", candidate(OTHERS[1]).to_list()]))
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(60):
                 await site.bootstrap(FOUNDER, disk_id=FOUNDER).run()
@@ -281,14 +249,10 @@ def test_members_of_an_older_version_are_not_mistaken_for_servers_without_data(
     assert "--server URL --token TOKEN" in caplog.records[0].reason  # type: ignore[attr-defined]
 
 
-def test_initial_cluster_state_existing_never_creates_a_cluster(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_initial_cluster_state_existing_never_creates_a_cluster(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         site, roster = ScriptedNetwork(), replace(ROSTER, may_create_cluster=False)
-        runs = [
-            asyncio.create_task(site.bootstrap(name, roster).run()) for name in ROSTER.member_ids
-        ]
+        runs = [asyncio.create_task(site.bootstrap(name, roster).run()) for name in ROSTER.member_ids]
         await asyncio.sleep(60)
         assert not any(run.done() for run in runs)
         for run in runs:

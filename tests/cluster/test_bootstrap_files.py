@@ -10,12 +10,7 @@ import pytest
 from dqlite_py.cluster import initial_state as origins
 from dqlite_py.cluster.initial_state import ClusterOrigin, MissingMember
 from dqlite_py.errors import CorruptFile
-from dqlite_py.journal.datadir import (
-    CLUSTER_ORIGIN_FILE,
-    DISK_ID_FILE,
-    MISSING_MEMBER_FILE,
-    DataDir,
-)
+from dqlite_py.journal.datadir import CLUSTER_ORIGIN_FILE, DISK_ID_FILE, MISSING_MEMBER_FILE, DataDir
 from dqlite_py.replica.contract import Member
 from tests.kit.disk import PowerCut, SimulatedDisk
 
@@ -23,9 +18,7 @@ MEMBERS = (
     Member(2**64 - 1, "nä", ("http://a:1", "http://a:2"), ("http://a:3",), False),
     Member(7, "n2", ("http://b:1",), ("http://b:3",), False),
 )
-ORIGIN = ClusterOrigin(
-    2**64 - 2, MEMBERS, {2**64 - 1: b"a" * 16, 7: b"b" * 16}, admits_by_certificate=True
-)
+ORIGIN = ClusterOrigin(2**64 - 2, MEMBERS, {2**64 - 1: b"a" * 16, 7: b"b" * 16}, admits_by_certificate=True)
 
 MISSED = MissingMember(2**64 - 1, 5, (("http://a:1", "http://a:2"), ("http://b:1",)))
 

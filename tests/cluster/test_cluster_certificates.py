@@ -62,16 +62,10 @@ def test_a_new_host_name_renews_only_the_server_and_peer_certificates(folder: st
     assert write_certificates(folder, SECRET, [*OWN, "edge.example.org"]) == ["server", "peer"]
 
 
-def test_certificates_are_renewed_a_year_before_they_expire(
-    folder: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(
-        certificates, "RENEW_BEFORE_EXPIRY", MACHINE_CERTIFICATE_LIFETIME - timedelta(minutes=1)
-    )
+def test_certificates_are_renewed_a_year_before_they_expire(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(certificates, "RENEW_BEFORE_EXPIRY", MACHINE_CERTIFICATE_LIFETIME - timedelta(minutes=1))
     assert write_certificates(folder, SECRET, OWN) == []
-    monkeypatch.setattr(
-        certificates, "RENEW_BEFORE_EXPIRY", MACHINE_CERTIFICATE_LIFETIME + timedelta(minutes=1)
-    )
+    monkeypatch.setattr(certificates, "RENEW_BEFORE_EXPIRY", MACHINE_CERTIFICATE_LIFETIME + timedelta(minutes=1))
     assert write_certificates(folder, SECRET, OWN) == ["server", "peer", "client"]
 
 

@@ -10,10 +10,7 @@ from dqlite_py.errors import InvalidSetting
 
 
 def test_generated_tokens_differ_and_round_trip_through_text() -> None:
-    token, other = (
-        ClusterToken.generate(secrets.token_bytes),
-        ClusterToken.generate(secrets.token_bytes),
-    )
+    token, other = (ClusterToken.generate(secrets.token_bytes), ClusterToken.generate(secrets.token_bytes))
     again = ClusterToken.parse(token.text)
     assert again.matches(token)
     assert again.id == token.id

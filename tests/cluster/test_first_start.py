@@ -28,14 +28,7 @@ MEMBERS = (
 )
 FOUNDER_CONFIG = load({"data-dir": "place/data"}, {}, {})
 JOINER_CONFIG = load(
-    {
-        "name": "n2",
-        "data-dir": "place/data",
-        "server": "http://127.0.0.1:2379",
-        "token": "secret",
-    },
-    {},
-    {},
+    {"name": "n2", "data-dir": "place/data", "server": "http://127.0.0.1:2379", "token": "secret"}, {}, {}
 )
 MAX_DISK_OPERATIONS = 60  # more disk operations than a first start makes
 
@@ -71,9 +64,7 @@ def start(disk: SimulatedDisk, config: ServerConfig) -> StartMode:
 
 
 @pytest.mark.parametrize("config", [FOUNDER_CONFIG, JOINER_CONFIG], ids=["founds", "joins"])
-def test_a_first_start_can_be_repeated_after_a_power_cut_at_any_moment(
-    config: ServerConfig,
-) -> None:
+def test_a_first_start_can_be_repeated_after_a_power_cut_at_any_moment(config: ServerConfig) -> None:
     for cut in range(MAX_DISK_OPERATIONS):
         disk = SimulatedDisk(Random(cut))
         disk.cut_power_at = cut
@@ -107,9 +98,7 @@ def test_a_full_disk_during_a_first_start_raises_disk_failed(config: ServerConfi
             start(disk, config)
 
 
-def test_a_failed_start_keeps_a_cluster_that_another_process_created_meanwhile(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_failed_start_keeps_a_cluster_that_another_process_created_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = SimulatedDisk(Random(1))
     free = startup.require_free_ports
 
@@ -125,9 +114,7 @@ def test_a_failed_start_keeps_a_cluster_that_another_process_created_meanwhile(
     monkeypatch.setattr(
         startup,
         "load_server_tls",
-        lambda *given: (
-            refuse() if disk.exists(f"{FOUNDER_CONFIG.member.data_dir}/token") else secure(*given)
-        ),
+        lambda *given: refuse() if disk.exists(f"{FOUNDER_CONFIG.member.data_dir}/token") else secure(*given),
     )
     with pytest.raises(StartRefused):
         start(disk, FOUNDER_CONFIG)
@@ -172,9 +159,7 @@ def test_a_start_that_waits_for_other_servers_can_be_stopped(
     disk.lock(f"{config.member.data_dir}/LOCK")()  # the lock has been released
 
 
-def test_a_server_that_a_cluster_has_dialled_never_creates_a_cluster(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_server_that_a_cluster_has_dialled_never_creates_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     async def seen(*_: Any) -> MissingMember:
         return MissingMember(0xC, 0xD)
 
@@ -185,9 +170,7 @@ def test_a_server_that_a_cluster_has_dialled_never_creates_a_cluster(
     monkeypatch.setattr(first_start, "detect_existing_cluster", seen)
     with pytest.raises(StartRefused, match=r"member remove d`.*--server"):
         start(disk, FOUNDER_CONFIG)
-    monkeypatch.setattr(
-        first_start, "detect_existing_cluster", nobody
-    )  # the member has been removed
+    monkeypatch.setattr(first_start, "detect_existing_cluster", nobody)  # the member has been removed
     disk.crash()
     with pytest.raises(StartRefused, match=r"missed\.json"):
         start(disk, FOUNDER_CONFIG)

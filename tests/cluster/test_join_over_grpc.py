@@ -57,9 +57,7 @@ async def served(challenge: Any, redeem: Any) -> AsyncIterator[str]:
         REDEEM_METHOD.rpartition("/")[2]: method(redeem, join_pb2.RedeemRequest),
     }
     server = grpc.aio.server()
-    server.add_generic_rpc_handlers(
-        [grpc.method_handlers_generic_handler("dqlite.v1.Join", handlers)]
-    )
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("dqlite.v1.Join", handlers)])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
@@ -68,9 +66,7 @@ async def served(challenge: Any, redeem: Any) -> AsyncIterator[str]:
         await server.stop(None)
 
 
-async def join_through(
-    replica: Any, request: JoinRequest = REQUEST, token: ClusterToken = TOKEN
-) -> Any:
+async def join_through(replica: Any, request: JoinRequest = REQUEST, token: ClusterToken = TOKEN) -> Any:
     member = service(replica)
     async with served(member.challenge, member.redeem) as url:
         return await join_cluster([url], token, request, secrets.token_bytes, timeout_s=5.0)
@@ -115,9 +111,7 @@ class ChangingReplica(MemberListReplica):
         return added
 
     async def update_member(self, member_id: int, *, name: str) -> None:
-        self.records = [
-            replace(one, name=name) if one.id == member_id else one for one in self.records
-        ]
+        self.records = [replace(one, name=name) if one.id == member_id else one for one in self.records]
 
 
 def test_joining_twice_replaces_the_member_with_a_new_id() -> None:
@@ -200,9 +194,7 @@ def test_a_server_without_the_token_gets_no_redeem_request() -> None:
     asked: list[Any] = []
 
     async def challenge(request: Any) -> Any:
-        return join_pb2.ChallengeResponse(
-            version=1, server_nonce=b"s" * 32, cluster_id=1, member_id=1, proof=b"p" * 32
-        )
+        return join_pb2.ChallengeResponse(version=1, server_nonce=b"s" * 32, cluster_id=1, member_id=1, proof=b"p" * 32)
 
     async def redeem(request: Any) -> Any:
         asked.append(request)
@@ -263,9 +255,7 @@ def test_the_token_and_its_key_are_never_sent() -> None:
 
 def test_an_unreachable_url_gives_a_one_line_error_after_the_timeout() -> None:
     async def attempt() -> None:
-        await join_cluster(
-            ["http://127.0.0.1:1"], TOKEN, REQUEST, secrets.token_bytes, timeout_s=0.3
-        )
+        await join_cluster(["http://127.0.0.1:1"], TOKEN, REQUEST, secrets.token_bytes, timeout_s=0.3)
 
     with pytest.raises(StartRefused, match="join") as refused:
         asyncio.run(attempt())

@@ -29,18 +29,12 @@ PROOFS = make_prover(TOKEN, 99, 7)
 def test_the_three_proofs_are_accepted_by_the_other_side() -> None:
     PROOFS.check_challenge(NONCES, PROOFS.challenge_proof(NONCES))
     PROOFS.check_redeem(NONCES, REQUEST, PROOFS.redeem_proof(NONCES, REQUEST))
-    PROOFS.check_response(
-        NONCES, REQUEST, RESPONSE, PROOFS.response_proof(NONCES, REQUEST, RESPONSE)
-    )
+    PROOFS.check_response(NONCES, REQUEST, RESPONSE, PROOFS.response_proof(NONCES, REQUEST, RESPONSE))
 
 
 @pytest.mark.parametrize(
     "other",
-    [
-        make_prover(ClusterToken.parse("another-token"), 99, 7),
-        make_prover(TOKEN, 98, 7),
-        make_prover(TOKEN, 99, 6),
-    ],
+    [make_prover(ClusterToken.parse("another-token"), 99, 7), make_prover(TOKEN, 98, 7), make_prover(TOKEN, 99, 6)],
     ids=["token", "cluster", "member"],
 )
 def test_proofs_of_another_token_cluster_or_member_are_refused(other: JoinProver) -> None:
@@ -49,9 +43,7 @@ def test_proofs_of_another_token_cluster_or_member_are_refused(other: JoinProver
     with pytest.raises(AuthenticationFailed):
         PROOFS.check_redeem(NONCES, REQUEST, other.redeem_proof(NONCES, REQUEST))
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_response(
-            NONCES, REQUEST, RESPONSE, other.response_proof(NONCES, REQUEST, RESPONSE)
-        )
+        PROOFS.check_response(NONCES, REQUEST, RESPONSE, other.response_proof(NONCES, REQUEST, RESPONSE))
 
 
 def test_a_proof_cannot_be_reflected_or_substituted_for_another() -> None:
@@ -92,25 +84,11 @@ def test_no_field_of_the_request_can_be_modified_in_transit(changed: JoinRequest
 )
 def test_no_field_of_the_response_can_be_modified_in_transit(changed: JoinResponse) -> None:
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_response(
-            NONCES, REQUEST, changed, PROOFS.response_proof(NONCES, REQUEST, RESPONSE)
-        )
+        PROOFS.check_response(NONCES, REQUEST, changed, PROOFS.response_proof(NONCES, REQUEST, RESPONSE))
 
 
 def test_the_canonical_encoding_distinguishes_different_values() -> None:
-    values = [
-        b"ab",
-        "ab",
-        ("a", "b"),
-        ("ab",),
-        (("a",), "b"),
-        ("a", ("b",)),
-        (),
-        "",
-        b"",
-        0,
-        ("", ()),
-    ]
+    values = [b"ab", "ab", ("a", "b"), ("ab",), (("a",), "b"), ("a", ("b",)), (), "", b"", 0, ("", ())]
     assert len({canonical_encode(value) for value in values}) == len(values)
 
 

@@ -15,13 +15,7 @@ import pytest
 
 from dqlite_py.cluster.admission import JoinService
 from dqlite_py.cluster.join_protocol import JoinRequest, JoinResponse
-from dqlite_py.cluster.joiner import (
-    CHALLENGE_METHOD,
-    REDEEM_METHOD,
-    ServerTrust,
-    establish_trust,
-    join_cluster,
-)
+from dqlite_py.cluster.joiner import CHALLENGE_METHOD, REDEEM_METHOD, ServerTrust, establish_trust, join_cluster
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint
 from dqlite_py.errors import StartRefused
@@ -55,9 +49,7 @@ def world(tmp_path: Path) -> TlsFixture:
 
 
 @asynccontextmanager
-async def serve_cacerts(
-    files: TlsFiles, authority: bytes, *, verify_clients: bool = False
-) -> AsyncIterator[Endpoint]:
+async def serve_cacerts(files: TlsFiles, authority: bytes, *, verify_clients: bool = False) -> AsyncIterator[Endpoint]:
     """Run a TLS server that serves only /cacerts."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -80,9 +72,7 @@ async def serve_cacerts(
         yield Endpoint.parse("server", f"https://127.0.0.1:{port}")
 
 
-def trusted(
-    files: TlsFiles, told: bytes, token: ClusterToken, own: TlsFiles = NOTHING
-) -> ServerTrust:
+def trusted(files: TlsFiles, told: bytes, token: ClusterToken, own: TlsFiles = NOTHING) -> ServerTrust:
     async def main() -> ServerTrust:
         async with serve_cacerts(files, told) as endpoint:
             return await establish_trust(endpoint, token, own)
@@ -139,9 +129,7 @@ def test_without_a_pin_the_configured_or_system_cas_are_used(world: TlsFixture) 
 def test_a_rejected_client_certificate_is_explained_in_one_line(
     world: TlsFixture, shown: Callable[[TlsFixture], KeyPair] | None, line: str
 ) -> None:
-    files = world.files(
-        certificate=world.server.certificate, key=world.server.key, ca_bundle=world.ca.path
-    )
+    files = world.files(certificate=world.server.certificate, key=world.server.key, ca_bundle=world.ca.path)
     given: dict[str, Any] = {"ca_bundle": world.ca.path}
     if shown is not None:
         pair = shown(world)
@@ -212,18 +200,12 @@ def test_a_token_with_a_pin_is_not_used_without_tls() -> None:
         asyncio.run(join_cluster(["http://127.0.0.1:1"], token, REQUEST, secrets.token_bytes, 5.0))
 
 
-def test_find_authority_returns_the_ca_that_verifies_the_certificate(
-    world: TlsFixture, tmp_path: Path
-) -> None:
+def test_find_authority_returns_the_ca_that_verifies_the_certificate(world: TlsFixture, tmp_path: Path) -> None:
     pair = {"certificate": world.server.certificate, "key": world.server.key}
-    assert find_ca_bundle(world.files(**pair, ca_bundle=world.ca.path)) == (
-        world.ca.path.read_bytes()
-    )
+    assert find_ca_bundle(world.files(**pair, ca_bundle=world.ca.path)) == (world.ca.path.read_bytes())
     # This CA is for client certificates only, and the server's own CA is not configured.
     assert find_ca_bundle(world.files(**pair, ca_bundle=world.other.path)) == b""
-    certificate, key = ensure_key_pair(
-        str(tmp_path / "auto"), "client", ["127.0.0.1"], validity_years=1, now=now_utc()
-    )
+    certificate, key = ensure_key_pair(str(tmp_path / "auto"), "client", ["127.0.0.1"], validity_years=1, now=now_utc())
     own = find_ca_bundle(TlsFiles(certificate, key))
     assert own == Path(certificate).read_bytes()
     # The self-signed certificate is enough for a joiner.
@@ -259,9 +241,7 @@ async def member(pair: TlsFiles, clients: Authority | None) -> AsyncIterator[str
         REDEEM_METHOD.rpartition("/")[2]: _method(service.redeem, join_pb2.RedeemRequest),
     }
     server = grpc.aio.server()
-    server.add_generic_rpc_handlers(
-        [grpc.method_handlers_generic_handler("dqlite.v1.Join", handlers)]
-    )
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("dqlite.v1.Join", handlers)])
     port = server.add_secure_port("127.0.0.1:0", _credentials(pair, clients))
     await server.start()
     try:
@@ -270,9 +250,7 @@ async def member(pair: TlsFiles, clients: Authority | None) -> AsyncIterator[str
         await server.stop(None)
 
 
-def joined(
-    pair: TlsFiles, clients: Authority | None, token: ClusterToken, own: TlsFiles
-) -> JoinResponse:
+def joined(pair: TlsFiles, clients: Authority | None, token: ClusterToken, own: TlsFiles) -> JoinResponse:
     async def main() -> JoinResponse:
         async with member(pair, clients) as url:
             return await join_cluster([url], token, REQUEST, secrets.token_bytes, 10.0, own)
@@ -290,9 +268,7 @@ def test_joining_works_under_mutual_tls(world: TlsFixture) -> None:
 
 
 def test_joining_through_a_self_signed_server_works_with_its_pin(tmp_path: Path) -> None:
-    pair = TlsFiles(
-        *ensure_key_pair(str(tmp_path), "client", ["127.0.0.1"], validity_years=1, now=now_utc())
-    )
+    pair = TlsFiles(*ensure_key_pair(str(tmp_path), "client", ["127.0.0.1"], validity_years=1, now=now_utc()))
     token = ClusterToken.parse(SHORT.with_ca_pin(Path(pair.certificate).read_bytes()))
     own = TlsFiles(ca_bundle=pair.certificate)
     assert joined(pair, None, token, own).member_id == 2

@@ -12,13 +12,7 @@ import pytest
 from dqlite_py.cluster.admission import JoinService, PeerProbeService
 from dqlite_py.cluster.bootstrap import ADMISSION_REQUEST, DESCRIBE_REQUEST, BootstrapCandidate
 from dqlite_py.cluster.initial_state import ClusterOrigin
-from dqlite_py.cluster.peer_probe import (
-    CERTIFICATE_PROBE_KEY,
-    ProbeKey,
-    ProbeRejected,
-    probe_key_of,
-    send_probe,
-)
+from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, ProbeRejected, probe_key_of, send_probe
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.peers.frames import encode_frame, read_frame_body
 from dqlite_py.peers.handshake import PEER_PROBE_MAGIC
@@ -72,9 +66,7 @@ async def start_member(*, by_certificate: bool = True) -> tuple[ProbedReplica, S
     return replica, network
 
 
-async def probe(
-    network: SimNetwork, key: ProbeKey, kind: str, candidate: BootstrapCandidate
-) -> list[Any]:
+async def probe(network: SimNetwork, key: ProbeKey, kind: str, candidate: BootstrapCandidate) -> list[Any]:
     node, rng = network.node("v"), random.Random(2)
     request = [kind, candidate.to_list()]
     return await send_probe(node, "http://n1:2380", key, request, rng.randbytes)
@@ -89,10 +81,7 @@ def test_the_token_is_sent_only_to_a_founding_member_with_a_certificate() -> Non
         assert by_token[:-1] == by_certificate[:-1]
         assert (by_token[-1], by_certificate[-1]) == ("", TOKEN.text)
         assert by_token[5] is not None  # the cluster origin
-        assert (await probe(network, CERTIFICATE_PROBE_KEY, DESCRIBE_REQUEST, NEW_SERVER))[5:] == [
-            None,
-            "",
-        ]
+        assert (await probe(network, CERTIFICATE_PROBE_KEY, DESCRIBE_REQUEST, NEW_SERVER))[5:] == [None, ""]
 
     run_virtual(main)
 
@@ -103,12 +92,8 @@ def test_a_new_server_is_admitted_through_a_peer_probe() -> None:
         entered = await probe(network, probe_key_of(TOKEN), ADMISSION_REQUEST, NEW_SERVER)
         assert entered[:3] == ["entered", 99, 2]
         assert replica.records[-1].name == "n3"
-        namesake = BootstrapCandidate(
-            "n1", NEW_SERVER.peer_urls, NEW_SERVER.client_urls, DISK_ID, b"list"
-        )
-        assert (await probe(network, probe_key_of(TOKEN), ADMISSION_REQUEST, namesake))[
-            0
-        ] == "refused"
+        namesake = BootstrapCandidate("n1", NEW_SERVER.peer_urls, NEW_SERVER.client_urls, DISK_ID, b"list")
+        assert (await probe(network, probe_key_of(TOKEN), ADMISSION_REQUEST, namesake))[0] == "refused"
 
     run_virtual(main)
 
@@ -123,20 +108,7 @@ def test_certificate_probes_are_rejected_without_mutual_tls() -> None:
 
 
 def random_value(rng: random.Random, depth: int = 3) -> Any:
-    kinds = [
-        0,
-        -1,
-        2**63,
-        None,
-        True,
-        1.5,
-        "",
-        "n\\0\\n",
-        "http://[",
-        b"",
-        b"x" * 32,
-        PEER_PROBE_MAGIC,
-    ]
+    kinds = [0, -1, 2**63, None, True, 1.5, "", "n\\0\\n", "http://[", b"", b"x" * 32, PEER_PROBE_MAGIC]
     if depth and rng.random() < 0.5:
         return [random_value(rng, depth - 1) for _ in range(rng.randrange(6))]
     return rng.choice(kinds)
@@ -150,9 +122,7 @@ def test_random_probes_never_stop_the_replica(seed: int) -> None:
         for _ in range(150):
             own = LATE_FOUNDER.to_list()
             own[rng.randrange(len(own))] = random_value(rng)
-            request = rng.choice(
-                [random_value(rng), [rng.choice([DESCRIBE_REQUEST, ADMISSION_REQUEST]), own]]
-            )
+            request = rng.choice([random_value(rng), [rng.choice([DESCRIBE_REQUEST, ADMISSION_REQUEST]), own]])
             content = request if isinstance(request, list) and request else [request]
             try:
                 key = rng.choice([CERTIFICATE_PROBE_KEY, probe_key_of(TOKEN)])

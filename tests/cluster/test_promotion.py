@@ -19,21 +19,13 @@ ABANDONED_AFTER_S = 60.0
 
 
 def learner(
-    member_id: int,
-    client_urls: tuple[str, ...] = ("http://a:1",),
-    *,
-    stays: bool = False,
-    let_in: bool = False,
+    member_id: int, client_urls: tuple[str, ...] = ("http://a:1",), *, stays: bool = False, let_in: bool = False
 ) -> Member:
     name, urls = f"n{member_id}", (f"http://p:{member_id}",)
-    return Member(
-        member_id, name, urls, client_urls, True, stays_learner=stays, is_self_joined=let_in
-    )
+    return Member(member_id, name, urls, client_urls, True, stays_learner=stays, is_self_joined=let_in)
 
 
-def run_promoter(
-    replica: MemberListReplica, scene: Callable[[LearnerPromoter], Awaitable[None]]
-) -> MemberListReplica:
+def run_promoter(replica: MemberListReplica, scene: Callable[[LearnerPromoter], Awaitable[None]]) -> MemberListReplica:
     """Run a leader's promoter on virtual time until the scenario has finished."""
 
     async def main() -> None:

@@ -156,9 +156,7 @@ class MembershipScenario:
         cluster, joins = self._cluster, kind.startswith("join")
         ordinal = len(cluster.members) + 1
         record = await through.add_member(
-            [peer_url(ordinal)],
-            is_learner=kind != "add a voter",
-            name=f"n{ordinal}" if joins else "",
+            [peer_url(ordinal)], is_learner=kind != "add a voter", name=f"n{ordinal}" if joins else ""
         )
         joiner = Joiner(cluster, record, tuple(through.members()))
         cluster.members.append(joiner)

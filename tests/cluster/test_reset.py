@@ -9,12 +9,7 @@ from random import Random
 import pytest
 
 from dqlite_py.cluster import initial_state, reset, tokens
-from dqlite_py.cluster.initial_state import (
-    ClusterOrigin,
-    founder_state,
-    load_origin,
-    store_initial_state,
-)
+from dqlite_py.cluster.initial_state import ClusterOrigin, founder_state, load_origin, store_initial_state
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.journal import manifest as manifests
@@ -31,8 +26,7 @@ from tests.kit.sim_cluster import SMALL_STORAGE
 
 OLD = 5
 MEMBERS = tuple(
-    Member(number, f"n{number}", (f"http://n{number}:2380",), ("http://c:2379",), False)
-    for number in (1, 2, 3)
+    Member(number, f"n{number}", (f"http://n{number}:2380",), ("http://c:2379",), False) for number in (1, 2, 3)
 )
 LATER = Member(4, "n4", ("http://n4:2380",), (), True)
 MAX_DISK_OPERATIONS = 200  # more disk operations than a reset makes
@@ -42,12 +36,7 @@ COMMITTED, LAST = 4, 7
 class SmallStorage:
     @staticmethod
     def open(
-        disk: SimulatedDisk,
-        path: str,
-        manifest: LogManifest,
-        _limits: object = None,
-        *,
-        create: bool = True,
+        disk: SimulatedDisk, path: str, manifest: LogManifest, _limits: object = None, *, create: bool = True
     ) -> RaftStorage:
         return RaftStorage.open(disk, path, manifest, SMALL_STORAGE, create=create)
 
@@ -65,10 +54,7 @@ def added(member: Member) -> ConfChange:
 
 
 def survivor(
-    disk: SimulatedDisk,
-    own: Member = MEMBERS[0],
-    more: Iterable[ConfChange] = (),
-    doubtful: Iterable[ConfChange] = (),
+    disk: SimulatedDisk, own: Member = MEMBERS[0], more: Iterable[ConfChange] = (), doubtful: Iterable[ConfChange] = ()
 ) -> str:
     """Write a member's data whose log ends in uncommitted entries; return the directory."""
     datadir = DataDir.open(disk, "data")
@@ -174,9 +160,7 @@ def test_a_surviving_learner_becomes_the_voter() -> None:
 
 def test_a_member_that_was_removed_or_never_had_data_is_refused() -> None:
     disk = SimulatedDisk(Random(1))
-    removal = ConfChange(
-        ConfChangeKind.REMOVE_NODE, 1, encode_change_context(MemberChangeContext(b"", None, ""))
-    )
+    removal = ConfChange(ConfChangeKind.REMOVE_NODE, 1, encode_change_context(MemberChangeContext(b"", None, "")))
     datadir = DataDir.open(disk, survivor(disk, more=[removal]))
     with pytest.raises(StartRefused, match="was removed"):
         reset.inspect_survivor(datadir, disk)
@@ -185,8 +169,6 @@ def test_a_member_that_was_removed_or_never_had_data_is_refused() -> None:
     disk = SimulatedDisk(Random(1))
     datadir = DataDir.open(disk, "data")
     identity = reset.MemberIdentity(OLD, 4, "n4")
-    store_initial_state(
-        datadir, disk, initial_state.joiner_state(identity, MEMBERS, ClusterToken.parse("secret"))
-    )
+    store_initial_state(datadir, disk, initial_state.joiner_state(identity, MEMBERS, ClusterToken.parse("secret")))
     with pytest.raises(StartRefused, match="never got"):
         reset.inspect_survivor(datadir, disk)

@@ -14,12 +14,7 @@ from dqlite_py.journal.datadir import MemberIdentity
 from dqlite_py.replica.consensus.log_extent import LogExtent
 from dqlite_py.replica.contract import Member
 from dqlite_py.server import reset_safety
-from dqlite_py.server.reset_safety import (
-    MemberProber,
-    MemberProbeResult,
-    ProbeOutcome,
-    reset_refusal_reason,
-)
+from dqlite_py.server.reset_safety import MemberProber, MemberProbeResult, ProbeOutcome, reset_refusal_reason
 from dqlite_py.system.network import TcpNetwork
 from tests.integration.test_lost_majority import reset
 from tests.kit.processes import Cluster
@@ -31,9 +26,7 @@ WITH_WITNESS = [*SERVERS[:2], WITNESS]
 
 
 def running(member: Member, last: int, term: int = 2, start: int = 1) -> MemberProbeResult:
-    return MemberProbeResult(
-        member, "url", ProbeOutcome.RUNNING, log_extent=LogExtent(start, 2, last, term)
-    )
+    return MemberProbeResult(member, "url", ProbeOutcome.RUNNING, log_extent=LogExtent(start, 2, last, term))
 
 
 @pytest.mark.parametrize(
@@ -45,16 +38,8 @@ def running(member: Member, last: int, term: int = 2, start: int = 1) -> MemberP
         (SERVERS, running(SERVERS[1], 51), "Stop n2 and run --cluster-reset there"),
         (SERVERS, running(SERVERS[1], 40, term=3), "Stop n2 and run --cluster-reset there"),
         (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.RUNNING), "older version"),
-        (
-            SERVERS,
-            MemberProbeResult(SERVERS[1], "url", ProbeOutcome.UNIDENTIFIED, "expired"),
-            "url: expired",
-        ),
-        (
-            SERVERS,
-            MemberProbeResult(SERVERS[1], "url", ProbeOutcome.REPORTS_REMOVAL),
-            "no longer a member",
-        ),
+        (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.UNIDENTIFIED, "expired"), "url: expired"),
+        (SERVERS, MemberProbeResult(SERVERS[1], "url", ProbeOutcome.REPORTS_REMOVAL), "no longer a member"),
         (SERVERS[:3], running(SERVERS[1], 10), "no reset is needed"),
         (WITH_WITNESS, running(WITNESS, 90, start=50), "no reset is needed"),
         (WITH_WITNESS, running(WITNESS, 90, start=51), "Otherwise stop the witness"),
@@ -70,9 +55,7 @@ def test_the_refusal_names_the_step_that_applies(
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
-def test_a_port_that_accepts_connections_counts_as_alive(
-    scheme: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_port_that_accepts_connections_counts_as_alive(scheme: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reset_safety, "PROBE_TIMEOUT_S", 0.5)
     prober = MemberProber(OWN, ClusterToken.parse("secret"), TcpNetwork())
     with socket.socket() as port:

@@ -64,9 +64,7 @@ def _catches_up(machines: Machines, links: SlowLinks, what: str) -> int:
     links.be(ONE_WAY_MS, LOSS_PERCENT)
     wanted = _hash(near[0])
     while _hash(far) != wanted:
-        assert time.monotonic() < began_s + CATCH_UP_TIMEOUT_S, (
-            f"{what}: {_hash(far)} is not {wanted}"
-        )
+        assert time.monotonic() < began_s + CATCH_UP_TIMEOUT_S, f"{what}: {_hash(far)} is not {wanted}"
         time.sleep(0.5)
     took_s = time.monotonic() - began_s
     sent_bytes = sum(map(_sent_bytes, near)) - before_bytes
@@ -80,9 +78,7 @@ def _catches_up(machines: Machines, links: SlowLinks, what: str) -> int:
 def test_a_member_at_200_ms_and_5_percent_loss_catches_up(tmp_path: Path) -> None:
     requires(NETWORK_NAMESPACES, TUN_DEVICE)
     with Machines(3, tmp_path) as machines:
-        peers = {
-            f"n{number}": f"http://{end.address}:2380" for number, end in enumerate(machines.ends)
-        }
+        peers = {f"n{number}": f"http://{end.address}:2380" for number, end in enumerate(machines.ends)}
         everyone = ",".join(f"{name}={url}" for name, url in peers.items())
         for machine, (name, url) in zip(machines.all, peers.items(), strict=True):
             machine.serve(

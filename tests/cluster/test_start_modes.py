@@ -41,9 +41,7 @@ def test_joining_without_a_token_is_refused() -> None:
 
 
 def test_a_new_cluster_has_one_voter_with_etcds_id_and_a_random_cluster_id() -> None:
-    founding, other = (
-        create_single_member_cluster(load({}, {}, {}), secrets.token_bytes) for _ in range(2)
-    )
+    founding, other = (create_single_member_cluster(load({}, {}, {}), secrets.token_bytes) for _ in range(2))
     assert f"{founding.identity.member_id:x}" == "8e9e05c52164694d"
     assert founding.manifest.conf_state.voters == (founding.identity.member_id,)
     assert founding.identity.cluster_id != other.identity.cluster_id
@@ -51,9 +49,7 @@ def test_a_new_cluster_has_one_voter_with_etcds_id_and_a_random_cluster_id() -> 
 
 
 def test_a_given_token_is_used_and_checked() -> None:
-    founding = create_single_member_cluster(
-        load({"token": "open-sesame"}, {}, {}), secrets.token_bytes
-    )
+    founding = create_single_member_cluster(load({"token": "open-sesame"}, {}, {}), secrets.token_bytes)
     assert founding.token.text == "open-sesame"
     with pytest.raises(InvalidSetting):
         create_single_member_cluster(load({"token": "short"}, {}, {}), secrets.token_bytes)
@@ -67,16 +63,11 @@ SELF = "default=http://localhost:2380"
     [
         ({"initial-cluster": SELF}, StartMode.STANDALONE),
         ({"initial-cluster": f"{SELF},n2=http://b:1"}, StartMode.BOOTSTRAP),
-        (
-            {"initial-cluster": f"{SELF},n2=http://b:1", "initial-cluster-state": "existing"},
-            StartMode.BOOTSTRAP,
-        ),
+        ({"initial-cluster": f"{SELF},n2=http://b:1", "initial-cluster-state": "existing"}, StartMode.BOOTSTRAP),
         ({"initial-cluster": SELF, "initial-cluster-state": "existing"}, None),
     ],
 )
-def test_etcds_initial_cluster_flags_choose_the_start_mode(
-    flags: dict[str, str], expected: StartMode | None
-) -> None:
+def test_etcds_initial_cluster_flags_choose_the_start_mode(flags: dict[str, str], expected: StartMode | None) -> None:
     join = load(flags, {}, {}).join
     if expected is None:
         with pytest.raises(StartRefused, match=r"--initial-cluster.*--server"):
@@ -92,9 +83,7 @@ def test_etcds_initial_cluster_flags_choose_the_start_mode(
         ("default=http://a:1,n2=http://b:1", "has other peer URLs"),
     ],
 )
-def test_an_initial_cluster_that_does_not_match_this_server_is_refused(
-    listed: str, reason: str
-) -> None:
+def test_an_initial_cluster_that_does_not_match_this_server_is_refused(listed: str, reason: str) -> None:
     own = {"initial-advertise-peer-urls": "http://elsewhere:1"}
     config = load({"initial-cluster": listed, "token": "open-sesame", **own}, {}, {})
     with pytest.raises(StartRefused, match=reason):
@@ -105,8 +94,5 @@ def test_mutual_peer_tls_requires_a_configured_ca_and_https() -> None:
     whole = TlsConfig(cert_file="c", key_file="k", trusted_ca_file="a")
     assert has_mutual_peer_tls(whole, ["https://a:1"])
     assert not has_mutual_peer_tls(whole, ["https://a:1", "http://a:2"])
-    for lacking in (
-        TlsConfig(auto_tls=True),
-        replace(whole, trusted_ca_file="", client_cert_auth=True),
-    ):
+    for lacking in (TlsConfig(auto_tls=True), replace(whole, trusted_ca_file="", client_cert_auth=True)):
         assert not has_mutual_peer_tls(lacking, ["https://a:1"])

@@ -45,9 +45,7 @@ def test_a_token_file_is_read_in_common_encodings(tmp_path: Path, content: bytes
         (b"\x93open\xff", "plain text"),
     ],
 )
-def test_a_file_without_a_token_is_refused_with_the_cause(
-    tmp_path: Path, content: bytes, reason: str
-) -> None:
+def test_a_file_without_a_token_is_refused_with_the_cause(tmp_path: Path, content: bytes, reason: str) -> None:
     path = tmp_path / "token"
     path.write_bytes(content)
     with pytest.raises(InvalidSetting, match=reason):

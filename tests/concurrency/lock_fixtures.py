@@ -40,30 +40,22 @@ class LockTestClient:
         return await self.routes[path].handler(request, caller or CallContext())
 
     async def grant(self, lease_id: int, ttl_s: int = 60) -> None:
-        await self.call(
-            "/etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s)
-        )
+        await self.call("/etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=lease_id, TTL=ttl_s))
 
     async def revoke(self, lease_id: int) -> None:
         await self.call("/etcdserverpb.Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease_id))
 
     async def lock(self, name: bytes, lease_id: int = 0) -> lock.LockResponse:
-        found: lock.LockResponse = await self.call(
-            "/v3lockpb.Lock/Lock", lock.LockRequest(name=name, lease=lease_id)
-        )
+        found: lock.LockResponse = await self.call("/v3lockpb.Lock/Lock", lock.LockRequest(name=name, lease=lease_id))
         return found
 
     async def unlock(self, key: bytes) -> lock.UnlockResponse:
-        found: lock.UnlockResponse = await self.call(
-            "/v3lockpb.Lock/Unlock", lock.UnlockRequest(key=key)
-        )
+        found: lock.UnlockResponse = await self.call("/v3lockpb.Lock/Unlock", lock.UnlockRequest(key=key))
         return found
 
     async def campaign(self, name: bytes, lease_id: int, value: bytes) -> election.LeaderKey:
         request = election.CampaignRequest(name=name, lease=lease_id, value=value)
-        found: election.LeaderKey = (
-            await self.call("/v3electionpb.Election/Campaign", request)
-        ).leader
+        found: election.LeaderKey = (await self.call("/v3electionpb.Election/Campaign", request)).leader
         return found
 
     async def proclaim(self, leader: election.LeaderKey | None, value: bytes) -> Any:
@@ -106,9 +98,7 @@ class LockTestClient:
 class LockServices:
     """The KV, lease, watch and lock services of one replica."""
 
-    def __init__(
-        self, replica: ReplicaPort, machine: EtcdStateMachine, keys: KvService | None = None
-    ) -> None:
+    def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, keys: KvService | None = None) -> None:
         rng = random.Random(1)
         self.leases = LeaseService(
             replica,
@@ -122,11 +112,7 @@ class LockServices:
         headers = HeaderFiller(replica)
         self.kv = keys or KvService(replica, machine)
         served = routes_by_path(
-            [
-                *kv.routes(self.kv, headers),
-                *lease.routes(self.leases, headers),
-                *watch.routes(self.hub),
-            ]
+            [*kv.routes(self.kv, headers), *lease.routes(self.leases, headers), *watch.routes(self.hub)]
         )
         self.calls = LockTestClient(served | routes_by_path(concurrency.routes(served)))
 
@@ -187,9 +173,7 @@ class LockCluster(SimCluster):
         return LockMember(self, number)
 
 
-def on_three_members(
-    folder: Path, seed: int, scene: Callable[[LockCluster], Awaitable[None]]
-) -> None:
+def on_three_members(folder: Path, seed: int, scene: Callable[[LockCluster], Awaitable[None]]) -> None:
     """Run a test scenario on three members, with virtual time, network and disk."""
 
     async def main() -> None:

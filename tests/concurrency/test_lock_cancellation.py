@@ -8,13 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.concurrency.lock_fixtures import (
-    SETTLE_S,
-    LockCluster,
-    SingleMemberLocks,
-    on_one_member,
-    on_three_members,
-)
+from tests.concurrency.lock_fixtures import SETTLE_S, LockCluster, SingleMemberLocks, on_one_member, on_three_members
 from tests.kit.sim_scenarios import isolate
 
 

@@ -110,16 +110,10 @@ def test_errors_have_the_same_codes_as_in_etcd() -> None:
     async def scene(site: SingleMemberLocks) -> None:
         with pytest.raises(GrpcError) as unknown:
             await site.calls.lock(b"l", 404)
-        assert (unknown.value.code, unknown.value.text) == (
-            Code.UNKNOWN,
-            "etcdserver: requested lease not found",
-        )
+        assert (unknown.value.code, unknown.value.text) == (Code.UNKNOWN, "etcdserver: requested lease not found")
         with pytest.raises(GrpcError) as empty:
             await site.calls.unlock(b"")
-        assert (empty.value.code, empty.value.text) == (
-            Code.UNKNOWN,
-            "etcdserver: key is not provided",
-        )
+        assert (empty.value.code, empty.value.text) == (Code.UNKNOWN, "etcdserver: key is not provided")
         site.replica.fail_writes = errors.OutcomeUnknown()
         with pytest.raises(errors.OutcomeUnknown):  # UNAVAILABLE: it may have happened
             await site.calls.lock(b"l", 1)

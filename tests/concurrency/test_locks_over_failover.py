@@ -18,9 +18,7 @@ async def soon(work: Awaitable[Any]) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_contenders_on_all_members_own_the_lock_one_after_the_other(
-    tmp_path: Path, seed: int
-) -> None:
+def test_contenders_on_all_members_own_the_lock_one_after_the_other(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: LockCluster) -> None:
         owners: list[int] = []
         inside = 0
@@ -48,9 +46,7 @@ def test_contenders_on_all_members_own_the_lock_one_after_the_other(
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_wait_survives_a_leader_crash_and_ends_when_the_owners_lease_expires(
-    tmp_path: Path, seed: int
-) -> None:
+def test_a_wait_survives_a_leader_crash_and_ends_when_the_owners_lease_expires(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: LockCluster) -> None:
         leader: Any = cluster.leader
         follower, other = (m for m in cluster.members if m is not leader)

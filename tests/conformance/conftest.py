@@ -32,8 +32,5 @@ def pair(etcd_version: EtcdVersion) -> Iterator[tuple[Cluster, Cluster]]:
     product = under_test()
     size = 1 if product.name == "etcd" else 3
     options = Options(extra=("--bcrypt-cost=4",))  # keep password hashing fast
-    with (
-        Cluster(product, size, options=options) as ours,
-        Cluster(Etcd(etcd_version), 1, options=options) as theirs,
-    ):
+    with Cluster(product, size, options=options) as ours, Cluster(Etcd(etcd_version), 1, options=options) as theirs:
         yield ours.start(), theirs.start()

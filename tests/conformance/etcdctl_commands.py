@@ -58,30 +58,20 @@ KEYS = (
     EtcdctlCommand("get k/ --prefix --order=DESCEND --sort-by=VERSION --limit=1"),
     EtcdctlCommand("get k/ --prefix --sort-by=VALUE"),
     EtcdctlCommand("get k/ --prefix --sort-by=CREATE"),
-    EtcdctlCommand(
-        "get k/ --prefix --min-mod-rev=$START --max-mod-rev=999999", versions=(NEWER_ETCD,)
-    ),
-    EtcdctlCommand(
-        "get k/ --prefix --min-create-rev=999999 --max-create-rev=$START", versions=(NEWER_ETCD,)
-    ),
+    EtcdctlCommand("get k/ --prefix --min-mod-rev=$START --max-mod-rev=999999", versions=(NEWER_ETCD,)),
+    EtcdctlCommand("get k/ --prefix --min-create-rev=999999 --max-create-rev=$START", versions=(NEWER_ETCD,)),
     EtcdctlCommand("get k/ --prefix --stream", versions=(NEWER_ETCD,)),
     EtcdctlCommand("get k/ --prefix --stream --limit=2", versions=(NEWER_ETCD,)),
     EtcdctlCommand("get k/ --prefix --stream --count-only", versions=(NEWER_ETCD,)),
-    EtcdctlCommand(
-        "get k/ --prefix --stream --sort-by=VALUE --order=DESCEND", versions=(NEWER_ETCD,)
-    ),
+    EtcdctlCommand("get k/ --prefix --stream --sort-by=VALUE --order=DESCEND", versions=(NEWER_ETCD,)),
     EtcdctlCommand("get k/2 --from-key"),
     EtcdctlCommand("get k/2 --print-value-only"),
     EtcdctlCommand("get k/1 --consistency=s"),
     EtcdctlCommand("get k/1 --consistency=l"),
     EtcdctlCommand("get k/1 --rev=999999"),
-    EtcdctlCommand(
-        "txn", stdin='value("k/1") = "first"\n\nput k/1 moved\nget k/1\n\nput k/1 no\n\n'
-    ),
+    EtcdctlCommand("txn", stdin='value("k/1") = "first"\n\nput k/1 moved\nget k/1\n\nput k/1 no\n\n'),
     EtcdctlCommand("txn", stdin='value("k/1") = "first"\n\nput k/1 moved\n\nget k/1\ndel k/1\n\n'),
-    EtcdctlCommand(
-        "txn", stdin='mod("absent") = "0"\nver("k/2") > "0"\n\ndel k/2\nput k/4 1\n\n\n'
-    ),
+    EtcdctlCommand("txn", stdin='mod("absent") = "0"\nver("k/2") > "0"\n\ndel k/2\nput k/4 1\n\n\n'),
     EtcdctlCommand("txn", stdin='create("k/4") > "0"\n\nput k/4 1\nput k/4 2\n\n\n'),
     EtcdctlCommand("txn --interactive", stdin='mod("k/4") > "0"\n\nget k/4\n\n\n'),
     EtcdctlCommand("del k/1"),
@@ -258,14 +248,7 @@ LOCKS = (
     EtcdctlCommand("elect chosen$FORM --listen", until="me"),
 )
 
-TOPICS = {
-    "keys": KEYS,
-    "history": HISTORY,
-    "leases": LEASES,
-    "users": USERS,
-    "servers": SERVERS,
-    "locks": LOCKS,
-}
+TOPICS = {"keys": KEYS, "history": HISTORY, "leases": LEASES, "users": USERS, "servers": SERVERS, "locks": LOCKS}
 
 # Commands and options that are not compared, with the reason.
 NOT_COMPARED = {

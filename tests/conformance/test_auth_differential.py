@@ -50,8 +50,7 @@ class AuthRequestGenerator:
 
     def next(self) -> Any:
         make = self._random.choices(
-            (self.manage_user, self.manage_role, self.operate, self.lease, self.switch),
-            (4, 4, 8, 1, 1),
+            (self.manage_user, self.manage_role, self.operate, self.lease, self.switch), (4, 4, 8, 1, 1)
         )[0]
         return make()
 
@@ -112,9 +111,7 @@ class AuthRequestGenerator:
 
     def range(self) -> rpc.RangeRequest:
         pick = self._random.choice
-        return rpc.RangeRequest(
-            key=pick(KEYS), range_end=pick(ENDS), serializable=pick((True, False))
-        )
+        return rpc.RangeRequest(key=pick(KEYS), range_end=pick(ENDS), serializable=pick((True, False)))
 
     def op(self) -> rpc.RequestOp:
         pick = self._random.choice
@@ -141,12 +138,7 @@ class AuthRequestGenerator:
     def switch(self) -> Any:
         pick = self._random.choice
         return pick(
-            (
-                rpc.AuthEnableRequest(),
-                rpc.AuthEnableRequest(),
-                rpc.AuthEnableRequest(),
-                rpc.AuthDisableRequest(),
-            )
+            (rpc.AuthEnableRequest(), rpc.AuthEnableRequest(), rpc.AuthEnableRequest(), rpc.AuthDisableRequest())
         )
 
 
@@ -193,9 +185,7 @@ def is_comparable(request: Any, user: str) -> bool:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_users_get_the_same_responses_from_both_servers(
-    seed: int, pair: tuple[Cluster, Cluster]
-) -> None:
+def test_users_get_the_same_responses_from_both_servers(seed: int, pair: tuple[Cluster, Cluster]) -> None:
     random = Random(seed)
     cluster, oracle = pair
     requests, tokens = AuthRequestGenerator(random), TokenPairs()

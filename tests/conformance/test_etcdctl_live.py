@@ -45,16 +45,9 @@ def test_a_live_watch_sees_puts_through_other_members(cluster: Cluster, endpoint
 
 def test_member_list_names_every_member(cluster: Cluster, endpoint: str) -> None:
     members = etcdctl_json(endpoint, "member", "list")["members"]
-    found = {
-        member["name"]: (member["clientURLs"], member["peerURLs"], "isLearner" in member)
-        for member in members
-    }
+    found = {member["name"]: (member["clientURLs"], member["peerURLs"], "isLearner" in member) for member in members}
     assert found == {
-        member.name: (
-            [f"http://{member.address.client}"],
-            [f"http://127.0.0.1:{member.address.peer_port}"],
-            False,
-        )
+        member.name: ([f"http://{member.address.client}"], [f"http://127.0.0.1:{member.address.peer_port}"], False)
         for member in cluster.members
     }
     for line in etcdctl_ok(endpoint, "member", "list").splitlines():
@@ -102,9 +95,7 @@ def test_a_mirror_follows_in_both_directions(cluster: Cluster) -> None:
         for source, target in ((ours, theirs), (theirs, ours)):
             prefix = f"from-{source.address}/"
             source.put(f"{prefix}before".encode(), b"1")
-            with FollowedCommand(
-                source.address, "make-mirror", target.address, f"--prefix={prefix}"
-            ):
+            with FollowedCommand(source.address, "make-mirror", target.address, f"--prefix={prefix}"):
                 copied = partial(target.get, f"{prefix}before".encode())
                 eventually(lambda copied=copied: copied() == b"1", "what was there is copied")
                 source.put(f"{prefix}later".encode(), b"2")

@@ -21,15 +21,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.conformance.etcdctl_commands import FORMS, NOT_COMPARED, TOPICS, EtcdctlCommand
 from tests.kit.etcdctl import FollowedCommand, comparable, etcdctl, etcdctl_ok
 from tests.kit.processes import Cluster, WaitTimeout, eventually
-from tests.kit.products import (
-    NEWER_ETCD,
-    OLDER_ETCD,
-    VERSIONS,
-    Etcd,
-    EtcdVersion,
-    Options,
-    under_test,
-)
+from tests.kit.products import NEWER_ETCD, OLDER_ETCD, VERSIONS, Etcd, EtcdVersion, Options, under_test
 from tests.kit.requirements import not_applicable, real_etcd, requires
 
 pytestmark = pytest.mark.process
@@ -141,10 +133,7 @@ def sides(
 ) -> Iterator[tuple[EtcdctlTarget, EtcdctlTarget]]:
     folder = tmp_path_factory.mktemp("snapshots")
     options = Options(extra=("--bcrypt-cost=4",))
-    with (
-        Cluster(under_test(), options=options) as ours,
-        Cluster(Etcd(version), options=options) as theirs,
-    ):
+    with Cluster(under_test(), options=options) as ours, Cluster(Etcd(version), options=options) as theirs:
         yield (
             EtcdctlTarget(ours.start(), folder / "ours", version),
             EtcdctlTarget(theirs.start(), folder / "theirs", version),
@@ -216,9 +205,7 @@ def _commands_since_3_6(*above: str) -> set[str]:
 
 
 def test_no_command_and_no_option_is_left_out(version: EtcdVersion) -> None:
-    lines = [
-        line.arguments for topic in TOPICS.values() for line in topic if version in line.versions
-    ]
+    lines = [line.arguments for topic in TOPICS.values() for line in topic if version in line.versions]
     asked = set()
     for line in lines:
         words = line.split()

@@ -72,9 +72,7 @@ class HttpClient:
         self._connection.request(method, path, body.encode() if body else None, headers or {})
         return self._connection.getresponse()
 
-    def request(
-        self, path: str, body: str = "", method: str = "POST", **headers: str
-    ) -> HttpResult:
+    def request(self, path: str, body: str = "", method: str = "POST", **headers: str) -> HttpResult:
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         response = self.send(path, body, method, named)
         text = without_identity(response.read().decode())
@@ -96,9 +94,7 @@ class ClientPair:
         yield self.ours
         yield self.theirs
 
-    def both(
-        self, path: str, body: str = "", method: str = "POST", **headers: str
-    ) -> list[HttpResult]:
+    def both(self, path: str, body: str = "", method: str = "POST", **headers: str) -> list[HttpResult]:
         """Send a request to both servers, and return the responses in a comparable form."""
         answers = [in_order(client.request(path, body, method, **headers)) for client in self]
         if self.version == OLDER_ETCD:
@@ -176,10 +172,7 @@ REQUESTS = [
     ("kv/txn", '{"success":[{}]}'),
     ("kv/txn", '{"success":[null]}'),
     ("kv/txn", '{"success":null}'),
-    (
-        "kv/txn",
-        '{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"YQ=="}}]}',
-    ),
+    ("kv/txn", '{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"YQ=="}}]}'),
     ("kv/deleterange", '{"key":"YWJj","prev_kv":true}'),
     ("kv/deleterange", '{"key":"YWJj"}'),
     ("kv/deleterange", "{}"),
@@ -258,9 +251,7 @@ MALFORMED = [
 ]
 
 
-def test_requests_that_etcd_rejects_as_malformed_are_rejected(
-    clients: ClientPair,
-) -> None:
+def test_requests_that_etcd_rejects_as_malformed_are_rejected(clients: ClientPair) -> None:
     for body in MALFORMED:
         if clients.version != OLDER_ETCD and "sort_order" in body:
             continue
@@ -283,9 +274,7 @@ VERSION_DEPENDENT_REQUESTS = [
 ]
 
 
-def test_requests_on_which_the_etcd_versions_disagree_keep_their_meaning(
-    clients: ClientPair,
-) -> None:
+def test_requests_on_which_the_etcd_versions_disagree_keep_their_meaning(clients: ClientPair) -> None:
     for path, body, here, older, newer in VERSION_DEPENDENT_REQUESTS:
         found = [client.request(f"/v3/{path}", body)[0] for client in clients]
         assert found == [here, older if clients.version == OLDER_ETCD else newer], body
@@ -322,9 +311,7 @@ def test_methods_prefixes_and_timeouts_match_etcd(clients: ClientPair) -> None:
         assert found == expected, (method, path, headers)
 
 
-def test_the_headers_that_browsers_and_scripts_read_match_etcd(
-    clients: ClientPair,
-) -> None:
+def test_the_headers_that_browsers_and_scripts_read_match_etcd(clients: ClientPair) -> None:
     names = [
         "access-control-allow-headers",
         "access-control-allow-methods",
@@ -380,9 +367,7 @@ def test_watch_responses_match_etcd(clients: ClientPair, requests: str, count: i
 def test_a_watch_with_a_deadline_ends_as_in_etcd(clients: ClientPair) -> None:
     ends = []
     for client in clients:
-        response = client.send(
-            "/v3/watch", '{"create_request":{"key":"YQ=="}}', headers={"grpc-timeout": "500m"}
-        )
+        response = client.send("/v3/watch", '{"create_request":{"key":"YQ=="}}', headers={"grpc-timeout": "500m"})
         *_, last = response.read().splitlines()
         ends.append(json.loads(last)["error"])
         client.close()
@@ -394,9 +379,7 @@ def test_a_watch_with_a_deadline_ends_as_in_etcd(clients: ClientPair) -> None:
         assert (ours["grpc_code"], ours["code"], ours["http_code"]) == (4, 4, 504)
 
 
-def test_a_snapshot_streams_in_lines_with_its_digest_last(
-    clients: ClientPair,
-) -> None:
+def test_a_snapshot_streams_in_lines_with_its_digest_last(clients: ClientPair) -> None:
     for client in clients:
         lines = client.send("/v3/maintenance/snapshot", "{}").read().splitlines()
         results = [json.loads(line)["result"] for line in lines]
@@ -421,15 +404,12 @@ def test_hashes_have_the_paths_of_3_6(clients: ClientPair) -> None:
         assert of_everything["hash"] != of_keys["hash"]
 
 
-def test_status_and_members_have_etcds_fields_and_types(
-    clients: ClientPair,
-) -> None:
+def test_status_and_members_have_etcds_fields_and_types(clients: ClientPair) -> None:
     for path in ("maintenance/status", "cluster/member/list"):
         ours, theirs = (json.loads(client.request(f"/v3/{path}", "{}")[2]) for client in clients)
         for name, value in theirs.items():
             assert type(ours[name]) is type(value), name
     [ours, theirs] = [
-        json.loads(client.request("/v3/cluster/member/list", "{}")[2])["members"][0]
-        for client in clients
+        json.loads(client.request("/v3/cluster/member/list", "{}")[2])["members"][0] for client in clients
     ]
     assert set(ours) == set(theirs)

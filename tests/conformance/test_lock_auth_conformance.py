@@ -43,10 +43,7 @@ def set_up(client: EtcdClient) -> dict[str, str]:
         ask(client, "UserAdd", rpc.AuthUserAddRequest(name=name, password=password))
         ask(client, "RoleAdd", rpc.AuthRoleAddRequest(name=name))
         ask(client, "UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=name))
-    for kind, key in (
-        (auth_pb2.Permission.READWRITE, b"mine/"),
-        (auth_pb2.Permission.READ, b"seen/"),
-    ):
+    for kind, key in ((auth_pb2.Permission.READWRITE, b"mine/"), (auth_pb2.Permission.READ, b"seen/")):
         perm = auth_pb2.Permission(permType=kind, key=key, range_end=key[:-1] + b"0")
         request = rpc.AuthRoleGrantPermissionRequest(name="worker", perm=perm)
         ask(client, "RoleGrantPermission", request)
@@ -65,10 +62,7 @@ Side = tuple[str, dict[str, str]]  # a member's address, tokens by kind of calle
 @pytest.fixture(scope="module")
 def sides() -> Iterator[tuple[Side, Side]]:
     options = Options(extra=("--bcrypt-cost=4",))
-    with (
-        Cluster(under_test(), options=options) as ours,
-        Cluster(Etcd(), 1, options=options) as theirs,
-    ):
+    with Cluster(under_test(), options=options) as ours, Cluster(Etcd(), 1, options=options) as theirs:
         pair = []
         for cluster in (ours, theirs):
             member = cluster.start().members[-1]
@@ -109,9 +103,7 @@ def outcomes(side: Side, caller: str) -> list[str]:
 
 
 @pytest.mark.parametrize("caller", LEASES)
-def test_every_caller_gets_the_same_responses_as_from_etcd(
-    sides: tuple[Side, Side], caller: str
-) -> None:
+def test_every_caller_gets_the_same_responses_as_from_etcd(sides: tuple[Side, Side], caller: str) -> None:
     ours, theirs = sides
     expected = outcomes(theirs, caller)
     assert outcomes(ours, caller) == expected
@@ -121,9 +113,7 @@ def test_every_caller_gets_the_same_responses_as_from_etcd(
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_an_observer_without_read_permission_gets_an_error(
-    sides: tuple[Side, Side], name: bytes
-) -> None:
+def test_an_observer_without_read_permission_gets_an_error(sides: tuple[Side, Side], name: bytes) -> None:
     (address, tokens), _ = sides
     with LockClient(address, tokens["root"]) as root:
         leader = root.campaign(name, LEASES["root"], b"value").leader
@@ -138,9 +128,7 @@ def test_an_observer_without_read_permission_gets_an_error(
         root.resign(leader)
 
 
-def test_a_timed_out_waiter_deletes_its_key_with_its_own_permissions(
-    sides: tuple[Side, Side],
-) -> None:
+def test_a_timed_out_waiter_deletes_its_key_with_its_own_permissions(sides: tuple[Side, Side]) -> None:
     (address, tokens), _ = sides
     with LockClient(address, tokens["worker"]) as worker:
         key = worker.lock(b"mine", LEASES["worker"]).key

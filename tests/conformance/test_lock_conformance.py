@@ -140,10 +140,7 @@ def test_every_grpc_response_matches_etcd(clusters: tuple[Cluster, Cluster], num
     seen = []
     for path, request, response in calls_of(b"m%d" % number, first):
         expected = call_result(oracle, path, request, response)
-        assert call_result(ours[number].client, path, request, response) == expected, (
-            path,
-            request,
-        )
+        assert call_result(ours[number].client, path, request, response) == expected, (path, request)
         seen.append(expected)
     assert any(f"rev: {first + 4}" in text for text in seen), "the ranks above are guessed wrongly"
 
@@ -226,9 +223,7 @@ def test_the_health_watch_matches_etcd(clusters: tuple[Cluster, Cluster]) -> Non
             stream = client._channel.unary_stream(
                 HEALTH + "Watch", response_deserializer=health.HealthCheckResponse.FromString
             )
-            call = stream(
-                health.HealthCheckRequest(service=service).SerializeToString(), timeout=10
-            )
+            call = stream(health.HealthCheckRequest(service=service).SerializeToString(), timeout=10)
             seen.append(next(call).status)
             call.cancel()
         assert seen[0] == seen[1], service

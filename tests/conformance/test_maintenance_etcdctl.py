@@ -24,10 +24,7 @@ MEMBER_ID = re.compile(r"memberID:\d+|\b[0-9a-f]{16}\b")
 @pytest.fixture
 def clusters() -> Iterator[tuple[Cluster, Cluster]]:
     options = Options(extra=(f"--quota-backend-bytes={QUOTA_BYTES}",))
-    with (
-        Cluster(under_test(), options=options) as ours,
-        Cluster(Etcd(), 1, options=options) as theirs,
-    ):
+    with Cluster(under_test(), options=options) as ours, Cluster(Etcd(), 1, options=options) as theirs:
         yield ours.start(), theirs.start()
 
 
@@ -45,10 +42,7 @@ class EndpointPair:
 
     def assert_same(self, *arguments: str, stdin: str = "") -> int:
         """Assert that both servers give the same result, and return the exit code."""
-        found, expected = (
-            masked(etcdctl(endpoint, *arguments, stdin=stdin))
-            for endpoint in (self.ours, self.theirs)
-        )
+        found, expected = (masked(etcdctl(endpoint, *arguments, stdin=stdin)) for endpoint in (self.ours, self.theirs))
         assert found == expected, f"etcdctl {' '.join(arguments)}"
         return found[0]
 
@@ -72,9 +66,7 @@ def compact_and_defragment(endpoint: str) -> None:
     etcdctl_ok(endpoint, "defrag")
 
 
-def test_a_full_database_raises_an_alarm_and_recovers_after_cleanup(
-    clusters: tuple[Cluster, Cluster],
-) -> None:
+def test_a_full_database_raises_an_alarm_and_recovers_after_cleanup(clusters: tuple[Cluster, Cluster]) -> None:
     ours, theirs = clusters
     full, other = EndpointPair(ours, theirs, "n2"), EndpointPair(ours, theirs, "n3")
     assert fill(full.theirs) > 10

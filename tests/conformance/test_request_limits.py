@@ -24,10 +24,7 @@ SLACK_BYTES = 1  # the ID that etcd adds to a request takes nine or ten bytes
 def clients(request: pytest.FixtureRequest) -> Iterator[tuple[EtcdClient, EtcdClient]]:
     requires(real_etcd(request.param))
     options = Options(extra=FLAGS)
-    with (
-        Cluster(under_test(), 1, options=options) as ours,
-        Cluster(Etcd(request.param), 1, options=options) as theirs,
-    ):
+    with Cluster(under_test(), 1, options=options) as ours, Cluster(Etcd(request.param), 1, options=options) as theirs:
         yield ours.start().members[0].client, theirs.start().members[0].client
 
 
@@ -53,9 +50,7 @@ def outcome(client: EtcdClient, request: object) -> str:
 
 
 @pytest.mark.parametrize("make", [put, txn, delete])
-def test_the_request_size_limit_matches_etcd(
-    clients: tuple[EtcdClient, EtcdClient], make: object
-) -> None:
+def test_the_request_size_limit_matches_etcd(clients: tuple[EtcdClient, EtcdClient], make: object) -> None:
     assert callable(make)
     ours, theirs = clients
     largest = LIMIT_BYTES
@@ -73,9 +68,7 @@ def test_reads_have_no_request_size_limit(clients: tuple[EtcdClient, EtcdClient]
         assert outcome(client, rpc.RangeRequest(key=bytes(LIMIT_BYTES))) == "done"
 
 
-def test_the_transport_rejects_requests_far_above_the_limit(
-    clients: tuple[EtcdClient, EtcdClient],
-) -> None:
+def test_the_transport_rejects_requests_far_above_the_limit(clients: tuple[EtcdClient, EtcdClient]) -> None:
     for client in clients:
         refused = outcome(client, put(LIMIT_BYTES + 512 * 1024))
         assert refused.startswith("RESOURCE_EXHAUSTED grpc: received message larger than max")
@@ -86,9 +79,7 @@ def ranges(count: int) -> list[rpc.RequestOp]:
 
 
 @pytest.mark.parametrize("count", [OPS, OPS + 1])
-def test_the_transaction_length_limit_matches_etcd(
-    clients: tuple[EtcdClient, EtcdClient], count: int
-) -> None:
+def test_the_transaction_length_limit_matches_etcd(clients: tuple[EtcdClient, EtcdClient], count: int) -> None:
     ours, theirs = clients
     compares = [rpc.Compare(key=b"k")] * count
     nested = rpc.RequestOp(request_txn=rpc.TxnRequest(success=ranges(count - 1)))

@@ -160,8 +160,7 @@ def transactions(watch: WatchScenario) -> None:
     watch.create(b"a", b"z")
     watch.expect(1)
     operations = [
-        rpc.RequestOp(request_put=rpc.PutRequest(key=watch.prefix + key, value=b"v"))
-        for key in (b"c", b"a", b"b")
+        rpc.RequestOp(request_put=rpc.PutRequest(key=watch.prefix + key, value=b"v")) for key in (b"c", b"a", b"b")
     ]
     watch.client.txn(rpc.TxnRequest(success=operations))
     watch.delete(b"a", b"z")

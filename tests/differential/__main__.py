@@ -65,12 +65,7 @@ def search(options: argparse.Namespace, servers: Servers, minutes: float) -> boo
     calls = options.calls.split(",") if options.calls else COMPARED_METHODS
     until = time.monotonic() + 60 * minutes
     searcher = DifferenceSearch(
-        servers.pair(),
-        sequences(calls, 3),
-        servers.pair,
-        options.examples,
-        deadline=until,
-        shrink=not options.whole,
+        servers.pair(), sequences(calls, 3), servers.pair, options.examples, deadline=until, shrink=not options.whole
     )
     findings: list[Finding] = []
     number = 0
@@ -92,9 +87,7 @@ def save_finding(finding: Finding, folder: Path | None, version: EtcdVersion) ->
     folder.mkdir(parents=True, exist_ok=True)
     about = {"etcd": version, "seed": finding.seed, "shows": finding.difference.kind}
     case = {**about, "steps": [step.to_json() for step in finding.steps]}
-    (folder / f"etcd-{version}-seed-{finding.seed}.json").write_text(
-        json.dumps(case, indent=1) + "\n"
-    )
+    (folder / f"etcd-{version}-seed-{finding.seed}.json").write_text(json.dumps(case, indent=1) + "\n")
 
 
 def summary(pair: ServerPair, seed: int, rounds: int) -> str:
@@ -105,11 +98,7 @@ def summary(pair: ServerPair, seed: int, rounds: int) -> str:
     met = (f"accepted: {name}: {tally.accepted.get(name, 0)} times" for name in known)
     met = (*met, *(f"timed out once: {call}" for call in tally.timed_out))
     met = (*met, *(f"servers replaced: {reason}" for reason in tally.replacement_reasons))
-    lines = [
-        f"seeds {seed} to {seed + rounds - 1}: {tally.sequences} sequences, {compared}",
-        f"calls: {calls}",
-        *met,
-    ]
+    lines = [f"seeds {seed} to {seed + rounds - 1}: {tally.sequences} sequences, {compared}", f"calls: {calls}", *met]
     return "\n".join(lines)
 
 

@@ -12,10 +12,7 @@ from tests.differential.watches import UNWATCHED
 from tests.kit.products import NEWER_ETCD, OLDER_ETCD
 
 # The error prefixes for an unparsable message, in unary calls and in streams.
-MALFORMED = (
-    "grpc: error unmarshalling request: ",
-    "grpc: failed to unmarshal the received message ",
-)
+MALFORMED = ("grpc: error unmarshalling request: ", "grpc: failed to unmarshal the received message ")
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 TXN_ERRORS = (  # errors that prevent a transaction from running
@@ -28,8 +25,7 @@ def _differs_in_parser_message(mismatch: Mismatch) -> bool:
     if mismatch.step.do == "Watch":
         return _ended_with_other_parser_message(mismatch)
     return any(
-        mismatch.is_error(mismatch.ours, "INTERNAL", words)
-        and mismatch.is_error(mismatch.theirs, "INTERNAL", words)
+        mismatch.is_error(mismatch.ours, "INTERNAL", words) and mismatch.is_error(mismatch.theirs, "INTERNAL", words)
         for words in MALFORMED
     )
 
@@ -49,8 +45,7 @@ def _ended_by_a_wire_type(views: dict[int, dict[str, Any]]) -> bool:
 def _ended_with_other_parser_message(mismatch: Mismatch) -> bool:
     """Return whether the streams differ only in the text of a parse error."""
     views = [
-        {number: _without_words(view) for number, view in side.items()}
-        for side in (mismatch.ours, mismatch.theirs)
+        {number: _without_words(view) for number, view in side.items()} for side in (mismatch.ours, mismatch.theirs)
     ]
     return bool(views[0] == views[1])
 
@@ -81,9 +76,7 @@ def _hash_at_compaction(mismatch: Mismatch) -> bool:
 
 
 def _progress_before_the_future(mismatch: Mismatch) -> bool:
-    return mismatch.has_future_watcher and _without(-1, mismatch.ours) == _without(
-        -1, mismatch.theirs
-    )
+    return mismatch.has_future_watcher and _without(-1, mismatch.ours) == _without(-1, mismatch.theirs)
 
 
 def _progress_without_watchers(mismatch: Mismatch) -> bool:
@@ -144,21 +137,17 @@ def _wrong_and_corrupt(mismatch: Mismatch) -> bool:
 
 def _reports_other_txn_error(mismatch: Mismatch) -> bool:
     return all(
-        any(mismatch.is_error(side, text=text) for text in TXN_ERRORS)
-        for side in (mismatch.ours, mismatch.theirs)
+        any(mismatch.is_error(side, text=text) for text in TXN_ERRORS) for side in (mismatch.ours, mismatch.theirs)
     )
 
 
 def _differs_in_implicit_leases(mismatch: Mismatch) -> bool:
     if mismatch.step.do != "LeaseLeases":
-        return mismatch.is_error(mismatch.theirs, text=NO_SPACE) and mismatch.is_error(
-            mismatch.ours
-        )
+        return mismatch.is_error(mismatch.theirs, text=NO_SPACE) and mismatch.is_error(mismatch.ours)
     if mismatch.is_error(mismatch.ours) or mismatch.is_error(mismatch.theirs):
         return False
     named = [
-        [lease for lease in side["leases"] if lease["ID"] != UNKNOWN_LEASE]
-        for side in (mismatch.ours, mismatch.theirs)
+        [lease for lease in side["leases"] if lease["ID"] != UNKNOWN_LEASE] for side in (mismatch.ours, mismatch.theirs)
     ]
     return bool(named[0] == named[1])
 
@@ -169,9 +158,7 @@ ACCEPTED: tuple[AcceptedDifference, ...] = (
         calls=tuple(METHODS),
         etcd="Returns the message of Go's parser for an unparsable request.",
         ours="Returns the message of Python's parser, with the same code and prefix as etcd.",
-        reason=(
-            "The rest of the text comes from the library, and also differs between etcd versions."
-        ),
+        reason=("The rest of the text comes from the library, and also differs between etcd versions."),
         covers=_differs_in_parser_message,
     ),
     AcceptedDifference(
@@ -179,10 +166,7 @@ ACCEPTED: tuple[AcceptedDifference, ...] = (
         calls=tuple(METHODS),
         etcd="Rejects the message: INTERNAL, wrong wireType.",
         ours="Treats the field as unknown and ignores it.",
-        reason=(
-            "The protobuf specification requires this. etcd 3.7, which no longer uses gogoproto, "
-            "does the same."
-        ),
+        reason=("The protobuf specification requires this. etcd 3.7, which no longer uses gogoproto, does the same."),
         covers=_refused_by_etcds_parser,
         diverges=True,
         versions=(OLDER_ETCD,),
@@ -218,14 +202,8 @@ ACCEPTED: tuple[AcceptedDifference, ...] = (
         name="progress while a watcher waits for a future revision",
         calls=("Watch",),
         etcd="Responds to a progress request immediately, regardless of the watchers' state.",
-        ours=(
-            "Does not respond while a watcher of the stream is behind or starts at a later "
-            "revision."
-        ),
-        reason=(
-            "So does etcd from 3.5.8 on: a response means that all watchers have reached its "
-            "revision."
-        ),
+        ours=("Does not respond while a watcher of the stream is behind or starts at a later revision."),
+        reason=("So does etcd from 3.5.8 on: a response means that all watchers have reached its revision."),
         covers=_progress_before_the_future,
         diverges=True,
         versions=(OLDER_ETCD,),
@@ -271,10 +249,7 @@ ACCEPTED: tuple[AcceptedDifference, ...] = (
     AcceptedDifference(
         name="streamed ranges with a sort target other than the key and no order",
         calls=("RangeStream",),
-        etcd=(
-            "Sorts each chunk separately and continues after its last key, so keys are repeated "
-            "or not counted."
-        ),
+        etcd=("Sorts each chunk separately and continues after its last key, so keys are repeated or not counted."),
         ours="Responds as to the same Range.",
         reason="etcd's result is not useful to any client.",
         covers=_streamed_by_another_target,
@@ -312,10 +287,7 @@ ACCEPTED: tuple[AcceptedDifference, ...] = (
         name="which of a transaction's errors is reported",
         calls=("Txn",),
         etcd="Checks all puts before any range, and a put's key before its lease.",
-        ours=(
-            "Reports the first error in the order of the operations, and checks the lease before "
-            "the key."
-        ),
+        ours=("Reports the first error in the order of the operations, and checks the lease before the key."),
         reason="So does etcd 3.7.",
         covers=_reports_other_txn_error,
         versions=(OLDER_ETCD,),
@@ -339,10 +311,6 @@ ACCEPTED: tuple[AcceptedDifference, ...] = (
 def find_accepted(mismatch: Mismatch) -> AcceptedDifference | None:
     """Return the first accepted difference that explains a mismatch, or None."""
     for one in ACCEPTED:
-        if (
-            mismatch.version in one.versions
-            and mismatch.step.do in one.calls
-            and one.covers(mismatch)
-        ):
+        if mismatch.version in one.versions and mismatch.step.do in one.calls and one.covers(mismatch):
             return one
     return None

@@ -6,11 +6,7 @@ from tests.differential.accepted_types import AcceptedDifference, Mismatch
 from tests.differential.methods import METHODS
 from tests.kit.products import NEWER_ETCD, OLDER_ETCD
 
-NOT_ALLOWED = (
-    "etcdserver: user name is empty",
-    "etcdserver: permission denied",
-    "etcdserver: invalid auth token",
-)
+NOT_ALLOWED = ("etcdserver: user name is empty", "etcdserver: permission denied", "etcdserver: invalid auth token")
 UNCHECKED_BY_3_5 = (
     *("LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"),
     *("Compact", "Status", "Alarm", "MemberList", "Txn", "Downgrade"),
@@ -84,9 +80,7 @@ def _role_root(mismatch: Mismatch) -> bool:
 
 
 def _differs_in_maintenance_error(mismatch: Mismatch) -> bool:
-    if not mismatch.is_error(mismatch.theirs, "UNKNOWN", "auth: ") or not mismatch.is_error(
-        mismatch.ours
-    ):
+    if not mismatch.is_error(mismatch.theirs, "UNKNOWN", "auth: ") or not mismatch.is_error(mismatch.ours):
         return False
     words = str(mismatch.theirs["text"]).removeprefix("auth: ")
     return bool(mismatch.ours["text"] == f"etcdserver: {words}")
@@ -104,10 +98,7 @@ ACCEPTED_AUTH: tuple[AcceptedDifference, ...] = (
         name="errors of denied maintenance calls",
         calls=MAINTENANCE_CALLS,
         etcd="Returns UNKNOWN, auth: permission denied.",
-        ours=(
-            "PERMISSION_DENIED, etcdserver: permission denied, and likewise for the other auth "
-            "errors."
-        ),
+        ours=("PERMISSION_DENIED, etcdserver: permission denied, and likewise for the other auth errors."),
         reason="So does etcd from 3.6 on.",
         covers=_differs_in_maintenance_error,
         versions=(OLDER_ETCD,),
@@ -130,9 +121,7 @@ ACCEPTED_AUTH: tuple[AcceptedDifference, ...] = (
             "nested transactions."
         ),
         ours="Rejects the call unless the user has the permission.",
-        reason=(
-            "Later versions fix these one by one, because an unauthorized call is a security hole."
-        ),
+        reason=("Later versions fix these one by one, because an unauthorized call is a security hole."),
         covers=_only_ours_is_not_allowed,
         diverges=True,
         versions=(OLDER_ETCD,),
@@ -179,8 +168,7 @@ ACCEPTED_AUTH: tuple[AcceptedDifference, ...] = (
         name="watch that is not permitted",
         calls=("Watch",),
         etcd=(
-            "Responds with the requested watch ID, or 0 if there is none, and reports "
-            "PermissionDenied for any reason."
+            "Responds with the requested watch ID, or 0 if there is none, and reports PermissionDenied for any reason."
         ),
         ours="Responds with watch ID -1 and the actual reason.",
         reason="So does etcd from 3.5.5 on: 0 may be the id of another watcher of the stream.",

@@ -28,12 +28,7 @@ class Mismatch:
 
     def is_error(self, side: Any, code: str = "", text: str = "") -> bool:
         """Return whether a response is an error with this code whose message contains ``text``."""
-        return (
-            isinstance(side, dict)
-            and "code" in side
-            and code in ("", side["code"])
-            and text in side["text"]
-        )
+        return isinstance(side, dict) and "code" in side and code in ("", side["code"]) and text in side["text"]
 
 
 @dataclass(frozen=True)

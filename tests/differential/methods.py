@@ -56,10 +56,7 @@ COMPARED_METHODS = sorted(set(METHODS) - set(NOT_COMPARED))
 
 def _by_service() -> dict[str, frozenset[str]]:
     services = {method.service for method in METHODS.values()}
-    return {
-        service: frozenset(name for name, one in METHODS.items() if one.service == service)
-        for service in services
-    }
+    return {service: frozenset(name for name, one in METHODS.items() if one.service == service) for service in services}
 
 
 METHODS_BY_SERVICE = _by_service()

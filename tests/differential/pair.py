@@ -173,11 +173,7 @@ class _Run:
             for side in self._pair.sides:
                 side.refresh_leader(self._token(side))
         ours, theirs = self._send(step)
-        if (
-            ours != theirs
-            and _is_local(step)
-            and find_accepted(self._mismatch(step, ours, theirs)) is None
-        ):
+        if ours != theirs and _is_local(step) and find_accepted(self._mismatch(step, ours, theirs)) is None:
             # Served from a member's local state, which may be slightly stale.
             wait_until(lambda: self._send(step, again=True)[0] == theirs, 2.0)
             ours, theirs = self._send(step, again=True)
@@ -205,9 +201,7 @@ class _Run:
         shown = []
         for side, answer in zip(sides, answers, strict=True):
             request = build_message(step.method.request, step.message, side.observed.resolve)
-            shown.append(
-                normalize_response(step, request, answer, side.observed, self._pair.version)
-            )
+            shown.append(normalize_response(step, request, answer, side.observed, self._pair.version))
         for side, revision, answer, told in zip(sides, before, answers, shown, strict=False):
             if isinstance(answer, RpcFailed) and answer.code == "DEADLINE_EXCEEDED":
                 told[TIMED_OUT_REVISIONS] = self._withdrawn(side, revision)
@@ -283,9 +277,7 @@ class _Run:
         if mine == others:
             return None
         now = self._pair.ours.observed.now
-        return self._mismatch(
-            self._step or Step("Watch"), mine, others, waits=self._waits_until > now
-        )
+        return self._mismatch(self._step or Step("Watch"), mine, others, waits=self._waits_until > now)
 
     # --- final comparison -------------------------------------------------------------------------
     def _compare_final_state(self) -> list[Any]:

@@ -90,9 +90,7 @@ def _fill(side: Side, newest: int) -> None:
 def _clear_alarms(side: Side) -> None:
     found = side.call("Alarm", rpc.AlarmRequest())
     for alarm in found.alarms:
-        request = rpc.AlarmRequest(
-            action=rpc.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm
-        )
+        request = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
         side.call("Alarm", request)
 
 

@@ -22,10 +22,7 @@ TYPE_ONLY_FIELDS = {
     "Hash": {"hash"},
 }
 # Fields that 3.6 has and 3.5.1 lacks.
-SINCE_3_6 = {
-    "Status": {"storageVersion", "dbSizeQuota", "downgradeInfo"},
-    "HashKV": {"hash_revision"},
-}
+SINCE_3_6 = {"Status": {"storageVersion", "dbSizeQuota", "downgradeInfo"}, "HashKV": {"hash_revision"}}
 # Lists that etcd returns in map order.
 IN_ANY_ORDER = {"LeaseLeases": "leases", "Alarm": "alarms", "Status": "errors"}
 # Lease IDs that a server chooses are large. One that no response has returned gets a placeholder.
@@ -43,11 +40,7 @@ def to_plain(message: Message) -> dict[str, Any]:
         if about.name in SERVER_SPECIFIC_FIELDS:
             continue
         if about.message_type is not None:
-            fields[about.name] = (
-                [to_plain(one) for one in value]
-                if isinstance(value, _repeated())
-                else to_plain(value)
-            )
+            fields[about.name] = [to_plain(one) for one in value] if isinstance(value, _repeated()) else to_plain(value)
         elif isinstance(value, _repeated()):
             fields[about.name] = list(value)
         else:

@@ -76,9 +76,7 @@ class DifferenceSearch:
             return None
         steps, difference = self._first
         if difference.may_be_spurious_timeout and not self._shows(steps, difference):
-            self.pair.stats.timed_out.append(
-                difference.kind
-            )  # a single timeout is not a difference
+            self.pair.stats.timed_out.append(difference.kind)  # a single timeout is not a difference
             return None
         self.known.add(difference.kind)
         if self.shrink:

@@ -91,9 +91,7 @@ class Side:
         self.streams_ranges = streams_ranges
         self.observed = ObservedState()
         self.leader = 0
-        self._channels = [
-            grpc.insecure_channel(address, options=CHANNEL_OPTIONS) for address in addresses
-        ]
+        self._channels = [grpc.insecure_channel(address, options=CHANNEL_OPTIONS) for address in addresses]
 
     def __len__(self) -> int:
         return len(self._channels)
@@ -133,9 +131,7 @@ class Side:
         future = channel.unary_unary(path).future(data, timeout=timeout_s, metadata=metadata)
         return lambda: bytes(future.result())
 
-    def _send_range(
-        self, channel: grpc.Channel, data: bytes, metadata: list[tuple[str, str]]
-    ) -> Callable[[], bytes]:
+    def _send_range(self, channel: grpc.Channel, data: bytes, metadata: list[tuple[str, str]]) -> Callable[[], bytes]:
         """Request a streamed range if the server supports it, and concatenate the chunks."""
         if not self.streams_ranges:
             path = METHODS["Range"].path

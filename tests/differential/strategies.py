@@ -42,13 +42,9 @@ BY_FIELD: dict[str, Strategy] = {
     "etcdserverpb.RangeRequest.sort_target": st.sampled_from([0, 1, 2, 3, 4] * 4 + [17]),
     "etcdserverpb.AlarmRequest.action": st.sampled_from([0, 1, 2]),
     "etcdserverpb.MoveLeaderRequest.targetID": st.sampled_from([0, 99, BIG]),
-    "etcdserverpb.MemberAddRequest.peerURLs": st.sampled_from(
-        ["", "nothing", "http://", "x://a:1"]
-    ),
+    "etcdserverpb.MemberAddRequest.peerURLs": st.sampled_from(["", "nothing", "http://", "x://a:1"]),
     "etcdserverpb.MemberUpdateRequest.peerURLs": st.sampled_from(["", "nothing", "http://"]),
-    "etcdserverpb.DowngradeRequest.version": st.sampled_from(
-        ["", "3", "3.4.0", "3.5.0", "a.b.c", "9.9.9"]
-    ),
+    "etcdserverpb.DowngradeRequest.version": st.sampled_from(["", "3", "3.4.0", "3.5.0", "a.b.c", "9.9.9"]),
     "etcdserverpb.AuthRoleGetRequest.role": ROLES,
     "etcdserverpb.AuthRoleAddRequest.name": ROLES,
     "etcdserverpb.AuthRoleGrantPermissionRequest.name": ROLES,
@@ -115,9 +111,7 @@ def value_of(descriptor: FieldDescriptor, depth: int) -> Strategy:
         return REVISIONS
     if descriptor.message_type is not None:
         if descriptor.message_type.name == "LeaderKey":
-            return st.sampled_from(["won0", "won0", "won1"]) | message(
-                descriptor.message_type, depth
-            )
+            return st.sampled_from(["won0", "won0", "won1"]) | message(descriptor.message_type, depth)
         return message(descriptor.message_type, depth)
     if descriptor.enum_type is not None:
         numbers = [value.number for value in descriptor.enum_type.values]
@@ -139,11 +133,7 @@ def message(draw: st.DrawFn, descriptor: Descriptor, depth: int = DEPTH) -> dict
     spec: dict[str, Any] = {}
     chosen = [descriptor.fields_by_name[name] for name in needed]
     chosen += [_one_of(draw, oneof, depth) for oneof in descriptor.oneofs_by_name.values()]
-    others = [
-        field.name
-        for field in descriptor.fields
-        if field.name not in needed and field.containing_oneof is None
-    ]
+    others = [field.name for field in descriptor.fields if field.name not in needed and field.containing_oneof is None]
     if others:
         names = draw(st.lists(st.sampled_from(others), max_size=MAX_OPTIONAL_FIELDS, unique=True))
         chosen += [descriptor.fields_by_name[name] for name in sorted(names)]

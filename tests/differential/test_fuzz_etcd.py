@@ -47,9 +47,7 @@ class RunningSearch:
 
     def __init__(self, servers: Servers) -> None:
         self.version = servers.version
-        self.search = DifferenceSearch(
-            servers.pair(), sequences(COMPARED_METHODS, 3), servers.pair, SEQUENCES
-        )
+        self.search = DifferenceSearch(servers.pair(), sequences(COMPARED_METHODS, 3), servers.pair, SEQUENCES)
 
     @property
     def pair(self) -> ServerPair:
@@ -63,18 +61,12 @@ def running(request: pytest.FixtureRequest) -> Iterator[RunningSearch]:
         found = RunningSearch(servers)
         # Only a new store has never been compacted. 3.7 accepts a compaction at 0, and then returns
         # an empty hash for the newest revision.
-        fresh = [
-            one
-            for one in FRESH_STORE_STEPS
-            if request.param == OLDER_ETCD or one != COMPACT_AT_ZERO
-        ]
+        fresh = [one for one in FRESH_STORE_STEPS if request.param == OLDER_ETCD or one != COMPACT_AT_ZERO]
         assert found.pair.run_fresh(fresh) is None
         yield found
 
 
-@pytest.mark.parametrize(
-    ("shows", "steps"), PAST_FINDINGS, ids=[shows for shows, _ in PAST_FINDINGS]
-)
+@pytest.mark.parametrize(("shows", "steps"), PAST_FINDINGS, ids=[shows for shows, _ in PAST_FINDINGS])
 def test_past_findings_do_not_recur(running: RunningSearch, shows: str, steps: list[Step]) -> None:
     difference = running.search.run(steps)
     assert difference is None, f"{shows}: {difference}"
@@ -82,9 +74,7 @@ def test_past_findings_do_not_recur(running: RunningSearch, shows: str, steps: l
 
 @pytest.mark.parametrize("accepted", ACCEPTED, ids=lambda one: one.name)
 @pytest.mark.dqlite_only
-def test_an_accepted_difference_still_occurs(
-    running: RunningSearch, accepted: AcceptedDifference
-) -> None:
+def test_an_accepted_difference_still_occurs(running: RunningSearch, accepted: AcceptedDifference) -> None:
     """On an etcd version without this difference, the same sequence must give equal responses."""
     before = running.pair.stats.accepted.get(accepted.name, 0)
     assert running.search.run(ACCEPTED_CASES[accepted.name]) is None

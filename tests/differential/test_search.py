@@ -50,9 +50,7 @@ def test_a_different_response_is_a_finding_even_if_it_does_not_recur() -> None:
     assert not found.repeats
 
 
-@pytest.mark.parametrize(
-    "place", [("code", "DEADLINE_EXCEEDED", None), (TIMED_OUT_REVISIONS, 0, 2)]
-)
+@pytest.mark.parametrize("place", [("code", "DEADLINE_EXCEEDED", None), (TIMED_OUT_REVISIONS, 0, 2)])
 def test_a_single_campaign_timeout_is_not_a_finding(place: Any) -> None:
     pair = _Scripted("", times=1, places=(place,))
     assert _search(pair, CAMPAIGN).round(1) is None

@@ -127,9 +127,7 @@ class RecordedWatchStream:
 
     def wait_for(self, revision: int) -> bool:
         """Wait until the fence at ``revision`` arrives or the stream ends; False on timeout."""
-        return self._is_fence_denied or wait_until(
-            lambda: self._fence_revision >= revision or -2 in self._responses
-        )
+        return self._is_fence_denied or wait_until(lambda: self._fence_revision >= revision or -2 in self._responses)
 
     def probe(self, start: int) -> bool:
         """Wait until watchers with a past start revision have caught up, or the stream ends."""

@@ -83,16 +83,8 @@ def main(arguments: list[str]) -> int:
         hosts = ",".join(cluster.start().endpoints)
         Path(place, "on_dqlite.py").write_text(SETTINGS.format(hosts=hosts))
         paths = os.pathsep.join([place, str(Path(__file__).resolve().parents[2]), *sys.path])
-        command = [
-            sys.executable,
-            "runtests.py",
-            "--settings=on_dqlite",
-            "--parallel=1",
-            "--noinput",
-        ]
-        command += (
-            rest if any(not one.startswith("-") for one in rest) else [*rest, *LABELS.split()]
-        )
+        command = [sys.executable, "runtests.py", "--settings=on_dqlite", "--parallel=1", "--noinput"]
+        command += rest if any(not one.startswith("-") for one in rest) else [*rest, *LABELS.split()]
         environment = os.environ | {"PYTHONPATH": paths}
         return subprocess.run(command, check=False, cwd=tests, env=environment).returncode
 

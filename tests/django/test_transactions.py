@@ -86,9 +86,7 @@ def test_a_block_fails_if_its_transaction_was_lost_in_an_inner_block(
     assert names(shop) == []
 
 
-def test_an_interrupted_commit_leaves_the_connection_in_autocommit(
-    shop: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_interrupted_commit_leaves_the_connection_in_autocommit(shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def interrupted(_transaction: object) -> None:
         raise KeyboardInterrupt
 
@@ -109,9 +107,7 @@ def test_an_inner_block_is_undone_alone(shop: Any) -> None:
 
 
 @pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE"])
-def test_a_schema_is_undone_with_its_block(
-    shop: Any, monkeypatch: pytest.MonkeyPatch, mode: str
-) -> None:
+def test_a_schema_is_undone_with_its_block(shop: Any, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
     shop.close()
     monkeypatch.setitem(shop.settings_dict, "OPTIONS", {"transaction_mode": mode})
     with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -178,11 +174,7 @@ def test_a_closed_connection_is_not_usable(shop: Any) -> None:
 def test_the_query_log_shows_where_a_block_begins(shop: Any) -> None:
     with CaptureQueriesContext(shop) as logged, transaction.atomic():
         put(shop, "lamp")
-    assert [one["sql"] for one in logged] == [
-        "BEGIN",
-        "INSERT INTO item VALUES ('lamp', 1)",
-        "COMMIT",
-    ]
+    assert [one["sql"] for one in logged] == ["BEGIN", "INSERT INTO item VALUES ('lamp', 1)", "COMMIT"]
 
 
 def test_the_query_log_formats_values_without_a_server(shop: Any) -> None:
@@ -206,10 +198,7 @@ def test_batches_fit_into_a_request(shop: Any) -> None:
 
 
 def test_an_unknown_transaction_mode_is_refused(shop: Any) -> None:
-    original, shop.settings_dict["OPTIONS"] = (
-        shop.settings_dict["OPTIONS"],
-        {"transaction_mode": "x"},
-    )
+    original, shop.settings_dict["OPTIONS"] = (shop.settings_dict["OPTIONS"], {"transaction_mode": "x"})
     try:
         with pytest.raises(ImproperlyConfigured, match="one of DEFERRED, EXCLUSIVE, IMMEDIATE"):
             shop.get_connection_params()
@@ -233,9 +222,7 @@ def test_hosts_with_and_without_ports(host: str, port: Any, expected: str) -> No
 def test_dbshell_passes_all_settings_and_keeps_the_password_off_the_command_line() -> None:
     options = {"cafile": "ca.pem"}
     original = {"HOST": "a,b", "PORT": "", "NAME": "shop", "USER": "ann", "PASSWORD": "secret"}
-    command, environment = DatabaseClient.settings_to_cmd_args_env(
-        original | {"OPTIONS": options}, ["-c", "SELECT 1"]
-    )
+    command, environment = DatabaseClient.settings_to_cmd_args_env(original | {"OPTIONS": options}, ["-c", "SELECT 1"])
     servers = ["--endpoints", "https://a:2379,https://b:2379", "--cacert", "ca.pem"]
     assert command == ["dqlite-py", "sql", *servers, "shop", "-c", "SELECT 1"]
     assert environment == {"DQLITE_PY_USER": "ann:secret"}

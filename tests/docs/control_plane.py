@@ -113,9 +113,7 @@ class ControlPlane:
         body = json.dumps({"spec": {"replicas": pods}})
         path = "/apis/apps/v1/namespaces/default/deployments/web/scale"
         command = f"curl -sk {options} -d '{body}' {URL}{path}"
-        eventually(
-            lambda: f'"replicas": {pods}' in self._machine.run(command).stdout, "another size", 60.0
-        )
+        eventually(lambda: f'"replicas": {pods}' in self._machine.run(command).stdout, "another size", 60.0)
 
     def scheduled_pod_count(self) -> int:
         """Return how many pods of the Deployment are scheduled and not terminating.
@@ -123,9 +121,7 @@ class ControlPlane:
         Terminating pods never disappear, because their nodes have no kubelet.
         """
         pods = json.loads(self.request("/api/v1/namespaces/default/pods")).get("items", ())
-        return sum(
-            "nodeName" in pod["spec"] and "deletionTimestamp" not in pod["metadata"] for pod in pods
-        )
+        return sum("nodeName" in pod["spec"] and "deletionTimestamp" not in pod["metadata"] for pod in pods)
 
 
 def main() -> None:

@@ -33,11 +33,7 @@ DOCS = REPOSITORY / "docs"
 FENCE = re.compile(r"^```(.*?)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 OWN_NAME = re.compile(r"(--name |^name: )n1\b", re.MULTILINE)
 # The requirements of a test that runs the commands of a page. etcdctl comes with etcd.
-PAGE_REQUIREMENTS = (
-    *(program(name, name) for name in ("curl", "openssl", "sqlite3")),
-    ETCD,
-    NETWORK_NAMESPACES,
-)
+PAGE_REQUIREMENTS = (*(program(name, name) for name in ("curl", "openssl", "sqlite3")), ETCD, NETWORK_NAMESPACES)
 # How a block is run, by its language.
 RUNNER_BY_LANGUAGE = {
     "sh": "set -euo pipefail\n{text}",
@@ -69,9 +65,7 @@ class CodeBlock:
 
     def option_value(self, name: str) -> str:
         """Return VALUE of the word ``NAME=VALUE``; empty if there is none."""
-        return next(
-            (word[len(name) + 1 :] for word in self.words if word.startswith(f"{name}=")), ""
-        )
+        return next((word[len(name) + 1 :] for word in self.words if word.startswith(f"{name}=")), "")
 
 
 def code_blocks(page: Path) -> list[CodeBlock]:

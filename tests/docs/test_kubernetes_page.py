@@ -42,9 +42,7 @@ def block(words: str) -> CodeBlock:
 def create_certificates(machines: Machines) -> None:
     """Create the certificates of certificates.md, and copy each machine's files to it."""
     first = machines.all[0]
-    make = next(
-        one for one in code_blocks(DOCS / "certificates.md") if "openssl req -x509" in one.text
-    )
+    make = next(one for one in code_blocks(DOCS / "certificates.md") if "openssl req -x509" in one.text)
     assert first.run(make.text).returncode == 0
     for number, machine in enumerate(machines.all, 1):
         for file in [*first.folder.glob("c*.*"), *first.folder.glob(f"10.0.0.{number}/*")]:
@@ -77,17 +75,13 @@ def test_a_control_plane_runs_on_the_cluster(folder: Path, tmp_path: Path) -> No
         eventually(lambda: plane.scheduled_pod_count() == PODS, "pods on nodes", 60.0)
         validate_manifests(plane)
         typist.run_block(block("FROM kv"))
-        counted = [
-            int(count) for count in re.findall(r"^node\d +(\d+)", typist.printed, re.MULTILINE)
-        ]
+        counted = [int(count) for count in re.findall(r"^node\d +(\d+)", typist.printed, re.MULTILINE)]
         assert sum(counted) == PODS
 
         _, _, _, *flags = shlex.split(block("k3s server").text.replace("\\\n", " "))
         pairs = [flag.split("=", 1) for flag in flags]
         assert {name for name, _ in pairs} == K3S.keys()
-        plane.start(
-            " ".join(["kube-apiserver", *(f"{K3S[name]}={value}" for name, value in pairs)])
-        )
+        plane.start(" ".join(["kube-apiserver", *(f"{K3S[name]}={value}" for name, value in pairs)]))
         assert plane.scheduled_pod_count() == PODS
 
 

@@ -24,9 +24,7 @@ def test_everything_moves_as_the_page_says(tmp_path: Path) -> None:
         first, *_, last = machines.all
         with closing(KineWriter(first.folder / "state.db", seed=3)) as writer:
             writer.write_random_rows(ROWS)
-            live = sum(
-                row[0].startswith("/registry/") for row in list_at_revision(writer.connection, ROWS)
-            )
+            live = sum(row[0].startswith("/registry/") for row in list_at_revision(writer.connection, ROWS))
         last.serve(
             f"{etcd_binary('etcd')} --listen-client-urls http://0.0.0.0:2379 "
             "--advertise-client-urls http://10.0.0.4:2379"
@@ -38,8 +36,6 @@ def test_everything_moves_as_the_page_says(tmp_path: Path) -> None:
         done = machines.all[1].run(asked)
         assert f'"Count" : {live}' in done.stdout, done
         # The package's etcdutl wrapper on the path does not start, but its binary does.
-        (restore,) = (
-            one for one in code_blocks(DOCS / "moving.md") if one.text.startswith("etcdutl")
-        )
+        (restore,) = (one for one in code_blocks(DOCS / "moving.md") if one.text.startswith("etcdutl"))
         done = machines.all[0].run(restore.text.replace("etcdutl", etcd_binary("etcdutl"), 1))
         assert done.returncode == 0, done

@@ -9,14 +9,7 @@ from pathlib import Path
 import pytest
 
 from dqlite_py.config.sources import flag_names
-from tests.docs.pages import (
-    DOCS,
-    PAGE_REQUIREMENTS,
-    RUNNER_BY_LANGUAGE,
-    CodeBlock,
-    PageRunner,
-    code_blocks,
-)
+from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, RUNNER_BY_LANGUAGE, CodeBlock, PageRunner, code_blocks
 from tests.kit.machines import Machines
 from tests.kit.processes import REPOSITORY
 from tests.kit.requirements import require_program, requires

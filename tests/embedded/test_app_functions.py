@@ -34,10 +34,7 @@ class Longest:
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dqlite_py.Node]:
     own = addresses(1, tmp_path_factory.mktemp("node"), proxied=False)[0]
-    urls = {
-        "listen_client_urls": f"http://{own.client}",
-        "listen_peer_urls": f"http://127.0.0.1:{own.real_peer_port}",
-    }
+    urls = {"listen_client_urls": f"http://{own.client}", "listen_peer_urls": f"http://127.0.0.1:{own.real_peer_port}"}
     inside = dqlite_py.Node(str(own.data_dir), name=own.name, token=TOKEN, **urls).start()
     yield inside
     inside.stop()

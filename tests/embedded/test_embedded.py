@@ -60,10 +60,7 @@ def test_a_node_behaves_like_sqlite3(alone: dqlite_py.Node) -> None:
         connection.execute("INSERT INTO t (b) VALUES (NULL)")
     for consistency in ("linearizable", "bounded(1)", "local"):
         cursor = connection.execute("SELECT * FROM t ORDER BY a", consistency=consistency)
-        assert [column[:2] for column in cursor.description or ()] == [
-            ("a", "INTEGER"),
-            ("b", "TEXT"),
-        ]
+        assert [column[:2] for column in cursor.description or ()] == [("a", "INTEGER"), ("b", "TEXT")]
         assert cursor.fetchall() == [(1, "x"), (2, "y")]
         with pytest.raises(dqlite_py.OperationalError, match="no such table: u"):
             connection.execute("SELECT * FROM u", consistency=consistency)
@@ -80,9 +77,7 @@ def test_a_node_behaves_like_sqlite3(alone: dqlite_py.Node) -> None:
         connection.execute("SELECT 1", consistency="local")
 
 
-def test_direct_reads_are_traced_and_validated_like_other_reads(
-    alone: dqlite_py.Node,
-) -> None:
+def test_direct_reads_are_traced_and_validated_like_other_reads(alone: dqlite_py.Node) -> None:
     with closing(alone.connect("app", create=True)) as connection:
         recorded: list[str] = []
         connection.set_trace_callback(recorded.append)
@@ -145,9 +140,7 @@ def test_set_quota_changes_the_quota_of_a_database(alone: dqlite_py.Node) -> Non
 
 def test_sqlalchemy_accepts_in_process_connections(alone: dqlite_py.Node) -> None:
     alone.connect("app", create=True).close()
-    engine = create_engine(
-        "dqlite://", creator=lambda: alone.connect("app", isolation_level="SERIALIZABLE")
-    )
+    engine = create_engine("dqlite://", creator=lambda: alone.connect("app", isolation_level="SERIALIZABLE"))
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE t (a)"))
         connection.execute(text("INSERT INTO t VALUES (:a)"), {"a": 1})
@@ -178,9 +171,7 @@ def test_local_reads_do_not_wait_for_the_member(alone: dqlite_py.Node) -> None:
         go_on.set()
 
 
-def test_three_nodes_in_one_process_keep_serving_while_their_leader_is_stopped(
-    tmp_path: Path,
-) -> None:
+def test_three_nodes_in_one_process_keep_serving_while_their_leader_is_stopped(tmp_path: Path) -> None:
     first = node(tmp_path).start()
     joined = first._config.member.listen_client_urls[0]
     nodes = [first, *(node(tmp_path, name, server=joined).start() for name in ("n2", "n3"))]
@@ -257,9 +248,7 @@ def test_start_errors_are_raised_to_the_caller(
         node(tmp_path).start()
     (taken,) = alone._config.member.listen_client_urls
     with pytest.raises(StartRefused, match="listen-client-urls"):
-        dqlite_py.Node(
-            str(tmp_path / "x"), listen_client_urls=taken, listen_peer_urls=url()
-        ).start()
+        dqlite_py.Node(str(tmp_path / "x"), listen_client_urls=taken, listen_peer_urls=url()).start()
     with pytest.raises(StartRefused, match="not started"):
         node(tmp_path, "n2", server=url()).start(timeout_s=0.2)
     with pytest.raises(StartRefused, match="runs already"):
@@ -317,9 +306,7 @@ def test_a_node_changes_no_process_settings_and_exits_without_stop(tmp_path: Pat
         import google.protobuf.internal.python_message  # which we load for its users only
         assert google.protobuf.internal.python_message.GeneratedProtocolMessageType
     """
-    found = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60.0
-    )
+    found = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60.0)
     recorded = [line for line in found.stderr.splitlines() if "took long" not in line]
     assert (found.returncode, found.stdout, recorded) == (0, "", [])
 

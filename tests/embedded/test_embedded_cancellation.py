@@ -41,9 +41,7 @@ class FakeMemberThread:
     def submit(self, work: Coroutine[Any, Any, Any]) -> Future[Any]:
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
-    async def _transact(
-        self, requests: AsyncIterator[Any], send: SendResponse, _call: CallContext
-    ) -> None:
+    async def _transact(self, requests: AsyncIterator[Any], send: SendResponse, _call: CallContext) -> None:
         async for request in requests:
             result = sql_pb2.Result(columns=[sql_pb2.Column(name=request.execute.sql)])
             await send(sql_pb2.TransactResponse(result=result, open=True))
@@ -80,9 +78,7 @@ def play(scene: Any) -> None:
 def test_no_statement_gets_the_response_of_an_earlier_cancelled_one() -> None:
     async def scene(transport: AsyncInProcessTransport) -> None:
         stream: CallStream = await transport.open_bidi_stream(TRANSACT_RPC, (), ())
-        transaction = ClientTransaction(
-            cast("Any", None), sql_pb2.TransactRequest.Begin(), stream, 0
-        )
+        transaction = ClientTransaction(cast("Any", None), sql_pb2.TransactRequest.Begin(), stream, 0)
 
         async def execute(sql: str) -> sql_pb2.Result:
             request = sql_pb2.TransactRequest(execute=sql_pb2.Statement(sql=sql))
@@ -100,9 +96,7 @@ def test_no_statement_gets_the_response_of_an_earlier_cancelled_one() -> None:
 
 def test_a_fetch_after_a_cancelled_one_fails_instead_of_skipping_rows() -> None:
     async def scene(transport: AsyncInProcessTransport) -> None:
-        rows = ResultSet(
-            stream=await transport.open_server_stream(QUERY_RPC, sql_pb2.QueryRequest(), ())
-        )
+        rows = ResultSet(stream=await transport.open_server_stream(QUERY_RPC, sql_pb2.QueryRequest(), ()))
         assert await rows.fetch(1) == [(0,)]
         await cancel_after_response(rows.fetch(1))
         with pytest.raises(OperationalError, match="broke off"):

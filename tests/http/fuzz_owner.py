@@ -197,9 +197,7 @@ class FuzzServer:
 
     def _most_out_bytes(self) -> int:
         trailers = 100 * (len(self.open) + 8)
-        return (
-            self.limits.max_output_bytes + FRAME_BYTES + FRAME_HEAD_BYTES + CONTROL_BYTES + trailers
-        )
+        return self.limits.max_output_bytes + FRAME_BYTES + FRAME_HEAD_BYTES + CONTROL_BYTES + trailers
 
     # --- invariants -------------------------------------------------------------------------------
 

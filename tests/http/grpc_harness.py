@@ -22,9 +22,7 @@ from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import FakeTransport, settle
 from tests.kit.loop import run_virtual
 
-LIMITS = GrpcLimits(
-    max_message_bytes=1_000, stream_queue_bytes=2_000, max_incomplete_request_bytes=10_000
-)
+LIMITS = GrpcLimits(max_message_bytes=1_000, stream_queue_bytes=2_000, max_incomplete_request_bytes=10_000)
 LARGE_BUDGET_LIMITS = GrpcLimits(
     max_message_bytes=1_000, stream_queue_bytes=2_000, max_incomplete_request_bytes=300_000
 )
@@ -107,9 +105,7 @@ class H2Peer:
         await settle()
         self.hear()
 
-    async def call(
-        self, path: str, body: bytes = b"", *more: tuple[bytes, bytes], end: bool = True
-    ) -> CallResponse:
+    async def call(self, path: str, body: bytes = b"", *more: tuple[bytes, bytes], end: bool = True) -> CallResponse:
         """Start a call and send ``body``; return its response, which fills as frames arrive."""
         number = self.begin()
         pieces = [body[at : at + CHUNK_BYTES] for at in range(0, len(body), CHUNK_BYTES)]
@@ -187,21 +183,12 @@ class PortHarness:
         self._web = web
         self.budget = RequestMemoryBudget(limits.max_incomplete_request_bytes)
         self.service = GrpcService(
-            {method.path.encode(): method for method in methods},
-            self.calls,
-            limits,
-            self.budget,
+            {method.path.encode(): method for method in methods}, self.calls, limits, self.budget
         )
-        setting = H2Config(
-            self.service, self._handle_web, self._web_failed, h2_limits or H2Limits()
-        )
+        setting = H2Config(self.service, self._handle_web, self._web_failed, h2_limits or H2Limits())
         if times is not None:
-            setting = H2Config(
-                self.service, self._handle_web, self._web_failed, setting.limits, times
-            )
-        port = ClientPortConfig(
-            setting, self.counted.append, connection_limits=connections or ConnectionLimits()
-        )
+            setting = H2Config(self.service, self._handle_web, self._web_failed, setting.limits, times)
+        port = ClientPortConfig(setting, self.counted.append, connection_limits=connections or ConnectionLimits())
         self.port = ClientPort(port)
 
     def arrive(self, address: str = "198.51.100.1", **extra: Any) -> PortTransport:
@@ -226,9 +213,7 @@ class PortHarness:
         self.failures.append((path, repr(error)))
 
 
-def serving(
-    scene: Callable[[PortHarness], Awaitable[None]], *methods: GrpcMethod, **options: Any
-) -> PortHarness:
+def serving(scene: Callable[[PortHarness], Awaitable[None]], *methods: GrpcMethod, **options: Any) -> PortHarness:
     """Run a scenario, then stop the port and check that it has released everything."""
     sites = []
 

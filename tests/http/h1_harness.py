@@ -30,17 +30,13 @@ LIMITS = Http1Limits(
 class Http1Harness:
     """One HTTP/1.1 connection, with a record of its requests and its observer's events."""
 
-    def __init__(
-        self, handler: WebHandler, owner: asyncio.TaskGroup, secure: bool, extra: dict[str, Any]
-    ) -> None:
+    def __init__(self, handler: WebHandler, owner: asyncio.TaskGroup, secure: bool, extra: dict[str, Any]) -> None:
         self.requests: list[WebRequest] = []
         self.reports: list[tuple[str, str]] = []
         self.cuts: list[str] = []
         self.closed_count = 0
         self._inner = handler
-        self.protocol = Http1Protocol(
-            self._handle, LIMITS, owner, self._report, secure, observer=self
-        )
+        self.protocol = Http1Protocol(self._handle, LIMITS, owner, self._report, secure, observer=self)
         self.transport = FakeTransport(self.protocol, extra)
         self.transport.secure = secure
         self.transport.connect()

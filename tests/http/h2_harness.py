@@ -130,8 +130,6 @@ class H2Harness:
         before = len(self.events.requests)
         frame = h2.headers(1, fields, end_stream=end_stream)
         heard = self.send(frame)
-        assert [(one.kind, one.stream_id, one.code) for one in heard] == [
-            (h2.RST_STREAM, 1, h2.PROTOCOL_ERROR)
-        ], heard
+        assert [(one.kind, one.stream_id, one.code) for one in heard] == [(h2.RST_STREAM, 1, h2.PROTOCOL_ERROR)], heard
         assert len(self.events.requests) == before
         self.assert_alive()

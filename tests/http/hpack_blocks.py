@@ -4,13 +4,7 @@ from __future__ import annotations
 
 from dqlite_py.http.h2 import huffman
 
-INDEXED, INDEXING, PLAIN, NEVER, RESIZE = (
-    (0x80, 7),
-    (0x40, 6),
-    (0x00, 4),
-    (0x10, 4),
-    (0x20, 5),
-)
+INDEXED, INDEXING, PLAIN, NEVER, RESIZE = ((0x80, 7), (0x40, 6), (0x00, 4), (0x10, 4), (0x20, 5))
 FIRST_DYNAMIC = 62
 EVERY_STATIC_INDEX = range(1, FIRST_DYNAMIC)
 
@@ -41,18 +35,9 @@ def indexed(index: int) -> bytes:
     return integer(index, INDEXED)
 
 
-def literal(
-    name: bytes | int,
-    value: bytes,
-    form: tuple[int, int] = INDEXING,
-    *,
-    compressed: bool = False,
-) -> bytes:
+def literal(name: bytes | int, value: bytes, form: tuple[int, int] = INDEXING, *, compressed: bool = False) -> bytes:
     """Return a literal field whose name is given as text or as an index (section 6.2)."""
-    if isinstance(name, int):
-        start = integer(name, form)
-    else:
-        start = integer(0, form) + string(name, compressed=compressed)
+    start = integer(name, form) if isinstance(name, int) else integer(0, form) + string(name, compressed=compressed)
     return start + string(value, compressed=compressed)
 
 

@@ -13,10 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-SOURCES = {
-    "9113": ("test_rfc9113_*.py",),
-    "7541": ("test_hpack_decoder_rules.py", "test_hpack_encoder_rules.py"),
-}
+SOURCES = {"9113": ("test_rfc9113_*.py",), "7541": ("test_hpack_decoder_rules.py", "test_hpack_encoder_rules.py")}
 NAME = re.compile(r"test_(?:(9113|7541)_)?(\d+(?:_\d+)*)_([a-z]\w*)")
 INTRODUCTION = """# The rules of HTTP/2, each with its test
 
@@ -25,10 +22,7 @@ with MUST or MUST NOT, in our words. What concerns clients only is left out, and
 that never pushes cannot break. Each test talks to the state machine frame by frame; h2spec asks the
 whole server (`tests/interop/test_h2spec.py`).
 """
-HEADS = {
-    "9113": "## RFC 9113: HTTP/2",
-    "7541": "## RFC 7541: HPACK",
-}
+HEADS = {"9113": "## RFC 9113: HTTP/2", "7541": "## RFC 7541: HPACK"}
 
 
 @dataclass(frozen=True)

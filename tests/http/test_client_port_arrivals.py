@@ -11,14 +11,7 @@ import pytest
 
 from dqlite_py.http.connections import ConnectionLimits
 from dqlite_py.http.grpc.service import Code
-from tests.http.grpc_harness import (
-    LARGE_BUDGET_LIMITS,
-    WIDE_WINDOWS,
-    Echo,
-    H2Peer,
-    PortHarness,
-    serving,
-)
+from tests.http.grpc_harness import LARGE_BUDGET_LIMITS, WIDE_WINDOWS, Echo, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
 from tests.kit.fake_transport import replies, settle
 
@@ -295,19 +288,13 @@ def test_clients_of_unix_sockets_count_as_one_address() -> None:
 
 
 @pytest.mark.parametrize(
-    ("address", "known"),
-    [("198.51.100.7", "198.51.100.7"), ("::ffff:198.51.100.7", "198.51.100.7"), ("::1", "::1")],
+    ("address", "known"), [("198.51.100.7", "198.51.100.7"), ("::ffff:198.51.100.7", "198.51.100.7"), ("::1", "::1")]
 )
 def test_handlers_get_the_client_address_with_every_protocol(address: str, known: str) -> None:
     async def scene(site: PortHarness) -> None:
         site.arrive(address).receive(REQUEST)
         peer = await site.connect(address=address)
-        asks = [
-            (b":method", b"GET"),
-            (b":scheme", b"http"),
-            (b":path", b"/"),
-            (b":authority", b"x"),
-        ]
+        asks = [(b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b":authority", b"x")]
         await peer.send(h2.headers(peer.begin(), asks, end_stream=True))
         await peer.call("/t.T/Unary", QUESTION)
 

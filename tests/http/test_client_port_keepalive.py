@@ -51,7 +51,6 @@ async def metrics_port() -> None:
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 @pytest.mark.parametrize("listening", [client_port, metrics_port])
 def test_the_kernel_probes_silent_clients(
-    run: Callable[[Coroutine[Any, Any, None]], None],
-    listening: Callable[[], Coroutine[Any, Any, None]],
+    run: Callable[[Coroutine[Any, Any, None]], None], listening: Callable[[], Coroutine[Any, Any, None]]
 ) -> None:
     run(listening())

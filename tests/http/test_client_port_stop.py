@@ -51,20 +51,11 @@ def failed(*error: Any) -> Any:
     raise AssertionError(error)
 
 
-def port(
-    connections: ConnectionLimits | None = None, count: Callable[[str], None] = lambda why: None
-) -> ClientPort:
+def port(connections: ConnectionLimits | None = None, count: Callable[[str], None] = lambda why: None) -> ClientPort:
     method = GrpcMethod(LARGE, MethodKind.UNARY, bytes, large)
-    service = GrpcService(
-        {LARGE.encode(): method},
-        CallRecorder(),
-        GrpcLimits(),
-        RequestMemoryBudget(1 << 20),
-    )
+    service = GrpcService({LARGE.encode(): method}, CallRecorder(), GrpcLimits(), RequestMemoryBudget(1 << 20))
     setting = H2Config(service, no_page, failed)
-    return ClientPort(
-        ClientPortConfig(setting, count, connection_limits=connections or ConnectionLimits())
-    )
+    return ClientPort(ClientPortConfig(setting, count, connection_limits=connections or ConnectionLimits()))
 
 
 class Client:
@@ -163,9 +154,7 @@ async def stopped_soon(site: PortHarness) -> None:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_shutdown_removes_the_unix_socket(
-    run: Callable[[Coroutine[Any, Any, None]], None], tmp_path: Path
-) -> None:
+def test_shutdown_removes_the_unix_socket(run: Callable[[Coroutine[Any, Any, None]], None], tmp_path: Path) -> None:
     place, other = tmp_path / "socket", tmp_path / "other"
 
     async def scene() -> None:

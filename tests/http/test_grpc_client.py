@@ -18,17 +18,14 @@ METHOD = "/test.Echo/Say"
 
 
 def answered(
-    handler: Callable[[bytes, grpc.aio.ServicerContext], Awaitable[bytes]],
-    message: bytes = b"hello",
+    handler: Callable[[bytes, grpc.aio.ServicerContext], Awaitable[bytes]], message: bytes = b"hello"
 ) -> bytes:
     """Call a grpcio server that runs ``handler``, and return the response."""
 
     async def main() -> bytes:
         server = grpc.aio.server()
         methods = {"Say": grpc.unary_unary_rpc_method_handler(handler)}
-        server.add_generic_rpc_handlers(
-            [grpc.method_handlers_generic_handler("test.Echo", methods)]
-        )
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("test.Echo", methods)])
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         try:

@@ -163,9 +163,7 @@ async def ping_every(peer: H2Peer, seconds: float, count: int) -> int:
     ("streams", "seconds", "answered"),
     [(True, 5.0, 50), (True, 4.9, 3), (False, 7_200.0, 10), (False, 7_199.0, 3), (False, 5.0, 3)],
 )
-def test_pings_closer_together_than_allowed_end_the_connection(
-    streams: bool, seconds: float, answered: int
-) -> None:
+def test_pings_closer_together_than_allowed_end_the_connection(streams: bool, seconds: float, answered: int) -> None:
     """As in grpc-go with etcd's 5 s minimum, the first ping is free and two strikes are allowed."""
 
     async def scene(site: PortHarness) -> None:
@@ -174,9 +172,7 @@ def test_pings_closer_together_than_allowed_end_the_connection(
             await peer.call(WAITS, QUESTION)
         assert await ping_every(peer, seconds, max(answered, 10)) == answered
         if answered == 3:
-            assert peer.goaways == [
-                (1 if streams else 0, h2.ENHANCE_YOUR_CALM, b"too_many_pings"),
-            ]
+            assert peer.goaways == [(1 if streams else 0, h2.ENHANCE_YOUR_CALM, b"too_many_pings")]
             assert peer.transport.lost
 
     site = serving(scene, *Echo().methods)
@@ -213,9 +209,7 @@ def test_strikes_do_not_end_other_connections() -> None:
         ((h2.PREFACE, h2.settings(), h2.headers(1, end_headers=False)), 30.0),
     ],
 )
-def test_a_client_that_stalls_mid_frame_is_disconnected(
-    said: tuple[bytes, ...], limit_s: float
-) -> None:
+def test_a_client_that_stalls_mid_frame_is_disconnected(said: tuple[bytes, ...], limit_s: float) -> None:
     async def scene(site: PortHarness) -> None:
         peer = H2Peer(site.arrive())
         await peer.send(*said)
@@ -223,10 +217,7 @@ def test_a_client_that_stalls_mid_frame_is_disconnected(
         assert not peer.transport.closing
         await asyncio.sleep(3)
         peer.hear()
-        assert peer.goaways[-1][1:] == (
-            h2.ENHANCE_YOUR_CALM,
-            b"the rest of a frame did not come",
-        )
+        assert peer.goaways[-1][1:] == (h2.ENHANCE_YOUR_CALM, b"the rest of a frame did not come")
         assert peer.transport.lost
 
     site = serving(scene)

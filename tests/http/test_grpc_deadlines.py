@@ -68,9 +68,7 @@ def test_a_malformed_timeout_ends_the_call_before_its_handler() -> None:
 
 
 @pytest.mark.parametrize(("text", "seconds"), [(b"500m", 0.5), (b"2M", 120.0)])
-def test_a_deadline_that_passes_cancels_the_handler_at_that_time(
-    text: bytes, seconds: float
-) -> None:
+def test_a_deadline_that_passes_cancels_the_handler_at_that_time(text: bytes, seconds: float) -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call(WAITS, QUESTION, within(text))

@@ -20,9 +20,7 @@ class Echo:
         self.at_once: list[bytes] = []
         self.handled: list[bytes] = []
         self.answers: list[Promise[bytes]] = []
-        self.method = GrpcMethod(
-            PATH, MethodKind.UNARY, bytes, self._handle, fast_path=self._answer
-        )
+        self.method = GrpcMethod(PATH, MethodKind.UNARY, bytes, self._handle, fast_path=self._answer)
 
     async def _handle(self, request: bytes, _call: CallContext) -> bytes:
         self.handled.append(request)

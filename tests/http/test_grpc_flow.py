@@ -17,14 +17,7 @@ from dqlite_py.http.grpc.call import (
     MESSAGE_OVERHEAD_BYTES,
 )
 from dqlite_py.http.grpc.messages import ChunkedMessage, LazyMessage
-from dqlite_py.http.grpc.service import (
-    CallContext,
-    Code,
-    GrpcError,
-    GrpcLimits,
-    GrpcMethod,
-    MethodKind,
-)
+from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcLimits, GrpcMethod, MethodKind
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.grpc_harness import LIMITS, WIDE_WINDOWS, Echo, H2Peer, PortHarness, serving
 from tests.kit import raw_h2 as h2
@@ -190,9 +183,7 @@ class LazyMethod:
 
 
 @pytest.mark.parametrize("fields", [(), ((b"grpc-encoding", b"gzip"),)])
-def test_a_lazy_message_is_produced_as_the_client_reads_it(
-    fields: tuple[tuple[bytes, bytes], ...],
-) -> None:
+def test_a_lazy_message_is_produced_as_the_client_reads_it(fields: tuple[tuple[bytes, bytes], ...]) -> None:
     brook = LazyMethod(1_000, 1_000)
 
     async def scene(site: PortHarness) -> None:
@@ -214,11 +205,7 @@ def test_a_lazy_message_is_produced_as_the_client_reads_it(
 
 
 def test_a_lazy_message_that_ends_early_is_an_error() -> None:
-    brook, short, long = (
-        LazyMethod(10, 100),
-        LazyMethod(10, 100, 1_001),
-        LazyMethod(1, 1, MAX_RESPONSE_BYTES + 1),
-    )
+    brook, short, long = (LazyMethod(10, 100), LazyMethod(10, 100, 1_001), LazyMethod(1, 1, MAX_RESPONSE_BYTES + 1))
     brook.fails_after = 5
 
     async def scene(site: PortHarness) -> None:
@@ -227,10 +214,7 @@ def test_a_lazy_message_that_ends_early_is_an_error() -> None:
             (short, (Code.INTERNAL, "grpc: the response lacks 1 bytes")),
             (
                 long,
-                (
-                    Code.RESOURCE_EXHAUSTED,
-                    "grpc: trying to send message larger than max (2147483648 vs. 2147483647)",
-                ),
+                (Code.RESOURCE_EXHAUSTED, "grpc: trying to send message larger than max (2147483648 vs. 2147483647)"),
             ),
         ):
             site.service.methods[b"/t.T/Brook"] = one.method

@@ -50,9 +50,7 @@ def test_the_first_value_of_a_repeated_key_is_used() -> None:
 
 def test_calls_without_metadata_and_deadline_have_none() -> None:
     echo, _ = called()
-    assert echo.calls == [
-        CallContext({}, None, None, client_address="198.51.100.1", accepts_lazy_message=True)
-    ]
+    assert echo.calls == [CallContext({}, None, None, client_address="198.51.100.1", accepts_lazy_message=True)]
 
 
 def test_equal_headers_are_parsed_only_once() -> None:
@@ -127,9 +125,7 @@ def test_unknown_methods_are_unimplemented(path: str, text: str) -> None:
         (b"application/json", False),
     ],
 )
-def test_the_content_type_decides_whether_a_request_is_grpc(
-    content_type: bytes, is_grpc: bool
-) -> None:
+def test_the_content_type_decides_whether_a_request_is_grpc(content_type: bytes, is_grpc: bool) -> None:
     async def page(_request: Any, response: Any) -> None:
         await response.start(415, [])
 
@@ -212,10 +208,7 @@ def test_a_stream_without_messages_has_a_head_and_trailers() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()
         answer = await peer.call("/t.T/Silent", QUESTION)
-        assert [list(one) for one in answer.fields] == [
-            [":status", "content-type"],
-            ["grpc-status"],
-        ]
+        assert [list(one) for one in answer.fields] == [[":status", "content-type"], ["grpc-status"]]
 
     serving(scene, GrpcMethod("/t.T/Silent", MethodKind.SERVER_STREAM, bytes, silent))
 

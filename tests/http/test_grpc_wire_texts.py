@@ -13,9 +13,7 @@ from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod
 from dqlite_py.http.h2.request_head import RequestHead, RequestHeadParser
 
 
-@pytest.mark.parametrize(
-    "text", ["", "plain text", " before", "behind ", " ", "100 %", "größer ", "a\tb\n", "\x7f"]
-)
+@pytest.mark.parametrize("text", ["", "plain text", " before", "behind ", " ", "100 %", "größer ", "a\tb\n", "\x7f"])
 def test_a_status_message_is_a_valid_header_value_and_round_trips(text: str) -> None:
     value = percent_encode(text)
     assert value == value.strip()
@@ -41,9 +39,7 @@ def test_a_call_must_use_post(verb: bytes) -> None:
     methods = {b"/a.B/C": GrpcMethod("/a.B/C", MethodKind.UNARY, bytes, handler)}
 
     def head(method: bytes) -> RequestHead:
-        return RequestHeadParser().parse(
-            ((b":method", method), (b":scheme", b"http"), (b":path", b"/a.B/C"))
-        )
+        return RequestHeadParser().parse(((b":method", method), (b":scheme", b"http"), (b":path", b"/a.B/C")))
 
     assert parse_call_headers(head(b"POST"), methods, None).method is methods[b"/a.B/C"]
     refused = parse_call_headers(head(verb), methods, None)

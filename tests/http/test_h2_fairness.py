@@ -32,9 +32,7 @@ class Site:
         self.setting = H2Config(service, self._answer, failed)
 
     def connect(self) -> FakeTransport:
-        protocol = H2Protocol(
-            self.setting, self.connections, self.owner, secure=False, certificate_name=None
-        )
+        protocol = H2Protocol(self.setting, self.connections, self.owner, secure=False, certificate_name=None)
         self.connections.admit(protocol, "somewhere")
         transport = FakeTransport(protocol)
         transport.connect()

@@ -103,9 +103,7 @@ def test_no_window_is_opened_for_a_stream_that_is_gone() -> None:
 def test_the_first_frame_of_a_header_block_counts_against_the_limit() -> None:
     """Found by octets:1002:18: only CONTINUATION frames were checked against the limit."""
     talk = H2Harness(H2Limits(max_header_block_bytes=1_000))
-    talk.assert_connection_error(
-        h2.headers(1, bytes(1_001), end_headers=False), code=h2.ENHANCE_YOUR_CALM
-    )
+    talk.assert_connection_error(h2.headers(1, bytes(1_001), end_headers=False), code=h2.ENHANCE_YOUR_CALM)
 
 
 def test_many_window_sizes_in_one_settings_frame_visit_each_stream_once() -> None:
@@ -147,6 +145,4 @@ def test_resets_in_response_to_ours_are_not_an_attack() -> None:
 @pytest.mark.parametrize("frame", [h2.ping(ack=True), h2.settings(ack=True)])
 def test_a_flood_of_acknowledgements_is_an_attack(frame: bytes) -> None:
     talk = H2Harness()
-    talk.assert_connection_error(
-        *[frame] * (H2Limits().empty_frame_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM
-    )
+    talk.assert_connection_error(*[frame] * (H2Limits().empty_frame_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM)

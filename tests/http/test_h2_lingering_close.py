@@ -104,9 +104,7 @@ def test_shutdown_lingers_for_requests_that_cross_the_final_goaway() -> None:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_goaway_arrives_although_the_peer_is_still_sending(
-    run: Callable[[Coroutine[Any, Any, None]], None],
-) -> None:
+def test_goaway_arrives_although_the_peer_is_still_sending(run: Callable[[Coroutine[Any, Any, None]], None]) -> None:
     """Uses a real socket: without lingering, the kernel would respond to the input with a reset."""
 
     async def scene() -> None:

@@ -81,9 +81,7 @@ def test_a_second_reset_of_an_expired_stream_counts() -> None:
     talk.connection.expect_reset(talk.stream(1))
     talk.respond(1)
     talk.send(h2.rst_stream(1))
-    talk.assert_connection_error(
-        h2.rst_stream(1) * (LIMITS.reset_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM
-    )
+    talk.assert_connection_error(h2.rst_stream(1) * (LIMITS.reset_rate.burst + 1), code=h2.ENHANCE_YOUR_CALM)
 
 
 def test_a_peer_that_calms_down_is_no_longer_throttled() -> None:

@@ -41,18 +41,9 @@ class Site:
         self.connections = ConnectionRegistry(ConnectionLimits(), self.ended.append)
         owner = TaskOwner(self._failed)
         listen = GrpcMethod(LISTEN, MethodKind.BIDI, bytes, self._listen)
-        service = GrpcService(
-            {LISTEN.encode(): listen},
-            CallRecorder(),
-            GrpcLimits(),
-            RequestMemoryBudget(1 << 20),
-        )
+        service = GrpcService({LISTEN.encode(): listen}, CallRecorder(), GrpcLimits(), RequestMemoryBudget(1 << 20))
         self.protocol = H2Protocol(
-            H2Config(service, self._answer, self._failed),
-            self.connections,
-            owner,
-            secure=False,
-            certificate_name=None,
+            H2Config(service, self._answer, self._failed), self.connections, owner, secure=False, certificate_name=None
         )
         self.now_s = self.protocol.loop.time()
         self.connections.admit(self.protocol, "somewhere")
@@ -75,9 +66,7 @@ class Site:
         await response.start(200, [])
         await response.write(bytes(int(request.path[1:])))
 
-    async def _listen(
-        self, requests: AsyncIterator[bytes], _send: SendResponse, _call: CallContext
-    ) -> None:
+    async def _listen(self, requests: AsyncIterator[bytes], _send: SendResponse, _call: CallContext) -> None:
         self.listeners += 1
         try:
             async for _ in requests:
@@ -107,8 +96,7 @@ def pongs(transport: FakeTransport) -> int:
 
 
 @pytest.mark.parametrize(
-    "size_bytes",
-    [PAUSE_READING_BUFFER_BYTES - 1, PAUSE_READING_BUFFER_BYTES + 1000, 400_000, 900_000],
+    "size_bytes", [PAUSE_READING_BUFFER_BYTES - 1, PAUSE_READING_BUFFER_BYTES + 1000, 400_000, 900_000]
 )
 def test_reading_resumes_with_tls_after_a_peer_reads_late(size_bytes: int) -> None:
     async def scene() -> None:

@@ -29,9 +29,7 @@ def fields(method: str = "GET", path: str = "/page", *more: tuple[bytes, bytes])
     ]
 
 
-async def ask(
-    peer: H2Peer, head: h2.Fields | None = None, *pieces: bytes, end: bool = True
-) -> CallResponse:
+async def ask(peer: H2Peer, head: h2.Fields | None = None, *pieces: bytes, end: bool = True) -> CallResponse:
     """Make a request; return its response, which fills as frames arrive."""
     number = peer.begin()
     frames = [h2.headers(number, head or fields(), end_stream=end and not pieces)]
@@ -47,9 +45,7 @@ async def echo(request: Any, response: Any) -> None:
     await response.write(body)
 
 
-def asked(
-    handler: Any, head: h2.Fields | None = None, *pieces: bytes
-) -> tuple[PortHarness, CallResponse]:
+def asked(handler: Any, head: h2.Fields | None = None, *pieces: bytes) -> tuple[PortHarness, CallResponse]:
     answers = []
 
     async def scene(site: PortHarness) -> None:
@@ -65,19 +61,14 @@ def test_a_body_comes_back(pieces: tuple[bytes, ...]) -> None:
     _, answer = asked(echo, fields("POST"), *pieces)
     body = b"".join(pieces)
     assert bytes(answer.body) == body
-    assert answer.head == {
-        ":status": "200",
-        "content-type": "text/plain",
-        "content-length": str(len(body)),
-    }
+    assert answer.head == {":status": "200", "content-type": "text/plain", "content-length": str(len(body))}
     assert answer.ended
     assert answer.reset is None
 
 
 def test_a_handler_gets_the_method_path_and_headers() -> None:
     head = fields(
-        *("PUT", "/a%20b?c=d?e"),
-        *((b"x-two", b"1"), (b"cookie", b"a=b"), (b"x-two", b"2"), (b"cookie", b"c=d")),
+        *("PUT", "/a%20b?c=d?e"), *((b"x-two", b"1"), (b"cookie", b"a=b"), (b"x-two", b"2"), (b"cookie", b"c=d"))
     )
     site, _ = asked(echo, head)
     [request] = site.web_requests
@@ -277,11 +268,7 @@ def test_bodies_that_no_handler_reads_count_against_the_budget() -> None:
         assert (oldest.lost, second.reset) == (False, None)
         newest.receive(head + bytes(200_000))
         await peer.send()
-        assert (oldest.lost, second.reset, newest.lost) == (
-            True,
-            ErrorCode.ENHANCE_YOUR_CALM,
-            False,
-        )
+        assert (oldest.lost, second.reset, newest.lost) == (True, ErrorCode.ENHANCE_YOUR_CALM, False)
 
     site = serving(scene, web=waits, limits=LARGE_BUDGET_LIMITS)
     assert site.counted[:2] == ["unread_input"] * 2

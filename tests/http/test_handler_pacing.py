@@ -57,9 +57,7 @@ class Listeners:
     class Held:
         """The object that a handler holds."""
 
-    async def _listen(
-        self, requests: AsyncIterator[bytes], _send: SendResponse, _call: CallContext
-    ) -> None:
+    async def _listen(self, requests: AsyncIterator[bytes], _send: SendResponse, _call: CallContext) -> None:
         held = self.Held()
         self.held.add(held)
         self.begun += 1

@@ -7,21 +7,8 @@ import random
 import hpack
 import pytest
 
-from dqlite_py.http.h2.hpack import (
-    STATIC_TABLE,
-    HeaderBlockError,
-    HeaderDecoder,
-    HeaderListTooLarge,
-)
-from tests.http.hpack_blocks import (
-    FIRST_DYNAMIC,
-    INDEXING,
-    NEVER,
-    PLAIN,
-    indexed,
-    literal,
-    resize,
-)
+from dqlite_py.http.h2.hpack import STATIC_TABLE, HeaderBlockError, HeaderDecoder, HeaderListTooLarge
+from tests.http.hpack_blocks import FIRST_DYNAMIC, INDEXING, NEVER, PLAIN, indexed, literal, resize
 
 Fields = list[tuple[bytes, bytes]]
 

@@ -6,12 +6,7 @@ import tracemalloc
 
 import pytest
 
-from dqlite_py.http.h2.hpack import (
-    STATIC_TABLE,
-    HeaderBlockError,
-    HeaderDecoder,
-    HeaderListTooLarge,
-)
+from dqlite_py.http.h2.hpack import STATIC_TABLE, HeaderBlockError, HeaderDecoder, HeaderListTooLarge
 from tests.http.hpack_blocks import (
     EVERY_STATIC_INDEX,
     FIRST_DYNAMIC,

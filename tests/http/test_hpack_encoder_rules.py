@@ -101,8 +101,7 @@ def test_a_list_has_the_same_block_whatever_was_encoded_before(seed: int) -> Non
     draw = random.Random(seed)
     names = [name for name, _ in STATIC_TABLE] + [b"grpc-status", b"x" * 40]
     lists = [
-        [(draw.choice(names), draw.randbytes(draw.randrange(20))) for _ in range(draw.randrange(6))]
-        for _ in range(400)
+        [(draw.choice(names), draw.randbytes(draw.randrange(20))) for _ in range(draw.randrange(6))] for _ in range(400)
     ]
     first = [HeaderEncoder().encode(tuple(fields)) for fields in lists]
     encoder = HeaderEncoder()

@@ -10,12 +10,7 @@ from dqlite_py.http.h2.hpack import HeaderDecoder
 Fields = list[tuple[str, str]]
 Table = list[tuple[str, str]]
 
-REQUEST_1: Fields = [
-    (":method", "GET"),
-    (":scheme", "http"),
-    (":path", "/"),
-    (":authority", "www.example.com"),
-]
+REQUEST_1: Fields = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "www.example.com")]
 REQUEST_2: Fields = [*REQUEST_1, ("cache-control", "no-cache")]
 REQUEST_3: Fields = [
     (":method", "GET"),
@@ -27,14 +22,7 @@ REQUEST_3: Fields = [
 REQUEST_TABLES: list[tuple[Table, int]] = [
     ([(":authority", "www.example.com")], 57),
     ([("cache-control", "no-cache"), (":authority", "www.example.com")], 110),
-    (
-        [
-            ("custom-key", "custom-value"),
-            ("cache-control", "no-cache"),
-            (":authority", "www.example.com"),
-        ],
-        164,
-    ),
+    ([("custom-key", "custom-value"), ("cache-control", "no-cache"), (":authority", "www.example.com")], 164),
 ]
 DATE_1 = "Mon, 21 Oct 2013 20:13:21 GMT"
 DATE_2 = "Mon, 21 Oct 2013 20:13:22 GMT"
@@ -79,10 +67,7 @@ C_5 = (
     ),
 )
 C_6 = (
-    (
-        "488264025885aec3771a4b6196d07abe941054d444a8200595040b8166e082a62d1bff6e919d29ad171863c78f"
-        "0b97c8e9ae82ae43d3"
-    ),
+    ("488264025885aec3771a4b6196d07abe941054d444a8200595040b8166e082a62d1bff6e919d29ad171863c78f0b97c8e9ae82ae43d3"),
     "4883640effc1c0bf",
     (
         "88c16196d07abe941054d444a8200595040b8166e084a62d1bffc05a839bd9ab77ad94e7821dd7f2e6c7b335df"
@@ -105,9 +90,7 @@ def decode(decoder: HeaderDecoder, block: str) -> Fields:
     [(10, 5, "0a"), (1337, 5, "1f9a0a"), (42, 8, "2a")],
     ids=["C.1.1", "C.1.2", "C.1.3"],
 )
-def test_integers_are_encoded_as_in_the_examples(
-    value: int, prefix_bits: int, encoded: str
-) -> None:
+def test_integers_are_encoded_as_in_the_examples(value: int, prefix_bits: int, encoded: str) -> None:
     octets = bytes.fromhex(encoded)
     assert hpack._encode_integer(value, prefix_bits, 0) == octets
     prefix_max = (1 << prefix_bits) - 1
@@ -118,20 +101,14 @@ def test_integers_are_encoded_as_in_the_examples(
 @pytest.mark.parametrize(
     ("block", "field", "table_bytes"),
     [
-        (
-            "400a637573746f6d2d6b65790d637573746f6d2d686561646572",
-            ("custom-key", "custom-header"),
-            55,
-        ),
+        ("400a637573746f6d2d6b65790d637573746f6d2d686561646572", ("custom-key", "custom-header"), 55),
         ("040c2f73616d706c652f70617468", (":path", "/sample/path"), 0),
         ("100870617373776f726406736563726574", ("password", "secret"), 0),
         ("82", (":method", "GET"), 0),
     ],
     ids=["C.2.1 indexed literal", "C.2.2 literal", "C.2.3 never indexed", "C.2.4 indexed"],
 )
-def test_a_field_is_decoded_as_in_the_examples(
-    block: str, field: tuple[str, str], table_bytes: int
-) -> None:
+def test_a_field_is_decoded_as_in_the_examples(block: str, field: tuple[str, str], table_bytes: int) -> None:
     decoder = HeaderDecoder()
     assert decode(decoder, block) == [field]
     assert dynamic_table(decoder) == ([field] if table_bytes else [])
@@ -149,10 +126,7 @@ def test_a_field_is_decoded_as_in_the_examples(
     ids=["C.3 requests", "C.4 requests, Huffman", "C.5 responses", "C.6 responses, Huffman"],
 )
 def test_blocks_and_the_dynamic_table_follow_the_examples(
-    blocks: tuple[str, ...],
-    lists: tuple[Fields, ...],
-    tables: list[tuple[Table, int]],
-    max_table_bytes: int,
+    blocks: tuple[str, ...], lists: tuple[Fields, ...], tables: list[tuple[Table, int]], max_table_bytes: int
 ) -> None:
     decoder = HeaderDecoder(max_table_bytes)
     for block, fields, (table, table_bytes) in zip(blocks, lists, tables, strict=True):
@@ -175,13 +149,7 @@ def test_blocks_and_the_dynamic_table_follow_the_examples(
         (DATE_2, "d07abe941054d444a8200595040b8166e084a62d1bff"),
         ("https://www.example.com", "9d29ad171863c78f0b97c8e9ae82ae43d3"),
         ("gzip", "9bd9ab"),
-        (
-            COOKIE,
-            (
-                "94e7821dd7f2e6c7b335dfdfcd5b3960d5af27087f3672c1ab270fb5291f9587316065c003ed4ee5b106"
-                "3d5007"
-            ),
-        ),
+        (COOKIE, ("94e7821dd7f2e6c7b335dfdfcd5b3960d5af27087f3672c1ab270fb5291f9587316065c003ed4ee5b1063d5007")),
     ],
 )
 def test_strings_are_compressed_as_in_the_examples(text: str, encoded: str) -> None:

@@ -10,14 +10,7 @@ import pytest
 
 from dqlite_py.http.budget import RequestMemoryBudget
 from dqlite_py.http.connections import ConnectionLimits, ConnectionRegistry
-from dqlite_py.http.grpc.service import (
-    CallContext,
-    Code,
-    GrpcLimits,
-    GrpcMethod,
-    GrpcService,
-    MethodKind,
-)
+from dqlite_py.http.grpc.service import CallContext, Code, GrpcLimits, GrpcMethod, GrpcService, MethodKind
 from dqlite_py.http.h2_protocol import H2Config, H2Protocol
 from dqlite_py.http.task_owner import TaskOwner
 from dqlite_py.http.web import BodyReadError, WebRequest, WebResponse
@@ -39,20 +32,13 @@ class Site:
         self.read: list[int] = []
         self.budget = RequestMemoryBudget(SIZE_BYTES)
         method = GrpcMethod(PATH, MethodKind.UNARY, bytes, self._ask)
-        service = GrpcService(
-            {PATH.encode(): method},
-            self._calls,
-            GrpcLimits(),
-            self.budget,
-        )
+        service = GrpcService({PATH.encode(): method}, self._calls, GrpcLimits(), self.budget)
         self._setting = H2Config(service, self._page, self._failed)
         self._connections = ConnectionRegistry(ConnectionLimits(), lambda why: None)
         self._owner = TaskOwner(self._failed)
 
     def connect(self) -> FakeTransport:
-        protocol = H2Protocol(
-            self._setting, self._connections, self._owner, secure=False, certificate_name=None
-        )
+        protocol = H2Protocol(self._setting, self._connections, self._owner, secure=False, certificate_name=None)
         self._connections.admit(protocol, "somewhere")
         transport = FakeTransport(protocol)
         transport.connect()

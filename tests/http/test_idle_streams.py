@@ -22,13 +22,9 @@ class Listener:
 
     def __init__(self, *, client_first: bool) -> None:
         self.started = 0
-        self.method = GrpcMethod(
-            PATH, MethodKind.BIDI, bytes, self._listen, waits_for_first_request=client_first
-        )
+        self.method = GrpcMethod(PATH, MethodKind.BIDI, bytes, self._listen, waits_for_first_request=client_first)
 
-    async def _listen(
-        self, requests: AsyncIterator[bytes], send: SendResponse, _call: CallContext
-    ) -> None:
+    async def _listen(self, requests: AsyncIterator[bytes], send: SendResponse, _call: CallContext) -> None:
         self.started += 1
         async for request in requests:
             await send(request)

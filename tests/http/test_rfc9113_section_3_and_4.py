@@ -35,9 +35,7 @@ def test_3_4_another_preface_is_an_error(at: int) -> None:
     H2Harness(opened=False).assert_connection_error(bytes(wrong), code=h2.PROTOCOL_ERROR)
 
 
-@pytest.mark.parametrize(
-    "first", [h2.ping(), h2.headers(1), h2.settings(ack=True), h2.frame(0x77)], ids=repr
-)
+@pytest.mark.parametrize("first", [h2.ping(), h2.headers(1), h2.settings(ack=True), h2.frame(0x77)], ids=repr)
 def test_3_4_settings_follow_the_preface(first: bytes) -> None:
     """The first frame of the client is SETTINGS; another is a connection error PROTOCOL_ERROR."""
     talk = H2Harness(opened=False)
@@ -59,8 +57,7 @@ def test_4_1_frames_of_unknown_types_are_discarded(kind: int, stream_id: int) ->
 
 
 @pytest.mark.parametrize(
-    ("kind", "flags", "payload"),
-    [(h2.PING, 0xFE, bytes(8)), (h2.SETTINGS, 0xFE, b""), (h2.GOAWAY, 0xFF, bytes(8))],
+    ("kind", "flags", "payload"), [(h2.PING, 0xFE, bytes(8)), (h2.SETTINGS, 0xFE, b""), (h2.GOAWAY, 0xFF, bytes(8))]
 )
 def test_4_1_unused_flags_are_ignored(kind: int, flags: int, payload: bytes) -> None:
     """Flags that a frame's type does not define are ignored."""
@@ -187,9 +184,7 @@ def test_4_3_no_frame_may_interrupt_a_block(between: bytes) -> None:
     talk.assert_connection_error(between, code=h2.PROTOCOL_ERROR)
 
 
-@pytest.mark.parametrize(
-    "block", [b"\x80", b"\xff\xff\xff\xff\xff\xff", b"\x00\x05abc", b"\x40"], ids=repr
-)
+@pytest.mark.parametrize("block", [b"\x80", b"\xff\xff\xff\xff\xff\xff", b"\x00\x05abc", b"\x40"], ids=repr)
 def test_4_3_an_undecodable_block_ends_the_connection(block: bytes) -> None:
     """A decoding error is a connection error COMPRESSION_ERROR."""
     H2Harness().assert_connection_error(h2.headers(1, block), code=h2.COMPRESSION_ERROR)
@@ -208,9 +203,7 @@ def test_4_3_blocks_of_refused_streams_are_decoded_all_the_same() -> None:
 def test_4_3_1_a_larger_table_than_announced_is_an_error() -> None:
     """A size update above our SETTINGS_HEADER_TABLE_SIZE: connection error COMPRESSION_ERROR."""
     update = b"\x3f\xe2\x1f"  # 4097
-    H2Harness().assert_connection_error(
-        h2.headers(1, update + ANY_REQUEST), code=h2.COMPRESSION_ERROR
-    )
+    H2Harness().assert_connection_error(h2.headers(1, update + ANY_REQUEST), code=h2.COMPRESSION_ERROR)
 
 
 def test_4_3_1_a_smaller_table_of_the_peer_causes_a_size_update() -> None:

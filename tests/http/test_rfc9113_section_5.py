@@ -50,9 +50,7 @@ def test_5_1_priority_is_accepted_in_every_state(state: type[H2Harness]) -> None
     talk.assert_alive()
 
 
-@pytest.mark.parametrize(
-    "frame", [h2.data(1, b"x"), h2.data(1, end_stream=True), h2.headers(1, end_stream=True)]
-)
+@pytest.mark.parametrize("frame", [h2.data(1, b"x"), h2.data(1, end_stream=True), h2.headers(1, end_stream=True)])
 def test_5_1_half_closed_streams_reject_data_and_headers(frame: bytes) -> None:
     """DATA or HEADERS after END_STREAM: stream error STREAM_CLOSED."""
     half_closed().assert_stream_error(1, frame, code=h2.STREAM_CLOSED)
@@ -147,9 +145,7 @@ def test_5_1_nothing_is_sent_on_a_closed_stream() -> None:
 @pytest.mark.parametrize("stream_id", [2, 100])
 def test_5_1_1_clients_use_odd_stream_ids(stream_id: int) -> None:
     """A client's stream with an even id is a connection error PROTOCOL_ERROR."""
-    H2Harness().assert_connection_error(
-        h2.headers(stream_id, end_stream=True), code=h2.PROTOCOL_ERROR
-    )
+    H2Harness().assert_connection_error(h2.headers(stream_id, end_stream=True), code=h2.PROTOCOL_ERROR)
 
 
 def test_5_1_1_stream_ids_only_grow() -> None:
@@ -227,9 +223,7 @@ def test_5_4_1_a_connection_error_reports_the_last_stream() -> None:
     """GOAWAY names the last stream that was processed, and then the connection ends."""
     talk = H2Harness()
     talk.send(h2.headers(1), h2.headers(9, end_stream=True))
-    assert (
-        talk.assert_connection_error(h2.frame(h2.PING, 0, 0, b"short"), code=6).last_stream_id == 9
-    )
+    assert talk.assert_connection_error(h2.frame(h2.PING, 0, 0, b"short"), code=6).last_stream_id == 9
     assert sorted(number for number, _ in talk.events.resets) == [1, 9]
     assert not talk.connection.streams
 

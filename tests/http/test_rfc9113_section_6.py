@@ -52,9 +52,7 @@ def test_6_1_padding_as_long_as_the_payload_is_an_error(kind: int, payload: byte
     """Padding of the payload's length or more is a connection error PROTOCOL_ERROR."""
     talk = opened()
     stream_id = 1 if kind == h2.DATA else 3
-    talk.assert_connection_error(
-        h2.frame(kind, h2.PADDED | h2.END_HEADERS, stream_id, payload), code=h2.PROTOCOL_ERROR
-    )
+    talk.assert_connection_error(h2.frame(kind, h2.PADDED | h2.END_HEADERS, stream_id, payload), code=h2.PROTOCOL_ERROR)
 
 
 def test_6_1_padding_may_fill_the_rest_of_the_payload() -> None:
@@ -72,9 +70,7 @@ def test_6_2_headers_belong_to_a_stream() -> None:
 
 @pytest.mark.parametrize("padding", [None, 0, 1, 255])
 @pytest.mark.parametrize("with_priority", [False, True])
-def test_6_2_padding_and_priority_of_headers_are_removed(
-    padding: int | None, with_priority: bool
-) -> None:
+def test_6_2_padding_and_priority_of_headers_are_removed(padding: int | None, with_priority: bool) -> None:
     """The optional fields of HEADERS surround the header block."""
     payload = (h2.u32(0) + b"\x10" if with_priority else b"") + h2.block(h2.REQUEST)
     flags = h2.WITH_PRIORITY if with_priority else 0
@@ -101,9 +97,7 @@ def test_6_3_priority_belongs_to_a_stream() -> None:
 @pytest.mark.parametrize("size", [0, 4, 6])
 def test_6_3_priority_has_five_octets(size: int) -> None:
     """PRIORITY of another length is a stream error FRAME_SIZE_ERROR."""
-    opened().assert_stream_error(
-        1, h2.frame(h2.PRIORITY, 0, 1, bytes(size)), code=h2.FRAME_SIZE_ERROR
-    )
+    opened().assert_stream_error(1, h2.frame(h2.PRIORITY, 0, 1, bytes(size)), code=h2.FRAME_SIZE_ERROR)
 
 
 def test_6_4_a_reset_belongs_to_a_stream() -> None:
@@ -157,9 +151,7 @@ def test_6_5_settings_have_six_octets_each(size: int) -> None:
 @pytest.mark.parametrize("value", [2, 2**32 - 1])
 def test_6_5_2_enable_push_is_0_or_1(value: int) -> None:
     """Another SETTINGS_ENABLE_PUSH is a connection error PROTOCOL_ERROR."""
-    H2Harness().assert_connection_error(
-        h2.settings((h2.ENABLE_PUSH, value)), code=h2.PROTOCOL_ERROR
-    )
+    H2Harness().assert_connection_error(h2.settings((h2.ENABLE_PUSH, value)), code=h2.PROTOCOL_ERROR)
 
 
 @pytest.mark.parametrize("value", [0, 1])
@@ -187,9 +179,7 @@ def test_6_5_2_initial_window_size_is_bounded(value: int) -> None:
 @pytest.mark.parametrize("value", [0, h2.DEFAULT_FRAME - 1, 2**24, 2**32 - 1])
 def test_6_5_2_max_frame_size_is_bounded(value: int) -> None:
     """SETTINGS_MAX_FRAME_SIZE outside 2^14 to 2^24-1 is a connection error PROTOCOL_ERROR."""
-    H2Harness().assert_connection_error(
-        h2.settings((h2.MAX_FRAME_SIZE, value)), code=h2.PROTOCOL_ERROR
-    )
+    H2Harness().assert_connection_error(h2.settings((h2.MAX_FRAME_SIZE, value)), code=h2.PROTOCOL_ERROR)
 
 
 def test_6_5_2_own_values_are_in_range() -> None:
@@ -301,9 +291,7 @@ def test_6_8_streams_after_our_goaway_are_not_served() -> None:
     (said,) = talk.receive()
     assert (said.kind, said.last_stream_id, said.code) == (h2.GOAWAY, 1, h2.NO_ERROR)
     heard = talk.send(h2.headers(3, h2.block(h2.REQUEST) + b"\x40\x01a\x01b", end_stream=True))
-    assert [(one.kind, one.stream_id, one.code) for one in heard] == [
-        (h2.RST_STREAM, 3, h2.REFUSED_STREAM)
-    ]
+    assert [(one.kind, one.stream_id, one.code) for one in heard] == [(h2.RST_STREAM, 3, h2.REFUSED_STREAM)]
     assert [stream.id for stream in talk.events.requests] == [1]
     assert any(one.flags & h2.END_STREAM for one in talk.respond(1)), "stream 1 is served still"
 
@@ -320,8 +308,7 @@ def test_6_10_continuation_belongs_to_a_stream() -> None:
     [
         h2.headers(1),
         h2.headers(1) + h2.data(1, b"x"),
-        h2.headers(1, b"", end_headers=False)
-        + h2.continuation(1, h2.block(h2.REQUEST), end_headers=True),
+        h2.headers(1, b"", end_headers=False) + h2.continuation(1, h2.block(h2.REQUEST), end_headers=True),
         h2.settings(),
     ],
     ids=["headers", "data", "continuation", "settings"],

@@ -19,9 +19,7 @@ def requested(*stream_ids: int, window: int | None = None) -> H2Harness:
 
 
 def data_of(frames: list[h2.Frame], stream_id: int) -> bytes:
-    return b"".join(
-        one.payload for one in frames if (one.kind, one.stream_id) == (h2.DATA, stream_id)
-    )
+    return b"".join(one.payload for one in frames if (one.kind, one.stream_id) == (h2.DATA, stream_id))
 
 
 def test_6_9_an_increment_of_0_is_a_stream_error() -> None:

@@ -44,11 +44,7 @@ def test_8_1_a_response_is_headers_data_and_trailers() -> None:
     talk = H2Harness()
     talk.send(h2.headers(1, end_stream=True))
     sent = talk.respond(1, b"body")
-    assert [(one.kind, one.stream_id) for one in sent] == [
-        (h2.HEADERS, 1),
-        (h2.DATA, 1),
-        (h2.HEADERS, 1),
-    ]
+    assert [(one.kind, one.stream_id) for one in sent] == [(h2.HEADERS, 1), (h2.DATA, 1), (h2.HEADERS, 1)]
     assert [bool(one.flags & h2.END_STREAM) for one in sent] == [False, False, True]
 
 
@@ -148,10 +144,7 @@ def test_8_2_1_other_values_are_accepted(value: bytes) -> None:
     assert (b"x-any", value) in talk.events.requests[0].head.fields
 
 
-@pytest.mark.parametrize(
-    "name",
-    [b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"],
-)
+@pytest.mark.parametrize("name", [b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"])
 def test_8_2_2_connection_specific_fields_are_malformed(name: bytes) -> None:
     """Fields about an HTTP/1.1 connection make a request malformed."""
     H2Harness().assert_malformed(with_field(name, b"x"))
@@ -189,9 +182,7 @@ def test_8_3_trailers_have_no_pseudo_header_fields(name: bytes) -> None:
     """A pseudo-header field in trailers makes the request malformed."""
     talk = H2Harness()
     talk.send(h2.headers(1))
-    talk.assert_stream_error(
-        1, h2.headers(1, [(name, b"x")], end_stream=True), code=h2.PROTOCOL_ERROR
-    )
+    talk.assert_stream_error(1, h2.headers(1, [(name, b"x")], end_stream=True), code=h2.PROTOCOL_ERROR)
 
 
 @pytest.mark.parametrize("fields", [[(b"Upper", b"x")], [(b"connection", b"x")], [(b"x", b" y")]])

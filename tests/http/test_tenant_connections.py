@@ -20,9 +20,7 @@ class Busy:
     has_made_request = True
     idle_since_s: float | None = None
 
-    def __init__(
-        self, connections: ConnectionRegistry, tenant: str = "", address: str = "here"
-    ) -> None:
+    def __init__(self, connections: ConnectionRegistry, tenant: str = "", address: str = "here") -> None:
         self.client = ClientState()
         self.ending = connections.admit(self, address)
         if tenant and self.ending is None:

@@ -27,15 +27,7 @@ from tests.kit.toolchains import NotBuilt, cache
 
 HERE = Path(__file__).parent
 UNITS = "etc/systemd/system"
-ROOT_DIRECTORIES = (
-    f"{UNITS}/service.d",
-    "var/lib/systemd",
-    "var/log/units",
-    "var/tmp",
-    "tmp",
-    "home",
-    "mnt",
-)
+ROOT_DIRECTORIES = (f"{UNITS}/service.d", "var/lib/systemd", "var/log/units", "var/tmp", "tmp", "home", "mnt")
 LINKS = ("bin", "sbin", "lib", "lib64")  # into usr
 SHARED_ETC_ENTRIES = ("login.defs", "pam.d", "security", "alternatives", "ssl/openssl.cnf")
 INSTALL_TIMEOUT_S = 600.0
@@ -143,9 +135,7 @@ def wheel_of_checkout(packages: Path, folder: Path) -> str:
 class SystemdMachine:
     """One test machine with its own root directory. ``run`` executes commands on it as root."""
 
-    def __init__(
-        self, machine: Machine, name: str, packages: Path | None = None, source: str = ""
-    ) -> None:
+    def __init__(self, machine: Machine, name: str, packages: Path | None = None, source: str = "") -> None:
         self.path = machine.folder / "root"
         self.name = name
         self._packages = packages
@@ -365,9 +355,7 @@ def roots(count: int, folder: Path) -> Iterator[list[SystemdMachine]]:
 
 
 @contextmanager
-def booted(
-    count: int, folder: Path, packages: Path | None = None, wheel: str = ""
-) -> Iterator[list[SystemdMachine]]:
+def booted(count: int, folder: Path, packages: Path | None = None, wheel: str = "") -> Iterator[list[SystemdMachine]]:
     """Yield booted machines on which pip finds only ``packages``."""
     with Machines(count, folder) as machines, ExitStack() as running:
         found = []

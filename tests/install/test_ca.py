@@ -60,9 +60,7 @@ def type_section(title: str, machines: Sequence[SystemdMachine]) -> None:
     """Run the commands of one section of the manual, each block on its machines in turn."""
     page = DOCS / "certificates.md"
     section = page.read_text().partition(f"# {title}\n")[2].partition("\n#")[0]
-    found = [
-        block for block in code_blocks(page) if "installed" in block.words and block.text in section
-    ]
+    found = [block for block in code_blocks(page) if "installed" in block.words and block.text in section]
     assert found
     for block in found:
         for number in block.machines:
@@ -82,18 +80,14 @@ def test_the_script_installs_an_earlier_release(machine: SystemdMachine) -> None
     assert can_write(machine, "/etc/dqlite-py/client")
 
 
-def test_a_released_installation_is_upgraded_and_its_token_revoked(
-    machines: list[SystemdMachine],
-) -> None:
+def test_a_released_installation_is_upgraded_and_its_token_revoked(machines: list[SystemdMachine]) -> None:
     first, second, witness = machines
     script = subprocess.check_output(["git", "show", f"{SECOND}:install.sh"], cwd=REPOSITORY)
     roles = (f"--cluster-init --token {TOKEN}", JOIN, f"--witness {JOIN}")
     for machine, role in zip(machines, roles, strict=True):
         use_released_program(machine)
         (machine.path / "opt/released/install.sh").write_bytes(script)
-        machine.check_output(
-            f"INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh /opt/released/install.sh {role}"
-        )
+        machine.check_output(f"INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh /opt/released/install.sh {role}")
     first.check_output("cp -a /etc/dqlite-py /tmp/old")
     for machine in machines:
         if machine is second:
@@ -117,17 +111,13 @@ def test_a_released_installation_is_upgraded_and_its_token_revoked(
     for machine in machines:
         machine.install_successfully("")
     assert [read(machine, "peer.crt") for machine in machines] == before
-    witness.install_successfully(
-        "--witness --server https://10.0.0.2:2379 --tls-san witness.example.org"
-    )
+    witness.install_successfully("--witness --server https://10.0.0.2:2379 --tls-san witness.example.org")
     assert read(witness, "peer.crt") != before[2]
 
 
 def test_users_reset_and_rejoin_work_with_a_random_ca(machines: list[SystemdMachine]) -> None:
     first, second, witness = machines
-    for machine, role in zip(
-        machines, (f"--cluster-init --token {TOKEN}", JOIN, f"--witness {JOIN}"), strict=True
-    ):
+    for machine, role in zip(machines, (f"--cluster-init --token {TOKEN}", JOIN, f"--witness {JOIN}"), strict=True):
         machine.install_successfully(role)
     assert_one_cluster_with_a_random_ca(machines)
     assert not [*witness.path.glob("etc/dqlite-py/c*.key")]
@@ -144,17 +134,13 @@ def test_users_reset_and_rejoin_work_with_a_random_ca(machines: list[SystemdMach
 
 
 @pytest.mark.parametrize("is_listed", [True, False])
-def test_servers_can_be_installed_and_started_in_any_order(
-    machines: list[SystemdMachine], is_listed: bool
-) -> None:
+def test_servers_can_be_installed_and_started_in_any_order(machines: list[SystemdMachine], is_listed: bool) -> None:
     listed = ",".join(f"n{number}=https://10.0.0.{number}:2380" for number in (1, 2, 3))
     roles = [f"--cluster-init --token {TOKEN}", JOIN, JOIN]
     if is_listed:
         roles = [f"--initial-cluster {listed} --token {TOKEN}"] * 3
     for number in (3, 1, 2):
-        machines[number - 1].check_output(
-            f"{NO_WAIT} {roles[number - 1]} --address 10.0.0.{number}"
-        )
+        machines[number - 1].check_output(f"{NO_WAIT} {roles[number - 1]} --address 10.0.0.{number}")
     for machine in reversed(machines):
         machine.check_output("systemctl start --no-block dqlite-py")
     assert_one_cluster_with_a_random_ca(machines)

@@ -14,14 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.install.roots import (
-    PYTHON,
-    SYSTEMD_MACHINES,
-    SystemdMachine,
-    roots,
-    wheel_of_checkout,
-    wheels,
-)
+from tests.install.roots import PYTHON, SYSTEMD_MACHINES, SystemdMachine, roots, wheel_of_checkout, wheels
 from tests.kit.processes import REPOSITORY, eventually
 from tests.kit.requirements import requires
 
@@ -111,8 +104,6 @@ def test_the_image_serves_as_its_own_user(tmp_path: Path) -> None:
         server = image.root
         server.serve(image.line(shlex.join([*image.entrypoint, *image.command])))
         asks = image.line("dqlite-py sql app --create -m csv -c 'SELECT 6 * 7'")
-        eventually(
-            lambda: server.run(asks).stdout.split()[-1:] == ["42"], "an answer", START_TIMEOUT_S
-        )
+        eventually(lambda: server.run(asks).stdout.split()[-1:] == ["42"], "an answer", START_TIMEOUT_S)
         kept = server.path / "data" / "member"
         assert {path.stat().st_uid for path in kept.rglob("*")} == {2379}

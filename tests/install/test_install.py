@@ -18,13 +18,7 @@ import pytest
 from dqlite_py.cli.main import main
 from dqlite_py.cli.service_unit import parse_exec_start
 from tests.docs.pages import DOCS, code_blocks
-from tests.install.roots import (
-    SYSTEMD_MACHINES,
-    SystemdMachine,
-    build_tools,
-    roots,
-    wheel_of_checkout,
-)
+from tests.install.roots import SYSTEMD_MACHINES, SystemdMachine, build_tools, roots, wheel_of_checkout
 from tests.install.test_k3s_page import members, type_block
 from tests.kit.processes import REPOSITORY, ServerProcess
 from tests.kit.products import Address
@@ -190,10 +184,7 @@ def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path) -> None:
     path = tmp_path / "dqlite-py.service"
     path.write_text(unit(*FIRST).replace("/opt/dqlite-py/bin/dqlite-py", sys.executable))
     done = subprocess.run(
-        [analyze, "verify", "--man=no", "--recursive-errors=no", str(path)],
-        capture_output=True,
-        text=True,
-        check=False,
+        [analyze, "verify", "--man=no", "--recursive-errors=no", str(path)], capture_output=True, text=True, check=False
     )
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -259,9 +250,7 @@ def test_tls_can_be_disabled() -> None:
     assert not any("https:" in word or ".crt" in word for word in found)
 
 
-def test_modules_in_the_current_directory_are_not_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_modules_in_the_current_directory_are_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "venv.py").write_text("raise SystemExit(1)")
     monkeypatch.chdir(tmp_path)
     assert command(*FIRST)
@@ -351,10 +340,7 @@ def test_a_service_from_its_installation_to_its_removal(machines: list[SystemdMa
     first.check_output("dqlite-py member remove n2")
     second.check_output("dqlite-py-uninstall.sh")
     left = [path for path in second.path.rglob("*dqlite-py*") if "units" not in path.parts]
-    assert {str(path.relative_to(second.path)) for path in left} == {
-        "etc/dqlite-py",
-        "var/lib/dqlite-py",
-    }
+    assert {str(path.relative_to(second.path)) for path in left} == {"etc/dqlite-py", "var/lib/dqlite-py"}
     assert (second.path / "etc/dqlite-py/token").exists()
     first.check_output("dqlite-py-uninstall.sh --data")
     assert not [path for path in first.path.rglob("*dqlite-py*") if "units" not in path.parts]
@@ -368,9 +354,7 @@ def test_a_snapshot_waits_for_the_first_start(machines: list[SystemdMachine]) ->
     machine = machines[0]
     with closing(KineWriter(machine.path / "tmp" / "state.db", seed=5)) as writer:
         writer.write_random_rows(50)
-        live = sum(
-            row[0].startswith("/registry/") for row in list_at_revision(writer.connection, 50)
-        )
+        live = sum(row[0].startswith("/registry/") for row in list_at_revision(writer.connection, 50))
     # An installation that lost power here.
     machine.check_output("python3 -m venv --without-pip /opt/dqlite-py")
     assert "-m venv --clear" in machine.check_output("sh install.sh --dry-run --cluster-init")

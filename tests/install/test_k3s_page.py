@@ -58,9 +58,7 @@ def type_block(block: CodeBlock, machines: list[SystemdMachine]) -> None:
         if "new-disk" in block.words:
             machine.lose_disk()
         if re.search(r"\bTOKEN\b", text):
-            text = re.sub(
-                r"\bTOKEN\b", machines[0].check_output("cat /etc/dqlite-py/token").strip(), text
-            )
+            text = re.sub(r"\bTOKEN\b", machines[0].check_output("cat /etc/dqlite-py/token").strip(), text)
         machine.restore_cached_program()
         machine.check_output(text)
         machine.cache_program()
@@ -78,9 +76,7 @@ def test_the_page_makes_a_datastore_for_k3s(machines: list[SystemdMachine]) -> N
     state_db.parent.mkdir(parents=True)
     with closing(KineWriter(state_db, seed=5)) as writer:
         writer.write_random_rows(ROWS)
-        live = sum(
-            row[0].startswith("/registry/") for row in list_at_revision(writer.connection, ROWS)
-        )
+        live = sum(row[0].startswith("/registry/") for row in list_at_revision(writer.connection, ROWS))
     for block in code_blocks(PAGE):
         if block.language == "sh" and "unrun" not in block.words:
             type_block(block, machines)
@@ -116,9 +112,7 @@ def find_leader(machines: list[SystemdMachine]) -> SystemdMachine:
     return next(machine for machine in machines if machine.name == name)
 
 
-def test_k3s_calls_survive_the_loss_of_the_leader(
-    machines: list[SystemdMachine], may_build: bool
-) -> None:
+def test_k3s_calls_survive_the_loss_of_the_leader(machines: list[SystemdMachine], may_build: bool) -> None:
     """Make k3s's own datastore calls with the settings of the page while the leader is killed."""
     program = go_program("k3s", ".", build=may_build)
     machines = machines[:3]
@@ -148,9 +142,7 @@ def test_k3s_calls_survive_the_loss_of_the_leader(
     assert len(found["versions"]) == len(machines)
 
 
-def test_k3s_servers_share_their_bootstrap_data(
-    machines: list[SystemdMachine], may_build: bool
-) -> None:
+def test_k3s_servers_share_their_bootstrap_data(machines: list[SystemdMachine], may_build: bool) -> None:
     """Run k3s's startup code on one machine after the other, while a member is down."""
     program = go_program("k3s_start", ".", build=may_build, tags=K3S_TAGS)
     install_datastore(machines)

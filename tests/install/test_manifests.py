@@ -73,9 +73,7 @@ def test_the_images_default_command_is_valid(
 
 def statefulset_substitutes(folder: Path, number: int) -> dict[str, str]:
     """Return the substitutes for a StatefulSet pod: its secret, its name and its peers' hosts."""
-    hosts = {
-        f"dqlite-py-{other}.dqlite-py-members": f"10.0.0.{other + 1}" for other in range(MEMBERS)
-    }
+    hosts = {f"dqlite-py-{other}.dqlite-py-members": f"10.0.0.{other + 1}" for other in range(MEMBERS)}
     return {"/secret": str(folder), "$(NAME)": f"dqlite-py-{number}", **hosts}
 
 

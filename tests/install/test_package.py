@@ -48,13 +48,7 @@ def installed(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     place = tmp_path / "installed"
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", "--no-deps"]
     where = ["--no-build-isolation", "--no-compile", f"--target={place}", source]
-    subprocess.run(
-        [*pip, *where],
-        env=build_environment(packages),
-        check=True,
-        cwd=tmp_path,
-        timeout=INSTALL_TIMEOUT_S,
-    )
+    subprocess.run([*pip, *where], env=build_environment(packages), check=True, cwd=tmp_path, timeout=INSTALL_TIMEOUT_S)
     return place
 
 

@@ -60,12 +60,9 @@ def packages(tmp_path: Path) -> Path:
 @pytest.mark.process
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
-    ("package", "source"),
-    [("h11", "wheel"), ("hatchling", "/srv/dqlite_py"), ("h11", "git+file:///srv/dqlite_py")],
+    ("package", "source"), [("h11", "wheel"), ("hatchling", "/srv/dqlite_py"), ("h11", "git+file:///srv/dqlite_py")]
 )
-def test_a_changed_package_is_refused(
-    package: str, source: str, packages: Path, tmp_path: Path
-) -> None:
+def test_a_changed_package_is_refused(package: str, source: str, packages: Path, tmp_path: Path) -> None:
     (changed,) = packages.glob(f"{package}-*.whl")
     genuine = changed.read_bytes()
     with booted(1, tmp_path, packages) as (machine,):

@@ -53,17 +53,14 @@ def test_the_sandbox_opens_only_what_the_settings_need(machine: SystemdMachine) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("place", PLACES)
-def test_every_kind_of_path_works_in_every_place_and_after_a_reboot(
-    machine: SystemdMachine, place: str
-) -> None:
+def test_every_kind_of_path_works_in_every_place_and_after_a_reboot(machine: SystemdMachine, place: str) -> None:
     base = f"{place}/{ODD}"
     machine.check_output(f"chmod 755 /root && mkdir -p {shlex.quote(base)} /var/lib/dqlite-py")
     here = f"cd {shlex.quote(base)} &&"
     machine.check_output(f'{here} mkdir data && ln -s "$PWD/data" /var/lib/dqlite-py/data')
     machine.check_output(f"{here} openssl rand -hex 20 >token && chmod 600 token")
     machine.check_output(
-        f"{here} openssl req -x509 -newkey ed25519 -nodes -subj /CN=n1 -keyout key -out crt"
-        " && chmod 644 key"
+        f"{here} openssl req -x509 -newkey ed25519 -nodes -subj /CN=n1 -keyout key -out crt && chmod 644 key"
     )
     machine.link_program()
     own = "--token-file token --peer-cert-file crt --peer-key-file key --peer-trusted-ca-file crt"
@@ -112,9 +109,7 @@ def test_volatile_directories_and_a_low_port_work_after_a_reboot(machine: System
 
 
 @pytest.mark.long
-def test_a_backup_disk_may_be_missing_at_boot_appear_and_be_swapped(
-    machine: SystemdMachine,
-) -> None:
+def test_a_backup_disk_may_be_missing_at_boot_appear_and_be_swapped(machine: SystemdMachine) -> None:
     mount = "mount -t tmpfs -o mode=755 disk /mnt/nas"
     mount_used = f"{mount} && install -d -o dqlite-py /mnt/nas/k3s"
     machine.check_output(f"mkdir /mnt/nas && {mount}")
@@ -133,20 +128,14 @@ def test_a_backup_disk_may_be_missing_at_boot_appear_and_be_swapped(
 @pytest.mark.long
 def test_nothing_is_created_below_a_mount_point_without_its_disk(machine: SystemdMachine) -> None:
     machine.check_output("mkdir /mnt/nas && echo 'nas:/x /mnt/nas nfs nofail 0 0' >/etc/fstab")
-    assert "is not available" in machine.install_successfully(
-        f"{LONE} {BACKUPS} --snapshot-dir /mnt/nas/k3s"
-    )
+    assert "is not available" in machine.install_successfully(f"{LONE} {BACKUPS} --snapshot-dir /mnt/nas/k3s")
     assert not [*(machine.path / "mnt/nas").iterdir()]
 
 
 @pytest.mark.long
-def test_a_path_that_the_user_cannot_use_is_refused_before_the_service_changes(
-    machine: SystemdMachine,
-) -> None:
+def test_a_path_that_the_user_cannot_use_is_refused_before_the_service_changes(machine: SystemdMachine) -> None:
     machine.install_successfully(LONE)
-    machine.check_output(
-        f"mkdir -m 700 {HOME}/pi && touch {ROOT_HOME}/key /srv/key && chmod 600 /srv/key"
-    )
+    machine.check_output(f"mkdir -m 700 {HOME}/pi && touch {ROOT_HOME}/key /srv/key && chmod 600 /srv/key")
     saved = "cat /etc/dqlite-py/flags; systemctl cat dqlite-py; systemctl show -p MainPID dqlite-py"
     before = machine.check_output(saved)
     for words, text in {
@@ -198,13 +187,9 @@ def test_a_settings_file_configures_the_service(machine: SystemdMachine, place: 
 
 
 @pytest.mark.long
-def test_a_settings_file_without_a_data_directory_uses_the_state_directory(
-    machine: SystemdMachine,
-) -> None:
+def test_a_settings_file_without_a_data_directory_uses_the_state_directory(machine: SystemdMachine) -> None:
     (machine.path / "etc/edge.toml").write_text('name = "edge"\n')
-    assert "has no effect" in machine.install_successfully(
-        "--cluster-init --config-file /etc/edge.toml"
-    )
+    assert "has no effect" in machine.install_successfully("--cluster-init --config-file /etc/edge.toml")
     assert (machine.path / "var/lib/dqlite-py/edge.dqlite/identity.json").exists()
 
 
@@ -216,12 +201,8 @@ def test_the_environment_file_has_credentials_and_settings(machine: SystemdMachi
     machine.check_output(f"echo 'DQLITE_PY_SNAPSHOT_DIR=\"{HOME}/b\"' >/etc/dqlite-py/environment")
     variables = "AWS_ENDPOINT_URL=http://127.0.0.1:9 AWS_ACCESS_KEY_ID=id"
     variables += f" AWS_SECRET_ACCESS_KEY={shlex.quote(secret)}"
-    machine.check_output(
-        f"{variables} {INSTALL} {LONE} {BACKUPS} --snapshot-mirror s3://backups/edge"
-    )
-    assert "http://127.0.0.1:9/" in machine.install_successfully(
-        ""
-    )  # an upgrade probes the bucket with them
+    machine.check_output(f"{variables} {INSTALL} {LONE} {BACKUPS} --snapshot-mirror s3://backups/edge")
+    assert "http://127.0.0.1:9/" in machine.install_successfully("")  # an upgrade probes the bucket with them
     seen = machine.check_output("cat /proc/$(systemctl show -p MainPID --value dqlite-py)/environ")
     assert f"AWS_SECRET_ACCESS_KEY={secret}" in seen.split("\0")
     assert machine.check_output("stat -c '%a %U' /etc/dqlite-py/environment") == "600 root\n"
@@ -237,15 +218,11 @@ def random_value(random: Random) -> str:
     double = text(["'", '\\"', "\\\\", "\\n", "\\$", "\\\n", "\n"])
     single = text(['"', "\\", "\n"])
     plain = text(["'", '"', "\\\\", "\\a", "\\\n"])
-    value = random.choice(
-        [f'"{double}"', f"'{single}'", f"x{plain}x", f"'{single}'\"{double}\"", ""]
-    )
+    value = random.choice([f'"{double}"', f"'{single}'", f"x{plain}x", f"'{single}'\"{double}\"", ""])
     return random.choice(["", " "]) + value + random.choice(["", " \t"])
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))]
-)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
 def test_recovery_reads_a_unit_as_systemd_does(machine: SystemdMachine, seed: int) -> None:
     random = Random(seed)
     lines = [f"{random.choice(['', ' '])}V{n}={random_value(random)}\n# V=1\n" for n in range(200)]
@@ -254,13 +231,9 @@ def test_recovery_reads_a_unit_as_systemd_does(machine: SystemdMachine, seed: in
     words = '"a b%%c$$d\\"e\\\\f" \\\n# a comment\n  ${ONE} x${ONE}y $ONE \'g h\''
     unit = f"[Service]\nType=oneshot\nEnvironmentFile=/etc/variables\nExecStart=/record {words}\n"
     (machine.path / UNITS / "probe.service").write_text(unit)
-    (machine.path / "record").write_text(
-        '#!/bin/sh\nenv -0 >/env; printf "%s\\0" "$0" "$@" >/argv\n'
-    )
+    (machine.path / "record").write_text('#!/bin/sh\nenv -0 >/env; printf "%s\\0" "$0" "$@" >/argv\n')
     machine.check_output("chmod +x /record && systemctl start probe")
     seen = dict(pair.split("=", 1) for pair in (machine.path / "env").read_text().split("\0")[:-1])
     parsed = parse_environment(variables)
-    assert parsed == {
-        name: value for name, value in seen.items() if name[0] == "V" or name == "ONE"
-    }
+    assert parsed == {name: value for name, value in seen.items() if name[0] == "V" or name == "ONE"}
     assert parse_exec_start(unit, parsed) == (machine.path / "argv").read_text().split("\0")[:-1]

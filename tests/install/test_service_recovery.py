@@ -44,9 +44,7 @@ def assert_owned_by_service(machine: SystemdMachine) -> None:
     assert machine.check_output("find /var/lib/dqlite-py ! -user dqlite-py") == ""
 
 
-def test_a_service_is_rolled_back_to_a_snapshot_that_only_root_can_read(
-    machine: SystemdMachine,
-) -> None:
+def test_a_service_is_rolled_back_to_a_snapshot_that_only_root_can_read(machine: SystemdMachine) -> None:
     machine.install_successfully(LONE)
     insert(machine, 1)
     machine.check_output("cd /root && dqlite-py snapshot save old.zip")
@@ -66,9 +64,7 @@ def test_a_refused_recovery_leaves_the_service_as_it_was(machine: SystemdMachine
     assert "is not installed" in refusal(machine, "/opt/dqlite-py/bin/dqlite-py service reset")
     machine.install_successfully(LONE)
     insert(machine, 1)
-    machine.check_output(
-        f"echo nothing >{ROOT_HOME}/bad.zip && dqlite-py snapshot save {ROOT_HOME}/good.zip"
-    )
+    machine.check_output(f"echo nothing >{ROOT_HOME}/bad.zip && dqlite-py snapshot save {ROOT_HOME}/good.zip")
     pid = machine.check_output("systemctl show -p MainPID dqlite-py")
     for command, text in {
         f"dqlite-py service restore {ROOT_HOME}/none.zip": "does not exist",
@@ -81,9 +77,7 @@ def test_a_refused_recovery_leaves_the_service_as_it_was(machine: SystemdMachine
         "flock /run/dqlite-py-recovery.lock dqlite-py service reset": "still running",
     }.items():
         assert text in refusal(machine, command), command
-    assert (
-        machine.check_output("systemctl show -p MainPID dqlite-py") == pid
-    )  # it was not even stopped
+    assert machine.check_output("systemctl show -p MainPID dqlite-py") == pid  # it was not even stopped
     for command in (f"dqlite-py service restore {ROOT_HOME}/bad.zip", "dqlite-py service reset"):
         assert "was started again" in refusal(machine, command)
         machine.wait_until_ready()
@@ -94,9 +88,7 @@ def test_a_refused_recovery_leaves_the_service_as_it_was(machine: SystemdMachine
 
 
 @pytest.mark.long
-def test_a_restore_on_a_full_disk_keeps_the_data_and_can_be_repeated(
-    machine: SystemdMachine,
-) -> None:
+def test_a_restore_on_a_full_disk_keeps_the_data_and_can_be_repeated(machine: SystemdMachine) -> None:
     machine.check_output(f"mkdir -p {DATA} && mount -t tmpfs -o size=400m disk {DATA}")
     machine.install_successfully(LONE)
     insert(machine, 1)
@@ -137,15 +129,12 @@ def test_encrypted_backups_restore_a_moment_and_a_new_machine(machine: SystemdMa
     moment = machine.check_output("TZ=EAST-5 date +%FT%T.%3N").strip()
     insert(machine, 2)
     machine.check_output(
-        f"TZ=EAST-5 dqlite-py service restore /mnt/backups"
-        f" --until {moment} --identity {ROOT_HOME}/key"
+        f"TZ=EAST-5 dqlite-py service restore /mnt/backups --until {moment} --identity {ROOT_HOME}/key"
     )
     assert rows(machine) == [1]
     insert(machine, 3)
     machine.check_output("dqlite-py-uninstall.sh --data && mv /mnt/backups /root")
-    machine.install_successfully(
-        f"{LONE} --restore {ROOT_HOME}/backups --restore-identity {ROOT_HOME}/key"
-    )
+    machine.install_successfully(f"{LONE} --restore {ROOT_HOME}/backups --restore-identity {ROOT_HOME}/key")
     assert rows(machine) == [1, 3]
     assert machine.check_output("ls /var/lib/dqlite-py") == "data\n"  # the copy of the key is gone
     machine.install_successfully("")

@@ -15,9 +15,7 @@ from dqlite_py.system.memory_file import memory_file
 
 
 @pytest.mark.parametrize("fault", ["none", "missing", "refused"])
-def test_a_memory_file_has_no_name_and_can_be_reopened(
-    fault: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_memory_file_has_no_name_and_can_be_reopened(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(name: str, flags: int) -> int:
         raise PermissionError
 
@@ -48,12 +46,7 @@ session = PromptSession(history=OptionalHistory({path!r}), output=DummyOutput())
 print([session.prompt() for _ in range(2)])
 """
     done = subprocess.run(
-        [sys.executable, "-c", program],
-        input="one\rtwo\r",
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
+        [sys.executable, "-c", program], input="one\rtwo\r", capture_output=True, text=True, timeout=60, check=False
     )
     assert done.stdout == "['one', 'two']\n", done
     assert done.stderr.count(f"The history is not saved: cannot write {path}") == 1

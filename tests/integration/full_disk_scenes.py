@@ -185,10 +185,7 @@ def snapshot_on_a_nearly_full_disk(cluster: Cluster) -> None:
     _assert_serves(cluster, 0)
 
 
-SCENES = {
-    scene.__name__: scene
-    for scene in (all_disks_full, filled_under_writes, snapshot_on_a_nearly_full_disk)
-}
+SCENES = {scene.__name__: scene for scene in (all_disks_full, filled_under_writes, snapshot_on_a_nearly_full_disk)}
 
 
 def main(scene: str, file_system: str, size: str, directory: str) -> None:

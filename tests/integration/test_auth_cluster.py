@@ -21,10 +21,7 @@ from tests.kit.processes import Cluster, eventually, run
 from tests.kit.products import Options
 from tests.kit.users import UserClient, add_user, enable_auth_with_users, grant, grant_role
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.dqlite_only("stricter than etcd 3.5.1"),
-]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only("stricter than etcd 3.5.1")]
 
 EMPTY = ("INVALID_ARGUMENT", "etcdserver: user name is empty")
 DENIED = ("PERMISSION_DENIED", "etcdserver: permission denied")
@@ -91,9 +88,7 @@ def filled(request: Any) -> Any:
 
 
 @pytest.mark.parametrize(("name", "request_"), unary_methods(), ids=[n for n, _ in unary_methods()])
-def test_unary_calls_require_a_valid_token(
-    clients: list[UserClient], root: str, name: str, request_: Any
-) -> None:
+def test_unary_calls_require_a_valid_token(clients: list[UserClient], root: str, name: str, request_: Any) -> None:
     for client in clients:
         assert outcome(client.call, filled(request_)) == EMPTY
         assert outcome(client.call, filled(request_), "nonsense.1") == INVALID
@@ -146,9 +141,7 @@ def test_administrative_calls_require_the_root_role(
         assert result == DENIED
 
 
-def test_a_new_token_is_immediately_valid_on_every_member(
-    clients: list[UserClient], root: str
-) -> None:
+def test_a_new_token_is_immediately_valid_on_every_member(clients: list[UserClient], root: str) -> None:
     for number in range(12):
         token = clients[number % 3].log_in("alice", "wonder")
         put = rpc.PutRequest(key=b"a", value=b"%d" % number)
@@ -159,9 +152,7 @@ def test_a_new_token_is_immediately_valid_on_every_member(
         clients[number % 3].call(local, None, authorization=token)
 
 
-def test_a_revocation_takes_effect_immediately_on_every_member(
-    clients: list[UserClient], root: str
-) -> None:
+def test_a_revocation_takes_effect_immediately_on_every_member(clients: list[UserClient], root: str) -> None:
     clients[0].call(add_user("bob", "x"), root)
     tokens = [client.log_in("bob", "x") for client in clients]
     for number in range(6):
@@ -178,17 +169,13 @@ def test_a_revocation_takes_effect_immediately_on_every_member(
         assert outcome(other.call, rpc.PutRequest(key=b"ab"), token) == INVALID
 
 
-def test_each_watcher_is_authorized_separately(
-    clients: list[UserClient], root: str, alice: str
-) -> None:
+def test_each_watcher_is_authorized_separately(clients: list[UserClient], root: str, alice: str) -> None:
     with clients[2].watch(alice) as stream:
         assert stream.watch_key(b"a", b"b").created
         for key, end in ((b"b", b""), (b"a", b"\0"), (b"", b"")):
             answer = stream.watch_key(key, end)
             assert (answer.created, answer.canceled, answer.watch_id) == (True, True, -1)
-            assert answer.cancel_reason == (
-                "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
-            )
+            assert answer.cancel_reason == ("rpc error: code = PermissionDenied desc = etcdserver: permission denied")
         clients[0].call(rpc.PutRequest(key=b"ax"), alice)
         assert next(stream).events[0].kv.key == b"ax"
     for token, reason in (
@@ -224,9 +211,7 @@ def test_a_watch_is_cancelled_when_its_read_permission_is_revoked(
             stream.__exit__()
 
 
-def test_lease_calls_require_permission_on_the_attached_keys(
-    clients: list[UserClient], root: str, alice: str
-) -> None:
+def test_lease_calls_require_permission_on_the_attached_keys(clients: list[UserClient], root: str, alice: str) -> None:
     for lease, key in ((71, b"al"), (72, b"zl")):
         clients[0].call(rpc.LeaseGrantRequest(ID=lease, TTL=1000), root)
         clients[0].call(rpc.PutRequest(key=key, lease=lease), root)
@@ -250,9 +235,7 @@ def test_lease_calls_require_permission_on_the_attached_keys(
 def post(cluster: Cluster, number: int, path: str, body: Any, token: str = "") -> Any:
     address = cluster.members[number].address.client
     headers = {"Authorization": token} if token else {}
-    request_ = urllib.request.Request(
-        f"http://{address}/v3/{path}", json.dumps(body).encode(), headers
-    )
+    request_ = urllib.request.Request(f"http://{address}/v3/{path}", json.dumps(body).encode(), headers)
     try:
         with urllib.request.urlopen(request_, timeout=10) as response:
             return response.status, json.load(response)

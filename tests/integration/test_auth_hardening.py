@@ -125,11 +125,7 @@ def error_texts(site: ServerWithUsers, token: str, sql: str) -> list[str]:
             responses += client.transact(iter([begin, pb.TransactRequest(**step)]))
     errors = [error for one in responses for error in (one.error, *getattr(one, "refused", ()))]
     texts = [error.message for error in errors if error.code]
-    for path, body in (
-        ("execute?", [sql]),
-        ("request?transaction&", [sql, sql]),
-        ("load?", f"{sql};".encode()),
-    ):
+    for path, body in (("execute?", [sql]), ("request?transaction&", [sql, sql]), ("load?", f"{sql};".encode())):
         response = send_request(site.endpoint, f"/db/{path}database=box", body, authorization=token)
         texts.append(response.results[0]["error"])
     assert len(texts) == 7
@@ -145,9 +141,7 @@ def test_errors_quote_stored_values_only_to_readers(site: ServerWithUsers, sql: 
 
 
 @pytest.mark.parametrize("sql", MISTAKES)
-def test_a_write_only_user_sees_errors_that_quote_no_stored_values(
-    site: ServerWithUsers, sql: str
-) -> None:
+def test_a_write_only_user_sees_errors_that_quote_no_stored_values(site: ServerWithUsers, sql: str) -> None:
     assert set(error_texts(site, site.writer, sql)) == {MISTAKES[sql]}
 
 
@@ -163,9 +157,7 @@ def test_a_write_only_user_may_send_the_probe_and_no_other_query(site: ServerWit
 
 
 @pytest.mark.parametrize("commit", COMMITS)
-def test_a_write_only_user_connects_with_a_released_driver(
-    site: ServerWithUsers, commit: str
-) -> None:
+def test_a_write_only_user_connects_with_a_released_driver(site: ServerWithUsers, commit: str) -> None:
     source = released.source(commit)
     program = f"""if True:
         import dqlite_py
@@ -215,9 +207,7 @@ def test_a_revocation_aborts_a_dump(site: ServerWithUsers) -> None:
         root.execute("large", f"CREATE TABLE t AS {rows} SELECT zeroblob(50000) FROM n")
     token = site.add("slow", "large")
     with closing(http.client.HTTPConnection(site.endpoint, timeout=30)) as connection:
-        connection.request(
-            "GET", "/db/backup?database=large&fmt=sql", None, {"authorization": token}
-        )
+        connection.request("GET", "/db/backup?database=large&fmt=sql", None, {"authorization": token})
         response = connection.getresponse()
         assert response.status == 200
         site.revoke("slow")
@@ -232,11 +222,7 @@ def test_logins_are_audited_on_every_path(site: ServerWithUsers) -> None:
     for password in ("sesame", "wrong-sesame"):
         login = {"name": "visitor", "password": password}
         send_request(site.endpoint, "/v3/auth/authenticate", login)
-        send_request(
-            site.endpoint,
-            "/db/query?database=box&q=VALUES(1)",
-            authorization=basic(f"visitor:{password}"),
-        )
+        send_request(site.endpoint, "/db/query?database=box&q=VALUES(1)", authorization=basic(f"visitor:{password}"))
         send_request(metrics, "/status/login", login, content_type="application/json")
     with pytest.raises(RpcFailed):
         site.users.log_in("visitor", "wrong-sesame")
@@ -266,9 +252,7 @@ def test_changes_and_denials_over_http_are_audited(site: ServerWithUsers) -> Non
         audit_lines(site.server, "request")[-1],
     ]
     assert [line["outcome"] for line in lines] == ["ok", "failed", "denied", "denied"]
-    assert {(line["user"], line["client"], line["database"]) for line in lines} == {
-        ("loader", "127.0.0.1", "box")
-    }
+    assert {(line["user"], line["client"], line["database"]) for line in lines} == {("loader", "127.0.0.1", "box")}
     assert STORED.encode() not in site.server.log()
 
 
@@ -302,9 +286,7 @@ def test_a_restore_and_the_cluster_token_are_audited(open_server: ServerProcess)
     assert TOKEN.encode() not in open_server.log()
 
 
-def test_an_embedded_member_audits_its_program(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_embedded_member_audits_its_program(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "dqlite_py.audit")
     with embedded_node(tmp_path) as node:
         node.connect("app", create=True).close()
@@ -341,9 +323,7 @@ def test_a_foreign_page_cannot_write_through_the_gateway(
     endpoint = open_server.address.client
     for path, method in METHOD_BY_URL_PATH.items():
         if method not in READ_ONLY_METHODS:
-            response = send_request(
-                endpoint, path.replace("/v3/", prefix), put_request("no"), **headers
-            )
+            response = send_request(endpoint, path.replace("/v3/", prefix), put_request("no"), **headers)
             assert response.status == 403, path
     assert not exists(open_server, "no")
     assert send_request(endpoint, f"{prefix}kv/range", put_request("no"), **headers).status == 200
@@ -351,15 +331,8 @@ def test_a_foreign_page_cannot_write_through_the_gateway(
 
 def test_programs_and_named_origins_write_through_the_gateway(open_server: ServerProcess) -> None:
     endpoint = open_server.address.client
-    for headers in (
-        {},
-        {"host": "any.example"},
-        {"origin": FRIEND},
-        {"origin": f"http://{endpoint}"},
-    ):
-        assert (
-            send_request(endpoint, "/v3/kv/put", put_request(str(headers)), **headers).status == 200
-        )
+    for headers in ({}, {"host": "any.example"}, {"origin": FRIEND}, {"origin": f"http://{endpoint}"}):
+        assert send_request(endpoint, "/v3/kv/put", put_request(str(headers)), **headers).status == 200
         assert exists(open_server, str(headers))
 
 
@@ -377,10 +350,7 @@ def test_a_browser_writes_only_from_the_servers_own_origin(open_server: ServerPr
             browser.visit(f"http://{page}/version")
             browser.wait(f"location.host == '{page}' && document.readyState == 'complete'")
             filled = script.replace("URL", f"'http://{endpoint}/v3/kv/put'")
-            assert (
-                browser.run(filled.replace("BODY", repr(json.dumps(put_request(key)))))
-                == ["fulfilled"] * 2
-            )
+            assert browser.run(filled.replace("BODY", repr(json.dumps(put_request(key))))) == ["fulfilled"] * 2
     assert [exists(open_server, key) for key in pages] == [False, True]
 
 

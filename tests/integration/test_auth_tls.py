@@ -22,10 +22,7 @@ from tests.kit.products import Options
 from tests.kit.tls_servers import SecureDqlite, credentials
 from tests.kit.users import UserClient, add_user, enable_auth_with_users
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.dqlite_only,
-]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 DENIED = "etcdserver: permission denied"
 EMPTY = "etcdserver: user name is empty"
@@ -76,9 +73,7 @@ def test_the_common_name_of_a_certificate_is_its_user(ca: Authority, cluster: Cl
             assert refusal(stranger, rpc.PutRequest(key=b"a")) == DENIED
 
 
-def test_a_user_without_a_password_logs_in_only_by_certificate(
-    ca: Authority, cluster: Cluster
-) -> None:
+def test_a_user_without_a_password_logs_in_only_by_certificate(ca: Authority, cluster: Cluster) -> None:
     with client_of(ca, cluster.members[1], "root") as root:
         root.call(add_user("machine", options={"no_password": True}))
         root.call(rpc.AuthUserGrantRoleRequest(user="machine", role="as"))
@@ -96,9 +91,7 @@ def test_a_token_takes_precedence_over_a_certificate(ca: Authority, cluster: Clu
         root.call(rpc.PutRequest(key=b"b"))
 
 
-def test_a_jwt_has_etcds_claims_and_is_valid_on_every_member(
-    ca: Authority, cluster: Cluster
-) -> None:
+def test_a_jwt_has_etcds_claims_and_is_valid_on_every_member(ca: Authority, cluster: Cluster) -> None:
     with client_of(ca, cluster.members[0], "stranger") as client:
         token = client.log_in("alice", "wonder")
         claims = jwt.decode(token, options={"verify_signature": False})
@@ -160,9 +153,7 @@ def test_sql_over_http_accepts_certificates_and_passwords(ca: Authority, cluster
     assert ask("stranger", Authorization=f"Basic {password}") == 200
 
 
-def test_a_member_without_the_private_key_verifies_tokens_but_issues_none(
-    ca: Authority, cluster: Cluster
-) -> None:
+def test_a_member_without_the_private_key_verifies_tokens_but_issues_none(ca: Authority, cluster: Cluster) -> None:
     member = cluster.members[2]
     with client_of(ca, cluster.members[0], "stranger") as client:
         token = client.log_in("alice", "wonder")
@@ -180,9 +171,7 @@ def test_an_unusable_signing_key_fails_the_start(cluster: Cluster, ca: Authority
     member.kill()
     other = ca.issue("other").key
     wrong = [
-        f"--auth-token=jwt,sign-method=RS256,priv-key={other}"
-        if flag.startswith("--auth-token=")
-        else flag
+        f"--auth-token=jwt,sign-method=RS256,priv-key={other}" if flag.startswith("--auth-token=") else flag
         for flag in member.command
     ]
     member.start(wait=False, command=wrong)

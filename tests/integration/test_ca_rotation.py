@@ -48,11 +48,7 @@ pytestmark = pytest.mark.process
 
 
 def tls_flags(folder: Path) -> list[str]:
-    return [
-        f"--cacert={folder}/ca.crt",
-        f"--cert={folder}/client.crt",
-        f"--key={folder}/client.key",
-    ]
+    return [f"--cacert={folder}/ca.crt", f"--cert={folder}/client.crt", f"--key={folder}/client.key"]
 
 
 def assert_rotated(cluster: Sequence[Machine], old: Path) -> None:
@@ -70,9 +66,7 @@ def assert_rotated(cluster: Sequence[Machine], old: Path) -> None:
             assert not is_served(machine, old / "server")
 
 
-def test_a_rotation_under_load_revokes_the_old_ca_and_closes_its_connections(
-    tmp_path: Path,
-) -> None:
+def test_a_rotation_under_load_revokes_the_old_ca_and_closes_its_connections(tmp_path: Path) -> None:
     with machines(tmp_path, 2, witness=True) as cluster, ExitStack() as stack:
         install(cluster)
         first, second, witness = cluster
@@ -153,9 +147,7 @@ def test_enrollment_rejects_a_former_token_that_peers_still_accept(tmp_path: Pat
         machine.restart()
         assert "token forget" in machine.certificate("rotate-ca").err
         with pytest.raises(EnrollmentFailed, match="token"):
-            enrollment.send_request(
-                machine.url, ClusterToken.parse(TOKEN), enrollment.STATUS_REQUEST
-            )
+            enrollment.send_request(machine.url, ClusterToken.parse(TOKEN), enrollment.STATUS_REQUEST)
 
 
 @pytest.mark.long
@@ -343,9 +335,7 @@ def test_a_full_disk_changes_no_file_in_any_step(tmp_path: Path) -> None:
         (tmp_path / "small").mkdir()
         for step in ROTATION_STEPS:
             shell = ["sh", "-c", script, "sh", str(machine.certs), str(tmp_path / "small")]
-            done = run(
-                ["unshare", "--mount", *shell, *machine.certificate_command("rotate-ca", step)]
-            )
+            done = run(["unshare", "--mount", *shell, *machine.certificate_command("rotate-ca", step)])
             assert (done.returncode, done.stdout) == (0, "")
             assert "No space left on device" in done.stderr
             machine.step(step)

@@ -16,10 +16,7 @@ from tests.kit.products import Options, under_test
 from tests.kit.scraping import scrape
 from tests.kit.tls_servers import tls_server, under_https
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.dqlite_only,
-]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 SERIES = "dqlite_tls_certificate_expiry_timestamp_seconds"
 DAY_S = 86400

@@ -13,10 +13,7 @@ from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import under_test
 from tests.kit.tls_servers import credentials, tls_server, under_tls
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.dqlite_only,
-]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 
 def is_served(member: ServerProcess, ca: Authority, pair: KeyPair) -> bool:

@@ -43,13 +43,7 @@ def streamed(member: ServerProcess, request: rpc.RangeRequest) -> list[Any]:
 
 @pytest.mark.parametrize(
     "fields",
-    [
-        {},
-        {"limit": 3},
-        {"revision": 3, "serializable": True},
-        {"keys_only": True},
-        {"count_only": True},
-    ],
+    [{}, {"limit": 3}, {"revision": 3, "serializable": True}, {"keys_only": True}, {"count_only": True}],
     ids=str,
 )
 def test_the_chunks_of_a_range_stream_add_up_to_the_range_response(
@@ -68,10 +62,7 @@ def test_the_chunks_of_a_range_stream_add_up_to_the_range_response(
     ("fields", "reason"),
     [
         ({"sort_order": rpc.RangeRequest.DESCEND}, "custom sort orders"),
-        (
-            {"sort_order": rpc.RangeRequest.ASCEND, "sort_target": rpc.RangeRequest.VALUE},
-            "custom sort orders",
-        ),
+        ({"sort_order": rpc.RangeRequest.ASCEND, "sort_target": rpc.RangeRequest.VALUE}, "custom sort orders"),
         ({"min_mod_revision": 1}, "revision filters"),
         ({"max_mod_revision": 1}, "revision filters"),
         ({"min_create_revision": 1}, "revision filters"),

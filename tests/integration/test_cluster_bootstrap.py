@@ -16,10 +16,7 @@ from tests.kit.products import Address, Dqlite, Options
 from tests.kit.requirements import ETCD
 from tests.kit.tls_servers import SecureDqlite, credentials
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.dqlite_only,
-]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 WITHIN_S = 120.0  # a start takes a second, but up to a minute on a busy machine
 
@@ -33,9 +30,7 @@ class BootstrappingDqlite(Dqlite):
 
     starts_together = True
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         lone = super().command(own, everyone, options, secret)
         kept = [one for one in lone if not one.startswith(("--cluster-init", "--server="))]
         return [*kept, f"--initial-cluster={listed(everyone)}"]
@@ -46,9 +41,7 @@ class SecureBootstrappingDqlite(SecureDqlite):
 
     starts_together = True
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         lone = super().command(own, everyone, options, secret)
         dropped = ("--cluster-init", "--server=", "--token=")
         kept = [one for one in lone if not one.startswith(dropped)]
@@ -92,18 +85,14 @@ def comes_back_without_its_data(lost: ServerProcess, other: ServerProcess) -> No
     assert int(member_id, 16) in {one.ID for one in other.client.members().members}, line
     lost.start(wait=False)
     assert member_id in refusal_of(lost)  # refused again, until an operator removes the member
-    removed = run(
-        [*lost.command[:3], "member", "remove", member_id, "--endpoints", other.address.client]
-    )
+    removed = run([*lost.command[:3], "member", "remove", member_id, "--endpoints", other.address.client])
     assert removed.returncode == 0, removed.stderr
     bring_up(lost)
     assert member_id not in {f"{one.ID:x}" for one in other.client.members().members}
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3)))[1::2])
-def test_servers_bootstrap_one_cluster_in_any_start_order(
-    cluster: Cluster, order: Sequence[int]
-) -> None:
+def test_servers_bootstrap_one_cluster_in_any_start_order(cluster: Cluster, order: Sequence[int]) -> None:
     for number in order[:-1]:
         cluster.members[number].start(wait=False)
     missing = cluster.members[order[-1]]
@@ -157,12 +146,8 @@ def test_the_output_of_member_add_starts_the_new_member(tmp_path: Path) -> None:
         first, added = two.members
         bring_up(first)
         url = f"http://127.0.0.1:{added.address.peer_port}"
-        printed = etcdctl_ok(
-            first.address.client, "member", "add", added.name, f"--peer-urls={url}"
-        )
-        variables = [
-            one.replace('"', "") for one in printed.splitlines() if one.startswith("ETCD_")
-        ]
+        printed = etcdctl_ok(first.address.client, "member", "add", added.name, f"--peer-urls={url}")
+        variables = [one.replace('"', "") for one in printed.splitlines() if one.startswith("ETCD_")]
         assert len(variables) == 4
         dropped = ("--server=", "--name=", "--initial-advertise-peer-urls=")
         command = [one for one in added.command if not one.startswith(dropped)]
@@ -221,10 +206,5 @@ def test_a_dead_founder_does_not_keep_others_from_joining() -> None:
         four.members[0].kill()
         joiner = four.members[3]
         urls = ",".join(f"http://{one.address.client}" for one in four.members[:3])
-        bring_up(
-            joiner,
-            command=[
-                f"--server={urls}" if one.startswith("--server=") else one for one in joiner.command
-            ],
-        )
+        bring_up(joiner, command=[f"--server={urls}" if one.startswith("--server=") else one for one in joiner.command])
         eventually(lambda: len(joiner.client.members().members) == 4, "four members")

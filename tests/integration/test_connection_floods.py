@@ -46,16 +46,12 @@ def assert_outlives_connections(member: ServerProcess, port: int, count: int) ->
     assert member.running
 
 
-def test_a_flood_of_clients_does_not_exhaust_the_members_file_descriptors(
-    member: ServerProcess,
-) -> None:
+def test_a_flood_of_clients_does_not_exhaust_the_members_file_descriptors(member: ServerProcess) -> None:
     member.start(command=with_few_files(member.command))
     assert_outlives_connections(member, member.address.client_port, FILES + 100)
 
 
-def test_a_flood_of_silent_tls_peers_does_not_exhaust_the_members_file_descriptors(
-    member: ServerProcess,
-) -> None:
+def test_a_flood_of_silent_tls_peers_does_not_exhaust_the_members_file_descriptors(member: ServerProcess) -> None:
     own = f"http://127.0.0.1:{member.address.peer_port}"
     command = [one.replace(own, own.replace("http", "https")) for one in member.command]
     assert command != member.command

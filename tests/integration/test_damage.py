@@ -164,17 +164,11 @@ DAMAGES = {
     "base gone": Damage(base, os.unlink, "missing"),
     "database gone": Damage(database, os.unlink, "missing"),
     "database empty": Damage(database, lambda p: os.truncate(p, 0), "page size"),
-    "database cut": Damage(
-        database, lambda p: os.truncate(p, 3 * PAGE_BYTES), "without page", after_replay=True
-    ),
+    "database cut": Damage(database, lambda p: os.truncate(p, 3 * PAGE_BYTES), "without page", after_replay=True),
     "database not SQLite": Damage(database, lambda p: flip(p, 3), "page size"),
     "database page size": Damage(database, lambda p: flip(p, 16), "page size"),
-    "foreign WAL": Damage(
-        lambda d: beside(d, "-wal"), lambda p: p.write_bytes(b"x"), "another program"
-    ),
-    "foreign journal": Damage(
-        lambda d: beside(d, "-journal"), lambda p: p.write_bytes(b"x"), "another program"
-    ),
+    "foreign WAL": Damage(lambda d: beside(d, "-wal"), lambda p: p.write_bytes(b"x"), "another program"),
+    "foreign journal": Damage(lambda d: beside(d, "-journal"), lambda p: p.write_bytes(b"x"), "another program"),
 }
 
 
@@ -195,12 +189,9 @@ ALWAYS = {
 
 
 @pytest.mark.parametrize(
-    "name",
-    [name if name in ALWAYS else pytest.param(name, marks=pytest.mark.long) for name in DAMAGES],
+    "name", [name if name in ALWAYS else pytest.param(name, marks=pytest.mark.long) for name in DAMAGES]
 )
-def test_a_damaged_file_is_named_in_the_refusal_and_nothing_changes(
-    site: StoppedServer, name: str
-) -> None:
+def test_a_damaged_file_is_named_in_the_refusal_and_nothing_changes(site: StoppedServer, name: str) -> None:
     damage = DAMAGES[name]
     site.restore()
     path = damage.file(site.data)
@@ -217,9 +208,7 @@ def test_a_damaged_file_is_named_in_the_refusal_and_nothing_changes(
     assert str(named if name != "manifest gone" else site.data) in line
     after = site.files()
     for file in before | after:
-        assert after.get(file) == before.get(file) or (
-            damage.after_replay and file.startswith("raft/")
-        ), file
+        assert after.get(file) == before.get(file) or (damage.after_replay and file.startswith("raft/")), file
 
 
 def test_the_undamaged_copy_starts_with_all_data(site: StoppedServer) -> None:

@@ -99,9 +99,7 @@ def test_reads_and_writes_continue_while_the_database_shrinks(cluster: Cluster) 
     eventually(files_are_short, "shorter files on all members", 30.0)
 
 
-def test_killing_the_leader_during_defragmentation_leaves_a_consistent_database(
-    cluster: Cluster,
-) -> None:
+def test_killing_the_leader_during_defragmentation_leaves_a_consistent_database(cluster: Cluster) -> None:
     leader = cluster.wait_leader()
     other = next(member for member in cluster.members if member is not leader)
     fill_and_empty(other)

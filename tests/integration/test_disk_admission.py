@@ -73,9 +73,7 @@ def findings(capsys: pytest.CaptureFixture[str], member: ServerProcess) -> str:
     return printed.out + printed.err
 
 
-def test_puts_continue_after_sql_fills_the_smallest_disk(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_puts_continue_after_sql_fills_the_smallest_disk(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     first, small, last = cluster.members
     url = f"dqlite://{','.join(cluster.endpoints)}/app?create=true"
     with closing(dqlite_py.connect(url, autocommit=True, timeout_s=30)) as connection:

@@ -29,9 +29,7 @@ _UNSHARE = ["unshare", "--mount", *(() if os.getuid() == 0 else ("--user", "--ma
     ],
 )
 @pytest.mark.dqlite_only
-def test_servers_survive_full_disks(
-    tmp_path: Path, scene: str, file_system: str, size: int
-) -> None:
+def test_servers_survive_full_disks(tmp_path: Path, scene: str, file_system: str, size: int) -> None:
     requires(MOUNTS if os.getuid() == 0 else USER_NAMESPACES)
     if file_system == "ext4":
         require_program("mkfs.ext4", "e2fsprogs")

@@ -39,9 +39,7 @@ def repeating(member: ServerProcess, *jobs: Callable[[SqlClient], object]) -> It
             with suppress(RpcFailed, ValueError, AssertionError):
                 job(client)
 
-    threads = [
-        threading.Thread(target=repeat, args=one) for one in zip(jobs, clients, strict=False)
-    ]
+    threads = [threading.Thread(target=repeat, args=one) for one in zip(jobs, clients, strict=False)]
     for thread in threads:
         thread.start()
     try:

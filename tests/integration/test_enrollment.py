@@ -50,11 +50,7 @@ def founder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
 
 
 def tls_flags(folder: Path) -> list[str]:
-    return [
-        f"--cacert={folder}/ca.crt",
-        f"--cert={folder}/client.crt",
-        f"--key={folder}/client.key",
-    ]
+    return [f"--cacert={folder}/ca.crt", f"--cert={folder}/client.crt", f"--key={folder}/client.key"]
 
 
 def exchange(machine: Machine, request: bytes) -> bytes:
@@ -94,9 +90,7 @@ def test_a_wrong_token_gets_nothing(founder: Machine, tmp_path: Path) -> None:
         assert list(joiner.files()) == ["token"]
 
 
-def test_a_witness_gets_no_ca_key_and_cannot_act_as_a_client(
-    founder: Machine, tmp_path: Path
-) -> None:
+def test_a_witness_gets_no_ca_key_and_cannot_act_as_a_client(founder: Machine, tmp_path: Path) -> None:
     with machines(tmp_path, 0, witness=True) as (witness,):
         assert witness.provision(f"--server={founder.url}") is None
         names = ["ca.crt", "peer.crt", "peer.key", "server.crt", "server.key", "token"]
@@ -158,9 +152,7 @@ def test_the_key_of_an_operators_ca_is_never_served(tmp_path: Path) -> None:
     assert EnrollmentService.for_ca_files(str(tmp_path / "ca.crt")) is None
 
 
-def test_a_joiner_that_is_installed_first_fetches_the_ca_later(
-    founder: Machine, tmp_path: Path
-) -> None:
+def test_a_joiner_that_is_installed_first_fetches_the_ca_later(founder: Machine, tmp_path: Path) -> None:
     with machines(tmp_path, 1) as (joiner,):
         assert joiner.provision(f"--server={joiner.url}") is None
         pending = joiner.certs / "certificates.pending"
@@ -249,17 +241,8 @@ def test_every_client_is_authenticated_as_the_certificates_user(tmp_path: Path) 
         assert "permission denied" in dqlite_py(*sql, "other", *tenant, "-c", "SELECT 1").err
         assert "permission denied" in etcdctl(machine.url, *tenant, "get", "/registry/secret")[2]
         assert etcdctl(machine.url, *tenant, "get", "dqlite/sql/shop")[0] == 0
-        curl = [
-            "curl",
-            "-s",
-            *(word for flag in tenant for word in flag.split("=")),
-            "--noproxy",
-            "*",
-        ]
-        assert (
-            "[[7]]"
-            in run([*curl, f"{machine.url}/db/query?database=shop&q=SELECT+a+FROM+t"]).stdout
-        )
+        curl = ["curl", "-s", *(word for flag in tenant for word in flag.split("=")), "--noproxy", "*"]
+        assert "[[7]]" in run([*curl, f"{machine.url}/db/query?database=shop&q=SELECT+a+FROM+t"]).stdout
         assert "denied" in run([*curl, f"{machine.url}/db/query?database=other&q=SELECT+1"]).stdout
         files = f"cafile={shop}/ca.crt&certfile={shop}/client.crt&keyfile={shop}/client.key"
         connection = driver.connect(f"dqlite://{machine.address.client}/shop?{files}")

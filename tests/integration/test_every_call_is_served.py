@@ -90,9 +90,7 @@ def test_every_method_of_etcd_is_served(channel: grpc.Channel) -> None:
     assert unserved == {}
 
 
-def test_every_method_except_range_stream_has_a_json_path(
-    channel: grpc.Channel, member: ServerProcess
-) -> None:
+def test_every_method_except_range_stream_has_a_json_path(channel: grpc.Channel, member: ServerProcess) -> None:
     described = methods(channel)
     assert set(METHOD_BY_URL_PATH.values()) == set(described) - WITHOUT_PATH
     for path, method in METHOD_BY_URL_PATH.items():

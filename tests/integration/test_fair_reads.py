@@ -47,9 +47,7 @@ def connection(server: ServerProcess) -> tuple[grpc.Channel, grpc.UnaryUnaryMult
     return channel, call
 
 
-def test_small_reads_are_served_during_a_flood_of_large_reads(
-    server: ServerProcess,
-) -> None:
+def test_small_reads_are_served_during_a_flood_of_large_reads(server: ServerProcess) -> None:
     (flooding, flood), (other, read) = connection(server), connection(server)
     try:
         assert len(flood(EVERYTHING, timeout=TIMEOUT_S).kvs) == KEYS

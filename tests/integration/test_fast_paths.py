@@ -136,9 +136,7 @@ def etcd_program(server: ServerProcess, rng: Random) -> Iterator[object]:
         for _ in range(60):
             yield comparable(random_write(client, rng, lease))
             get = rpc.RangeRequest(key=rng.choice(KEYS), serializable=rng.random() < 0.7)
-            data = plain_client.call(
-                "/etcdserverpb.KV/Range", get.SerializeToString()
-            ).first_message
+            data = plain_client.call("/etcdserverpb.KV/Range", get.SerializeToString()).first_message
             yield comparable(rpc.RangeResponse.FromString(data))
             yield comparable(client.call(rpc.RangeRequest(limit=rng.randrange(30), **ALL_KEYS)))
     last = client.revision()
@@ -173,9 +171,7 @@ def servers() -> Iterator[list[Switches]]:
 
 
 @pytest.mark.parametrize("name", PATCHES)
-def test_a_fast_path_gives_the_results_of_the_general_path(
-    servers: list[Switches], name: str
-) -> None:
+def test_a_fast_path_gives_the_results_of_the_general_path(servers: list[Switches], name: str) -> None:
     fast, general = servers
     programs = [program for program, names in PROGRAMS.items() if name in names]
     assert programs, "no program exercises this fast path"

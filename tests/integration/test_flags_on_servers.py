@@ -128,9 +128,7 @@ def test_the_sql_timeout_flags_interrupt_statements(tmp_path: Path) -> None:
         (["--nme", "n5"], 2, "No such option '--nme'. Did you mean '--name'?"),
     ],
 )
-def test_unusable_flags_are_refused_with_the_reason(
-    tmp_path: Path, flags: list[str], code: int, said: str
-) -> None:
+def test_unusable_flags_are_refused_with_the_reason(tmp_path: Path, flags: list[str], code: int, said: str) -> None:
     with lone(tmp_path) as cluster:
         (server,) = cluster.members
         command = [part for part in server.command if part != "--cluster-init"]
@@ -189,10 +187,7 @@ def test_a_slow_call_is_logged_with_its_client_over_grpc_and_over_json(tmp_path:
             asking.request("POST", "/v3/lock/lock", name, {"grpc-timeout": "1S"})
             assert asking.getresponse().status == 504
         # Either the server's or the client's deadline may end the gRPC call first.
-        for end in (
-            "status=(DeadlineExceeded|Canceled) client=127.0.0.1",
-            "status=DeadlineExceeded client=127.0.0.2",
-        ):
+        for end in ("status=(DeadlineExceeded|Canceled) client=127.0.0.1", "status=DeadlineExceeded client=127.0.0.2"):
             line = rf"WARNING .* path=/v3lockpb.Lock/Lock taken_s=\d+\.\d+ {end}\n"
             eventually(lambda line=line: re.search(line, server.log().decode()), line)
 
@@ -240,6 +235,4 @@ def test_client_cert_allowed_hostname_rejects_other_certificates(tmp_path: Path)
 
 
 def _secure(server: ServerProcess) -> None:
-    server.command = [
-        part.replace("client-urls=http:", "client-urls=https:") for part in server.command
-    ]
+    server.command = [part.replace("client-urls=http:", "client-urls=https:") for part in server.command]

@@ -15,9 +15,7 @@ IDLE_CPU_MAX_PERCENT = 2.0
 IDLE_WINDOW_S = 5.0
 
 
-def test_idle_members_use_little_memory_and_cpu(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_idle_members_use_little_memory_and_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KIT_STARTS", "whole")
     with Cluster(under_test()) as cluster:
         cluster.start()

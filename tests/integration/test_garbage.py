@@ -92,18 +92,14 @@ def send_garbage(port: int, *pieces: bytes) -> bytes:
     return heard
 
 
-def h2_frame(
-    kind: int, flags: int, stream: int, payload: bytes, length: int | None = None
-) -> bytes:
+def h2_frame(kind: int, flags: int, stream: int, payload: bytes, length: int | None = None) -> bytes:
     size = len(payload) if length is None else length
     return struct.pack(">I", size)[1:] + struct.pack(">BBI", kind, flags, stream) + payload
 
 
 def client_garbage(random: Random) -> list[tuple[bytes, ...]]:
     """Return garbage for the client port: one tuple of chunks per connection."""
-    grpc_head = (
-        b"POST /etcdserverpb.KV/Put HTTP/1.1\r\nHost: x\r\nContent-Type: application/grpc\r\n"
-    )
+    grpc_head = b"POST /etcdserverpb.KV/Put HTTP/1.1\r\nHost: x\r\nContent-Type: application/grpc\r\n"
     return [
         *[(random.randbytes(random.randrange(1, 5000)),) for _ in range(10)],
         (bytes(10_000),),
@@ -161,9 +157,7 @@ def test_garbage_does_not_affect_other_clients(server: ServerProcess, port: str)
 
 
 @pytest.mark.parametrize("port", PORTS)
-def test_many_silent_connections_do_not_affect_other_clients(
-    server: ServerProcess, port: str
-) -> None:
+def test_many_silent_connections_do_not_affect_other_clients(server: ServerProcess, port: str) -> None:
     number = PORTS[port][0](server)
     held: list[socket.socket] = []
     try:

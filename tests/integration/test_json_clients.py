@@ -62,20 +62,14 @@ def metric_value(member: ServerProcess, name: str) -> float:
     return float(found[1])
 
 
-def test_the_request_size_limits_match_etcds(
-    member: ServerProcess,
-) -> None:
+def test_the_request_size_limits_match_etcds(member: ServerProcess) -> None:
     value = bytes(range(256)) * 4096  # 1 MiB
     assert call_gateway(member, "kv/put", key=encoded(b"k"), value=encoded(value))[0] == 200
     _, answer = call_gateway(member, "kv/range", key=encoded(b"k"))
     assert base64.b64decode(answer["kvs"][0]["value"]) == value
-    status, answer = call_gateway(
-        member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * (7 * MIB // 4))
-    )
+    status, answer = call_gateway(member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * (7 * MIB // 4)))
     assert (status, answer["message"]) == (400, "etcdserver: request is too large")
-    status, answer = call_gateway(
-        member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * (5 * MIB // 2))
-    )
+    status, answer = call_gateway(member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * (5 * MIB // 2)))
     assert (status, answer["code"]) == (429, 8)
 
 
@@ -90,17 +84,14 @@ def test_a_watch_is_removed_when_its_client_disconnects(member: ServerProcess) -
         assert event["kv"]["key"] == encoded(b"k")
         stream.close()
     eventually(
-        lambda: metric_value(member, "etcd_debugging_mvcc_watch_stream_total") == 0,
-        "the server forgets the watches",
+        lambda: metric_value(member, "etcd_debugging_mvcc_watch_stream_total") == 0, "the server forgets the watches"
     )
 
 
 def test_a_stalled_watch_client_does_not_block_writers(member: ServerProcess) -> None:
     with closing(Stream(member, "watch", WATCH_ALL)) as idle:
         for _ in range(40):
-            status, _ = call_gateway(
-                member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * 300_000)
-            )
+            status, _ = call_gateway(member, "kv/put", key=encoded(b"k"), value=encoded(b"x" * 300_000))
             assert status == 200
         # The server does not queue the 12 MB of events, but the client still gets them all.
         assert metric_value(member, "dqlite_watch_queued_bytes") < 8 * MIB

@@ -31,9 +31,7 @@ def cluster() -> Iterator[Cluster]:
 
 def check_round(cluster: Cluster, writers: Writers) -> None:
     cluster.wait_same_revision()
-    assert_writes_durable(
-        writers.told, writers.prefix, [member.client for member in cluster.members]
-    )
+    assert_writes_durable(writers.told, writers.prefix, [member.client for member in cluster.members])
     assert_same_hash(cluster)
 
 

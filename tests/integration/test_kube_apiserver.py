@@ -12,13 +12,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from tests.kit.apiserver_cache import WatchCache
-from tests.kit.apiserver_load import (
-    Compactor,
-    Controller,
-    Reader,
-    assert_acknowledged,
-    latest_acknowledged,
-)
+from tests.kit.apiserver_load import Compactor, Controller, Reader, assert_acknowledged, latest_acknowledged
 from tests.kit.apiserver_store import FailoverConnection, ResourceStore
 from tests.kit.processes import Cluster, ServerProcess
 from tests.kit.products import Options, under_test

@@ -35,9 +35,7 @@ def _own_network() -> None:
 
 
 @contextmanager
-def served(
-    directory: Path, *flags: str, ipv6: bool = True, names: str = DEBIAN
-) -> Iterator[ServerProcess]:
+def served(directory: Path, *flags: str, ipv6: bool = True, names: str = DEBIAN) -> Iterator[ServerProcess]:
     """Run a server on the default ports in its own network, with ``names`` as /etc/hosts."""
     hosts = directory / "hosts"
     hosts.write_text(names)
@@ -89,10 +87,7 @@ def test_a_wildcard_address_covers_ipv4_and_ipv6(tmp_path: Path, host: str) -> N
 
 
 def test_the_ipv6_wildcard_falls_back_to_ipv4_with_ipv6_disabled(tmp_path: Path) -> None:
-    flags = [
-        "--listen-client-urls=http://[::]:2379",
-        "--advertise-client-urls=http://localhost:2379",
-    ]
+    flags = ["--listen-client-urls=http://[::]:2379", "--advertise-client-urls=http://localhost:2379"]
     with served(tmp_path, *flags, ipv6=False) as server:
         assert unreachable(server, "127.0.0.1") == ""
 

@@ -67,9 +67,7 @@ def into_the_file(member: ServerProcess) -> None:
     eventually(written, "a checkpoint", 30.0)
 
 
-def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(
-    compared: Cluster,
-) -> None:
+def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(compared: Cluster) -> None:
     member = next(m for m in compared.members if m is not compared.wait_leader())
     into_the_file(member)
     member_id = member.client.status().header.member_id
@@ -82,10 +80,7 @@ def test_silent_corruption_on_one_member_raises_an_alarm_and_stops_writes(
     for other in compared.members:
         with pytest.raises(RpcFailed) as refusal:
             other.client.put(b"k", b"v")
-        assert (refusal.value.code, refusal.value.text) == (
-            "DATA_LOSS",
-            "etcdserver: corrupt cluster",
-        )
+        assert (refusal.value.code, refusal.value.text) == ("DATA_LOSS", "etcdserver: corrupt cluster")
         assert other.client.range(b"busy").count == 1
 
 
@@ -103,9 +98,7 @@ def test_the_initial_corruption_check_refuses_to_start_a_damaged_member(compared
     assert "differs" in last
 
 
-@pytest.mark.parametrize(
-    "flags", [("--auto-compaction-mode=periodic", "--auto-compaction-retention=2s")]
-)
+@pytest.mark.parametrize("flags", [("--auto-compaction-mode=periodic", "--auto-compaction-retention=2s")])
 def test_auto_compaction_discards_old_history(flags: tuple[str, ...]) -> None:
     with Cluster(options=Options(extra=flags)) as cluster:
         cluster.start()
@@ -131,9 +124,7 @@ def test_a_downgrade_is_visible_on_all_members_and_survives_a_restart() -> None:
 
         def downgrade(member: ServerProcess, action: str, version: str = "") -> str:
             request = rpc.DowngradeRequest(action=action, version=version)  # type: ignore[arg-type]
-            answer = member.client.raw(
-                "/etcdserverpb.Maintenance/Downgrade", request.SerializeToString()
-            )
+            answer = member.client.raw("/etcdserverpb.Maintenance/Downgrade", request.SerializeToString())
             return rpc.DowngradeResponse.FromString(answer).version
 
         def shown(member: ServerProcess) -> tuple[bool, str]:

@@ -61,19 +61,15 @@ def test_invalid_adds_and_promotions_are_refused(cluster: Cluster) -> None:
     first = cluster.members[0]
     taken = list(first.client.members().members[0].peerURLs)
     client, add, promote = first.client, rpc.MemberAddRequest, rpc.MemberPromoteRequest
-    assert refusal(first, add(peerURLs=taken)) == (
-        "FAILED_PRECONDITION: etcdserver: Peer URLs already exists"
-    )
+    assert refusal(first, add(peerURLs=taken)) == ("FAILED_PRECONDITION: etcdserver: Peer URLs already exists")
     assert refusal(first, promote(ID=id_of(first))) == (
         "FAILED_PRECONDITION: etcdserver: can only promote a learner member"
     )
     learners = [
-        client.call(add(peerURLs=[url], isLearner=True)).member.ID
-        for url in (UNREACHABLE_URL, SECOND_UNREACHABLE_URL)
+        client.call(add(peerURLs=[url], isLearner=True)).member.ID for url in (UNREACHABLE_URL, SECOND_UNREACHABLE_URL)
     ]
     assert refusal(first, promote(ID=learners[0])) == (
-        "FAILED_PRECONDITION: etcdserver: can only promote a learner member which is in sync with "
-        "leader"
+        "FAILED_PRECONDITION: etcdserver: can only promote a learner member which is in sync with leader"
     )
     assert refusal(first, add(peerURLs=[THIRD_UNREACHABLE_URL], isLearner=True)) == (
         "FAILED_PRECONDITION: etcdserver: too many learner members in cluster"
@@ -89,15 +85,10 @@ def test_a_transfer_to_a_paused_member_times_out_and_leaves_no_leader(cluster: C
     assert refusal(other, move) == "FAILED_PRECONDITION: etcdserver: not leader"
     other.pause()
     try:
-        assert refusal(leader, move) == (
-            "UNKNOWN: etcdserver: request timed out, leader transfer took too long"
-        )
+        assert refusal(leader, move) == ("UNKNOWN: etcdserver: request timed out, leader transfer took too long")
         with UserClient(leader.address.client) as client:
             read = rpc.RangeRequest(key=b"k", serializable=True)
-            assert client.outcome(read, hasleader="true") == (
-                "UNAVAILABLE",
-                "etcdserver: no leader",
-            )
+            assert client.outcome(read, hasleader="true") == ("UNAVAILABLE", "etcdserver: no leader")
     finally:
         other.resume()
     cluster.wait_leader()
@@ -109,8 +100,7 @@ def test_the_last_voter_cannot_be_removed_and_a_learner_serves_few_calls() -> No
         first.command = altered("leaves-learners", first.command)
         first.start()
         assert refusal(first, rpc.MemberRemoveRequest(ID=id_of(first))) == (
-            "FAILED_PRECONDITION: etcdserver: re-configuration failed due to not enough started "
-            "members"
+            "FAILED_PRECONDITION: etcdserver: re-configuration failed due to not enough started members"
         )
         second.start(wait=False)
         eventually(lambda: second.client.status().isLearner, "a learner that answers", 30.0)
@@ -139,6 +129,5 @@ def test_changes_that_overlap_or_lack_a_majority_are_refused() -> None:
         )
         voter = rpc.MemberAddRequest(peerURLs=[UNREACHABLE_URL])
         eventually(
-            lambda: refusal(leader, voter) == "UNAVAILABLE: etcdserver: unhealthy cluster",
-            "the dead member is missed",
+            lambda: refusal(leader, voter) == "UNAVAILABLE: etcdserver: unhealthy cluster", "the dead member is missed"
         )

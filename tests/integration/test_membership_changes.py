@@ -110,16 +110,12 @@ def test_an_abandoned_join_blocks_nothing_and_is_removed() -> None:
         first.client.call(rpc.MemberAddRequest(peerURLs=[UNREACHABLE_URL]))
         half_way = JoinRequest("half-way", ("http://127.0.0.1:10",), ("http://127.0.0.1:11",))
         url = f"http://{first.address.client}"
-        answer = asyncio.run(
-            join_cluster([url], ClusterToken.parse(TOKEN), half_way, secrets.token_bytes)
-        )
+        answer = asyncio.run(join_cluster([url], ClusterToken.parse(TOKEN), half_way, secrets.token_bytes))
         assert member_id_of(first, "half-way") == answer.member_id
         assert_writable(first)
         second.start()
         assert peer_url(second) not in learners(first)
-        eventually(
-            lambda: not member_id_of(first, "half-way"), "nobody waits for it any more", 30.0
-        )
+        eventually(lambda: not member_id_of(first, "half-way"), "nobody waits for it any more", 30.0)
         assert b"learner removed" in first.log()
         assert learners(first) == {UNREACHABLE_URL}
 
@@ -130,9 +126,7 @@ def test_an_unfinished_join_does_not_block_a_retry_by_the_same_server() -> None:
         first.start()
         wrong = JoinRequest(second.name, ("http://127.0.0.1:10",), ("http://127.0.0.1:11",))
         url = f"http://{first.address.client}"
-        answer = asyncio.run(
-            join_cluster([url], ClusterToken.parse(TOKEN), wrong, secrets.token_bytes)
-        )
+        answer = asyncio.run(join_cluster([url], ClusterToken.parse(TOKEN), wrong, secrets.token_bytes))
         second.start()
         assert member_id_of(first, second.name) not in (0, answer.member_id)
         assert len(first.client.members().members) == 2
@@ -153,9 +147,7 @@ def test_a_released_member_adds_members_through_a_current_leader() -> None:
         assert_writable(old)
         added = {UNREACHABLE_URL, "http://127.0.0.1:10"}
         eventually(lambda: learners(second) == learners(old) == added, "all know of both")
-        restart_as(
-            cluster, old, CURRENT_SERVER
-        )  # the current version reads the released version's data
+        restart_as(cluster, old, CURRENT_SERVER)  # the current version reads the released version's data
         assert learners(old) == added
         with pytest.raises(RpcFailed, match="too many learner members"):
             old.client.call(rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:11"], isLearner=True))

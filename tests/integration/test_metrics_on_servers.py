@@ -58,8 +58,7 @@ SCHEDULED = dict.fromkeys(
 )
 # Tested on a server whose backup destination fails.
 OF_BACKUPS = dict.fromkeys(
-    (name for name in METRIC_FAMILIES if name.startswith("dqlite_backup_")),
-    "tests/status/test_backup_monitoring.py",
+    (name for name in METRIC_FAMILIES if name.startswith("dqlite_backup_")), "tests/status/test_backup_monitoring.py"
 )
 # Tested on a server with a damaged page.
 DAMAGED = dict.fromkeys(
@@ -73,8 +72,7 @@ DAMAGED = dict.fromkeys(
 )
 # Exported only by a witness.
 OF_WITNESSES = dict.fromkeys(
-    ("dqlite_witness_covers_servers", "dqlite_witness_log_entries"),
-    "tests/integration/test_witness.py",
+    ("dqlite_witness_covers_servers", "dqlite_witness_log_entries"), "tests/integration/test_witness.py"
 )
 OF_REQUESTS = (
     "etcd_mvcc_put_total",
@@ -125,9 +123,7 @@ def follower(cluster: Cluster, leader: ServerProcess) -> ServerProcess:
     return next(member for member in cluster.members if member is not leader)
 
 
-def test_identity_and_role_metrics(
-    cluster: Cluster, leader: ServerProcess, follower: ServerProcess
-) -> None:
+def test_identity_and_role_metrics(cluster: Cluster, leader: ServerProcess, follower: ServerProcess) -> None:
     lead, follow = scrape(leader), scrape(follower)
     member_id = f"{leader.client.status().header.member_id:x}"
     is_shown(lead, "etcd_server_id", server_id=member_id)
@@ -229,9 +225,7 @@ def test_watch_metrics(leader: ServerProcess) -> None:
         )
         started = now.of("grpc_server_started_total", **watches)
         assert started - now.of("grpc_server_handled_total", **watches) == 1
-    eventually(
-        lambda: scrape(leader).value("etcd_debugging_mvcc_watch_stream_total") == 0, "it is closed"
-    )
+    eventually(lambda: scrape(leader).value("etcd_debugging_mvcc_watch_stream_total") == 0, "it is closed")
 
 
 def test_metrics_of_a_stalled_watcher(leader: ServerProcess) -> None:
@@ -323,9 +317,7 @@ def _snapshot(address: str) -> Iterator[bytes]:
 
 def test_the_auth_revision_metric(leader: ServerProcess) -> None:
     before = scrape(leader)
-    leader.client.raw(
-        "/etcdserverpb.Auth/RoleAdd", rpc.AuthRoleAddRequest(name="r").SerializeToString()
-    )
+    leader.client.raw("/etcdserverpb.Auth/RoleAdd", rpc.AuthRoleAddRequest(name="r").SerializeToString())
     moved(leader, before, "etcd_debugging_auth_revision")
 
 
@@ -336,9 +328,7 @@ def test_connection_metrics(leader: ServerProcess) -> None:
         moved(leader, before, "dqlite_client_connections", "os_fd_used")
     port = leader.address.client_port
     with socket.create_connection(("127.0.0.1", port), 10) as broken:
-        broken.sendall(
-            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\x00\x00\x00\x06\x00\x00\x00\x00\x07"
-        )
+        broken.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\x00\x00\x00\x06\x00\x00\x00\x00\x07")
         broken.settimeout(10)
         while broken.recv(4096):  # the server closes after this malformed PING
             continue
@@ -377,12 +367,7 @@ def test_metrics_of_a_lost_quorum(cluster: Cluster, leader: ServerProcess) -> No
             assert now.value("etcd_server_has_leader") == 0
         assert isinstance(written.exception(), RpcFailed)
         assert isinstance(read.exception(), RpcFailed)
-        moved(
-            leader,
-            before,
-            "etcd_server_proposals_failed_total",
-            "etcd_server_read_indexes_failed_total",
-        )
+        moved(leader, before, "etcd_server_proposals_failed_total", "etcd_server_read_indexes_failed_total")
     finally:
         for member in others:
             member.resume()
@@ -414,12 +399,7 @@ def test_peer_and_snapshot_metrics_of_a_member_that_fails_and_returns(
     cluster.proxy.heal()
     follower.start()
     cluster.wait_same_revision()
-    moved(
-        leader,
-        before,
-        "etcd_network_snapshot_send_success",
-        "etcd_network_snapshot_send_total_duration_seconds",
-    )
+    moved(leader, before, "etcd_network_snapshot_send_success", "etcd_network_snapshot_send_total_duration_seconds")
     received = scrape(follower)
     for name in (
         "etcd_network_snapshot_receive_success",
@@ -450,9 +430,7 @@ def test_tls_handshake_and_expiry_metrics(tmp_path) -> None:
     options = Options(extra=("--auto-tls",))
     with Cluster(Dqlite(), size=1, options=options, directory=tmp_path) as secure:
         (server,) = secure.members
-        command = [
-            part.replace("client-urls=http:", "client-urls=https:") for part in server.command
-        ]
+        command = [part.replace("client-urls=http:", "client-urls=https:") for part in server.command]
         server.start(command=command)
         before = scrape(server)
         with socket.create_connection(("127.0.0.1", server.address.client_port), 10) as clear:
@@ -469,10 +447,4 @@ def test_every_series_is_covered_by_a_test(request: pytest.FixtureRequest) -> No
     others = {item for item in request.session.items if item.module is request.module}
     if len(others) < 15:
         not_applicable("only when all tests of this file run")
-    assert set(METRIC_FAMILIES) - MOVED == {
-        *BRIEF,
-        *SCHEDULED,
-        *OF_BACKUPS,
-        *DAMAGED,
-        *OF_WITNESSES,
-    }
+    assert set(METRIC_FAMILIES) - MOVED == {*BRIEF, *SCHEDULED, *OF_BACKUPS, *DAMAGED, *OF_WITNESSES}

@@ -82,9 +82,7 @@ def test_members_that_all_moved_reconnect_through_initial_cluster(cluster: Clust
         assert member.client.get(b"k") == b"v"
 
 
-def test_a_member_without_a_quorum_logs_the_missing_members_and_the_remedy(
-    cluster: Cluster,
-) -> None:
+def test_a_member_without_a_quorum_logs_the_missing_members_and_the_remedy(cluster: Cluster) -> None:
     for member in cluster.members:
         member.kill()
     first, second, _ = cluster.members

@@ -55,18 +55,11 @@ def client(member: ServerProcess) -> Iterator[UserClient]:
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_invalid_requests_get_etcds_messages(
-    client: UserClient, request_: Any, refusal: tuple[str, str]
-) -> None:
+def test_invalid_requests_get_etcds_messages(client: UserClient, request_: Any, refusal: tuple[str, str]) -> None:
     assert client.outcome(request_) == refusal
 
 
-def call(
-    member: ServerProcess,
-    *fields: tuple[bytes, bytes],
-    message: bytes = b"",
-    method: bytes = b"POST",
-) -> str:
+def call(member: ServerProcess, *fields: tuple[bytes, bytes], message: bytes = b"", method: bytes = b"POST") -> str:
     """Send a Range call as raw HTTP/2 frames, and return the error message."""
     head = [(b":method", method), *h2.request_fields(b"/etcdserverpb.KV/Range", *fields)[1:]]
     with RawConnection(member.address.client_port) as stranger:
@@ -115,9 +108,7 @@ def test_auth_enable_requires_root_to_have_the_root_role(client: UserClient) -> 
     client.call(rpc.AuthUserDeleteRequest(name="root"))
 
 
-def test_a_hashed_password_works_for_a_password_change_but_not_for_user_add(
-    client: UserClient,
-) -> None:
+def test_a_hashed_password_works_for_a_password_change_but_not_for_user_add(client: UserClient) -> None:
     """etcd 3.5.1 behaves the same way."""
     hashed = base64.b64encode(bcrypt.hashpw(b"secret", bcrypt.gensalt(4))).decode()
     client.call(add_user("root", hashedPassword=hashed))

@@ -121,9 +121,7 @@ def test_a_member_with_entries_that_the_majority_lost_exits_alone(cluster: Clust
     assert knows.client.get(b"lost") is None
 
 
-def test_starting_a_copy_of_a_running_member_stops_no_member(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_starting_a_copy_of_a_running_member_stops_no_member(cluster: Cluster, tmp_path: Path) -> None:
     """Two processes share one member id. The one with older data detects that and exits."""
     leader = cluster.wait_leader()
     member = next(each for each in cluster.members if each is not leader)

@@ -11,10 +11,7 @@ from tests.kit.pki import Authority
 from tests.kit.processes import Cluster, run
 from tests.kit.tls_servers import peer_flags, secure_cluster
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.dqlite_only,
-]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 LIMIT_S = 60.0
 
@@ -51,10 +48,7 @@ def other_but_trusting(ca: Authority, folder: Path) -> list[str]:
             id="names another host",
         ),
         pytest.param(
-            lambda ca, _: peer_flags(ca.issue("expired", days=-1), ca),
-            "expired",
-            "--peer-cert-file",
-            id="expired",
+            lambda ca, _: peer_flags(ca.issue("expired", days=-1), ca), "expired", "--peer-cert-file", id="expired"
         ),
         pytest.param(other, "is not trusted", "--peer-trusted-ca-file", id="another authority"),
         pytest.param(
@@ -63,9 +57,7 @@ def other_but_trusting(ca: Authority, folder: Path) -> list[str]:
             "--peer-cert-file",
             id="signed by another authority",
         ),
-        pytest.param(
-            lambda *_: [], "speaks TLS with its peers", "--peer-cert-file", id="no certificate"
-        ),
+        pytest.param(lambda *_: [], "speaks TLS with its peers", "--peer-cert-file", id="no certificate"),
     ],
 )
 def test_a_joiner_explains_why_its_peer_certificate_is_unusable(
@@ -80,9 +72,7 @@ def test_a_joiner_explains_why_its_peer_certificate_is_unusable(
     command = [part for part in joiner.command if not part.startswith("--peer-")]
     given = flags(ca, tmp_path)
     if not given:
-        command = [
-            part.replace("https://", "http://") if "peer-urls" in part else part for part in command
-        ]
+        command = [part.replace("https://", "http://") if "peer-urls" in part else part for part in command]
     done = run([*command, *given], LIMIT_S)
     assert done.returncode == 1, done.stderr
     line = done.stderr.splitlines()[-1]

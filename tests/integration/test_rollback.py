@@ -27,9 +27,7 @@ POD = b"/registry/pods/default/web"
 
 def roll_back(member: ServerProcess, source: Path, *flags: str) -> tuple[int, str]:
     """Run the rollback; return its exit code and what it printed."""
-    done = run(
-        [*member.command, "--cluster-reset", f"--cluster-reset-restore-path={source}", *flags]
-    )
+    done = run([*member.command, "--cluster-reset", f"--cluster-reset-restore-path={source}", *flags])
     return done.returncode, done.stdout + done.stderr
 
 
@@ -167,9 +165,7 @@ def test_every_kind_of_restore_takes_a_point_from_a_backup_directory(tmp_path: P
 def test_a_stale_snapshot_is_restored_with_a_warning(tmp_path: Path) -> None:
     path = str(tmp_path / "stale.zip")
     snapshot_file.write_snapshot(
-        path,
-        snapshot_file.SnapshotOrigin("1", 1, 9, 1, 1.7e9, stale=True),
-        [keyspace(tmp_path / "k")],
+        path, snapshot_file.SnapshotOrigin("1", 1, 9, 1, 1.7e9, stale=True), [keyspace(tmp_path / "k")]
     )
     done = run_snapshot("restore", path, f"--data-dir={tmp_path}/data")
     assert (done.returncode, "acknowledged writes may be missing" in done.stderr) == (0, True)

@@ -67,9 +67,7 @@ def managed(server: ServerProcess, address: str, **more: str) -> list[str]:
     return ["/usr/bin/env", *given, *server.command]
 
 
-def test_systemd_is_notified_of_readiness_liveness_reload_and_stop(
-    cluster: Cluster, manager: FakeSystemd
-) -> None:
+def test_systemd_is_notified_of_readiness_liveness_reload_and_stop(cluster: Cluster, manager: FakeSystemd) -> None:
     server = cluster.members[0]
     server.start(command=managed(server, manager.address, WATCHDOG_USEC="400000"))
     first = manager.until("READY")
@@ -137,9 +135,7 @@ def test_an_abstract_notify_socket_works_and_losing_it_is_harmless(cluster: Clus
     assert server.terminate() == 0
 
 
-def test_a_reload_names_the_changed_settings_and_reopens_the_log(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_a_reload_names_the_changed_settings_and_reopens_the_log(cluster: Cluster, tmp_path: Path) -> None:
     server = cluster.members[0]
     settings, log = tmp_path / "settings.yaml", tmp_path / "lines.log"
     own = server.address

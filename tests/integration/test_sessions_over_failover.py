@@ -91,10 +91,7 @@ def test_a_lease_renewed_through_a_follower_outlives_the_leader(cluster: Cluster
     leader.kill()
     for _ in range(RENEWALS_AFTER_KILL):
         eventually(
-            lambda: keep_alive(client, lease_id) == LEASE_TTL_S,
-            "the lease is renewed",
-            timeout_s=10.0,
-            poll_s=0.5,
+            lambda: keep_alive(client, lease_id) == LEASE_TTL_S, "the lease is renewed", timeout_s=10.0, poll_s=0.5
         )
         assert client.get(b"leased", serializable=True) == b"v"
 

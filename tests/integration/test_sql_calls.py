@@ -36,12 +36,8 @@ def client() -> Iterator[SqlClient]:
         client.close()
 
 
-def execute(
-    client: SqlClient, sql_message: pb.Statement, **fields: Any
-) -> tuple[Any, list[pb.Row]]:
-    response = client.call(
-        "Execute", pb.ExecuteRequest(database=NAME, statements=[sql_message], **fields)
-    )
+def execute(client: SqlClient, sql_message: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
+    response = client.call("Execute", pb.ExecuteRequest(database=NAME, statements=[sql_message], **fields))
     return response, [row for result in response.results for row in result.rows]
 
 
@@ -56,18 +52,14 @@ def read(client: SqlClient, sql_message: pb.Statement, **fields: Any) -> tuple[A
     return response, list(response.rows)
 
 
-def transact(
-    client: SqlClient, sql_message: pb.Statement, **fields: Any
-) -> tuple[Any, list[pb.Row]]:
+def transact(client: SqlClient, sql_message: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
     begin = pb.TransactRequest.Begin(database=NAME, **fields)
     requests = [pb.TransactRequest(begin=begin), pb.TransactRequest(execute=sql_message)]
     _, response = client.transact(iter(requests))
     return response, list(response.result.rows)
 
 
-def transact_later(
-    client: SqlClient, sql_message: pb.Statement, **fields: Any
-) -> tuple[Any, list[Any]]:
+def transact_later(client: SqlClient, sql_message: pb.Statement, **fields: Any) -> tuple[Any, list[Any]]:
     begin = pb.TransactRequest.Begin(database=NAME)
     requests = [pb.TransactRequest(begin=begin), pb.TransactRequest(execute=sql_message, **fields)]
     _, response = client.transact(iter(requests))
@@ -112,9 +104,7 @@ def test_an_error_has_its_offset_in_the_statement(client: SqlClient, way: Way) -
     assert (response.error.message, response.error.offset) == ("no such column: price", 10)
 
 
-def test_a_failed_statement_is_identified_by_its_index_with_and_without_each(
-    client: SqlClient,
-) -> None:
+def test_a_failed_statement_is_identified_by_its_index_with_and_without_each(client: SqlClient) -> None:
     sql_message = ["INSERT INTO item(b) VALUES('x')", "INSERT INTO nowhere VALUES(1)"]
     response = client.execute(NAME, *sql_message)
     assert (response.error.statement, response.error.name) == (1, "SQLITE_ERROR")
@@ -139,9 +129,7 @@ def test_a_write_can_be_conditional_on_the_tables_that_were_read(client: SqlClie
     client.execute(NAME, "CREATE TABLE other(a)")
     seen, _ = read(client, statement("SELECT * FROM item"))
     reads = [pb.Read(version=seen.version, tables=["item"])]
-    begin = pb.TransactRequest(
-        begin=pb.TransactRequest.Begin(database=NAME, reads=reads, anew=True)
-    )
+    begin = pb.TransactRequest(begin=pb.TransactRequest.Begin(database=NAME, reads=reads, anew=True))
     client.execute(NAME, "INSERT INTO other VALUES(1)")
     assert next(client.transact(iter([begin]))).reads_hold
     insert = statement("INSERT INTO item(b) VALUES('seen')")
@@ -200,9 +188,7 @@ def test_a_database_is_created_with_its_quota(client: SqlClient) -> None:
 
 
 @pytest.mark.parametrize("way", [execute, transact])
-def test_rows_affected_sums_all_parameter_sets_and_changes_counts_the_last(
-    client: SqlClient, way: Way
-) -> None:
+def test_rows_affected_sums_all_parameter_sets_and_changes_counts_the_last(client: SqlClient, way: Way) -> None:
     response, _ = way(client, statement("INSERT INTO item(b) VALUES(?)", ("m",), ("n",)))
     result = response.results[0] if way is execute else response.result
     assert (result.rows_affected, result.changes, result.total_changes) == (2, 1, 2)
@@ -230,11 +216,7 @@ def test_a_backup_is_a_sqlite_file_with_its_checksum(client: SqlClient) -> None:
 
 
 def test_an_idempotency_key_deduplicates_and_must_start_with_a_version(client: SqlClient) -> None:
-    (listed,) = [
-        one
-        for one in client.call("ListDatabases", pb.ListDatabasesRequest()).databases
-        if one.name == NAME
-    ]
+    (listed,) = [one for one in client.call("ListDatabases", pb.ListDatabasesRequest()).databases if one.name == NAME]
     key, insert = f"{listed.version}:mine", "INSERT INTO item(b) VALUES('once')"
     for _ in range(2):
         assert not client.execute(NAME, insert, idempotency_key=key).HasField("error")
@@ -285,9 +267,7 @@ def test_an_idle_transaction_is_aborted_for_another_writer(client: SqlClient) ->
     assert client.query(NAME, "SELECT count(*) FROM item WHERE b IN ('y', 'z')") == [2]
 
 
-def test_read_refers_large_or_slow_queries_to_the_streaming_call(
-    client: SqlClient,
-) -> None:
+def test_read_refers_large_or_slow_queries_to_the_streaming_call(client: SqlClient) -> None:
     much = statement("SELECT zeroblob(3000000)")
     for sql_message in much, statement(ENDLESS):
         response, rows = read(client, sql_message, timeout_ms=50)

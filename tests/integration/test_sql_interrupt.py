@@ -51,9 +51,7 @@ def test_a_request_is_interrupted_by_its_key_through_any_member(cluster: Cluster
     clients = [SqlClient(endpoint) for endpoint in cluster.endpoints]
     for number, client in enumerate(clients):
         key = f"0:{number}"
-        request = pb.ExecuteRequest(
-            database=NAME, statements=[statement(ENDLESS)], idempotency_key=key
-        )
+        request = pb.ExecuteRequest(database=NAME, statements=[statement(ENDLESS)], idempotency_key=key)
         with ThreadPoolExecutor(1) as thread:
             running = thread.submit(client.call, "Execute", request)
             answer = interrupted(clients, key, running)
@@ -86,9 +84,7 @@ def test_a_statement_of_a_transaction_is_interrupted(cluster: Cluster) -> None:
 
 
 def test_a_request_whose_client_disconnects_does_not_block_other_writers(cluster: Cluster) -> None:
-    request = pb.ExecuteRequest(
-        database=NAME, statements=[statement(ENDLESS)], idempotency_key="0:gone"
-    )
+    request = pb.ExecuteRequest(database=NAME, statements=[statement(ENDLESS)], idempotency_key="0:gone")
     for endpoint in cluster.endpoints:
         with grpc.insecure_channel(endpoint) as channel:
             call = channel.unary_unary(f"/{SERVICE.full_name}/Execute")

@@ -89,9 +89,7 @@ def test_no_transfer_is_lost_or_doubled_while_leaders_are_killed() -> None:
                 leader.kill_after(1.0)
                 rest = [member for member in cluster.members if member is not leader]
                 cluster.wait_leader(rest)
-                total = SqlClient(rest[0].address.client).query(
-                    "bank", "SELECT sum(amount) FROM accounts"
-                )
+                total = SqlClient(rest[0].address.client).query("bank", "SELECT sum(amount) FROM accounts")
                 assert total == [ACCOUNTS * AMOUNT]
                 leader.restart()
             for one in working:

@@ -26,10 +26,7 @@ def test_a_write_only_user_sees_no_rows() -> None:
             anybody.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
             anybody.execute(NAME, "CREATE TABLE t(a)", "INSERT INTO t VALUES(1)")
         with UserClient(endpoint) as users:
-            users.call(
-                grant("as", f"dqlite/sql/{NAME}".encode(), kind=WRITE),
-                enable_auth_with_users(users),
-            )
+            users.call(grant("as", f"dqlite/sql/{NAME}".encode(), kind=WRITE), enable_auth_with_users(users))
             login = rpc.AuthenticateRequest(name="alice", password="wonder")
             token = users.call(login).token
             root = users.log_in("root", "secret")

@@ -43,9 +43,7 @@ def test_an_index_is_correct_with_any_leader_and_on_every_member(cluster: Cluste
     with closing(SqlClient(first.address.client)) as client:
         client.call("CreateDatabase", pb.CreateDatabaseRequest(name=NAME))
         answer = client.execute(
-            NAME,
-            "CREATE TABLE t(id INTEGER PRIMARY KEY, r REAL, x)",
-            "CREATE INDEX i ON t(r || '')",
+            NAME, "CREATE TABLE t(id INTEGER PRIMARY KEY, r REAL, x)", "CREATE INDEX i ON t(r || '')"
         )
         assert not answer.HasField("error")
         assert not client.execute(NAME, FILL).HasField("error")

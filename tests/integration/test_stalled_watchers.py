@@ -50,9 +50,7 @@ class Load:
 
     async def run(self, stalled: list[StalledWatchers]) -> None:
         address = self.server.address.client
-        channels = [
-            grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) for _ in range(CHANNELS)
-        ]
+        channels = [grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) for _ in range(CHANNELS)]
         watching = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
         begun = asyncio.Event()
         try:

@@ -52,9 +52,7 @@ def command_with(server: ServerProcess, **flags: str) -> list[str]:
     return changed
 
 
-def test_a_single_server_starts_quickly_and_keeps_its_data_across_restarts(
-    cluster: Cluster,
-) -> None:
+def test_a_single_server_starts_quickly_and_keeps_its_data_across_restarts(cluster: Cluster) -> None:
     server = cluster.members[0]
     server.start(wait=False)
     took_s = server.wait_ready()
@@ -73,9 +71,7 @@ def test_a_single_server_starts_quickly_and_keeps_its_data_across_restarts(
     assert server.client.get(b"k") == b"v"
 
 
-def test_three_servers_stop_on_request_and_start_with_the_same_command_lines(
-    cluster: Cluster,
-) -> None:
+def test_three_servers_stop_on_request_and_start_with_the_same_command_lines(cluster: Cluster) -> None:
     cluster.start()
     cluster.members[0].client.put(b"k", b"v")
     leader = cluster.wait_leader()
@@ -121,9 +117,7 @@ def test_a_port_in_use_is_refused(cluster: Cluster) -> None:
         ("listen_peer_urls", first.address.real_peer_port),
         ("listen_metrics_urls", first.address.metrics_port),
     ):
-        lone = dataclasses.replace(
-            second.address, directory=second.address.directory.with_name(flag)
-        )
+        lone = dataclasses.replace(second.address, directory=second.address.directory.with_name(flag))
         command = Dqlite().command(lone, [lone], cluster.options, "secret")
         moved = ServerProcess(lone, command)
         line = refusal_of(command_with(moved, **{flag: f"http://127.0.0.1:{port}"}))
@@ -151,9 +145,7 @@ def test_a_joiner_whose_port_is_taken_does_not_become_a_member(cluster: Cluster)
     first, second, _ = cluster.members
     first.start()
     taken = f"http://127.0.0.1:{first.address.metrics_port}"
-    assert taken.removeprefix("http://") in refusal_of(
-        command_with(second, listen_metrics_urls=taken)
-    )
+    assert taken.removeprefix("http://") in refusal_of(command_with(second, listen_metrics_urls=taken))
     assert not second.address.data_dir.exists()
     assert len(first.client.members().members) == 1
 

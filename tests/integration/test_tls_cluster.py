@@ -23,10 +23,7 @@ from tests.kit.products import etcd_binary
 from tests.kit.requirements import ETCD
 from tests.kit.tls_servers import client_flags, credentials, secure_cluster, under_https
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.dqlite_only,
-]
+pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
 
 
 @pytest.fixture(scope="module")
@@ -121,9 +118,7 @@ def test_a_plain_connection_is_refused_with_a_line_and_no_traceback(cluster: Clu
     member.client.put(b"k", b"v")
 
 
-def test_a_peer_without_a_certificate_is_refused(
-    cluster: Cluster, ca: Authority, tmp_path: Path
-) -> None:
+def test_a_peer_without_a_certificate_is_refused(cluster: Cluster, ca: Authority, tmp_path: Path) -> None:
     member = cluster.members[2]
     stranger = Authority(tmp_path, "other").issue("peer")
     context = ssl.create_default_context(cafile=str(ca.path))
@@ -149,9 +144,7 @@ def test_pages_are_served_under_tls_on_both_ports(cluster: Cluster, ca: Authorit
         get(f"https://127.0.0.1:{member.address.metrics_port}/metrics", ca, None)
 
 
-def test_a_renewed_certificate_is_used_by_the_next_connection(
-    cluster: Cluster, ca: Authority
-) -> None:
+def test_a_renewed_certificate_is_used_by_the_next_connection(cluster: Cluster, ca: Authority) -> None:
     member = cluster.members[1]
     flag = next(part for part in member.command if part.startswith("--cert-file="))
     used = Path(flag.partition("=")[2])
@@ -237,9 +230,7 @@ def test_the_printed_token_lets_a_server_join_and_no_other_does(
     assert "peer URL" in admitted.stderr
 
 
-def test_auto_tls_generates_a_certificate_for_a_single_server(
-    ca: Authority, tmp_path: Path
-) -> None:
+def test_auto_tls_generates_a_certificate_for_a_single_server(ca: Authority, tmp_path: Path) -> None:
     with Cluster(size=1, directory=tmp_path) as cluster:
         (lone,) = cluster.members
         lone.command = [*under_https(lone.command), "--auto-tls", "--peer-auto-tls"]
@@ -252,9 +243,7 @@ def test_auto_tls_generates_a_certificate_for_a_single_server(
             assert path.stat().st_mode & 0o777 == 0o600
         port = lone.address.metrics_port
         trusting = ssl.create_default_context(cadata=bundle.decode())
-        with urllib.request.urlopen(
-            f"https://127.0.0.1:{port}/cacerts", timeout=10, context=trusting
-        ) as told:
+        with urllib.request.urlopen(f"https://127.0.0.1:{port}/cacerts", timeout=10, context=trusting) as told:
             assert told.read() == bundle
 
 
@@ -265,8 +254,7 @@ def test_a_unix_socket_is_an_endpoint(ca: Authority, tmp_path: Path) -> None:
         port = lone.address.client_port
         urls = f"http://127.0.0.1:{port},unix://{plain},unixs://{secure}"
         lone.command = [
-            f"--listen-client-urls={urls}" if part.startswith("--listen-client") else part
-            for part in lone.command
+            f"--listen-client-urls={urls}" if part.startswith("--listen-client") else part for part in lone.command
         ] + client_flags(ca.issue("socket"), ca)
         lone.start()
         client = EtcdClient(f"unix:{plain}")

@@ -51,9 +51,7 @@ def test_a_server_keeps_serving_when_its_log_pipe_is_closed(server: ServerProces
             process.kill()
 
 
-def test_a_server_without_standard_streams_does_not_log_into_its_data_files(
-    server: ServerProcess,
-) -> None:
+def test_a_server_without_standard_streams_does_not_log_into_its_data_files(server: ServerProcess) -> None:
     words = " ".join(server.command)
     shell = ["/bin/sh", "-c", f"exec {words} --log-level=debug <&- >&- 2>&-"]
     with subprocess.Popen(shell, cwd=REPOSITORY) as process:

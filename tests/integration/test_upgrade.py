@@ -89,13 +89,9 @@ def insert(connection: dqlite_py.Connection, number: int) -> int:
 
 
 @pytest.mark.parametrize("commit", COMMITS)
-def test_a_rolling_upgrade_and_one_downgrade_lose_no_write(
-    commit: str,
-) -> None:
+def test_a_rolling_upgrade_and_one_downgrade_lose_no_write(commit: str) -> None:
     released = released_server(commit)
-    upgrade_while_writing(
-        released, [(0, CURRENT_SERVER), (1, CURRENT_SERVER), (2, CURRENT_SERVER), (1, released)]
-    )
+    upgrade_while_writing(released, [(0, CURRENT_SERVER), (1, CURRENT_SERVER), (2, CURRENT_SERVER), (1, released)])
 
 
 @pytest.mark.long
@@ -128,9 +124,7 @@ def upgrade_while_writing(released: Product, steps: Sequence[tuple[int, Product]
                     cluster.move_leader_to(cluster.members[number])
                 wait_for_writes(writers, inserted)
         assert_same_hash(cluster)
-        assert_writes_durable(
-            writers.told, writers.prefix, [member.client for member in cluster.members]
-        )
+        assert_writes_durable(writers.told, writers.prefix, [member.client for member in cluster.members])
         for member in cluster.members:
             read_everything(member)
             with closing(SqlClient(member.address.client)) as sql:
@@ -146,9 +140,7 @@ def wait_for_writes(writers: Writers, inserted: Sequence[int]) -> None:
 
 @pytest.mark.parametrize("commit", COMMITS)
 @pytest.mark.parametrize("joiner_is_new", [True, False])
-def test_a_member_of_one_version_joins_a_cluster_of_the_other(
-    joiner_is_new: bool, commit: str
-) -> None:
+def test_a_member_of_one_version_joins_a_cluster_of_the_other(joiner_is_new: bool, commit: str) -> None:
     released = released_server(commit)
     others, joining = (released, CURRENT_SERVER) if joiner_is_new else (CURRENT_SERVER, released)
     with Cluster(others, options=QUICK) as cluster:

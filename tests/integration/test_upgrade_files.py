@@ -180,9 +180,7 @@ def test_snapshots_and_archived_changes_of_the_second_release_are_restored(tmp_p
 
 @pytest.mark.long
 @pytest.mark.parametrize("written_today", [False, True])
-def test_a_snapshot_of_one_version_restores_a_cluster_of_the_other(
-    tmp_path: Path, written_today: bool
-) -> None:
+def test_a_snapshot_of_one_version_restores_a_cluster_of_the_other(tmp_path: Path, written_today: bool) -> None:
     path, release = tmp_path / "saved.zip", released_server(SECOND)
     writer, reader = (CURRENT_SERVER, release) if written_today else (release, CURRENT_SERVER)
     with Cluster(writer, 1) as cluster:

@@ -88,10 +88,7 @@ def test_a_retry_runs_once_whichever_version_leads(commit: str) -> None:
 def test_a_downgraded_server_does_not_repeat_an_evicted_request(commit: str) -> None:
     with Cluster(released_server(commit), 1) as cluster:
         (server,) = cluster.start().members
-        with (
-            connect(server, autocommit=True) as connection,
-            connect(server, autocommit=True) as idle,
-        ):
+        with connect(server, autocommit=True) as connection, connect(server, autocommit=True) as idle:
             connection.execute("CREATE TABLE t(a)")
             restart_as(cluster, server, CURRENT_SERVER)
             connection.execute("INSERT INTO t VALUES(1)")

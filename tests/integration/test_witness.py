@@ -96,22 +96,16 @@ def test_every_member_list_marks_the_witness(site: WitnessCluster) -> None:
 def test_status_on_the_machine_of_a_witness_points_to_its_health_page(
     site: WitnessCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(
-        "dqlite_py.cli.diagnosis.DEFAULT_METRICS_PORT", site.witness.address.metrics_port
-    )
+    monkeypatch.setattr("dqlite_py.cli.diagnosis.DEFAULT_METRICS_PORT", site.witness.address.metrics_port)
     nobody = site.witness.address.client
-    monkeypatch.setattr(
-        "dqlite_py.cli.diagnosis.DEFAULT_CLIENT_PORT", int(nobody.rpartition(":")[2])
-    )
+    monkeypatch.setattr("dqlite_py.cli.diagnosis.DEFAULT_CLIENT_PORT", int(nobody.rpartition(":")[2]))
     assert main(["status", "--endpoints", nobody]) == 1
     told = capsys.readouterr().err
     assert "witness" in told
     assert f"{site.witness.address.metrics_port}/health" in told
 
 
-def test_leadership_cannot_be_moved_to_a_witness(
-    site: WitnessCluster, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_leadership_cannot_be_moved_to_a_witness(site: WitnessCluster, capsys: pytest.CaptureFixture[str]) -> None:
     endpoint = site.servers.members[0].address.client
     assert main(["leader", "move", site.witness.name, "--endpoints", endpoint]) == 1
     assert "voter" in capsys.readouterr().err
@@ -178,9 +172,7 @@ def refused(process: ServerProcess, *flags: str) -> str:
     return str(done.stderr.strip().splitlines()[-1])
 
 
-def test_invalid_witness_starts_are_refused_in_one_line(
-    site: WitnessCluster, tmp_path: Path
-) -> None:
+def test_invalid_witness_starts_are_refused_in_one_line(site: WitnessCluster, tmp_path: Path) -> None:
     second = site.new_joiner(tmp_path / "second", "--witness")
     message = refused(second)
     assert "witness" in message

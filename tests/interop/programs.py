@@ -58,11 +58,7 @@ def _etcd_go(counts: RepeatCounts) -> Expectations:
 def _etcd_node(counts: RepeatCounts) -> Expectations:
     common = expected(counts)
     return {name: common[name] for name in ("sequential", "concurrent")} | {
-        "unary": {
-            "value": "second",
-            "refused": "3 INVALID_ARGUMENT: etcdserver: key is not provided",
-            "moved": True,
-        },
+        "unary": {"value": "second", "refused": "3 INVALID_ARGUMENT: etcdserver: key is not provided", "moved": True},
         "bidi": {"value": "seen", "before": "here", "after": None},
         "large": {
             "read_back": READ_BACK_BYTES,
@@ -88,12 +84,7 @@ PROGRAMS = {
 
 
 def run_program(
-    program: ClientProgram,
-    endpoint: str,
-    scenarios: Sequence[str],
-    counts: RepeatCounts,
-    *,
-    build: bool,
+    program: ClientProgram, endpoint: str, scenarios: Sequence[str], counts: RepeatCounts, *, build: bool
 ) -> Expectations:
     """Run a program to completion, and return the result of each scenario.
 

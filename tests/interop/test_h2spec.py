@@ -33,10 +33,7 @@ def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerProcess]:
 @pytest.mark.parametrize("transport", ["clear", pytest.param("tls", marks=pytest.mark.long)])
 @pytest.mark.dqlite_only("etcd does not pass h2spec")
 def test_every_case_of_h2spec_passes(
-    transport: str,
-    section: str,
-    request: pytest.FixtureRequest,
-    may_build: bool,
+    transport: str, section: str, request: pytest.FixtureRequest, may_build: bool
 ) -> None:
     package = "github.com/summerwind/h2spec/cmd/h2spec"
     program = go_program("h2spec", package, build=may_build)
@@ -48,9 +45,7 @@ def test_every_case_of_h2spec_passes(
     assert server.running
 
 
-def h2spec(
-    program: Path, section: str, server: ServerProcess, *, tls: bool
-) -> tuple[dict[str, str], str]:
+def h2spec(program: Path, section: str, server: ServerProcess, *, tls: bool) -> tuple[dict[str, str], str]:
     """Run a section; return what is wrong with each case, nothing if it passed, and the output."""
     with tempfile.NamedTemporaryFile(suffix=".xml") as report:
         done = run(

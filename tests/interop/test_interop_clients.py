@@ -29,11 +29,7 @@ def seen() -> dict[str, Expectations]:
 
 @pytest.mark.parametrize(("name", "scenario"), CASES)
 def test_a_client_sees_what_grpc_and_etcd_promise(
-    name: str,
-    scenario: str,
-    server: ServerProcess,
-    seen: dict[str, Expectations],
-    may_build: bool,
+    name: str, scenario: str, server: ServerProcess, seen: dict[str, Expectations], may_build: bool
 ) -> None:
     wanted = PROGRAMS[name].expected(QUICK)
     if name not in seen:
@@ -43,9 +39,7 @@ def test_a_client_sees_what_grpc_and_etcd_promise(
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_thousands_of_streams_on_one_connection(
-    name: str, server: ServerProcess, may_build: bool
-) -> None:
+def test_thousands_of_streams_on_one_connection(name: str, server: ServerProcess, may_build: bool) -> None:
     every = PROGRAMS[name].expected(LONG)
     wanted = {scenario: every[scenario] for scenario in REPEATING}
     found = ask(server, name, ["unary", *wanted], LONG, build=may_build)
@@ -53,7 +47,5 @@ def test_thousands_of_streams_on_one_connection(
     assert server.running
 
 
-def ask(
-    server: ServerProcess, name: str, scenarios: list[str], counts: RepeatCounts, **build: Any
-) -> Expectations:
+def ask(server: ServerProcess, name: str, scenarios: list[str], counts: RepeatCounts, **build: Any) -> Expectations:
     return run_program(PROGRAMS[name], server.address.client, scenarios, counts, **build)

@@ -19,10 +19,7 @@ from tests.kit.tls_servers import tls_server
 pytestmark = [pytest.mark.process, pytest.mark.requires(program("curl", "curl"))]
 
 CLEAR = {"http/1.1": "--http1.1", "h2c": "--http2-prior-knowledge"}
-CLEAR_CASES = [
-    "http/1.1",
-    pytest.param("h2c", marks=pytest.mark.dqlite_only("etcd treats cleartext HTTP/2 as gRPC")),
-]
+CLEAR_CASES = ["http/1.1", pytest.param("h2c", marks=pytest.mark.dqlite_only("etcd treats cleartext HTTP/2 as gRPC"))]
 SECURE = {"http/1.1": "--http1.1", "h2": "--http2"}
 PROTOCOL = {"http/1.1": "1.1", "h2c": "2", "h2": "2"}
 
@@ -33,9 +30,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 @pytest.fixture(scope="module")
-def secure(
-    tmp_path_factory: pytest.TempPathFactory, authority: Authority
-) -> Iterator[ServerProcess]:
+def secure(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Iterator[ServerProcess]:
     with tls_server(tmp_path_factory.mktemp("secure"), authority.issue("server")) as lone:
         yield lone
 

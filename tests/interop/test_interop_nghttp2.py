@@ -39,15 +39,10 @@ def test_nghttp_sees_headers_data_and_trailers(put: Path, server: ServerProcess)
 
 
 @pytest.mark.parametrize(
-    ("requests", "connections", "streams"),
-    [(1_000, 2, 50), pytest.param(20_000, 20, 100, marks=pytest.mark.long)],
+    ("requests", "connections", "streams"), [(1_000, 2, 50), pytest.param(20_000, 20, 100, marks=pytest.mark.long)]
 )
 def test_every_h2load_request_succeeds(
-    requests: int,
-    connections: int,
-    streams: int,
-    put: Path,
-    server: ServerProcess,
+    requests: int, connections: int, streams: int, put: Path, server: ServerProcess
 ) -> None:
     program = require_program("h2load", PACKAGE)
     before = version_of(server)

@@ -59,11 +59,7 @@ def run(program: Path, cluster: Cluster, leases: int, keep_s: int, end: str) -> 
     ],
 )
 def test_no_lease_expires_while_it_is_renewed(
-    leases: int,
-    keep_s: int,
-    end: str,
-    tmp_path: Path,
-    may_build: bool,
+    leases: int, keep_s: int, end: str, tmp_path: Path, may_build: bool
 ) -> None:
     program = go_program("goleases", ".", build=may_build)
     with Cluster(under_test(), directory=tmp_path) as cluster:

@@ -97,9 +97,7 @@ def guarded(site: TlsCluster) -> Iterator[TlsCluster]:
         ask("RoleAdd", rpc.AuthRoleAddRequest(name=name))
         ask("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=name))
     perm = auth_pb2.Permission(
-        permType=auth_pb2.Permission.READWRITE,
-        key=ALLOWED_PREFIX,
-        range_end=ALLOWED_PREFIX[:-1] + b"0",
+        permType=auth_pb2.Permission.READWRITE, key=ALLOWED_PREFIX, range_end=ALLOWED_PREFIX[:-1] + b"0"
     )
     ask("RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest(name=USER, perm=perm))
     ask("AuthEnable", rpc.AuthEnableRequest())
@@ -108,9 +106,7 @@ def guarded(site: TlsCluster) -> Iterator[TlsCluster]:
 
 
 @pytest.mark.parametrize("name", LIBRARIES)
-def test_a_library_logs_in_and_has_its_users_permissions(
-    name: str, guarded: TlsCluster, may_build: bool
-) -> None:
+def test_a_library_logs_in_and_has_its_users_permissions(name: str, guarded: TlsCluster, may_build: bool) -> None:
     library = LIBRARIES[name]
     found = run_library(library, guarded.endpoints, guarded.files, ["auth"], build=may_build)
     assert found["auth"] == library.expected()["auth"]

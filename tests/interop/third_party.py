@@ -78,13 +78,7 @@ def expected(prefix: str) -> Seen:
         },
         "txn": {"created": True, "again": False, "moved": True, "late": False, "value": "three"},
         "watch": {"events": ["PUT one", "PUT two", "DELETE"]},
-        "lease": {
-            "keys": [f"{prefix}/l"],
-            "refreshed": 60,
-            "left": True,
-            "before": 1,
-            "after": 0,
-        },
+        "lease": {"keys": [f"{prefix}/l"], "refreshed": 60, "left": True, "before": 1, "after": 0},
         "lock": {"first": True, "meanwhile": False, "released": True, "later": True},
         "auth": {
             "anonymous": False,  # etcd's error depends on how the call is made
@@ -108,30 +102,15 @@ LIBRARIES = {
             _python("etcd3-py", "etcd3py_program"),
             {"lock_service": {"first": True, "meanwhile": False, "later": True}},
         ),
-        Library(
-            "npm-etcd3",
-            "npm",
-            _node("etcd3"),
-            {"election": ELECTION},
-        ),
+        Library("npm-etcd3", "npm", _node("etcd3"), {"election": ELECTION}),
         # etcd's own client, with its concurrency package for locks. RangeStream needs etcd 3.7.
-        Library(
-            "go-clientv3",
-            "go",
-            _go("golock"),
-            {"election": ELECTION, "stream": {"same": True, "several": True}},
-        ),
+        Library("go-clientv3", "go", _go("golock"), {"election": ELECTION, "stream": {"same": True, "several": True}}),
     )
 }
 
 
 def run_library(
-    library: Library,
-    endpoints: Sequence[str],
-    files: Sequence[Path],
-    scenarios: Sequence[str],
-    *,
-    build: bool,
+    library: Library, endpoints: Sequence[str], files: Sequence[Path], scenarios: Sequence[str], *, build: bool
 ) -> Seen:
     """Run a library's program to completion, and return the result of each scenario.
 

@@ -94,9 +94,7 @@ def test_the_clock_is_true_until_it_is_set(server: Server, way: str) -> None:
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("offset_s", [-DAY_S, -2.5, 3600.0])
-def test_a_jump_is_seen_at_once_by_a_running_process(
-    server: Server, way: str, offset_s: float
-) -> None:
+def test_a_jump_is_seen_at_once_by_a_running_process(server: Server, way: str, offset_s: float) -> None:
     server.ask(way)
     server.clock.jump(offset_s)
     assert_ahead(server, way, offset_s)
@@ -166,9 +164,7 @@ int main(void) {
 
 
 @pytest.mark.parametrize("offset_s", [-DAY_S, DAY_S])
-def test_absolute_deadlines_on_the_shifted_clock_are_met(
-    server: Server, offset_s: float, tmp_path: Path
-) -> None:
+def test_absolute_deadlines_on_the_shifted_clock_are_met(server: Server, offset_s: float, tmp_path: Path) -> None:
     (tmp_path / "deadlines.c").write_text(DEADLINES)
     program = tmp_path / "deadlines"
     subprocess.run(["gcc", "-pthread", "-o", program, tmp_path / "deadlines.c"], check=True)

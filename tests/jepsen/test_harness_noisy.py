@@ -37,11 +37,7 @@ def run_suite(directory: Path, *flags: str) -> tuple[int, dict[str, Any]]:
 def test_etcd_requests_succeed_beside_all_attacks_and_on_full_disks(tmp_path: Path) -> None:
     code, outcome = run_suite(tmp_path, *SHORT, "--phase=fill-by-inserts", "--phase=together")
     assert (code, outcome["verdict"]) == (0, "valid")
-    assert [record["phase"] for record in outcome["phases"]] == [
-        QUIET,
-        "fill-by-inserts",
-        "together",
-    ]
+    assert [record["phase"] for record in outcome["phases"]] == [QUIET, "fill-by-inserts", "together"]
     assert outcome["etcd"]["together"]["requests"] > 30
 
 
@@ -55,9 +51,7 @@ def test_etcd_requests_succeed_beside_each_attack(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("phase", "violation"), [("huge-rows", "out of memory"), ("fill-by-inserts", "server exited")]
-)
+@pytest.mark.parametrize(("phase", "violation"), [("huge-rows", "out of memory"), ("fill-by-inserts", "server exited")])
 def test_the_second_release_fails(phase: str, violation: str, tmp_path: Path) -> None:
     released.source(released.SECOND)
     code, outcome = run_suite(tmp_path, *SHORT, f"--phase={phase}", "--product=dqlite-released")

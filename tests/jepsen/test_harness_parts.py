@@ -76,9 +76,7 @@ def test_one_way_cuts_one_direction_only(seed: int) -> None:
         ("OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted", FAIL),
     ],
 )
-def test_only_refusals_are_classified_as_definite_failures(
-    code: str, text: str, outcome: str
-) -> None:
+def test_only_refusals_are_classified_as_definite_failures(code: str, text: str, outcome: str) -> None:
     assert classify(RpcFailed(code, text)) == outcome
     assert classify(RpcFailed(code, text), reads_only=True) == FAIL
 
@@ -103,9 +101,7 @@ def test_an_excluded_pair_is_excluded_under_tls_too() -> None:
     assert cell.reason == EXCLUDED_PAIRS["membership", "member"]
 
 
-def test_an_sql_workload_cannot_run_on_etcd(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_sql_workload_cannot_run_on_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(DEBIAN_ETCD, sys.executable)  # any file: nothing is started
     options = Options(workload="sql-bank", product="etcd-debian", loopback=True)
     with pytest.raises(CannotRun, match="has no SQL"):
@@ -118,9 +114,7 @@ def test_the_tester_does_not_import_the_tests() -> None:
     assert found == []
 
 
-def test_clean_removes_only_the_resources_of_dead_runs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_clean_removes_only_the_resources_of_dead_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledgers, "FOLDER", tmp_path / "ledgers")
     sleeper = [sys.executable, "-c", "import time; time.sleep(600)"]
     left, other = subprocess.Popen(sleeper), subprocess.Popen(sleeper)
@@ -158,7 +152,5 @@ def test_a_reused_process_id_is_not_killed(tmp_path: Path, monkeypatch: pytest.M
 
 def test_every_control_finds_the_methods_that_it_patches() -> None:
     install = "from jepsen.controls import CONTROLS; [one.install() for one in CONTROLS.values()]"
-    done = subprocess.run(
-        [sys.executable, "-c", install], cwd=REPOSITORY, capture_output=True, text=True, check=False
-    )
+    done = subprocess.run([sys.executable, "-c", install], cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -69,11 +69,7 @@ class AllSql(Workload):
     ],
 )
 def test_a_short_run_is_valid(
-    workload: str,
-    nemesis: str,
-    time_limit_s: float,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    workload: str, nemesis: str, time_limit_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if workload == AllSql.name:
         monkeypatch.setattr(run, "find_workload", lambda _: AllSql)

@@ -23,8 +23,7 @@ def random_history(rng: random.Random, count: int, *, revisions: bool) -> list[O
     moments = sorted((rng.random(), number) for number in range(count) for _ in range(2))
     kinds = [rng.choice(["read", "write", "cas"]) for _ in range(count)]
     asked: list[Any] = [
-        {"read": None, "write": rng.randrange(3), "cas": [rng.randrange(3), rng.randrange(3)]}[kind]
-        for kind in kinds
+        {"read": None, "write": rng.randrange(3), "cas": [rng.randrange(3), rng.randrange(3)]}[kind] for kind in kinds
     ]
     events: list[Event] = []
     begun: set[int] = set()

@@ -67,9 +67,7 @@ def random_transactions(rng: random.Random) -> list[Operation]:
 def versions(events: list[Event], key: str) -> Iterator[tuple[Any, int]]:
     for event in events:
         if event.type == OK:
-            for (name, k, value), mod in zip(
-                event.value, event.extra["mod_revisions"], strict=True
-            ):
+            for (name, k, value), mod in zip(event.value, event.extra["mod_revisions"], strict=True):
                 if k == key:
                     yield value, event.extra["revision"] if name == "w" else mod
 

@@ -65,9 +65,7 @@ def test_edn_has_keywords_where_jepsen_expects_them(tmp_path: Path) -> None:
     assert ":process :nemesis" in lines[1]
     assert ":extra {:revision 7, :succeeded true}" in lines[2]
     assert ':value [[:r "x" nil]]' in lines[3]
-    assert edn({"mod_revision": [1.5, None, 'a"b'], "0 x": {}}) == (
-        '{:mod-revision [1.5 nil "a\\"b"], "0 x" {}}'
-    )
+    assert edn({"mod_revision": [1.5, None, 'a"b'], "0 x": {}}) == ('{:mod-revision [1.5 nil "a\\"b"], "0 x" {}}')
 
 
 @pytest.mark.parametrize(
@@ -86,11 +84,7 @@ def test_a_history_that_breaks_its_schema_is_refused(events: list[Event]) -> Non
 
 def test_a_torn_or_foreign_line_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
-    for text in (
-        '{"index": 0',
-        '{"index": 0}',
-        '{"index":0,"time_ns":0,"type":"x","process":0,"f":"r"}',
-    ):
+    for text in ('{"index": 0', '{"index": 0}', '{"index":0,"time_ns":0,"type":"x","process":0,"f":"r"}'):
         path.write_text(text)
         with pytest.raises(MalformedHistory):
             read_history(str(path))

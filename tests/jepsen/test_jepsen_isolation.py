@@ -34,9 +34,7 @@ class Programs:
 
 
 @pytest.mark.parametrize(("level", "allowed"), [("DEFERRED", True), ("SERIALIZABLE", False)])
-def test_what_was_read_before_the_first_write_may_change_under_deferred(
-    level: str, allowed: bool
-) -> None:
+def test_what_was_read_before_the_first_write_may_change_under_deferred(level: str, allowed: bool) -> None:
     skewed = Programs(level)
     skewed.run(1, ["r", "a", []])
     skewed.run(2, ["r", "b", []])
@@ -92,7 +90,4 @@ def test_a_part_of_a_large_transaction_is_found() -> None:
     log.do("txn", [["r", "a", None]], [["r", "a", [1]]], marks=[[1, 2, 40, 2]])
     log.do("txn", [["r", "a", None]], [["r", "a", [1]]], marks=[[1, 1, 40, 2]])
     log.do("txn", [["r", "a", None]], [["r", "a", [1]]], marks=[[2, 2, 39, 2]])
-    assert check_atomicity(log.operations, rows=40).counts == {
-        "torn transaction": 2,
-        "rows lost": 1,
-    }
+    assert check_atomicity(log.operations, rows=40).counts == {"torn transaction": 2, "rows lost": 1}

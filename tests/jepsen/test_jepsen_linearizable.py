@@ -264,10 +264,7 @@ def test_dropping_unobserved_members_changes_no_verdict() -> None:
         lines = changing_members(random.Random(seed), lies=seed % 2 == 1)
         operations = history(*lines)
         whole = check_partitions(
-            "whole",
-            [("m", operations)],
-            lambda _: MembershipModel([("a", True)]),
-            time_limit_s=30.0,
+            "whole", [("m", operations)], lambda _: MembershipModel([("a", True)]), time_limit_s=30.0
         )
         verdicts.append(whole.valid)
         assert check_membership(operations).valid == whole.valid, seed

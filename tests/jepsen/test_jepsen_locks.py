@@ -15,22 +15,14 @@ def kinds(log: HistoryBuilder) -> set[str]:
     return check_locks(log.operations, log.events).kinds()
 
 
-def hold(
-    log: HistoryBuilder, f: str, token: int, process: int, lease: int = 0, **more: Any
-) -> None:
+def hold(log: HistoryBuilder, f: str, token: int, process: int, lease: int = 0, **more: Any) -> None:
     held = {"lock_key": f"l/{token}", "token": token}
     request = {"lease": lease} if f == "acquire" else {**held, "lease": lease}
     log.do(f, request, held, key="l", process=process, **more)
 
 
 def fenced(
-    log: HistoryBuilder,
-    token: int,
-    process: int,
-    revision: int,
-    *,
-    lease: int = 0,
-    succeeded: bool = True,
+    log: HistoryBuilder, token: int, process: int, revision: int, *, lease: int = 0, succeeded: bool = True
 ) -> None:
     value = {"lock": "l", "lock_key": f"l/{token}", "token": token, "lease": lease, "value": 1}
     log.do("fenced", value, value, key="x", process=process, revision=revision, succeeded=succeeded)

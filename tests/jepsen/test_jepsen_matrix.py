@@ -139,9 +139,7 @@ def test_a_crashed_tester_gives_a_failed_cell_with_the_reason(bench: ScriptedMat
     assert "out of luck" in outcomes[0]["errors"][0]
 
 
-def test_what_cannot_run_is_left_out_with_its_reason_and_tried_at_the_next_time(
-    bench: ScriptedMatrix,
-) -> None:
+def test_what_cannot_run_is_left_out_with_its_reason_and_tried_at_the_next_time(bench: ScriptedMatrix) -> None:
     outcomes = bench.run({"kv": "cannot", "set": "valid"})
     assert outcomes[0]["skipped"] == "no such tool"
     bench.calls()

@@ -95,9 +95,7 @@ def test_the_history_of_a_real_run_passes(workload: str) -> None:
         ("driver-large", torn_transaction, 1.0),
     ],
 )
-def test_mutations_of_a_real_history_are_detected(
-    workload: str, mutation: Mutation, least_rate: float
-) -> None:
+def test_mutations_of_a_real_history_are_detected(workload: str, mutation: Mutation, least_rate: float) -> None:
     events = recorded_history(workload)
     found = [_found(workload, mutation, events, seed) for seed in range(TRIES)]
     assert sum(found) / TRIES >= least_rate, f"seeds {[s for s, f in enumerate(found) if not f]}"

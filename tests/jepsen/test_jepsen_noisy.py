@@ -182,9 +182,7 @@ def test_cgroup_v2_is_used_only_where_the_memory_controller_is_already_enabled(
 
 def test_peak_memory_includes_a_spike_that_is_over() -> None:
     spike = f"b'x' * {80 * MB}; print(flush=True); input()"
-    with subprocess.Popen(
-        [sys.executable, "-c", spike], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as process:
+    with subprocess.Popen([sys.executable, "-c", spike], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()
         peaks = memory.take_peak_bytes(process.pid), memory.take_peak_bytes(process.pid)

@@ -29,13 +29,7 @@ def login(log: HistoryBuilder, version: int, outcome: str) -> None:
     log.do("login", {"user": "u", "version": version}, {"outcome": outcome})
 
 
-def read(
-    log: HistoryBuilder,
-    outcome: str,
-    values: tuple[int, ...] = (),
-    version: int = 1,
-    user: str = "u",
-) -> None:
+def read(log: HistoryBuilder, outcome: str, values: tuple[int, ...] = (), version: int = 1, user: str = "u") -> None:
     answer = {"outcome": outcome, "values": list(values)}
     log.do("read", {"user": user, "range": "p/", "version": version}, answer)
 

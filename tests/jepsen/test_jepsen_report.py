@@ -52,9 +52,7 @@ class Tags(HTMLParser):
             assert self.depth.pop() == tag
 
 
-def test_the_page_draws_the_operations_around_a_violation(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_page_draws_the_operations_around_a_violation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(page, "can_plot", lambda: False)
     events = run_with_a_violation()
     result = check_registers(pair_events(events))

@@ -35,9 +35,7 @@ class Feeds(HistoryBuilder):
             request = {"id": rows[0][0], "rows": [row[1:] for row in rows]}
             self.do("write", request, key="d", kind=kind)
 
-    def follow(
-        self, since: str, *responses: Any, tables: str = "", refusal: str = "", idle_s: float = 0
-    ) -> Feeds:
+    def follow(self, since: str, *responses: Any, tables: str = "", refusal: str = "", idle_s: float = 0) -> Feeds:
         request = {"since": since, "tables": list(tables), "is_start": since == "0"}
         outcome = {"responses": responses, "refusal": refusal, "idle_s": idle_s}
         self.do("follow", request, outcome, key="d", takes_s=idle_s)
@@ -97,12 +95,8 @@ def test_a_valid_position_must_not_be_refused() -> None:
     assert feeds.check().kinds() == {"valid position refused"}
 
 
-@pytest.mark.parametrize(
-    ("since", "idle_s", "kinds"), [("3", 30, {"silent"}), ("3", 10, set()), ("4", 30, set())]
-)
-def test_a_feed_may_stay_silent_only_while_nothing_is_due(
-    since: str, idle_s: float, kinds: set[str]
-) -> None:
+@pytest.mark.parametrize(("since", "idle_s", "kinds"), [("3", 30, {"silent"}), ("3", 10, set()), ("4", 30, set())])
+def test_a_feed_may_stay_silent_only_while_nothing_is_due(since: str, idle_s: float, kinds: set[str]) -> None:
     assert Feeds().follow("0", *WHOLE).follow(since, idle_s=idle_s).check().kinds() == kinds
 
 

@@ -116,18 +116,14 @@ def test_exact_rewinds_on_both_timelines_and_refusals_between_them_are_valid() -
         ({"revision": 4, "timeline": "a"}, upto(6), {}, "wrong position"),
     ],
 )
-def test_a_wrong_state_is_named(
-    request_: dict[str, Any], elements: set[int], state: dict[str, Any], kind: str
-) -> None:
+def test_a_wrong_state_is_named(request_: dict[str, Any], elements: set[int], state: dict[str, Any], kind: str) -> None:
     history = two_timelines()
     history.rewind(request_, elements, **state)
     assert history.check().kinds() == {kind}
 
 
 @pytest.mark.parametrize(("outcome", "kinds"), [(INFO, set()), (FAIL, {"foreign write"})])
-def test_only_a_write_with_an_unknown_outcome_may_be_present_or_absent(
-    outcome: str, kinds: set[str]
-) -> None:
+def test_only_a_write_with_an_unknown_outcome_may_be_present_or_absent(outcome: str, kinds: set[str]) -> None:
     for elements in (upto(9), upto(9) - {5}):
         history = History()
         history.write("a", range(1, 5))
@@ -152,8 +148,7 @@ def test_a_new_cluster_must_inherit_a_prefix_with_everything_that_was_archived()
 
 
 @pytest.mark.parametrize(
-    ("fields", "kind"),
-    [({"parent": ""}, "wrong parent"), ({"branch_index": 17}, "wrong position")],
+    ("fields", "kind"), [({"parent": ""}, "wrong parent"), ({"branch_index": 17}, "wrong position")]
 )
 def test_a_listing_must_show_the_true_branch_point(fields: dict[str, Any], kind: str) -> None:
     history = two_timelines()
@@ -169,9 +164,7 @@ def test_a_listing_must_show_the_true_branch_point(fields: dict[str, Any], kind:
         ([WINDOWS[0], WINDOWS[1] | {"from": 9}], set()),  # the moment has become ambiguous
     ],
 )
-def test_a_moment_that_stays_listed_must_not_be_refused(
-    later_windows: list[dict[str, Any]], kinds: set[str]
-) -> None:
+def test_a_moment_that_stays_listed_must_not_be_refused(later_windows: list[dict[str, Any]], kinds: set[str]) -> None:
     history = two_timelines()
     history.list_windows(*WINDOWS)
     history.refuse({"until_s": 10.0})
@@ -187,9 +180,7 @@ def test_a_crash_is_no_refusal_and_verification_must_pass() -> None:
 
 
 @pytest.mark.parametrize(("refusals", "windows"), [(2, WINDOWS), (0, [window("a", 1, 12)])])
-def test_a_product_that_recovers_too_little_does_not_pass(
-    refusals: int, windows: list[dict[str, Any]]
-) -> None:
+def test_a_product_that_recovers_too_little_does_not_pass(refusals: int, windows: list[dict[str, Any]]) -> None:
     history = two_timelines()
     history.rewind({"until_s": 10.5}, upto(10))
     for _ in range(refusals):

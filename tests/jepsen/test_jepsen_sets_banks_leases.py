@@ -20,9 +20,7 @@ from tests.kit.jepsen_world import FaultRates, SimRequest, SimResult, simulate
 def sets(*lines: tuple[Any, ...]) -> set[str]:
     log = HistoryBuilder()
     for f, value, *kind in lines:
-        log.do(
-            f, *((value, value) if f == "add" else (None, value)), key="s", kind=(kind or [OK])[0]
-        )
+        log.do(f, *((value, value) if f == "add" else (None, value)), key="s", kind=(kind or [OK])[0])
     return check_sets(log.operations).kinds()
 
 

@@ -40,9 +40,7 @@ WRITES = [("write", 1, 1, {"revision": 2}), ("write", 2, 2, {"revision": 4})]
         (1, 1, 2, {"impossible read"}),
     ],
 )
-def test_a_stale_read_shows_the_register_as_it_was(
-    value: int | None, revision: int, mod: int, kinds: set[str]
-) -> None:
+def test_a_stale_read_shows_the_register_as_it_was(value: int | None, revision: int, mod: int, kinds: set[str]) -> None:
     read = ("stale", None, value, {"revision": revision, "mod_revision": mod})
     assert check_registers(pair_events(history(*WRITES, read))).kinds() == kinds
 
@@ -51,13 +49,9 @@ def test_a_stale_read_may_show_an_unknown_write_but_nothing_that_comes_later() -
     read = ("stale", None, 3, {"revision": 5, "mod_revision": 5})
     unknown = ("write", 3, None, {}, INFO)
     assert check_registers(pair_events(history(*WRITES, unknown, read))).kinds() == set()
-    assert check_registers(pair_events(history(*WRITES, read, unknown))).kinds() == {
-        "never written"
-    }
+    assert check_registers(pair_events(history(*WRITES, read, unknown))).kinds() == {"never written"}
     known = ("write", 3, 3, {"revision": 5})
-    assert check_registers(pair_events(history(*WRITES, read, known))).kinds() == {
-        "read from the future"
-    }
+    assert check_registers(pair_events(history(*WRITES, read, known))).kinds() == {"read from the future"}
 
 
 def test_stale_reads_are_counted() -> None:

@@ -31,6 +31,4 @@ def test_a_read_must_contain_writes_older_than_its_bound() -> None:
 
 def test_unacknowledged_writes_and_unbounded_reads_are_not_checked() -> None:
     assert check_staleness(pair_events(append_then_read(501, [], outcome=INFO))).valid is True
-    assert (
-        check_staleness(pair_events(append_then_read(501, [], bound_ms=None))).violation_count == 0
-    )
+    assert check_staleness(pair_events(append_then_read(501, [], bound_ms=None))).violation_count == 0

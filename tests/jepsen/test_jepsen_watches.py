@@ -41,13 +41,9 @@ def store_behind(seed: int, count: int, unknown: float) -> ReferenceStore:
     return made[0]
 
 
-def responses(
-    store: ReferenceStore, start: int, end: int, key: str, range_end: str | None
-) -> list[Response]:
+def responses(store: ReferenceStore, start: int, end: int, key: str, range_end: str | None) -> list[Response]:
     """Return the responses of a correct watch between two revisions, with progress notices."""
-    found: list[Response] = [
-        {"kind": "created", "revision": store.revision, "events": [], "compact_revision": 0}
-    ]
+    found: list[Response] = [{"kind": "created", "revision": store.revision, "events": [], "compact_revision": 0}]
     for revision in range(start, end + 1):
         events = [
             event
@@ -141,9 +137,7 @@ def promise_too_much(answers: list[Response]) -> None:
 
 def with_previous(answers: list[Response]) -> tuple[int, dict[str, Any]]:
     return next(
-        (place, answers[place]["events"][0])
-        for place in rows(answers)
-        if answers[place]["events"][0]["prev_kv"]
+        (place, answers[place]["events"][0]) for place in rows(answers) if answers[place]["events"][0]["prev_kv"]
     )
 
 
@@ -269,9 +263,7 @@ def test_watch_events_identify_a_deletion_of_unknown_outcome() -> None:
 
 
 @pytest.mark.parametrize("watched", [("w", "x"), ("w0", "w2")])
-def test_missing_watch_events_identify_a_write_of_unknown_outcome(
-    watched: tuple[str, str],
-) -> None:
+def test_missing_watch_events_identify_a_write_of_unknown_outcome(watched: tuple[str, str]) -> None:
     """Of two possible deletions, the single-key one happened: no other key had an event."""
     log = HistoryBuilder()
 

@@ -162,9 +162,7 @@ def answered(events: list[Event], f: str, *, nonempty: bool = False) -> list[int
     return [
         place
         for place, event in enumerate(events)
-        if event.type == OK
-        and event.f == f
-        and (not nonempty or event.value["responses"][0].get("kvs"))
+        if event.type == OK and event.f == f and (not nonempty or event.value["responses"][0].get("kvs"))
     ]
 
 
@@ -209,14 +207,7 @@ def refused_though_it_happened(rng: random.Random, events: list[Event]) -> list[
 
 
 @pytest.mark.parametrize(
-    "mutation",
-    [
-        older_value,
-        stale_revision,
-        lost_key,
-        acknowledged_at_the_wrong_revision,
-        refused_though_it_happened,
-    ],
+    "mutation", [older_value, stale_revision, lost_key, acknowledged_at_the_wrong_revision, refused_though_it_happened]
 )
 @pytest.mark.parametrize("seed", range(5))
 def test_every_mutation_is_found(mutation: Mutation, seed: int) -> None:

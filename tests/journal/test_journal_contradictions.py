@@ -11,14 +11,7 @@ import msgpack
 import pytest
 
 from dqlite_py.errors import CorruptFile, DiskFailed
-from dqlite_py.journal import (
-    AppendBatch,
-    DataDir,
-    LogManifest,
-    LogStorageLimits,
-    MemberIdentity,
-    RaftStorage,
-)
+from dqlite_py.journal import AppendBatch, DataDir, LogManifest, LogStorageLimits, MemberIdentity, RaftStorage
 from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import MANIFEST_FILE, store_checksummed
@@ -103,17 +96,13 @@ def test_record_with_another_index_or_term_is_not_decoded(other: dict[str, int])
     batch, (placement,) = encode_batch(SEED, 0, None, [ENTRY])
     assert decode_entry(batch, 0, SEED, placement) == ENTRY
     wanted = {"index": 1, "term": 1} | other
-    elsewhere = EntryLocation(
-        offset=placement.offset, stored_bytes=placement.stored_bytes, **wanted
-    )
+    elsewhere = EntryLocation(offset=placement.offset, stored_bytes=placement.stored_bytes, **wanted)
     assert decode_entry(batch, 0, SEED, elsewhere) is None
 
 
 def test_segment_truncated_while_open_is_reported_as_damaged() -> None:
     disk = SimulatedDisk(Random(1))
-    limits = LogStorageLimits(
-        segment_bytes=2048, first_segment_bytes=2048, zeroing_step_bytes=2048, cache_bytes=1
-    )
+    limits = LogStorageLimits(segment_bytes=2048, first_segment_bytes=2048, zeroing_step_bytes=2048, cache_bytes=1)
     storage = RaftStorage.open(disk, LOG, START, limits)
     for index in (1, 2):
         entry = Entry(1, index, EntryKind.NORMAL, b"x" * 300)

@@ -8,24 +8,11 @@ from random import Random
 import pytest
 
 from dqlite_py.errors import CorruptFile, DamagedTail, Fatal, NewerFormat
-from dqlite_py.journal import (
-    AppendBatch,
-    DataDir,
-    LogManifest,
-    LogStorageLimits,
-    MemberIdentity,
-    RaftStorage,
-)
+from dqlite_py.journal import AppendBatch, DataDir, LogManifest, LogStorageLimits, MemberIdentity, RaftStorage
 from dqlite_py.journal import base_index as base
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.recovery import require_torn_tail
-from dqlite_py.journal.segment import (
-    BATCH_MAGIC,
-    FIRST_BATCH_OFFSET,
-    SegmentHeader,
-    checksum_seed,
-    encode_batch,
-)
+from dqlite_py.journal.segment import BATCH_MAGIC, FIRST_BATCH_OFFSET, SegmentHeader, checksum_seed, encode_batch
 from dqlite_py.raft import ConfState, Entry, EntryKind, HardState
 from tests.kit.disk import SECTOR_BYTES, SimulatedDisk
 from tests.kit.log_model import read_all
@@ -141,9 +128,7 @@ def test_bytes_after_a_torn_batch_are_refused(disk: SimulatedDisk) -> None:
         check_tail(bytes(torn), start)
 
 
-def write_segment(
-    first: int, state: HardState, entry: Entry, previous_term: int = 0
-) -> SimulatedDisk:
+def write_segment(first: int, state: HardState, entry: Entry, previous_term: int = 0) -> SimulatedDisk:
     """Return a disk with one segment that a correct writer never produces."""
     disk = SimulatedDisk(Random(0))
     disk.mkdir(LOG)

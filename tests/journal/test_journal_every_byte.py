@@ -58,9 +58,7 @@ def content(disk: SimulatedDisk) -> ExpectedLog:
         raise CorruptFile(path=f"{DIRECTORY}/manifest", detail="missing")
     storage = RaftStorage.open(disk, LOG, found, SMALL, create=False)
     state = storage.initial_state()[0]
-    return ExpectedLog(
-        found, read_all(storage), state.term, state.vote, state.commit, durable_commit=state.commit
-    )
+    return ExpectedLog(found, read_all(storage), state.term, state.vote, state.commit, durable_commit=state.commit)
 
 
 def try_start(disk: SimulatedDisk, path: str) -> ExpectedLog | None:
@@ -184,9 +182,7 @@ def torn(seed: int) -> tuple[SimulatedDisk, ExpectedLog, ExpectedLog]:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("step", [pytest.param(31, id="sampled"), EVERYTHING])
-def test_a_flipped_byte_next_to_a_torn_batch_loses_nothing_acknowledged(
-    seed: int, step: int
-) -> None:
+def test_a_flipped_byte_next_to_a_torn_batch_loses_nothing_acknowledged(seed: int, step: int) -> None:
     disk, before, after = torn(seed)
     found = content(disk.copy(Random(0)))
     assert found.entries in (before.entries, after.entries)

@@ -212,9 +212,7 @@ def test_the_copy_of_the_checksums_replaces_a_missing_file() -> None:
     ],
     ids=["identity", "token", "document"],
 )
-def test_a_state_file_read_at_startup_survives_a_power_cut(
-    store: Callable[[DataDir], None], skipped: int
-) -> None:
+def test_a_state_file_read_at_startup_survives_a_power_cut(store: Callable[[DataDir], None], skipped: int) -> None:
     disk = SimulatedDisk(LoseAllUnsynced())
 
     def start() -> tuple[object, ...]:

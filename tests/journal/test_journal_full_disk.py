@@ -39,9 +39,7 @@ def _prepare(storage: RaftStorage) -> None:
         return
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 120))]
-)
+@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(12, 120))])
 def test_a_write_that_lacks_space_has_no_effect(seed: int) -> None:
     """Other writes follow the failed one, and a power cut may come at any point of them."""
     random, disk = Random(seed), SimulatedDisk(Random(seed))

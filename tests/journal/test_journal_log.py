@@ -11,15 +11,7 @@ from dqlite_py.errors import DiskFailed, InvariantBroken
 from dqlite_py.journal import AppendBatch, LogManifest, RaftStorage
 from dqlite_py.journal.raft_storage import EntryCache
 from dqlite_py.journal.segment import EntryLocation, LogIndex
-from dqlite_py.raft import (
-    NO_LIMIT,
-    ConfState,
-    Entry,
-    EntryKind,
-    EntryUnavailable,
-    HardState,
-    LogCompacted,
-)
+from dqlite_py.raft import NO_LIMIT, ConfState, Entry, EntryKind, EntryUnavailable, HardState, LogCompacted
 from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES
 from tests.kit.disk import SimulatedDisk
 from tests.kit.log_model import SMALL, START, read_all
@@ -63,17 +55,13 @@ def test_written_entries_are_readable_only_once_published(storage: RaftStorage) 
     assert read_all(storage) == entries(1, 3)
 
 
-def test_all_batches_of_one_call_cost_one_write_and_one_sync(
-    disk: SimulatedDisk, storage: RaftStorage
-) -> None:
+def test_all_batches_of_one_call_cost_one_write_and_one_sync(disk: SimulatedDisk, storage: RaftStorage) -> None:
     disk.trace.clear()
     storage.write([AppendBatch(entries(1, 2), HardState(1, 1, 0)), AppendBatch(entries(3, 3))])
     assert [line.split()[0] for line in disk.trace] == ["pwrite", "fdatasync"]
 
 
-def test_a_commit_index_alone_is_deferred_to_the_next_write(
-    disk: SimulatedDisk, storage: RaftStorage
-) -> None:
+def test_a_commit_index_alone_is_deferred_to_the_next_write(disk: SimulatedDisk, storage: RaftStorage) -> None:
     append(storage, *entries(1, 2), state=HardState(1, 1, 0))
     disk.trace.clear()
     result = storage.write([AppendBatch((), HardState(1, 1, 2), must_sync=False)])
@@ -84,9 +72,7 @@ def test_a_commit_index_alone_is_deferred_to_the_next_write(
     assert reopened.initial_state()[0] == HardState(1, 1, 2)
 
 
-def test_an_entry_replaces_everything_from_its_index_on(
-    disk: SimulatedDisk, storage: RaftStorage
-) -> None:
+def test_an_entry_replaces_everything_from_its_index_on(disk: SimulatedDisk, storage: RaftStorage) -> None:
     append(storage, *entries(1, 9))
     append(storage, *entries(4, 5, term=2))
     expected = entries(1, 3) + entries(4, 5, term=2)
@@ -146,9 +132,7 @@ def test_positions_outside_the_log_raise_specific_errors(storage: RaftStorage) -
         storage.term(6)
 
 
-def test_compaction_removes_whole_segments_oldest_first(
-    disk: SimulatedDisk, storage: RaftStorage
-) -> None:
+def test_compaction_removes_whole_segments_oldest_first(disk: SimulatedDisk, storage: RaftStorage) -> None:
     for index in range(1, 13):
         append(storage, entry(index, 1, b"y" * 2000), state=HardState(1, 1, index - 1))
     before = disk.listdir(LOG)
@@ -162,9 +146,7 @@ def test_compaction_removes_whole_segments_oldest_first(
     assert [e.index for e in read_all(storage)] == [9, 10, 11, 12]
 
 
-def test_an_installed_snapshot_restarts_the_log_and_keeps_the_vote(
-    disk: SimulatedDisk, storage: RaftStorage
-) -> None:
+def test_an_installed_snapshot_restarts_the_log_and_keeps_the_vote(disk: SimulatedDisk, storage: RaftStorage) -> None:
     append(storage, *entries(1, 9), state=HardState(3, 2, 1))
     manifest = LogManifest(2, 100, 3, ConfState((1, 2, 3)))
     storage.publish_install(storage.install(manifest))()
@@ -217,9 +199,7 @@ def test_a_commit_index_beyond_the_log_is_refused(storage: RaftStorage) -> None:
         storage.write([AppendBatch(entries(1, 2), HardState(1, 1, 3))])
 
 
-def test_after_a_failed_sync_nothing_is_written_any_more(
-    disk: SimulatedDisk, storage: RaftStorage
-) -> None:
+def test_after_a_failed_sync_nothing_is_written_any_more(disk: SimulatedDisk, storage: RaftStorage) -> None:
     disk.fault = lambda operation, path: OSError(5, "I/O") if operation == "fdatasync" else None
     with pytest.raises(DiskFailed):
         append(storage, entry(1))
@@ -247,9 +227,7 @@ def test_every_failing_operation_stops_the_log(disk: SimulatedDisk, operation: s
         storage.compact(LogManifest(1, 15, 1, ConfState((1,))))
 
 
-def test_a_failed_snapshot_installation_stops_the_log(
-    disk: SimulatedDisk, storage: RaftStorage
-) -> None:
+def test_a_failed_snapshot_installation_stops_the_log(disk: SimulatedDisk, storage: RaftStorage) -> None:
     append(storage, *entries(1, 3))
     disk.fault = lambda found, path: OSError(5, "I/O") if found == "unlink" else None
     with pytest.raises(DiskFailed):

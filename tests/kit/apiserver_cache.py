@@ -42,14 +42,7 @@ class CacheNotFresh(Exception):
 class WatchCache:
     """The objects under one prefix, built from a list and a sequence of watch streams."""
 
-    def __init__(
-        self,
-        store: ResourceStore,
-        prefix: bytes,
-        *,
-        watches_compaction: bool,
-        absent_s: float = 0.0,
-    ) -> None:
+    def __init__(self, store: ResourceStore, prefix: bytes, *, watches_compaction: bool, absent_s: float = 0.0) -> None:
         """With ``absent_s``, the cache periodically closes its stream for that long."""
         self.store = store
         self.prefix = prefix
@@ -183,9 +176,7 @@ class WatchCache:
         elif not event.HasField("prev_kv"):
             raise WatchViolation(f"PrevKv=nil at {self.revision}: {event}")
         elif event.prev_kv != held:
-            raise WatchViolation(
-                f"an event was missed: {held} is here, {event.prev_kv} was replaced"
-            )
+            raise WatchViolation(f"an event was missed: {held} is here, {event.prev_kv} was replaced")
         if event.type:
             if pair.value or pair.create_revision or pair.version or pair.lease:
                 raise WatchViolation(f"a deletion with more than a key: {event}")

@@ -10,13 +10,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from tests.kit.apiserver_cache import (
-    COMPACT_KEY,
-    CacheNotFresh,
-    WatchCache,
-    WatchViolation,
-    update_count,
-)
+from tests.kit.apiserver_cache import COMPACT_KEY, CacheNotFresh, WatchCache, WatchViolation, update_count
 from tests.kit.apiserver_store import ResourceStore
 
 ATTEMPTS = 5
@@ -51,10 +45,7 @@ class Controller:
                 if error.code() is grpc.StatusCode.NOT_FOUND:
                     self._lease = 0
                     continue
-                assert error.code() in {
-                    grpc.StatusCode.UNAVAILABLE,
-                    grpc.StatusCode.DEADLINE_EXCEEDED,
-                }, error
+                assert error.code() in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}, error
                 self.unknown += 1
 
     async def _act(self, cache: WatchCache, store: ResourceStore) -> None:
@@ -127,11 +118,7 @@ class Compactor:
                 await self._turn()
             except grpc.aio.AioRpcError as error:
                 codes = grpc.StatusCode
-                assert error.code() in {
-                    codes.UNAVAILABLE,
-                    codes.DEADLINE_EXCEEDED,
-                    codes.OUT_OF_RANGE,
-                }, error
+                assert error.code() in {codes.UNAVAILABLE, codes.DEADLINE_EXCEEDED, codes.OUT_OF_RANGE}, error
 
     async def _turn(self) -> None:
         response = await self._store.claim_compaction(COMPACT_KEY, self._version, self._revision)

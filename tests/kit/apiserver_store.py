@@ -149,9 +149,7 @@ class ResourceStore:
     async def grant(self, ttl_s: int) -> int:
         """Return the id of a new lease."""
         request = rpc.LeaseGrantRequest(TTL=ttl_s)
-        response = await self.connection.call(
-            "Lease", "LeaseGrant", request, rpc.LeaseGrantResponse
-        )
+        response = await self.connection.call("Lease", "LeaseGrant", request, rpc.LeaseGrantResponse)
         return int(response.ID)
 
 

@@ -37,7 +37,6 @@ def assert_identical_files(cluster: Cluster) -> None:
         for database in response.databases:
             assert list(database.integrity) == ["ok"], (member.name, database)
     files = {
-        tuple((found.name, found.sha256, found.page_count) for found in response.databases)
-        for response in responses
+        tuple((found.name, found.sha256, found.page_count) for found in response.databases) for response in responses
     }
     assert len(files) == 1, responses

@@ -68,9 +68,7 @@ def _parse_one(lines: list[str], at: int) -> tuple[Directive, int]:
             expected.append(lines[at])
             at += 1
     command, positional, named = _parse_command(text)
-    directive = Directive(
-        start + 1, text, command, positional, named, "\n".join(given), "\n".join(expected)
-    )
+    directive = Directive(start + 1, text, command, positional, named, "\n".join(given), "\n".join(expected))
     return directive, at
 
 

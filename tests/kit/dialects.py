@@ -8,9 +8,7 @@ from pathlib import Path
 from sqlalchemy.dialects import registry
 
 PYPROJECT = Path(__file__).resolve().parents[2] / "pyproject.toml"
-DIALECTS: dict[str, str] = tomllib.loads(PYPROJECT.read_text())["project"]["entry-points"][
-    "sqlalchemy.dialects"
-]
+DIALECTS: dict[str, str] = tomllib.loads(PYPROJECT.read_text())["project"]["entry-points"]["sqlalchemy.dialects"]
 
 
 def register() -> None:

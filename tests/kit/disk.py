@@ -385,9 +385,7 @@ class SimulatedDisk:
         if path not in self._directories:
             raise FileNotFoundError(path)
         everything = (*self._names, *self._directories)
-        return sorted(
-            name.rpartition("/")[2] for name in everything if _parent(name) == path and name != path
-        )
+        return sorted(name.rpartition("/")[2] for name in everything if _parent(name) == path and name != path)
 
     def exists(self, path: str) -> bool:
         self.enter("exists", path)

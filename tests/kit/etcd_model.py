@@ -54,9 +54,7 @@ class EtcdModel:
             raise errors.FutureRevision
         if 0 < request.revision < self.compacted:
             raise errors.Compacted
-        kvs = self.interval(
-            request.key, request.range_end, request.revision if request.revision > 0 else now
-        )
+        kvs = self.interval(request.key, request.range_end, request.revision if request.revision > 0 else now)
         response = rpc.RangeResponse(header=rpc.ResponseHeader(revision=now), count=len(kvs))
         if request.count_only:
             return response
@@ -127,13 +125,7 @@ class EtcdModel:
     def _decide(self, request: rpc.TxnRequest) -> Plan:
         taken = all(self._holds(compare) for compare in request.compare)
         ops = request.success if taken else request.failure
-        return Plan(
-            taken,
-            [
-                (op, self._decide(op.request_txn) if op.HasField("request_txn") else None)
-                for op in ops
-            ],
-        )
+        return Plan(taken, [(op, self._decide(op.request_txn) if op.HasField("request_txn") else None) for op in ops])
 
     def _holds(self, compare: rpc.Compare) -> bool:
         kvs = self.interval(compare.key, compare.range_end, self.revision)

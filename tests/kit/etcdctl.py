@@ -16,15 +16,11 @@ from tests.kit.products import OLDER_ETCD, EtcdVersion, etcd_binary
 TIMEOUT_S = 20.0
 
 
-def command(
-    endpoint: str, arguments: Sequence[str], version: EtcdVersion = OLDER_ETCD
-) -> list[str]:
+def command(endpoint: str, arguments: Sequence[str], version: EtcdVersion = OLDER_ETCD) -> list[str]:
     return [etcd_binary("etcdctl", version), f"--endpoints={endpoint}", *arguments]
 
 
-def etcdctl(
-    endpoint: str, *arguments: str, stdin: str = "", version: EtcdVersion = OLDER_ETCD
-) -> tuple[int, str, str]:
+def etcdctl(endpoint: str, *arguments: str, stdin: str = "", version: EtcdVersion = OLDER_ETCD) -> tuple[int, str, str]:
     """Run etcdctl to its end; return exit code, standard output and standard error."""
     done = run(command(endpoint, arguments, version), TIMEOUT_S, input=stdin)
     return done.returncode, done.stdout, done.stderr
@@ -50,10 +46,7 @@ class FollowedCommand:
         self._path = Path(self._directory.name) / "out"
         with self._path.open("wb") as out:
             self._process = subprocess.Popen(
-                command(endpoint, arguments, version),
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=subprocess.STDOUT,
+                command(endpoint, arguments, version), stdin=subprocess.DEVNULL, stdout=out, stderr=subprocess.STDOUT
             )
 
     def __enter__(self) -> FollowedCommand:

@@ -26,9 +26,7 @@ class FakeReplica:
         self.session: Any = None  # handed to queries
         self.barrier_error: DqliteError | None = None
         self.calls: list[tuple[Any, ...]] = []
-        self.member_records = [
-            Member(11, "a", ("http://127.0.0.1:2380",), ("http://127.0.0.1:2379",), False)
-        ]
+        self.member_records = [Member(11, "a", ("http://127.0.0.1:2380",), ("http://127.0.0.1:2379",), False)]
 
     def status(self) -> ReplicaStatus:
         return ReplicaStatus(
@@ -67,9 +65,7 @@ class FakeReplica:
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
         raise NotImplementedError(method)
 
-    async def call_member(
-        self, member_id: int, method: str, payload: bytes, timeout_s: float
-    ) -> bytes:
+    async def call_member(self, member_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
         raise NotImplementedError(method)
 
     def register_call(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:

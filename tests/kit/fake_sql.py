@@ -150,13 +150,10 @@ class FakeSql:
         self, request: rpc_pb2.AuthenticateRequest, context: grpc.ServicerContext
     ) -> rpc_pb2.AuthenticateResponse:
         if not self.users:
-            context.abort(
-                grpc.StatusCode.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"
-            )
+            context.abort(grpc.StatusCode.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
         if self.users.get(request.name) != request.password:
             context.abort(
-                grpc.StatusCode.INVALID_ARGUMENT,
-                "etcdserver: authentication failed, invalid user ID or password",
+                grpc.StatusCode.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
             )
         token = f"{request.name}.{len(self.calls)}.{len(self.tokens)}"
         self.tokens.add(token)
@@ -167,9 +164,7 @@ class FakeSql:
             self._refuse(DatabaseNotFound(), context)
         return self._databases[name]
 
-    def _execute(
-        self, request: sql_pb2.ExecuteRequest, context: grpc.ServicerContext
-    ) -> sql_pb2.ExecuteResponse:
+    def _execute(self, request: sql_pb2.ExecuteRequest, context: grpc.ServicerContext) -> sql_pb2.ExecuteResponse:
         database = self._database(request.database, context)
         with database.writer:
             try:
@@ -184,17 +179,13 @@ class FakeSql:
         code, text = grpc_status_of(error)
         context.abort(grpc.StatusCode[code.name], text)
 
-    def _query(
-        self, request: sql_pb2.QueryRequest, context: grpc.ServicerContext
-    ) -> Iterator[sql_pb2.QueryResponse]:
+    def _query(self, request: sql_pb2.QueryRequest, context: grpc.ServicerContext) -> Iterator[sql_pb2.QueryResponse]:
         self.queries.append(request)
         for chunk in self._database(request.database, context).query(request):
             yield chunk
             self._fail("Query", context, done=True)
 
-    def _read(
-        self, request: sql_pb2.QueryRequest, context: grpc.ServicerContext
-    ) -> sql_pb2.QueryResponse:
+    def _read(self, request: sql_pb2.QueryRequest, context: grpc.ServicerContext) -> sql_pb2.QueryResponse:
         self.queries.append(request)
         first, *others = self._database(request.database, context).query(request)
         return sql_pb2.QueryResponse(unfinished=True) if others else first
@@ -218,9 +209,7 @@ class FakeSql:
         with database.writer:
             is_late = yield from self._hold(database, first.begin, arrived, context)
         if is_late and arrived.get() is not None:
-            ended = sql_pb2.StatementError(
-                code=apsw.SQLITE_ABORT_ROLLBACK, message="the transaction was rolled back"
-            )
+            ended = sql_pb2.StatementError(code=apsw.SQLITE_ABORT_ROLLBACK, message="the transaction was rolled back")
             yield sql_pb2.TransactResponse(error=ended)
 
     def _hold(
@@ -262,9 +251,7 @@ class FakeSql:
             self._refuse(DatabaseExists(), context)
         return sql_pb2.CreateDatabaseResponse()
 
-    def _set_quota(
-        self, request: sql_pb2.SetQuotaRequest, context: grpc.ServicerContext
-    ) -> sql_pb2.SetQuotaResponse:
+    def _set_quota(self, request: sql_pb2.SetQuotaRequest, context: grpc.ServicerContext) -> sql_pb2.SetQuotaResponse:
         self._database(request.name, context)
         self._quotas_bytes[request.name] = request.quota_bytes
         return sql_pb2.SetQuotaResponse()
@@ -317,9 +304,7 @@ class FakeSql:
             yield sql_pb2.RestoreResponse(received_bytes=len(content))
 
 
-def _answer(
-    database: FakeDatabase, key: str, request: sql_pb2.TransactRequest
-) -> sql_pb2.TransactResponse:
+def _answer(database: FakeDatabase, key: str, request: sql_pb2.TransactRequest) -> sql_pb2.TransactResponse:
     response = sql_pb2.TransactResponse()
     try:
         if request.HasField("commit"):

@@ -99,18 +99,14 @@ class FakeDatabase:
             is_late=bool,
             max_result_bytes=MAX_RESULT_BYTES,
             savepoints=True,
-            state=values.decode_connection_state(request.connection)
-            if request.HasField("connection")
-            else None,
+            state=values.decode_connection_state(request.connection) if request.HasField("connection") else None,
         )
         if request.HasField("write_blob"):
             blob = request.write_blob
             statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
             return sql_pb2.Result(rows_affected=1)
         statement = request.execute
-        return values.encode_result(
-            statements.run(statement.sql, values.decode_parameters(statement))
-        )
+        return values.encode_result(statements.run(statement.sql, values.decode_parameters(statement)))
 
     def end(self) -> None:
         """Raise StatementError if a deferred foreign key constraint is violated."""

@@ -45,9 +45,7 @@ class FakeStatus:
         applied = self.applied[min(self.asked, len(self.applied) - 1)]
         self.asked += 1
         return rpc_pb2.StatusResponse(
-            header=rpc_pb2.ResponseHeader(
-                cluster_id=self.cluster_id, member_id=self.member_id, revision=7
-            ),
+            header=rpc_pb2.ResponseHeader(cluster_id=self.cluster_id, member_id=self.member_id, revision=7),
             version="3.6.14",
             leader=self.leader_id,
             raftTerm=self.term,
@@ -94,9 +92,7 @@ def _handlers(pose: FakeStatus) -> list[grpc.GenericRpcHandler]:
     ]
 
 
-def member(
-    member_id: int, name: str, port: int, *, learner: bool = False, scheme: str = "http"
-) -> rpc_pb2.Member:
+def member(member_id: int, name: str, port: int, *, learner: bool = False, scheme: str = "http") -> rpc_pb2.Member:
     """Return an entry of a member list."""
     return rpc_pb2.Member(
         ID=member_id,
@@ -126,13 +122,7 @@ def fake_status_servers(*poses: FakeStatus) -> Iterator[str]:
                 pose.port = server.add_secure_port("127.0.0.1:0", credentials)
             server.start()
             stack.callback(lambda server=server: server.stop(None).wait())
-        everybody = [
-            member(one.member_id, one.name, one.port, learner=one.is_learner)
-            for one in poses
-            if one.name
-        ]
+        everybody = [member(one.member_id, one.name, one.port, learner=one.is_learner) for one in poses if one.name]
         for pose in poses:
             pose.members = pose.members or everybody
-        yield ",".join(
-            f"http{'s' if pose.certificate else ''}://127.0.0.1:{pose.port}" for pose in poses
-        )
+        yield ",".join(f"http{'s' if pose.certificate else ''}://127.0.0.1:{pose.port}" for pose in poses)

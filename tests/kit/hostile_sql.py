@@ -74,9 +74,7 @@ def _slow_rows(_random: Random) -> HostileQuery:
 def _wide_row(random: Random) -> HostileQuery:
     value = random.choice(("zeroblob(40000000)", "printf('\U0001f600%.*c', 9000000, 'a')", "?1"))
     columns = 1000 if value == "?1" else 60
-    return HostileQuery(
-        "SELECT " + ", ".join([value] * columns), ("p" * 1_000_000,) * (value == "?1")
-    )
+    return HostileQuery("SELECT " + ", ".join([value] * columns), ("p" * 1_000_000,) * (value == "?1"))
 
 
 def _aggregate(random: Random) -> HostileQuery:

@@ -23,11 +23,7 @@ Mutation = Callable[[random.Random, list[Event]], list[Event] | None]
 
 def recorded_history(workload: str) -> list[Event]:
     """Return the start of a history recorded from real servers."""
-    return list(
-        parse_history(
-            gzip.decompress((DATA / f"{workload}.jsonl.gz").read_bytes()).decode().split("\n")
-        )
-    )
+    return list(parse_history(gzip.decompress((DATA / f"{workload}.jsonl.gz").read_bytes()).decode().split("\n")))
 
 
 def changed(events: Sequence[Event], *edits: Event) -> list[Event]:
@@ -141,9 +137,7 @@ def revived_element(rng: random.Random, events: list[Event]) -> list[Event] | No
 def torn_transaction(rng: random.Random, events: list[Event]) -> list[Event] | None:
     """Make a read see a large transaction without its last pages."""
     places = [
-        event
-        for event in events
-        if event.type == OK and any(least != 0 for least, *_ in event.extra.get("marks", ()))
+        event for event in events if event.type == OK and any(least != 0 for least, *_ in event.extra.get("marks", ()))
     ]
     if not places:
         return None
@@ -186,15 +180,9 @@ def repeated_response(rng: random.Random, events: list[Event]) -> list[Event] | 
 
 def vanished_key(rng: random.Random, events: list[Event]) -> list[Event] | None:
     """Make a leased key disappear although it is seen again later."""
-    seen = [
-        each for each in pair_events(events) if each.f == "observe" and each.is_ok and each.response
-    ]
+    seen = [each for each in pair_events(events) if each.f == "observe" and each.is_ok and each.response]
     keys = {each.key for each in pair_events(events) if each.f == "put" and each.is_ok}
-    places = [
-        each
-        for each in seen
-        if each.key in keys and any(o.key == each.key and o.start > each.end for o in seen)
-    ]
+    places = [each for each in seen if each.key in keys and any(o.key == each.key and o.start > each.end for o in seen)]
     if not places:
         return None
     completion = rng.choice(places).completion
@@ -239,11 +227,7 @@ def open_fence(rng: random.Random, events: list[Event]) -> list[Event] | None:
 
 def shut_fence(rng: random.Random, events: list[Event]) -> list[Event] | None:
     """Reject a fenced write of the current lock holder."""
-    places = [
-        event
-        for event in events
-        if event.type == OK and event.f == "fenced" and event.extra["succeeded"]
-    ]
+    places = [event for event in events if event.type == OK and event.f == "fenced" and event.extra["succeeded"]]
     if not places:
         return None
     event = rng.choice(places)

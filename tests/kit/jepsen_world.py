@@ -103,9 +103,7 @@ class FaultRates:
 class ClientSimulator:
     """Runs simulated clients on virtual time. Each sends one request at a time."""
 
-    def __init__(
-        self, rng: random.Random, asks: Iterator[SimRequest], clients: int, weather: FaultRates
-    ):
+    def __init__(self, rng: random.Random, asks: Iterator[SimRequest], clients: int, weather: FaultRates):
         self.events: list[Event] = []
         self._rng = rng
         self._asks = asks
@@ -124,15 +122,11 @@ class ClientSimulator:
     def _at(self, moment: float, action: Callable[[float], None]) -> None:
         heapq.heappush(self._agenda, (moment, next(self._counter), action))
 
-    def _record(
-        self, now: float, kind: str, process: int, ask: SimRequest, answer: SimResult | None = None
-    ) -> None:
+    def _record(self, now: float, kind: str, process: int, ask: SimRequest, answer: SimResult | None = None) -> None:
         value, extra = answer or (ask.value if kind == INVOKE else None, {})
         extra = {**(ask.extra or {}), **extra}
         stamp, index = int(now * 1_000_000), len(self.events)
-        self.events.append(
-            Event(index, stamp, kind, process, ask.f, ask.key, value, "n1", None, extra)
-        )
+        self.events.append(Event(index, stamp, kind, process, ask.f, ask.key, value, "n1", None, extra))
 
     def _start(self, now: float, process: int) -> None:
         ask = next(self._asks, None)
@@ -161,11 +155,7 @@ class ClientSimulator:
 
 
 def simulate(
-    rng: random.Random,
-    asks: Iterator[SimRequest],
-    *,
-    clients: int = 8,
-    weather: FaultRates | None = None,
+    rng: random.Random, asks: Iterator[SimRequest], *, clients: int = 8, weather: FaultRates | None = None
 ) -> list[Event]:
     """Run the requests from several clients, and return the recorded history."""
     world = ClientSimulator(rng, asks, clients, weather or FaultRates())
@@ -195,14 +185,10 @@ def registers(
             yield SimRequest("read", None, lambda key=key: read_register(store, key), key)
         elif kind < 0.8:
             new = value()
-            yield SimRequest(
-                "write", new, lambda key=key, new=new: write_register(store, key, new), key
-            )
+            yield SimRequest("write", new, lambda key=key, new=new: write_register(store, key, new), key)
         else:
             old, new = rng.randrange(values), value()
-            yield SimRequest(
-                "cas", [old, new], lambda k=key, o=old, n=new: swap(store, k, o, n), key
-            )
+            yield SimRequest("cas", [old, new], lambda k=key, o=old, n=new: swap(store, k, o, n), key)
 
 
 def read_register(store: ReferenceStore, key: str) -> SimResult:

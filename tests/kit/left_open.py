@@ -80,9 +80,7 @@ def _left_open_by(request: pytest.FixtureRequest) -> Iterator[dict[tuple[str, st
 
 
 @pytest.fixture(autouse=True)
-def _closes_what_it_opens(
-    request: pytest.FixtureRequest, _left_open_by: dict[tuple[str, str], str]
-) -> Iterator[None]:
+def _closes_what_it_opens(request: pytest.FixtureRequest, _left_open_by: dict[tuple[str, str], str]) -> Iterator[None]:
     """Attribute files that a test leaks to that test, instead of a later one."""
     before = open_files()
     yield

@@ -40,9 +40,7 @@ class LockClient:
         except grpc.RpcError as error:
             raise to_rpc_failed(error) from None
 
-    def lock(
-        self, name: bytes, lease_id: int = 0, timeout_s: float = TIMEOUT_S
-    ) -> lock.LockResponse:
+    def lock(self, name: bytes, lease_id: int = 0, timeout_s: float = TIMEOUT_S) -> lock.LockResponse:
         request = lock.LockRequest(name=name, lease=lease_id)
         found: lock.LockResponse = self.call(LOCK + "Lock", request, lock.LockResponse, timeout_s)
         return found
@@ -57,9 +55,7 @@ class LockClient:
         return call.cancel  # type: ignore[no-any-return]
 
     def unlock(self, key: bytes) -> lock.UnlockResponse:
-        found: lock.UnlockResponse = self.call(
-            LOCK + "Unlock", lock.UnlockRequest(key=key), lock.UnlockResponse
-        )
+        found: lock.UnlockResponse = self.call(LOCK + "Unlock", lock.UnlockRequest(key=key), lock.UnlockResponse)
         return found
 
     def campaign(
@@ -84,9 +80,7 @@ class LockClient:
 
     def leader(self, name: bytes) -> kv_pb2.KeyValue:
         request = election.LeaderRequest(name=name)
-        found: election.LeaderResponse = self.call(
-            ELECTION + "Leader", request, election.LeaderResponse
-        )
+        found: election.LeaderResponse = self.call(ELECTION + "Leader", request, election.LeaderResponse)
         return found.kv
 
     def observe(self, name: bytes) -> Iterator[kv_pb2.KeyValue]:

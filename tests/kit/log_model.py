@@ -12,9 +12,7 @@ from tests.kit.disk import SimulatedDisk
 
 DIRECTORY = "/data"
 LOG = "/data/raft"
-SMALL = LogStorageLimits(
-    segment_bytes=12288, first_segment_bytes=4096, zeroing_step_bytes=4096, cache_bytes=2000
-)
+SMALL = LogStorageLimits(segment_bytes=12288, first_segment_bytes=4096, zeroing_step_bytes=4096, cache_bytes=2000)
 START = LogManifest(1, 0, 0, ConfState((1,)))
 
 
@@ -70,17 +68,11 @@ class ModeledLog:
         """Write entries from ``index`` on, replacing what is there, with a hard state."""
         model = self.before
         kept = tuple(entry for entry in model.entries if entry.index < index)
-        new = tuple(
-            Entry(term, index + i, EntryKind.NORMAL, data) for i, data in enumerate(payloads)
-        )
+        new = tuple(Entry(term, index + i, EntryKind.NORMAL, data) for i, data in enumerate(payloads))
         vote = model.vote if term == model.term and model.vote else vote
         state = HardState(term, vote, model.commit)
         after = replace(
-            model,
-            entries=kept + new,
-            term=term,
-            vote=vote,
-            durable_commit=max(model.commit, model.durable_commit),
+            model, entries=kept + new, term=term, vote=vote, durable_commit=max(model.commit, model.durable_commit)
         )
         half = len(new) // 2
         batches = (AppendBatch(new[:half]), AppendBatch(new[half:], state))
@@ -108,10 +100,7 @@ class ModeledLog:
         model = self.before
         new = replace(model.manifest, index=index, term=model.entry_term(index))
         after = replace(
-            model,
-            manifest=new,
-            entries=model.above(index),
-            durable_commit=max(model.durable_commit, index),
+            model, manifest=new, entries=model.above(index), durable_commit=max(model.durable_commit, index)
         )
 
         def action() -> None:
@@ -154,8 +143,7 @@ class ModeledLog:
                 break
         else:
             raise AssertionError(
-                f"found {_shape(found, entries)}, not {_shape_of(self.before)} "
-                f"or {_shape_of(self.after)}"
+                f"found {_shape(found, entries)}, not {_shape_of(self.before)} or {_shape_of(self.after)}"
             )
         votes = {(m.term, m.vote) for m in (self.before, self.after)}
         assert (hard_state.term, hard_state.vote) in votes

@@ -95,10 +95,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 def run_virtual(
-    main: Callable[[], Coroutine[Any, Any, T]],
-    *,
-    limit_s: float | None = 3600.0,
-    start_s: float = 0.0,
+    main: Callable[[], Coroutine[Any, Any, T]], *, limit_s: float | None = 3600.0, start_s: float = 0.0
 ) -> T:
     """Run ``main()`` on a new virtual loop; raise TimeoutError after ``limit_s`` of virtual time.
 
@@ -205,9 +202,7 @@ class SimWorkers:
 class SimWorker:
     """One simulated thread; see SimWorkers."""
 
-    def __init__(
-        self, owner: SimWorkers, loop: asyncio.AbstractEventLoop, name: str, rng: random.Random
-    ) -> None:
+    def __init__(self, owner: SimWorkers, loop: asyncio.AbstractEventLoop, name: str, rng: random.Random) -> None:
         self._owner = owner
         self._loop = loop
         self._name = name

@@ -117,9 +117,7 @@ class Machines:
         self._switch = f"{self._name}-switch"
         self._folder = folder
         self.all: list[Machine] = []
-        self.ends = [
-            LinkEnd(f"{self._name}-{number}", f"10.0.0.{number}") for number in range(1, count + 1)
-        ]
+        self.ends = [LinkEnd(f"{self._name}-{number}", f"10.0.0.{number}") for number in range(1, count + 1)]
 
     def __enter__(self) -> Machines:
         try:
@@ -136,20 +134,14 @@ class Machines:
 
     def _connect(self, space: str, port: str, address: str) -> None:
         _ip("netns", "add", space)
-        _ip(
-            *("-n", self._switch, "link", "add", port, "type", "veth"),
-            *("peer", "name", "eth0", "netns", space),
-        )
+        _ip(*("-n", self._switch, "link", "add", port, "type", "veth"), *("peer", "name", "eth0", "netns", space))
         _ip("-n", self._switch, "link", "set", port, "master", "br0", "up")
         _ip("-n", space, "address", "add", address, "dev", "eth0")
         for device in ("lo", "eth0"):
             _ip("-n", space, "link", "set", device, "up")
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._close()
 

@@ -21,9 +21,7 @@ class MemberListReplica:
         self.leader = leader
         self.is_leader = leader is None
         self.older: list[Member] = []  # members whose version has no witnesses
-        self.records: list[Member] = [
-            Member(1, "n1", ("http://127.0.0.1:1",), ("http://127.0.0.1:2",), False)
-        ]
+        self.records: list[Member] = [Member(1, "n1", ("http://127.0.0.1:1",), ("http://127.0.0.1:2",), False)]
         self.token_ids: list[str] = []
         self.barriers = 0
         self.raised: list[DqliteError] = []  # errors of the next membership changes
@@ -50,9 +48,7 @@ class MemberListReplica:
             raise NoLeader
         return await target.calls[method](payload)
 
-    async def call_member(
-        self, member_id: int, method: str, payload: bytes, timeout_s: float
-    ) -> bytes:
+    async def call_member(self, member_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
         assert timeout_s > 0
         if member_id in self.away:
             raise PeerUnreachable
@@ -78,9 +74,7 @@ class MemberListReplica:
     ) -> Member:
         if self.raised:
             raise self.raised.pop(0)
-        added = Member(
-            *(len(self.records) + 1, name, tuple(peer_urls), (), is_learner), is_witness=is_witness
-        )
+        added = Member(*(len(self.records) + 1, name, tuple(peer_urls), (), is_learner), is_witness=is_witness)
         self.records.append(added)
         self.token_ids.append(token_id)
         return added
@@ -90,9 +84,7 @@ class MemberListReplica:
             raise self.raised.pop(0)
         self.promoted.append(member_id)
         self.promotion.set()
-        self.records = [
-            replace(one, is_learner=False) if one.id == member_id else one for one in self.records
-        ]
+        self.records = [replace(one, is_learner=False) if one.id == member_id else one for one in self.records]
 
     def add_leadership_listener(self, listener: LeadershipListener) -> None:
         self.listeners.append(listener)

@@ -8,13 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from dqlite_py.peers.contract import (
-    SUPPORTED_VERSIONS,
-    PeerCallResult,
-    PeerIdentity,
-    TransportLimits,
-    VersionRange,
-)
+from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerCallResult, PeerIdentity, TransportLimits, VersionRange
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.raft.messages import Message, MessageKind
 from tests.kit.loop import SimClock
@@ -44,9 +38,7 @@ class RecordingHandler:
         self.removed: set[int] = set()
         self.told_removed: list[int] = []
         self.errors: list[BaseException] = []
-        self.answer: Callable[[int, str, bytes], PeerCallResult] = lambda _, method, payload: (
-            method.encode() + payload
-        )
+        self.answer: Callable[[int, str, bytes], PeerCallResult] = lambda _, method, payload: method.encode() + payload
 
     def on_message(self, message: Message) -> None:
         self.messages.append(message)

@@ -40,9 +40,7 @@ def run_on_older(code: str, *arguments: str) -> str:
 class OnOlderSqlite(Dqlite):
     """This project's server on the older version."""
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         """Return the command line; see ``Dqlite``."""
         command = super().command(own, everyone, options, secret)
         return ["env", f"PYTHONPATH={_folder()}", *command]

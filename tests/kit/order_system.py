@@ -82,9 +82,7 @@ class Shop:
             try:
                 if attempt and self._is_done(reference):
                     return True
-                self.connection.execute(
-                    "INSERT INTO done VALUES (?, ?)", (reference, step.__name__)
-                )
+                self.connection.execute("INSERT INTO done VALUES (?, ?)", (reference, step.__name__))
                 step(self.connection, reference)
                 self.connection.commit()
             except self.module.IntegrityError:

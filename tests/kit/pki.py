@@ -61,11 +61,7 @@ class Authority:
         self.path.write_bytes(self._certificate.public_bytes(serialization.Encoding.PEM))
 
     def _builder(
-        self,
-        subject: x509.Name,
-        key: ec.EllipticCurvePrivateKey,
-        days: float,
-        past_days: float = 30,
+        self, subject: x509.Name, key: ec.EllipticCurvePrivateKey, days: float, past_days: float = 30
     ) -> x509.CertificateBuilder:
         now = datetime.now(UTC)
         end = now + timedelta(days=days)
@@ -109,9 +105,7 @@ class Authority:
         pair.key.write_bytes(_pem(key))
         return pair
 
-    def revoke(
-        self, *pairs: KeyPair, days: float = 10, encoding: Encoding = Encoding.PEM, file: str = ""
-    ) -> Path:
+    def revoke(self, *pairs: KeyPair, days: float = 10, encoding: Encoding = Encoding.PEM, file: str = "") -> Path:
         """Write a revocation list, replacing the previous one.
 
         ``days`` until its next update may be negative, to simulate an outdated list.
@@ -127,10 +121,7 @@ class Authority:
         for pair in pairs:
             certificate = x509.load_pem_x509_certificate(pair.certificate.read_bytes())
             builder = builder.add_revoked_certificate(
-                x509.RevokedCertificateBuilder()
-                .serial_number(certificate.serial_number)
-                .revocation_date(now)
-                .build()
+                x509.RevokedCertificateBuilder().serial_number(certificate.serial_number).revocation_date(now).build()
             )
         path = self._folder / (file or "revoked.crl")
         signed = builder.sign(self._key, hashes.SHA256())
@@ -155,9 +146,7 @@ def _pem(key: ec.EllipticCurvePrivateKey, password: bytes | None = None) -> byte
     encryption: serialization.KeySerializationEncryption = serialization.NoEncryption()
     if password is not None:
         encryption = serialization.BestAvailableEncryption(password)
-    return key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption
-    )
+    return key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption)
 
 
 def encrypt_key(pair: KeyPair, password: bytes = b"secret") -> None:

@@ -37,9 +37,7 @@ class WaitTimeout(AssertionError):
     """The condition that a test waited for did not become true before its deadline."""
 
 
-def eventually(
-    condition: Callable[[], T], what: str, timeout_s: float = 20.0, poll_s: float = POLL_S
-) -> T:
+def eventually(condition: Callable[[], T], what: str, timeout_s: float = 20.0, poll_s: float = POLL_S) -> T:
     """Poll ``condition`` and return its first true value. A failed etcd call counts as false."""
     deadline = time.monotonic() + timeout_s
     last: object = None
@@ -232,8 +230,7 @@ class Cluster:
         self.directory = directory
         everyone = addresses(size, directory, proxied=proxied)
         self.members = [
-            ServerProcess(own, self.product.command(own, everyone, self.options, secret))
-            for own in everyone
+            ServerProcess(own, self.product.command(own, everyone, self.options, secret)) for own in everyone
         ]
         self.proxy: PeerProxy | None = None
         if proxied:
@@ -245,10 +242,7 @@ class Cluster:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close(failed=kind is not None)
 
@@ -275,9 +269,7 @@ class Cluster:
     def wait_voters(self, timeout_s: float = 30.0) -> None:
         """Wait until every running member serves linearizable reads, which learners reject."""
         for member in self.running():
-            eventually(
-                lambda member=member: member.client.revision(), f"{member.name} votes", timeout_s
-            )
+            eventually(lambda member=member: member.client.revision(), f"{member.name} votes", timeout_s)
 
     @property
     def endpoints(self) -> list[str]:
@@ -296,9 +288,7 @@ class Cluster:
             named.add(status.leader)
         return by_id.get(named.pop()) if len(named) == 1 else None
 
-    def wait_leader(
-        self, among: Sequence[ServerProcess] | None = None, timeout_s: float = 20.0
-    ) -> ServerProcess:
+    def wait_leader(self, among: Sequence[ServerProcess] | None = None, timeout_s: float = 20.0) -> ServerProcess:
         """Return the leader once all of ``among`` (default: all running) agree on it."""
         leader = eventually(lambda: self.leader(among), "agreement on a leader", timeout_s)
         assert leader is not None
@@ -326,9 +316,7 @@ class Cluster:
     def isolate(self, member: ServerProcess) -> None:
         """Cut a member off from all others; clients still reach it."""
         assert self.proxy is not None, "only a proxied cluster can be partitioned"
-        self.proxy.isolate(
-            member.name, [other.name for other in self.members if other is not member]
-        )
+        self.proxy.isolate(member.name, [other.name for other in self.members if other is not member])
 
     def heal(self) -> None:
         """End every partition, stall and delay."""
@@ -350,18 +338,10 @@ class Cluster:
             self._scratch.cleanup()
 
 
-def run(
-    command: Sequence[str], timeout_s: float = 30.0, **more: Any
-) -> subprocess.CompletedProcess[str]:
+def run(command: Sequence[str], timeout_s: float = 30.0, **more: Any) -> subprocess.CompletedProcess[str]:
     """Run a command to its end and return its output; never raises for an exit code."""
     return subprocess.run(
-        list(command),
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        cwd=REPOSITORY,
-        check=False,
-        **more,
+        list(command), capture_output=True, text=True, timeout=timeout_s, cwd=REPOSITORY, check=False, **more
     )
 
 

@@ -61,9 +61,7 @@ class Product(Protocol):
     name: str
     starts_together: bool  # needs a quorum to start; otherwise members join the first
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         """Return the command line of the member ``own``, the same for each of its starts."""
 
 
@@ -120,9 +118,7 @@ class Etcd:
     def __init__(self, version: EtcdVersion = OLDER_ETCD) -> None:
         self.version = version
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         cluster = ",".join(f"{member.name}={_url(member.peer_port)}" for member in everyone)
         return [
             etcd_binary("etcd", self.version),
@@ -145,9 +141,7 @@ class Dqlite:
     name = "dqlite"
     starts_together = False
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         first = everyone[0]
         role = ["--cluster-init"] if own is first else [f"--server={_url(first.client_port)}"]
         return [
@@ -176,9 +170,7 @@ class EarlierDqlite(Dqlite):
     def __init__(self, checkout: Path) -> None:
         self._checkout = checkout.resolve()
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         python, *rest = super().command(own, everyone, options, secret)
         # -P keeps the working directory, which has the current version, out of the module path.
         return ["/usr/bin/env", f"PYTHONPATH={self._checkout}", python, "-P", *rest]

@@ -69,10 +69,7 @@ class Machine:
     def runs_as(self, product: Product) -> None:
         """Use ``product`` from the next start on."""
         plain = product.command(self.address, self._everyone, Options(election_ms=2000), TOKEN)
-        dropped = (
-            "--token",
-            *(("--listen-client", "--advertise-client") if self.is_witness else ()),
-        )
+        dropped = ("--token", *(("--listen-client", "--advertise-client") if self.is_witness else ()))
         words = [word for word in under_https(plain) if not word.startswith(dropped)]
         words += [f"--token-file={self.certs}/token", *(["--witness"] if self.is_witness else [])]
         for side, pair in (("", "server"), ("peer-", "peer")):
@@ -234,9 +231,7 @@ class Load:
         reader = client(machine, machine.certs)
         try:
             request = rpc_pb2.RangeRequest(key=b"load/", range_end=b"load0").SerializeToString()
-            response = rpc_pb2.RangeResponse.FromString(
-                reader.raw("/etcdserverpb.KV/Range", request)
-            )
+            response = rpc_pb2.RangeResponse.FromString(reader.raw("/etcdserverpb.KV/Range", request))
         finally:
             reader.close()
         return {*self.acknowledged} - {pair.key for pair in response.kvs}

@@ -34,18 +34,13 @@ ELECTION_TICK = 10
 
 
 def storage_with(
-    conf_state: ConfState,
-    terms: Iterable[int] = (),
-    hard_state: HardState | None = None,
-    *,
-    start: int = 1,
+    conf_state: ConfState, terms: Iterable[int] = (), hard_state: HardState | None = None, *, start: int = 1
 ) -> MemoryStorage:
     """Return storage that begins with a snapshot at ``start`` and holds entries of ``terms``."""
     storage = MemoryStorage()
     storage.apply_snapshot(Snapshot(start, 1, conf_state))
     entries = [
-        Entry(term, index, EntryKind.NORMAL, f"{term}.{index}".encode())
-        for index, term in enumerate(terms, start + 1)
+        Entry(term, index, EntryKind.NORMAL, f"{term}.{index}".encode()) for index, term in enumerate(terms, start + 1)
     ]
     storage.append(entries)
     last_term = entries[-1].term if entries else 1

@@ -47,9 +47,7 @@ _ELECTION_TICK, _HEARTBEAT_TICK = 3, 1
 
 
 def parse_changes(text: str) -> tuple[ConfChangeSingle, ...]:
-    return tuple(
-        ConfChangeSingle(ConfChangeKind[_KINDS[word[0]]], int(word[1:])) for word in text.split()
-    )
+    return tuple(ConfChangeSingle(ConfChangeKind[_KINDS[word[0]]], int(word[1:])) for word in text.split())
 
 
 class HistoryStorage(MemoryStorage):
@@ -138,9 +136,7 @@ class Environment:
             applied=first.index,
             async_storage_writes=is_async,
             max_size_per_message_bytes=NO_LIMIT,
-            max_committed_bytes_per_ready=int(
-                directive.one("max-committed-size-per-ready", str(NO_LIMIT))
-            ),
+            max_committed_bytes_per_ready=int(directive.one("max-committed-size-per-ready", str(NO_LIMIT))),
             max_inflight_messages=int(directive.one("inflight", str(1 << 31))),
             check_quorum=directive.flag("checkquorum"),
             pre_vote=directive.flag("prevote"),
@@ -183,11 +179,7 @@ class Environment:
         source, to = (int(word) for word in directive.positional)
         member = self.members[source]
         message = Message(
-            MessageKind.SNAP,
-            to=to,
-            from_=source,
-            term=member.node.term,
-            snapshot=member.storage.snapshot(),
+            MessageKind.SNAP, to=to, from_=source, term=member.node.term, snapshot=member.storage.snapshot()
         )
         self.messages.append(message)
         self._write(render.message(message))
@@ -273,11 +265,7 @@ class Environment:
         member.node.advance(ready)
 
     def _append(
-        self,
-        member: Member,
-        hard_state: HardState | None,
-        entries: Sequence[Entry],
-        snapshot: Snapshot | None,
+        self, member: Member, hard_state: HardState | None, entries: Sequence[Entry], snapshot: Snapshot | None
     ) -> None:
         storage = member.storage
         if hard_state is not None:

@@ -37,10 +37,7 @@ _ROLE_WORDS = {
     Role.CANDIDATE: "candidate",
     Role.LEADER: "leader",
 }
-KIND_NAMES = {
-    kind: "Msg" + "".join(word.capitalize() for word in kind.name.split("_"))
-    for kind in MessageKind
-}
+KIND_NAMES = {kind: "Msg" + "".join(word.capitalize() for word in kind.name.split("_")) for kind in MessageKind}
 _ENTRY_NAMES = {
     EntryKind.NORMAL: "EntryNormal",
     EntryKind.CONF_CHANGE: "EntryConfChange",
@@ -94,10 +91,7 @@ def snapshot(s: Snapshot) -> str:
 
 
 def message(m: Message, indent: str = "") -> str:
-    text = (
-        f"{indent}{target(m.from_)}->{target(m.to)} {KIND_NAMES[m.kind]} "
-        f"Term:{m.term} Log:{m.log_term}/{m.index}"
-    )
+    text = f"{indent}{target(m.from_)}->{target(m.to)} {KIND_NAMES[m.kind]} Term:{m.term} Log:{m.log_term}/{m.index}"
     if m.reject:
         text += f" Rejected (Hint: {m.reject_hint})"
     if m.commit:
@@ -142,10 +136,7 @@ def ready(r: Ready) -> str:
 def _change(change: object) -> str:
     general = change.as_v2() if isinstance(change, ConfChange) else change
     words = [f"transition:{_TRANSITION_NAMES[general.transition]}"]
-    words += [
-        f"changes:{{type:{_CHANGE_NAMES[step.kind]} node_id:{step.node_id}}}"
-        for step in general.changes
-    ]
+    words += [f"changes:{{type:{_CHANGE_NAMES[step.kind]} node_id:{step.node_id}}}" for step in general.changes]
     return " ".join(words)
 
 
@@ -162,9 +153,7 @@ _LINES = {
     ),
     "became": "INFO ~ became {role} at term {term}",
     "switched to configuration": "INFO ~ switched to configuration {configuration}",
-    "leaving joint configuration": (
-        "INFO initiating automatic transition out of joint configuration {at}"
-    ),
+    "leaving joint configuration": ("INFO initiating automatic transition out of joint configuration {at}"),
     "not leaving joint configuration": (
         "DEBUG not initiating automatic transition out of joint configuration {at}: {reason}"
     ),
@@ -174,80 +163,56 @@ _LINES = {
     "ignoring MsgHup because already leader": "DEBUG ~ ignoring MsgHup because already leader",
     "is unpromotable": "WARN ~ is unpromotable and can not campaign",
     "has pending configuration changes": (
-        "WARN ~ cannot campaign at term {term} since there are still "
-        "pending configuration changes to apply"
+        "WARN ~ cannot campaign at term {term} since there are still pending configuration changes to apply"
     ),
     "sent a vote request": f"INFO ~ {_AT}] sent {{kind}} request to {{to:x}} at term {{term}}",
     "cast": f"INFO ~ {_VOTE % ('cast', 'for')}",
     "rejected": f"INFO ~ {_VOTE % ('rejected', 'from')}",
-    "ignored": (
-        f"INFO ~ {_VOTE % ('ignored', 'from')}: "
-        "lease is not expired (remaining ticks: {left_ticks})"
-    ),
+    "ignored": (f"INFO ~ {_VOTE % ('ignored', 'from')}: lease is not expired (remaining ticks: {{left_ticks}})"),
     "received a vote": "INFO ~ received {kind}{rejection} from {message.from_:x} at term {term}",
-    "has received votes": (
-        "INFO ~ has received {granted} {kind} votes and {refused} vote rejections"
-    ),
+    "has received votes": ("INFO ~ has received {granted} {kind} votes and {refused} vote rejections"),
     "received a message with higher term": (
-        "INFO ~ [term: {term}] received a {kind} message "
-        "with higher term from {message.from_:x} [term: {message.term}]"
+        "INFO ~ [term: {term}] received a {kind} message with higher term from {message.from_:x} [term: {message.term}]"
     ),
     "ignored a message with lower term": (
-        "INFO ~ [term: {term}] ignored a {kind} message "
-        "with lower term from {message.from_:x} [term: {message.term}]"
+        "INFO ~ [term: {term}] ignored a {kind} message with lower term from {message.from_:x} [term: {message.term}]"
     ),
     "ignored a report with lower term": (
-        "INFO ~ [term: {term}] ignored entry appends from a {kind} message "
-        "with lower term [term: {message.term}]"
+        "INFO ~ [term: {term}] ignored entry appends from a {kind} message with lower term [term: {message.term}]"
     ),
-    "stepped down since quorum is not active": (
-        "WARN ~ stepped down to follower since quorum is not active"
-    ),
+    "stepped down since quorum is not active": ("WARN ~ stepped down to follower since quorum is not active"),
     "received MsgTimeoutNow": (
-        "INFO ~ [term {term}] received MsgTimeoutNow from {message.from_:x} "
-        "and starts an election to get leadership."
+        "INFO ~ [term {term}] received MsgTimeoutNow from {message.from_:x} and starts an election to get leadership."
     ),
     "ignored MsgTimeoutNow": "DEBUG ~ [term {term}] ignored MsgTimeoutNow from {message.from_:x}",
     "forgetting leader": "INFO ~ forgetting leader {leader:x} at term {term}",
-    "ignoring MsgForgetLeader due to ReadOnlyLeaseBased": (
-        "ERROR ignoring MsgForgetLeader due to ReadOnlyLeaseBased"
-    ),
+    "ignoring MsgForgetLeader due to ReadOnlyLeaseBased": ("ERROR ignoring MsgForgetLeader due to ReadOnlyLeaseBased"),
     # replication
     "dropping proposal": "INFO ~ {reason} at term {term}; dropping proposal",
     "dropping index reading msg": "INFO ~ {reason} at term {term}; dropping index reading msg",
     "rejected MsgApp": (
-        "DEBUG ~ [logterm: {own_term}, index: {message.index}] rejected MsgApp "
-        f"{_THEIRS} from {{message.from_:x}}"
+        f"DEBUG ~ [logterm: {{own_term}}, index: {{message.index}}] rejected MsgApp {_THEIRS} from {{message.from_:x}}"
     ),
     "received MsgAppResp(rejected)": (
         "DEBUG ~ received MsgAppResp(rejected, hint: (index {message.reject_hint}, "
         "term {message.log_term})) from {message.from_:x} for index {message.index}"
     ),
     "decreased progress": "DEBUG ~ decreased progress of {to:x} to [{progress}]",
-    "failed to send message": (
-        "DEBUG ~ failed to send message to {to:x} because it is unreachable [{progress}]"
-    ),
+    "failed to send message": ("DEBUG ~ failed to send message to {to:x} because it is unreachable [{progress}]"),
     "found conflict": (
-        "INFO found conflict at index {index} [existing term: {existing_term}, "
-        "conflicting term: {new_term}]"
+        "INFO found conflict at index {index} [existing term: {existing_term}, conflicting term: {new_term}]"
     ),
     "replace the unstable entries": "INFO replace the unstable entries from index {index}",
     "truncate the unstable entries": "INFO truncate the unstable entries before index {index}",
-    "missing from unstable log": (
-        "INFO entry at index {index} missing from unstable log; ignoring"
-    ),
+    "missing from unstable log": ("INFO entry at index {index} missing from unstable log; ignoring"),
     "mismatched in unstable log": (
         "INFO entry at (index,term)=({index},{stable_term}) mismatched with entry at "
         "({index},{held_term}) in unstable log; ignoring"
     ),
     # leadership transfer
-    "starts to transfer leadership": (
-        "INFO ~ [term {term}] starts to transfer leadership to {to:x}"
-    ),
+    "starts to transfer leadership": ("INFO ~ [term {term}] starts to transfer leadership to {to:x}"),
     "ignored transfer": "DEBUG ~ [term {term}] ignored transfer to {to:x}: {reason}",
-    "abort previous transfer": (
-        "INFO ~ [term {term}] abort previous transferring leadership to {to:x}"
-    ),
+    "abort previous transfer": ("INFO ~ [term {term}] abort previous transferring leadership to {to:x}"),
     "sends MsgTimeoutNow immediately": (
         "INFO ~ sends MsgTimeoutNow to {to:x} immediately as {to:x} already has up-to-date log"
     ),
@@ -258,29 +223,16 @@ _LINES = {
         "DEBUG ~ [firstindex: {first_index}, commit: {log.committed}] sent "
         f"snapshot{_SNAPSHOT} to {{to:x}} [{{progress}}]"
     ),
-    "paused sending replication messages": (
-        "DEBUG ~ paused sending replication messages to {to:x} [{progress}]"
-    ),
+    "paused sending replication messages": ("DEBUG ~ paused sending replication messages to {to:x} [{progress}]"),
     "recovered from needing snapshot": (
-        "DEBUG ~ recovered from needing snapshot, resumed sending replication "
-        "messages to {to:x} [{progress}]"
+        "DEBUG ~ recovered from needing snapshot, resumed sending replication messages to {to:x} [{progress}]"
     ),
-    "snapshot succeeded": (
-        "DEBUG ~ snapshot succeeded, resumed sending replication messages to {to:x} [{progress}]"
-    ),
-    "snapshot failed": (
-        "DEBUG ~ snapshot failed, resumed sending replication messages to {to:x} [{progress}]"
-    ),
+    "snapshot succeeded": ("DEBUG ~ snapshot succeeded, resumed sending replication messages to {to:x} [{progress}]"),
+    "snapshot failed": ("DEBUG ~ snapshot failed, resumed sending replication messages to {to:x} [{progress}]"),
     "restored snapshot": f"INFO ~ {_LOG} restored snapshot {_SNAPSHOT}",
-    "fast-forwarded commit to snapshot": (
-        f"INFO ~ {_LOG} fast-forwarded commit to snapshot {_SNAPSHOT}"
-    ),
-    "answered a restored snapshot": (
-        f"INFO ~ [commit: {{log.committed}}] restored snapshot {_SNAPSHOT}"
-    ),
-    "answered an ignored snapshot": (
-        f"INFO ~ [commit: {{log.committed}}] ignored snapshot {_SNAPSHOT}"
-    ),
+    "fast-forwarded commit to snapshot": (f"INFO ~ {_LOG} fast-forwarded commit to snapshot {_SNAPSHOT}"),
+    "answered a restored snapshot": (f"INFO ~ [commit: {{log.committed}}] restored snapshot {_SNAPSHOT}"),
+    "answered an ignored snapshot": (f"INFO ~ [commit: {{log.committed}}] ignored snapshot {_SNAPSHOT}"),
     "refused a snapshot": "WARN ~ attempted to restore snapshot but {reason}",
     "starts to restore snapshot": (
         "INFO log [committed={log.committed}, applied={log.applied}, applying={log.applying}, "
@@ -295,9 +247,7 @@ def event(e: TraceEvent) -> tuple[str, str]:
     """Return the level and text of the log line for an event; an empty level is never shown."""
     facts = dict(e.fields)
     reason = str(facts.get("reason", ""))
-    if e.description.startswith("dropping") and not reason.startswith(
-        ("no leader", "not forwarding")
-    ):
+    if e.description.startswith("dropping") and not reason.startswith(("no leader", "not forwarding")):
         return "", ""
     received, log, votes = facts.get("message"), facts.get("log"), facts.get("votes")
     if received is not None:

@@ -4,13 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dqlite_py.raft import (
-    ConfState,
-    Message,
-    RawNode,
-    Snapshot,
-    SnapshotTemporarilyUnavailable,
-)
+from dqlite_py.raft import ConfState, Message, RawNode, Snapshot, SnapshotTemporarilyUnavailable
 from tests.kit.raft_storage import MemoryStorage
 
 

@@ -230,8 +230,7 @@ class Simulation:
             ConfChangeKind.REMOVE_NODE,
         )
         steps = tuple(
-            ConfChangeSingle(self.random.choice(kinds), self._any().id)
-            for _ in range(self.random.randrange(4))
+            ConfChangeSingle(self.random.choice(kinds), self._any().id) for _ in range(self.random.randrange(4))
         )
         change: ConfChange | ConfChangeV2
         if len(steps) == 1 and self.random.random() < 0.5:
@@ -347,9 +346,7 @@ class Simulation:
             old, _ = storage.initial_state()
             storage.set_hard_state(replace(old, commit=max(old.commit, snapshot.index)))
 
-    def _check_matching(
-        self, entries: tuple[Entry, ...], entry: Entry, storage: SimulatedStorage
-    ) -> None:
+    def _check_matching(self, entries: tuple[Entry, ...], entry: Entry, storage: SimulatedStorage) -> None:
         """Check log matching: the same term and index imply the same entry and predecessor."""
         if entry.index > entries[0].index:
             before = entries[entry.index - entries[0].index - 1].term
@@ -389,13 +386,9 @@ class Simulation:
         assert self.digests.setdefault(entry.index, member.digest) == member.digest
         self.count["applied"] += 1
         if entry.kind != EntryKind.NORMAL:
-            member.conf_state = member.node.apply_conf_change(
-                decode_conf_change(entry), entry.index
-            )
+            member.conf_state = member.node.apply_conf_change(decode_conf_change(entry), entry.index)
             self.count["membership changes"] += 1
-        member.storage.fresh = Snapshot(
-            entry.index, entry.term, member.conf_state, b"%d" % member.digest
-        )
+        member.storage.fresh = Snapshot(entry.index, entry.term, member.conf_state, b"%d" % member.digest)
 
     def _respond(self, member: SimulatedMember, message: Message) -> None:
         for response in message.responses:

@@ -4,15 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dqlite_py.raft import (
-    ConfState,
-    Entry,
-    EntryUnavailable,
-    HardState,
-    LogCompacted,
-    RaftInvariantBroken,
-    Snapshot,
-)
+from dqlite_py.raft import ConfState, Entry, EntryUnavailable, HardState, LogCompacted, RaftInvariantBroken, Snapshot
 from dqlite_py.raft.log import limit_size
 
 

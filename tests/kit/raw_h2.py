@@ -74,9 +74,7 @@ def u32(value: int) -> bytes:
     return struct.pack(">L", value)
 
 
-def frame(
-    kind: int, flags: int = 0, stream_id: int = 0, payload: bytes = b"", length: int | None = None
-) -> bytes:
+def frame(kind: int, flags: int = 0, stream_id: int = 0, payload: bytes = b"", length: int | None = None) -> bytes:
     """Return an encoded frame. ``length`` overrides the length in its header."""
     size = len(payload) if length is None else length
     return u32(size)[1:] + struct.pack(">BBL", kind, flags, stream_id) + payload
@@ -114,9 +112,7 @@ def block(fields: Fields) -> bytes:
     return b"".join(field(*pair) for pair in fields)
 
 
-def request_fields(
-    path: bytes = b"/etcdserverpb.KV/Range", *more: tuple[bytes, bytes]
-) -> list[tuple[bytes, bytes]]:
+def request_fields(path: bytes = b"/etcdserverpb.KV/Range", *more: tuple[bytes, bytes]) -> list[tuple[bytes, bytes]]:
     """Return the fields of a gRPC call."""
     return [
         (b":method", b"POST"),

@@ -26,9 +26,7 @@ def code_name(code: int) -> str:
 class RawConnection:
     """A raw connection to a test server. It records the latest frames and how it was closed."""
 
-    def __init__(
-        self, port: int, *settings: tuple[int, int], preface: bool = True, source: str = "127.0.0.1"
-    ) -> None:
+    def __init__(self, port: int, *settings: tuple[int, int], preface: bool = True, source: str = "127.0.0.1") -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), 5.0, (source, 0))
         self.socket.setblocking(False)
         self.ended: str | None = None
@@ -43,9 +41,7 @@ class RawConnection:
     def __enter__(self) -> RawConnection:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
         self.socket.close()
 
     @property

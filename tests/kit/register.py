@@ -62,13 +62,9 @@ class Readers:
                 self._stale.append(f"{name} answered revision {found}, {floor} was acknowledged")
             self.answered[name] += 1
 
-    def wait_for_reads(
-        self, member: ServerProcess, more: int = 20, timeout_s: float = 20.0
-    ) -> None:
+    def wait_for_reads(self, member: ServerProcess, more: int = 20, timeout_s: float = 20.0) -> None:
         """Wait until ``member`` has served ``more`` further reads."""
         target = self.answered[member.name] + more
         eventually(
-            lambda: self.answered[member.name] >= target,
-            f"{more} more reads answered by {member.name}",
-            timeout_s,
+            lambda: self.answered[member.name] >= target, f"{more} more reads answered by {member.name}", timeout_s
         )

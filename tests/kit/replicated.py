@@ -33,13 +33,7 @@ class ManualClock:
 
 
 def create(
-    folder: Path,
-    name: str,
-    page_size: int = 4096,
-    *,
-    readers: int = 2,
-    keys_hold: bool = False,
-    **options: Any,
+    folder: Path, name: str, page_size: int = 4096, *, readers: int = 2, keys_hold: bool = False, **options: Any
 ) -> Database:
     """Return a new database on the real file system, open for SQL."""
     path = folder / f"{name}.sqlite"
@@ -113,9 +107,7 @@ class Workload:
         return lambda session: kind(session, Random(seed), serial)
 
     def insert(self, session: apsw.Connection, random: Random, serial: int) -> None:
-        blob = random.randbytes(
-            random.choice((10, 300, 3000, random.randint(1, self._largest_bytes)))
-        )
+        blob = random.randbytes(random.choice((10, 300, 3000, random.randint(1, self._largest_bytes))))
         table = self._table(session, random, serial)
         session.execute(f'INSERT INTO "{table}"(x, y) VALUES(?, ?)', (random.random(), blob))
 

@@ -187,8 +187,7 @@ class RequestSource:
     def _too_many_operations(self) -> Request:
         count = self._random.choice([128, 129])
         puts = [
-            rpc.RequestOp(request_put=rpc.PutRequest(key=b"many/%d" % number, value=b"v"))
-            for number in range(count)
+            rpc.RequestOp(request_put=rpc.PutRequest(key=b"many/%d" % number, value=b"v")) for number in range(count)
         ]
         return Request("Txn", rpc.TxnRequest(success=puts))
 
@@ -206,18 +205,13 @@ class RequestSource:
 
     def _grant(self) -> Request:
         ttl_s = 9_000_000_001 if self._chance(0.05) else self._random.choice(TTLS_S)
-        return Request(
-            "LeaseGrant", rpc.LeaseGrantRequest(TTL=ttl_s, ID=self._random.choice(LEASE_IDS))
-        )
+        return Request("LeaseGrant", rpc.LeaseGrantRequest(TTL=ttl_s, ID=self._random.choice(LEASE_IDS)))
 
     def _revoke(self) -> Request:
         return Request("LeaseRevoke", rpc.LeaseRevokeRequest(ID=self._lease_id()))
 
     def _time_to_live(self) -> Request:
-        return Request(
-            "LeaseTimeToLive",
-            rpc.LeaseTimeToLiveRequest(ID=self._lease_id(), keys=self._chance(0.7)),
-        )
+        return Request("LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=self._lease_id(), keys=self._chance(0.7)))
 
 
 def is_local(request: Request) -> bool:
@@ -227,8 +221,7 @@ def is_local(request: Request) -> bool:
         return bool(message.serializable)
     if request.method == "Txn":
         return not any(
-            operation.WhichOneof("request")
-            in ("request_put", "request_delete_range", "request_txn")
+            operation.WhichOneof("request") in ("request_put", "request_delete_range", "request_txn")
             for operation in [*message.success, *message.failure]
         )
     return request.method == "LeaseLeases"

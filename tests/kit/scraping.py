@@ -28,11 +28,7 @@ class Scrape:
     def of(self, name: str, **labels: str) -> float:
         """Return the sum of the samples called ``name`` that have these labels, among others."""
         wanted = frozenset(labels.items())
-        return sum(
-            value
-            for (sample, have), value in self.samples.items()
-            if sample == name and wanted <= have
-        )
+        return sum(value for (sample, have), value in self.samples.items() if sample == name and wanted <= have)
 
     def value(self, name: str) -> float:
         """Return the only sample called ``name``."""
@@ -83,9 +79,7 @@ class MetricTracker:
 
     names: set[str] = field(default_factory=set)
 
-    def moved(
-        self, member: ServerProcess, before: Scrape, *names: str, timeout_s: float = 15.0
-    ) -> Scrape:
+    def moved(self, member: ServerProcess, before: Scrape, *names: str, timeout_s: float = 15.0) -> Scrape:
         """Wait until all ``names`` differ from ``before``; return the scrape that shows it."""
         last = before
 

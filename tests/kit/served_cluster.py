@@ -31,9 +31,7 @@ class ServedReplica(SimReplica):
     routes: dict[str, Route]
 
     def settings(self) -> ReplicaSettings:
-        return replace(
-            super().settings(), machine_for=lambda record: SqlMachine(record.quota_bytes)
-        )
+        return replace(super().settings(), machine_for=lambda record: SqlMachine(record.quota_bytes))
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
         config = ServerConfig()
@@ -43,12 +41,8 @@ class ServedReplica(SimReplica):
         )
         membership: Any = SimpleNamespace(token=cluster_token(), origin=None, tls=without_tls)
         del self.parts.router._handlers[range_pins.PIN_PEER_CALL]  # registered again below
-        services = ServerServices(
-            config, membership, self.replica, self.machine, self.parts.seams, self.cluster.limits
-        )
-        self.routes = {
-            path.rpartition(".")[2]: route for path, route in services.guarded_routes().items()
-        }
+        services = ServerServices(config, membership, self.replica, self.machine, self.parts.seams, self.cluster.limits)
+        self.routes = {path.rpartition(".")[2]: route for path, route in services.guarded_routes().items()}
         return [self.replica.run(), *(work() for work in services.background_tasks)]
 
     async def call(self, name: str, request: Any, token: str = "") -> Any:

@@ -51,10 +51,7 @@ SMALL_LIMITS = ReplicaLimits(
     use_page_deltas=True,
 )
 SMALL_STORAGE = LogStorageLimits(
-    segment_bytes=256 << 10,
-    first_segment_bytes=64 << 10,
-    zeroing_step_bytes=64 << 10,
-    reserve_bytes=0,
+    segment_bytes=256 << 10, first_segment_bytes=64 << 10, zeroing_step_bytes=64 << 10, reserve_bytes=0
 )
 
 
@@ -192,9 +189,7 @@ class SimReplica(Probe):
 class SimCluster:
     """A simulated cluster with the members ``1..size``."""
 
-    def __init__(
-        self, seed: int, folder: Path, size: int = 3, limits: ReplicaLimits = SMALL_LIMITS
-    ) -> None:
+    def __init__(self, seed: int, folder: Path, size: int = 3, limits: ReplicaLimits = SMALL_LIMITS) -> None:
         self.seed = seed
         self.folder = folder
         self.limits = limits

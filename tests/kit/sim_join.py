@@ -29,9 +29,7 @@ def peer_url(ordinal: int) -> str:
     return f"http://n{ordinal}:2380"
 
 
-async def join(
-    cluster: SimCluster, through: SimReplica, kind: type[JoiningReplica] = JoiningReplica
-) -> JoiningReplica:
+async def join(cluster: SimCluster, through: SimReplica, kind: type[JoiningReplica] = JoiningReplica) -> JoiningReplica:
     """Add a learner through a member and start it; it is the cluster's newest member."""
     ordinal = len(cluster.members) + 1
     record = await through.replica.add_member(

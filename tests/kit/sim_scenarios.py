@@ -168,8 +168,7 @@ def rows_seen_by_sqlite(member: SimReplica, key: bytes) -> int:
 async def settle_follower(cluster: SimCluster, member: SimReplica) -> None:
     leader = leader_of(cluster)
     await cluster.wait_for(
-        lambda: member.replica.applied_index == leader.replica.applied_index,
-        "the follower caught up",
+        lambda: member.replica.applied_index == leader.replica.applied_index, "the follower caught up"
     )
 
 

@@ -15,13 +15,7 @@ from dqlite_py.raft import ConfState
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog
-from dqlite_py.replica.witness import (
-    Witness,
-    WitnessLogLimits,
-    WitnessSeams,
-    WitnessSettings,
-    open_witness_log,
-)
+from dqlite_py.replica.witness import Witness, WitnessLogLimits, WitnessSeams, WitnessSettings, open_witness_log
 from tests.kit.disk import PowerCut, SimulatedDisk
 from tests.kit.loop import SimClock, SimWorkers
 from tests.kit.sim_cluster import CLUSTER_ID, SECRET, SMALL_STORAGE, SimCluster
@@ -47,9 +41,7 @@ class SimWitness:
 
     @property
     def record(self) -> Member:
-        return Member(
-            self.number, self.name, (f"http://{self.name}:2380",), (), False, is_witness=True
-        )
+        return Member(self.number, self.name, (f"http://{self.name}:2380",), (), False, is_witness=True)
 
     def prepare(self, manifest: LogManifest) -> None:
         """Initialize the disk as that of a member whose log starts at ``manifest``."""
@@ -71,11 +63,7 @@ class SimWitness:
         loop = asyncio.get_running_loop()
         self._workers = SimWorkers(loop, life, trace=self._trace)
         outside = WitnessSeams(
-            SimClock(loop),
-            self._workers,
-            self.disk,
-            self.cluster.network.node(self.name),
-            random.Random(life),
+            SimClock(loop), self._workers, self.disk, self.cluster.network.node(self.name), random.Random(life)
         )
         settings = WitnessSettings(
             secret=SECRET,
@@ -144,8 +132,7 @@ class SimWitness:
 def prepare_witness_cluster(cluster: SimCluster, witness: SimWitness) -> None:
     """Initialize the disks as those of a cluster that had the witness from the start."""
     records = [
-        Member(m.number, m.name, (f"http://{m.name}:2380",), (f"http://{m.name}:2379",), False)
-        for m in cluster.members
+        Member(m.number, m.name, (f"http://{m.name}:2380",), (f"http://{m.name}:2379",), False) for m in cluster.members
     ]
     catalog = Catalog(cluster_id=CLUSTER_ID, members=(*records, witness.record))
     voters = (*(m.number for m in cluster.members), witness.number)
@@ -158,9 +145,7 @@ def prepare_witness_cluster(cluster: SimCluster, witness: SimWitness) -> None:
 class SimWitnessCluster(SimCluster):
     """A simulated cluster of two servers, members 1 and 2, and a founding witness, member 3."""
 
-    def __init__(
-        self, *arguments: Any, tail: WitnessLogLimits | None = None, **settings: Any
-    ) -> None:
+    def __init__(self, *arguments: Any, tail: WitnessLogLimits | None = None, **settings: Any) -> None:
         super().__init__(*arguments, size=2, **settings)
         self.witness = SimWitness(self, 3, tail or WitnessLogLimits())
         prepare_witness_cluster(self, self.witness)

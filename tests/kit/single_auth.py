@@ -29,17 +29,8 @@ class SingleAuth(SingleEtcd):
         self.now_s = 0.0
         self.book = self.machine.auth
         self.commands = AuthCommandWriter(self.replica, self.machine)
-        self.tokens = SimpleTokens(
-            self.replica,
-            self.book,
-            self.commands,
-            Random(1),
-            lambda: self.now_s,
-            ttl_s=TTL_S,
-        )
-        self.auth = AuthService(
-            self.replica, self.book, self.commands, self.tokens, PasswordHasher(MIN_BCRYPT_COST)
-        )
+        self.tokens = SimpleTokens(self.replica, self.book, self.commands, Random(1), lambda: self.now_s, ttl_s=TTL_S)
+        self.auth = AuthService(self.replica, self.book, self.commands, self.tokens, PasswordHasher(MIN_BCRYPT_COST))
 
     def run(self, work: Awaitable[T]) -> T:
         async def wait() -> T:

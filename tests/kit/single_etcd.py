@@ -99,14 +99,5 @@ def op_txn(**fields: Any) -> rpc.RequestOp:
     return rpc.RequestOp(request_txn=rpc.TxnRequest(**fields))
 
 
-def kv(
-    key: bytes, value: bytes, create: int, mod: int, version: int, lease: int = 0
-) -> kv_pb2.KeyValue:
-    return kv_pb2.KeyValue(
-        key=key,
-        value=value,
-        create_revision=create,
-        mod_revision=mod,
-        version=version,
-        lease=lease,
-    )
+def kv(key: bytes, value: bytes, create: int, mod: int, version: int, lease: int = 0) -> kv_pb2.KeyValue:
+    return kv_pb2.KeyValue(key=key, value=value, create_revision=create, mod_revision=mod, version=version, lease=lease)

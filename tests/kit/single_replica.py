@@ -13,13 +13,7 @@ from typing import Any, TypeVar
 import apsw
 
 from dqlite_py import errors
-from dqlite_py.replica.contract import (
-    LeadershipListener,
-    Member,
-    ReplicaStatus,
-    SqlConnection,
-    StateMachine,
-)
+from dqlite_py.replica.contract import LeadershipListener, Member, ReplicaStatus, SqlConnection, StateMachine
 
 T = TypeVar("T")
 PAGE_BYTES = 4096
@@ -139,9 +133,7 @@ class SingleReplica:
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
         return await self._calls[method](payload)
 
-    async def call_member(
-        self, member_id: int, method: str, payload: bytes, timeout_s: float
-    ) -> bytes:
+    async def call_member(self, member_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
         raise errors.PeerUnreachable
 
     def register_call(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:

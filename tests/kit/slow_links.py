@@ -56,11 +56,7 @@ class SlowLinks:
 
     def __enter__(self) -> SlowLinks:
         self._process = subprocess.Popen(
-            self._command,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            cwd=Path(__file__).parents[2],
+            self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[2]
         )
         self._heard()
         return self
@@ -78,10 +74,7 @@ class SlowLinks:
         self._heard()
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._process.kill()
         self._process.communicate()
@@ -109,10 +102,7 @@ class _Switch:
 
     def __init__(self, ends: Sequence[LinkEnd], seed: int) -> None:
         self._random = random.Random(seed)
-        self._tunnels = {
-            socket.inet_aton(end.address): _tunnel(number, end, ends)
-            for number, end in enumerate(ends)
-        }
+        self._tunnels = {socket.inet_aton(end.address): _tunnel(number, end, ends) for number, end in enumerate(ends)}
         self._delay_s = self._loss = 0.0
         self._cut: set[bytes] = set()
         self._under_way: list[tuple[float, int, int, bytes]] = []

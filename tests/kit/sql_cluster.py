@@ -27,9 +27,7 @@ class SqlReplica(SimReplica):
     sql: SqlService
 
     def settings(self) -> ReplicaSettings:
-        return replace(
-            super().settings(), machine_for=lambda record: SqlMachine(record.quota_bytes)
-        )
+        return replace(super().settings(), machine_for=lambda record: SqlMachine(record.quota_bytes))
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
         self.serve_sql()
@@ -122,7 +120,6 @@ async def run_query_request(
 def plain(row: pb.Row) -> Any:
     """Return a row as a tuple, or its value if it has only one column."""
     found = tuple(
-        None if value.WhichOneof("kind") is None else getattr(value, value.WhichOneof("kind"))
-        for value in row.values
+        None if value.WhichOneof("kind") is None else getattr(value, value.WhichOneof("kind")) for value in row.values
     )
     return found if len(found) > 1 else found[0]

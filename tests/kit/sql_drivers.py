@@ -26,11 +26,7 @@ class BlockingAdapter:
             value = self.run(value)
         if value is self.target:
             return self
-        return (
-            BlockingAdapter(value, self.run)
-            if isinstance(value, AsyncCursor | AsyncBlob)
-            else value
-        )
+        return BlockingAdapter(value, self.run) if isinstance(value, AsyncCursor | AsyncBlob) else value
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self.target, name)

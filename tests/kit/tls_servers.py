@@ -21,10 +21,7 @@ CLIENT_URLS = ("--listen-client-urls=", "--advertise-client-urls=")
 
 def under_tls(member: ServerProcess, pair: KeyPair, *extra: str) -> list[str]:
     """Return a member's command line, changed to serve clients over TLS with this certificate."""
-    plain = (
-        flag.replace("http://", "https://") if flag.startswith(CLIENT_URLS) else flag
-        for flag in member.command
-    )
+    plain = (flag.replace("http://", "https://") if flag.startswith(CLIENT_URLS) else flag for flag in member.command)
     return [*plain, f"--cert-file={pair.certificate}", f"--key-file={pair.key}", *extra]
 
 
@@ -52,10 +49,7 @@ SECURE_FLAGS = (
 
 def under_https(command: Sequence[str]) -> list[str]:
     """Return the command line with ``https`` in every URL."""
-    return [
-        flag.replace("http://", "https://") if flag.startswith(SECURE_FLAGS) else flag
-        for flag in command
-    ]
+    return [flag.replace("http://", "https://") if flag.startswith(SECURE_FLAGS) else flag for flag in command]
 
 
 def client_flags(pair: KeyPair, ca: Authority) -> list[str]:
@@ -84,16 +78,10 @@ class SecureDqlite(Dqlite):
     def __init__(self, ca: Authority) -> None:
         self._ca = ca
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         pair = self._ca.issue(own.name)
         plain = super().command(own, everyone, options, secret)
-        return [
-            *under_https(plain),
-            *client_flags(pair, self._ca),
-            *peer_flags(pair, self._ca),
-        ]
+        return [*under_https(plain), *client_flags(pair, self._ca), *peer_flags(pair, self._ca)]
 
 
 def credentials(ca: Authority, pair: KeyPair | None) -> grpc.ChannelCredentials:
@@ -102,9 +90,7 @@ def credentials(ca: Authority, pair: KeyPair | None) -> grpc.ChannelCredentials:
     return grpc.ssl_channel_credentials(ca.path.read_bytes(), *shown)
 
 
-def secure_cluster(
-    ca: Authority, folder: Path, size: int = 3, secret: str = "kit-token"
-) -> Cluster:
+def secure_cluster(ca: Authority, folder: Path, size: int = 3, secret: str = "kit-token") -> Cluster:
     """Return an unstarted cluster under TLS, with a client's certificate for the kit."""
     cluster = Cluster(SecureDqlite(ca), size, directory=folder, secret=secret)
     client = ca.issue("kit-client")
@@ -142,9 +128,7 @@ async def echo_server(context: ssl.SSLContext) -> AsyncIterator[int]:
 async def echo_line(port: int, context: ssl.SSLContext, host: str = "127.0.0.1") -> ssl.SSLObject:
     """Echo a line and return the connection's SSLObject. Raises ssl.SSLError or ConnectionError."""
     async with asyncio.timeout(TIMEOUT_S):
-        reader, writer = await asyncio.open_connection(
-            "127.0.0.1", port, ssl=context, server_hostname=host
-        )
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, server_hostname=host)
         try:
             spoken: Any = writer.get_extra_info("ssl_object")
             writer.write(b"hello\n")

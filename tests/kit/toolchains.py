@@ -103,13 +103,7 @@ def conda_programs(package: str, version: str, *, build: bool) -> Path:
 
 
 def built(
-    tool: str,
-    sources: str,
-    package: str,
-    make: Callable[[Path], None],
-    *,
-    build: bool,
-    beside: Path = INTEROP,
+    tool: str, sources: str, package: str, make: Callable[[Path], None], *, build: bool, beside: Path = INTEROP
 ) -> Path:
     """Return the cached directory that ``make`` built from a copy of ``sources``.
 
@@ -123,10 +117,7 @@ def built(
     if place.exists():
         return place
     if not build:
-        raise NotBuilt(
-            requirement,
-            f"{sources} {package} is not in {cache()}: --long or make diff builds it",
-        )
+        raise NotBuilt(requirement, f"{sources} {package} is not in {cache()}: --long or make diff builds it")
     cache().mkdir(parents=True, exist_ok=True)
     scratch = Path(tempfile.mkdtemp(prefix="building-", dir=cache()))
     try:

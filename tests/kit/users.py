@@ -11,16 +11,9 @@ from dqlite_py.pb import auth_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_client import CHANNEL_OPTIONS, TIMEOUT_S, RpcFailed, Stream, to_rpc_failed
 
-READ, WRITE, READWRITE = (
-    auth_pb2.Permission.READ,
-    auth_pb2.Permission.WRITE,
-    auth_pb2.Permission.READWRITE,
-)
+READ, WRITE, READWRITE = (auth_pb2.Permission.READ, auth_pb2.Permission.WRITE, auth_pb2.Permission.READWRITE)
 METHODS = {
-    method.input_type.full_name: (
-        f"/etcdserverpb.{service}/{method.name}",
-        GetMessageClass(method.output_type),
-    )
+    method.input_type.full_name: (f"/etcdserverpb.{service}/{method.name}", GetMessageClass(method.output_type))
     for service, described in rpc.DESCRIPTOR.services_by_name.items()
     for method in described.methods
     if not method.server_streaming

@@ -7,11 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.stream import (
-    COMPACTED_CANCEL_REASON,
-    DUPLICATE_ID_CANCEL_REASON,
-    EMPTY_RANGE_CANCEL_REASON,
-)
+from dqlite_py.watch.stream import COMPACTED_CANCEL_REASON, DUPLICATE_ID_CANCEL_REASON, EMPTY_RANGE_CANCEL_REASON
 from tests.kit.watching import FakeChange, FakeStore, inside
 
 NO_PUT, NO_DELETE = rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE
@@ -133,10 +129,7 @@ class StreamModel:
         if event.HasField("prev_kv"):
             assert fields.get("prev_kv")
             assert replaced is not None
-            assert (event.prev_kv.mod_revision, event.prev_kv.value) == (
-                replaced.revision,
-                replaced.value,
-            )
+            assert (event.prev_kv.mod_revision, event.prev_kv.value) == (replaced.revision, replaced.value)
         elif fields.get("prev_kv"):
             assert replaced is None or change.revision <= self.store.compact_revision
 

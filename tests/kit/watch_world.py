@@ -36,9 +36,7 @@ class WatchHarness:
         await asyncio.sleep(QUIET_S)
 
 
-def watching(
-    scenario: Callable[[WatchHarness], Awaitable[None]], limits: WatchLimits | None = None
-) -> None:
+def watching(scenario: Callable[[WatchHarness], Awaitable[None]], limits: WatchLimits | None = None) -> None:
     async def main() -> None:
         async with asyncio.TaskGroup() as group:
             world = WatchHarness(group, limits or WatchLimits())

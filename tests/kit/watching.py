@@ -79,9 +79,7 @@ class FakeStore:
             raise Compacted
         return self.compact_started
 
-    def read_events(
-        self, session: Any, key: bytes, range_end: bytes, first: int, last: int
-    ) -> Iterator[StoredEvent]:
+    def read_events(self, session: Any, key: bytes, range_end: bytes, first: int, last: int) -> Iterator[StoredEvent]:
         assert last <= self.revision
         assert first >= self.compact_started
         self.reads += 1
@@ -151,11 +149,7 @@ class WatchClient:
     """The client of one watch stream. It records what it receives in ``responses``."""
 
     def __init__(
-        self,
-        hub: WatchHub,
-        *,
-        delay_s: Callable[[], float] = lambda: 0.0,
-        refusal: AuthorizeWatch = allow_all_watches,
+        self, hub: WatchHub, *, delay_s: Callable[[], float] = lambda: 0.0, refusal: AuthorizeWatch = allow_all_watches
     ) -> None:
         self._requests: asyncio.Queue[rpc.WatchRequest | None] = asyncio.Queue()
         self._delay_s = delay_s

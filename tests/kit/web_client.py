@@ -21,9 +21,7 @@ class RecordedResponse:
         self.whole = False
         self.progress = asyncio.Event()
 
-    async def start(
-        self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None
-    ) -> None:
+    async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
         assert not self.status
         assert all(name == name.lower() for name, _ in headers)
         self.status = status

@@ -38,8 +38,7 @@ class Writers:
         self._lock = threading.Lock()
         self._failures: list[BaseException] = []
         self._threads = [
-            threading.Thread(target=self._guarded, args=(number,), name=f"writer-{number}")
-            for number in range(count)
+            threading.Thread(target=self._guarded, args=(number,), name=f"writer-{number}") for number in range(count)
         ]
 
     def __enter__(self) -> Writers:
@@ -99,9 +98,7 @@ def read_all(client: EtcdClient, prefix: bytes, *, serializable: bool) -> dict[b
     found: dict[bytes, Any] = {}
     start, end, revision = prefix, prefix_end(prefix), 0
     while True:
-        page = client.range(
-            start, end, limit=PAGE_KEYS, revision=revision, serializable=serializable
-        )
+        page = client.range(start, end, limit=PAGE_KEYS, revision=revision, serializable=serializable)
         revision = revision or page.header.revision
         found.update((kv.key, kv) for kv in page.kvs)
         if not page.more:
@@ -109,9 +106,7 @@ def read_all(client: EtcdClient, prefix: bytes, *, serializable: bool) -> dict[b
         start = page.kvs[-1].key + b"\0"
 
 
-def assert_writes_durable(
-    told: WriteOutcomes, prefix: bytes, clients: Sequence[EtcdClient]
-) -> None:
+def assert_writes_durable(told: WriteOutcomes, prefix: bytes, clients: Sequence[EtcdClient]) -> None:
     """Assert that every member has all acknowledged writes, and none that was rejected."""
     for client in clients:
         found = read_all(client, prefix, serializable=True)

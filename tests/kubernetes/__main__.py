@@ -80,9 +80,7 @@ def format_tables(results: Mapping[str, RunResult], size: WorkloadSize) -> list[
         errors = [f"{len(row.errors)}" if row else "-" for row in rows]
         cells = [*seconds, " / ".join(slowest), " / ".join(errors)]
         lines.append(_line(size.format_title(title), cells))
-    total = [
-        f"{sum(row.seconds for row in result.rows.values()):.0f}" for result in results.values()
-    ]
+    total = [f"{sum(row.seconds for row in result.rows.values()):.0f}" for result in results.values()]
     lines.append(_line("all", [*total, "", ""]))
     lines += ["", *_head("calls of the API servers", [f"{name}, ms (p99)" for name in names])]
     for operation in sorted({one for result in results.values() for one in result.latencies}):
@@ -130,9 +128,7 @@ def report_errors(results: Mapping[str, RunResult]) -> int:
     elsewhere = [result.errors for name, result in results.items() if result is not here]
     known = {EARLY}.union(*elsewhere)
     own = {kind: count for kind, count in here.errors.items() if kind not in known}
-    print(
-        f"kinds of errors in the API servers' logs: {[len(one.errors) for one in results.values()]}"
-    )
+    print(f"kinds of errors in the API servers' logs: {[len(one.errors) for one in results.values()]}")
     for kind, count in own.items() if elsewhere else ():
         print(f"logged here only: {count} x {kind}")
     return 1 if here.failed or (elsewhere and own) else 0
@@ -162,9 +158,7 @@ def main() -> int:
         return 2
     folder = Path(given.keep or tempfile.mkdtemp(prefix="dqlite-kubernetes-")).resolve()
     folder.mkdir(exist_ok=True)
-    told = describe_conditions(
-        f"Kubernetes {found.version}, etcd {etcd.version}", short=given.short
-    )
+    told = describe_conditions(f"Kubernetes {found.version}, etcd {etcd.version}", short=given.short)
     say(told)
     size = SHORT if given.short else WorkloadSize()
     results = {}
@@ -172,11 +166,7 @@ def main() -> int:
         if given.on in (name, "both"):
             place = folder / name
             ca = Authority(place / "certificates")
-            store = (
-                dqlite_datastore(earlier, ca, place)
-                if name == "dqlite_py"
-                else etcd_datastore(etcd, ca, place)
-            )
+            store = dqlite_datastore(earlier, ca, place) if name == "dqlite_py" else etcd_datastore(etcd, ca, place)
             results[name] = run_workload(store, found, size, place)
     lines = [*format_tables(results, size), "", told]
     print("\n".join(["", *lines, ""]))

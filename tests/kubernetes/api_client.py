@@ -37,24 +37,14 @@ class ApiClient:
         self._own = threading.local()
 
     def call(
-        self,
-        method: str,
-        path: str,
-        body: Any = None,
-        kind: str = JSON,
-        timeout_s: float = CALL_TIMEOUT_S,
+        self, method: str, path: str, body: Any = None, kind: str = JSON, timeout_s: float = CALL_TIMEOUT_S
     ) -> Any:
         """Return the parsed JSON response. Raises ApiError, and never retries."""
         text = self.text(method, path, body, kind, timeout_s)
         return json.loads(text)
 
     def text(
-        self,
-        method: str,
-        path: str,
-        body: Any = None,
-        kind: str = JSON,
-        timeout_s: float = CALL_TIMEOUT_S,
+        self, method: str, path: str, body: Any = None, kind: str = JSON, timeout_s: float = CALL_TIMEOUT_S
     ) -> bytes:
         """Return the raw response body. Raises ApiError."""
         connection = getattr(self._own, "connection", None)
@@ -96,9 +86,7 @@ class ApiClient:
             yield (json.loads(line) for line in response)
 
     def _connect(self, timeout_s: float) -> http.client.HTTPSConnection:
-        return http.client.HTTPSConnection(
-            "127.0.0.1", self.port, timeout=timeout_s, context=self._context
-        )
+        return http.client.HTTPSConnection("127.0.0.1", self.port, timeout=timeout_s, context=self._context)
 
     def _headers(self, kind: str) -> dict[str, str]:
         return {"Authorization": f"Bearer {self._token}", "Content-Type": kind, "Accept": JSON}

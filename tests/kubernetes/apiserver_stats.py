@@ -10,12 +10,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 BUCKET = re.compile(
-    r'^etcd_request_duration_seconds_bucket\{.*?operation="([^"]*)".*?le="([^"]*)"\} (\S+)$',
-    re.MULTILINE,
+    r'^etcd_request_duration_seconds_bucket\{.*?operation="([^"]*)".*?le="([^"]*)"\} (\S+)$', re.MULTILINE
 )
-SUM = re.compile(
-    r'^etcd_request_duration_seconds_sum\{.*?operation="([^"]*)".*?\} (\S+)$', re.MULTILINE
-)
+SUM = re.compile(r'^etcd_request_duration_seconds_sum\{.*?operation="([^"]*)".*?\} (\S+)$', re.MULTILINE)
 
 
 @dataclass(frozen=True)

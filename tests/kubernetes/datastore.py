@@ -39,9 +39,7 @@ class TlsProduct:
         self.name = product.name
         self.starts_together = product.starts_together
 
-    def command(
-        self, own: Address, everyone: Sequence[Address], options: Options, secret: str
-    ) -> list[str]:
+    def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
         pair = self._ca.issue(own.name)
         plain = self._product.command(own, everyone, options, secret)
         flags = [*client_flags(pair, self._ca), *peer_flags(pair, self._ca)]
@@ -56,9 +54,7 @@ class Datastore:
         is_35 = isinstance(product, Etcd) and product.version == OLDER_ETCD
         progress = PROGRESS_IN_35 if is_35 else PROGRESS
         self._upgraded = TlsProduct(upgraded, ca)
-        self.cluster = Cluster(
-            TlsProduct(product, ca), 3, options=Options(extra=(progress,)), directory=folder
-        )
+        self.cluster = Cluster(TlsProduct(product, ca), 3, options=Options(extra=(progress,)), directory=folder)
         self._client = ca.issue("client")
         self._ca = ca
         for member in self.cluster.members:

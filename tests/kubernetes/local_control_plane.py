@@ -24,11 +24,7 @@ from tests.kit.pki import Authority
 from tests.kit.ports import free_ports
 from tests.kit.processes import REPOSITORY, WaitTimeout, eventually
 from tests.kubernetes.api_client import ApiClient, ApiError
-from tests.kubernetes.apiserver_stats import (
-    DatastoreCallStats,
-    count_error_kinds,
-    count_stale_reads,
-)
+from tests.kubernetes.apiserver_stats import DatastoreCallStats, count_error_kinds, count_stale_reads
 from tests.kubernetes.programs import Programs
 
 READY_TIMEOUT_S = 180.0
@@ -57,11 +53,7 @@ class ComponentProcess:
     def start(self) -> None:
         with self.log.open("ab") as output:
             self._running = subprocess.Popen(
-                self.command,
-                cwd=self._folder,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
+                self.command, cwd=self._folder, stdin=subprocess.DEVNULL, stdout=output, stderr=output
             )
 
     def require_running(self) -> None:
@@ -120,10 +112,7 @@ class ControlPlane:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         for process in [*self.workers, *self.apiservers]:
             process.kill()
@@ -221,21 +210,13 @@ class ControlPlane:
         own = {"kube-controller-manager": ["--service-account-private-key-file=accounts.key"]}
         for name in ("kube-controller-manager", "kube-scheduler"):
             silent = "--secure-port=0"  # they need no HTTPS endpoint
-            flags = [
-                f"--kubeconfig={path}",
-                *HIGH_QPS_FLAGS,
-                *LONG_LEASE_FLAGS,
-                silent,
-                *own.get(name, ()),
-            ]
+            flags = [f"--kubeconfig={path}", *HIGH_QPS_FLAGS, *LONG_LEASE_FLAGS, silent, *own.get(name, ())]
             command = [str(self._programs.folder / name), *flags]
             found.append(ComponentProcess(name, command, self._folder))
         kubelet = [sys.executable, "-m", "tests.kubernetes.kubelet", str(self.apis[0].port)]
         kubelet += [str(self._ca.path), "tokens.csv"]
         path_of_it = f"PYTHONPATH={REPOSITORY}"
-        found.append(
-            ComponentProcess("kubelet", ["/usr/bin/env", path_of_it, *kubelet], self._folder)
-        )
+        found.append(ComponentProcess("kubelet", ["/usr/bin/env", path_of_it, *kubelet], self._folder))
         return found
 
     def start(self) -> None:

@@ -139,9 +139,7 @@ def patch_concurrently(day: WorkloadRun) -> None:
     """Patch one object concurrently, so that most transactions fail their comparison."""
     path = f"{DEFAULT}/configmaps"
     day.call("POST", path, config_map("contended"))
-    run_parallel(
-        lambda number: day.call("PATCH", f"{path}/contended", _entry(number), MERGE), CHANGES
-    )
+    run_parallel(lambda number: day.call("PATCH", f"{path}/contended", _entry(number), MERGE), CHANGES)
 
 
 def _entry(number: int) -> dict[str, object]:
@@ -200,9 +198,7 @@ def select_calls(calls: Sequence[RecordedCall]) -> list[RecordedCall]:
             for key in _keys(call.request, writes):
                 # A watch needs the writes that follow it; other calls need the earlier ones.
                 before = [one for one in writes[key] if one <= at]
-                wanted.update(
-                    writes[key][:WRITES_PER_WATCHED_KEY] if call.method == WATCH else before
-                )
+                wanted.update(writes[key][:WRITES_PER_WATCHED_KEY] if call.method == WATCH else before)
     for at in sorted(wanted):
         if isinstance(calls[at].request, rpc.TxnRequest):
             for op in calls[at].request.success:
@@ -241,10 +237,7 @@ def main() -> None:
     found = programs(0, say)
     etcd = newest_etcd(build=True)
     steps = {title: step for title, step in STEPS.items() if step not in LEFT_OUT}
-    steps |= {
-        "one object changed from all sides": patch_concurrently,
-        "looked back": list_at_old_revision,
-    }
+    steps |= {"one object changed from all sides": patch_concurrently, "looked back": list_at_old_revision}
     with tempfile.TemporaryDirectory() as name:
         scratch = Path(name)
         store = etcd_datastore(etcd, Authority(scratch / "certificates"), scratch)

@@ -6,12 +6,7 @@ import json
 
 import pytest
 
-from tests.kubernetes.apiserver_stats import (
-    DatastoreCallStats,
-    Latency,
-    count_error_kinds,
-    count_stale_reads,
-)
+from tests.kubernetes.apiserver_stats import DatastoreCallStats, Latency, count_error_kinds, count_stale_reads
 
 LOG = """\
 I1223 19:25:43.201822   28877 controller.go:176] quota evaluator worker shutdown

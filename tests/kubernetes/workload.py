@@ -83,9 +83,7 @@ class WorkloadRun:
             finally:
                 self.row.seconds = time.monotonic() - began_s
             errors = f", {len(self.row.errors)} errors" if self.row.errors else ""
-            self._say(
-                f"{self.store.name}: {self.size.format_title(title)}: {self.row.seconds:.1f} s{errors}"
-            )
+            self._say(f"{self.store.name}: {self.size.format_title(title)}: {self.row.seconds:.1f} s{errors}")
 
     def call(self, method: str, path: str, body: Any = None, kind: str = JSON, api: int = 0) -> Any:
         """Make an API call and record its latency; record an error and return None if it fails."""
@@ -119,12 +117,7 @@ def run_parallel(work: Callable[[int], object], count: int, threads: int = THREA
 
 
 def config_map(name: str, data: str = "value") -> dict[str, Any]:
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {"name": name},
-        "data": {"k": data},
-    }
+    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"k": data}}
 
 
 class BackgroundWriters:
@@ -136,10 +129,7 @@ class BackgroundWriters:
         self._ended = threading.Event()
         self._acknowledged: list[str] = []
         turns = [api for api in apis for _ in range(2)]
-        self._threads = [
-            threading.Thread(target=self._write, args=(number, api))
-            for number, api in enumerate(turns)
-        ]
+        self._threads = [threading.Thread(target=self._write, args=(number, api)) for number, api in enumerate(turns)]
 
     def __enter__(self) -> BackgroundWriters:
         for thread in self._threads:
@@ -200,10 +190,7 @@ def create_nodes(run: WorkloadRun) -> None:
 
 def create_pods(run: WorkloadRun) -> None:
     labels = {"app": "web"}
-    template = {
-        "metadata": {"labels": labels},
-        "spec": {"containers": [{"name": "web", "image": "web"}]},
-    }
+    template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "web", "image": "web"}]}}
     spec = {"replicas": run.size.pods, "selector": {"matchLabels": labels}, "template": template}
     path = "/apis/apps/v1/namespaces/default/deployments"
     run.call("POST", path, {"metadata": {"name": "web"}, "spec": spec})
@@ -419,9 +406,7 @@ def delete_namespace(run: WorkloadRun) -> None:
 
 def wait_for_event_expiry(run: WorkloadRun) -> None:
     path = f"{DEFAULT}/events?fieldSelector=reason%3DTold"
-    run.plane.wait_until(
-        lambda: run.count(path) == 0, "events are gone", 2 * EVENT_TTL_S + TIMEOUT_S
-    )
+    run.plane.wait_until(lambda: run.count(path) == 0, "events are gone", 2 * EVENT_TTL_S + TIMEOUT_S)
 
 
 STEPS: dict[str, Callable[[WorkloadRun], None]] = {

@@ -70,9 +70,7 @@ def test_steps_require_a_committed_compact_revision(etcd: SingleEtcd) -> None:
         etcd.step(3)
 
 
-def test_the_newest_row_of_each_key_is_kept_but_a_tombstone_only_at_the_compact_revision(
-    etcd: SingleEtcd,
-) -> None:
+def test_the_newest_row_of_each_key_is_kept_but_a_tombstone_only_at_the_compact_revision(etcd: SingleEtcd) -> None:
     etcd.compact_fully(4)
     kept = [(3, b"a", False), (4, b"b", False), (5, b"b", True), (6, b"c", False)]
     assert etcd.stored_revisions() == kept
@@ -95,17 +93,11 @@ def test_the_revision_does_not_depend_on_rows_that_compaction_may_delete(rows_le
     restarted.open(etcd.replica.session)
     assert restarted.save_counters()[0] == 4
     restarted.reload_state(etcd.replica.session)
-    assert (
-        restarted.revision,
-        restarted.compact_revision,
-        restarted.finished_compact_revision,
-    ) == (4, 4, 4)
+    assert (restarted.revision, restarted.compact_revision, restarted.finished_compact_revision) == (4, 4, 4)
 
 
 @pytest.mark.parametrize("rows", [1, 2, 3, 100])
-def test_the_step_size_does_not_affect_the_result(
-    etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch, rows: int
-) -> None:
+def test_the_step_size_does_not_affect_the_result(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch, rows: int) -> None:
     monkeypatch.setattr(compaction, "MIN_STEP_ROWS", rows)
     etcd.compact(3)
     etcd.step(3)
@@ -144,9 +136,7 @@ def test_a_step_takes_fewer_rows_with_long_values(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_index_scan_deletes_the_same_rows_as_cursor_steps(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_index_scan_deletes_the_same_rows_as_cursor_steps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 1 + 3 * seed)
     monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1 + 2 * seed)
     for name, value in (
@@ -196,13 +186,9 @@ def test_a_new_leader_deletes_the_rows_that_an_index_scan_left(seed: int) -> Non
         assert etcd.stored_revisions() == twin.stored_revisions()
 
 
-async def superseded_batches(
-    etcd: SingleEtcd, revision: int, pages: int = 3
-) -> list[Sequence[int]]:
+async def superseded_batches(etcd: SingleEtcd, revision: int, pages: int = 3) -> list[Sequence[int]]:
     reader = CommittedReader(etcd.replica, etcd.machine)
-    return [
-        ids async for ids in superseded.superseded_row_batches(reader, revision, pages, 1 << 20)
-    ]
+    return [ids async for ids in superseded.superseded_row_batches(reader, revision, pages, 1 << 20)]
 
 
 @pytest.mark.parametrize(("hot", "most_steps"), [(0, 40), (10, 200)])
@@ -241,9 +227,7 @@ async def run_compactor(etcd: SingleEtcd, revision: int) -> None:
 
 
 @pytest.mark.parametrize("error", [errors.RequestTimeout, errors.TooManyRequests])
-@pytest.mark.parametrize(
-    "look", [(compactor, "is_index_scan_cheaper"), (superseded, "_scan_index")]
-)
+@pytest.mark.parametrize("look", [(compactor, "is_index_scan_cheaper"), (superseded, "_scan_index")])
 def test_rows_are_deleted_even_if_the_index_scan_fails(
     etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch, error: type[errors.DqliteError], look: Any
 ) -> None:
@@ -278,18 +262,12 @@ def test_long_values_are_deleted_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch
     for _ in range(10):
         etcd.put(b"k", bytes(500))
     run_virtual(partial(run_compactor, etcd, etcd.machine.revision))
-    rows = [
-        one.request.row_ids
-        for one in etcd.replica.written
-        if one.kind is KvCommandKind.COMPACT_ROWS
-    ]
+    rows = [one.request.row_ids for one in etcd.replica.written if one.kind is KvCommandKind.COMPACT_ROWS]
     assert max(map(len, rows)) == 2
     assert len(etcd.stored_revisions()) == 1
 
 
-def test_a_deleted_key_stays_deleted_when_a_step_fails_and_the_leader_changes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_deleted_key_stays_deleted_when_a_step_fails_and_the_leader_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1)
     etcd = SingleEtcd()
     etcd.put(b"gone")
@@ -341,9 +319,7 @@ def test_physical_compaction_returns_after_the_rows_are_deleted(etcd: SingleEtcd
     run_virtual(main)
 
 
-def test_a_new_leader_finishes_an_interrupted_compaction(
-    etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_leader_finishes_an_interrupted_compaction(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compactor, "MAX_STEP_PAGES", 1)
 
     async def main() -> None:
@@ -370,9 +346,7 @@ def test_a_new_leader_finishes_an_interrupted_compaction(
     ("silent", "ended", "gone_s"),
     [(False, False, compactor.MAX_PIN_WAIT_S), (True, False, 20 + PIN_TTL_S), (False, True, 20)],
 )
-def test_a_pin_delays_deletion_for_a_limited_time(
-    etcd: SingleEtcd, silent: bool, ended: bool, gone_s: float
-) -> None:
+def test_a_pin_delays_deletion_for_a_limited_time(etcd: SingleEtcd, silent: bool, ended: bool, gone_s: float) -> None:
     """After 20 s the pin either expires unrenewed, is released, or keeps being renewed."""
 
     async def main() -> None:
@@ -431,9 +405,7 @@ def test_a_pin_does_not_wait_for_a_leader() -> None:
 
 
 # --- tombstones at the compact revision are deleted by the next compaction ------------------------
-def test_tombstones_of_a_large_deletion_are_deleted_by_the_next_compaction(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_tombstones_of_a_large_deletion_are_deleted_by_the_next_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 10)
     etcd = SingleEtcd()
     for number in range(35):
@@ -446,9 +418,7 @@ def test_tombstones_of_a_large_deletion_are_deleted_by_the_next_compaction(
     assert etcd.stored_revisions() == [(last, b"other", False)]
 
 
-def test_tombstones_are_also_deleted_by_a_compaction_that_overtakes_another(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_tombstones_are_also_deleted_by_a_compaction_that_overtakes_another(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "MIN_STEP_ROWS", 10)
     etcd = SingleEtcd()
     for number in range(35):
@@ -500,9 +470,7 @@ class GrowingStore:
         async def main() -> None:
             loop = asyncio.get_running_loop()
             etcd = self.etcd
-            compactor = AutoCompactor(
-                etcd.replica, etcd.machine, self.policy(loop.time()), loop.time
-            )
+            compactor = AutoCompactor(etcd.replica, etcd.machine, self.policy(loop.time()), loop.time)
             running = asyncio.ensure_future(compactor.run())
             await asyncio.sleep(self.step_s / 2)  # never at the moment of a sample
             while loop.time() < until_s:
@@ -525,17 +493,9 @@ def revisions(count: int) -> Callable[[float], CompactionPolicy]:
 
 @pytest.mark.parametrize(
     ("period_s", "interval_s", "looks"),
-    [
-        (1e-9, 0.01, 1),
-        (10.0, 1.0, 11),
-        (HOUR_S, 360.0, 11),
-        (2 * HOUR_S, 360.0, 21),
-        (24 * HOUR_S, 360.0, 241),
-    ],
+    [(1e-9, 0.01, 1), (10.0, 1.0, 11), (HOUR_S, 360.0, 11), (2 * HOUR_S, 360.0, 21), (24 * HOUR_S, 360.0, 241)],
 )
-def test_the_revision_is_sampled_ten_times_per_period_or_hour(
-    period_s: float, interval_s: float, looks: int
-) -> None:
+def test_the_revision_is_sampled_ten_times_per_period_or_hour(period_s: float, interval_s: float, looks: int) -> None:
     policy = PeriodicCompactionPolicy(period_s, 0.0)
     assert policy.interval_s == interval_s
     for revision in range(500):
@@ -618,9 +578,7 @@ def test_a_compaction_by_a_client_counts_for_the_policy() -> None:
 
     def faster(now_s: float) -> None:
         if now_s == 4.5 * MINUTE_S:
-            world.etcd.replica.write_batch(
-                [KvCommand(KvCommandKind.COMPACT, rpc.CompactionRequest(revision=5))]
-            )
+            world.etcd.replica.write_batch([KvCommand(KvCommandKind.COMPACT, rpc.CompactionRequest(revision=5))])
 
     world.run(11 * MINUTE_S, faster)
     assert [revision for _, revision in world.seen] == [5, 9]

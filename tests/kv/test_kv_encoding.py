@@ -27,12 +27,7 @@ def test_a_hand_encoded_key_value_matches_protobuf(version: int, lease: int) -> 
     for created, changed, key_size, value_size in product(NUMBERS, NUMBERS, SIZES, [0, 1, *SIZES]):
         key, value = b"k" * key_size, b"v" * value_size
         message = kv_pb2.KeyValue(
-            key=key,
-            create_revision=created,
-            mod_revision=changed,
-            version=version,
-            lease=lease,
-            value=value,
+            key=key, create_revision=created, mod_revision=changed, version=version, lease=lease, value=value
         )
         encoded = encode_key_value(key, created, changed, version, lease, value)
         assert encoded == message.SerializeToString()
@@ -49,27 +44,16 @@ def test_sqlite_encodes_as_protobuf_does() -> None:
     expected = rpc.RangeResponse()
     for number, (main, size) in enumerate(product(revisions, sizes)):
         key, lease = b"%03d" % number + b"k" * (size % 900), leases[number % len(leases)]
-        row = KeyRow(
-            key,
-            store.row_id(main, number, 0),
-            main // 2,
-            main // 3 + 1,
-            lease,
-            b"v\0\xff" * size,
-        )
+        row = KeyRow(key, store.row_id(main, number, 0), main // 2, main // 3 + 1, lease, b"v\0\xff" * size)
         row = row._replace(value=(row.value or b"")[:size])
         insert = "INSERT INTO revisions(key, id, create_revision, version, lease, value)"
         list(session.execute(f"{insert} VALUES(?, ?, ?, ?, ?, ?)", row))
         expected.kvs.append(store.to_key_value(row))
-    found = bulk_encoding.encode_range(
-        session, b"0", b"\0", store.UNBOUNDED_ID, limit=1000, max_bytes=1 << 20
-    )
+    found = bulk_encoding.encode_range(session, b"0", b"\0", store.UNBOUNDED_ID, limit=1000, max_bytes=1 << 20)
     assert found == (len(expected.kvs), expected.kvs[-1].key, expected.SerializeToString())
 
 
-@pytest.mark.parametrize(
-    "put", [{"lease": -7}, {"value": bytes(bulk_encoding.MAX_KEY_VALUE_BYTES)}]
-)
+@pytest.mark.parametrize("put", [{"lease": -7}, {"value": bytes(bulk_encoding.MAX_KEY_VALUE_BYTES)}])
 def test_an_unusual_row_is_left_to_python(put: dict[str, Any]) -> None:
     etcd = SingleEtcd()
     etcd.grant(-7)

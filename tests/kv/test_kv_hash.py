@@ -44,9 +44,7 @@ def test_an_empty_store(etcd: SingleEtcd) -> None:
     assert (response.hash_revision, response.header.revision) == (1, 1)
 
 
-@pytest.mark.parametrize(
-    ("revision", "figure"), [(0, 3021816502), (4, 2069675932), (5, 1346927904)]
-)
+@pytest.mark.parametrize(("revision", "figure"), [(0, 3021816502), (4, 2069675932), (5, 1346927904)])
 def test_uncompacted_history(etcd: SingleEtcd, revision: int, figure: int) -> None:
     fill(etcd)
     response = etcd.hash(revision)
@@ -64,9 +62,7 @@ def test_a_negative_revision_hashes_an_empty_history(etcd: SingleEtcd, revision:
 
 
 @pytest.mark.parametrize("physically", [True, False])
-def test_compacted_history_whether_or_not_its_rows_are_gone(
-    etcd: SingleEtcd, physically: bool
-) -> None:
+def test_compacted_history_whether_or_not_its_rows_are_gone(etcd: SingleEtcd, physically: bool) -> None:
     fill(etcd)
     if physically:
         etcd.compact_fully(5)
@@ -89,9 +85,7 @@ def test_compacted_and_future_revisions_are_refused(etcd: SingleEtcd) -> None:
         etcd.hash(8)
 
 
-def test_the_chunk_size_does_not_affect_the_hash(
-    etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_chunk_size_does_not_affect_the_hash(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     fill(etcd)
     whole = etcd.hash().hash
     for rows in (1, 2, 3, 7):
@@ -120,9 +114,7 @@ def test_a_compaction_between_chunks_applies_to_the_remaining_rows(
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_compactions_between_chunks_do_not_affect_the_hash(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_compactions_between_chunks_do_not_affect_the_hash(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The result equals the hash of an identical store that was compacted beforehand."""
     monkeypatch.setattr("dqlite_py.kv.hashkv._CHUNK_ROWS", 1 + seed % 4)
     monkeypatch.setattr("dqlite_py.kv.compaction.MIN_STEP_ROWS", 3)
@@ -178,9 +170,7 @@ def test_bulk_encoded_rows_give_the_same_hash(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_both_ways_to_find_superseded_rows_give_the_same_hash(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_both_ways_to_find_superseded_rows_give_the_same_hash(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are found from the changes since the compaction if few, otherwise row by row."""
     rng, etcd = random.Random(seed), SingleEtcd()
 
@@ -200,9 +190,7 @@ def test_both_ways_to_find_superseded_rows_give_the_same_hash(
     assert len(found) == 1
 
 
-def test_a_large_row_does_not_cause_a_scan_of_all_superseded_ids(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_large_row_does_not_cause_a_scan_of_all_superseded_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     class Ids(list[int]):
         def __contains__(self, _: object) -> bool:
             raise AssertionError("tens of thousands, for each row")
@@ -283,9 +271,7 @@ def test_the_hashes_of_the_last_ten_compactions_are_kept() -> None:
             etcd.hash(revision)
 
 
-def test_failing_to_store_the_hash_does_not_block_compaction(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_failing_to_store_the_hash_does_not_block_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = SingleEtcd()
     etcd.put(b"a", b"1")
     etcd.put(b"a", b"2")
@@ -338,9 +324,7 @@ class ThreeStores:
             self.everywhere(lambda etcd, n=number: etcd.put(b"k%d" % n, b"v"))  # type: ignore[misc]
 
     def damage(self, member: int) -> None:
-        self.stores[member].replica.session.execute(
-            "UPDATE revisions SET value=x'77' WHERE key=CAST('k2' AS BLOB)"
-        )
+        self.stores[member].replica.session.execute("UPDATE revisions SET value=x'77' WHERE key=CAST('k2' AS BLOB)")
 
     def compare(self) -> int:
         return run_virtual(self.checks[FIRST].compare_members)
@@ -446,9 +430,7 @@ def test_without_an_interval_nothing_runs() -> None:
 
 
 @pytest.mark.parametrize(("damaged", "differs"), [(FIRST, True), (SECOND, True), (None, False)])
-def test_a_starting_member_compares_itself_with_its_peers(
-    damaged: int | None, differs: bool
-) -> None:
+def test_a_starting_member_compares_itself_with_its_peers(damaged: int | None, differs: bool) -> None:
     trio = ThreeStores()
     trio.fill()
     if damaged is not None:
@@ -472,9 +454,7 @@ def test_a_starting_member_waits_briefly_for_its_peers() -> None:
     assert not run_virtual(trio.checks[FIRST].differs_from_peers)
 
 
-def test_a_comparison_is_scheduled_as_a_separate_client(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_comparison_is_scheduled_as_a_separate_client(monkeypatch: pytest.MonkeyPatch) -> None:
     trio = ThreeStores()
     askers = []
     for etcd in trio.stores.values():

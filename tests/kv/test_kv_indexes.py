@@ -125,9 +125,7 @@ def test_other_statements_cannot_change_the_keyspace(sql: str) -> None:
         indexes.execute_index_statement(keyspace(), sql)
 
 
-def test_index_names_are_unique_and_their_number_is_limited(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_index_names_are_unique_and_their_number_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     session = keyspace()
     create = f"CREATE INDEX {{}} ON kv ({NODE})"
     indexes.execute_index_statement(session, create.format("i0"))

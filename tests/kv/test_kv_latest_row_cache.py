@@ -20,9 +20,7 @@ def random_command(rng: random.Random) -> KvCommand:
     key = rng.choice(KEYS)
     put = rpc.PutRequest(key=key, value=rng.randbytes(3), prev_kv=rng.random() < 0.2)
     delete = rpc.DeleteRangeRequest(key=key, range_end=rng.choice((b"", b"", b"\0")))
-    compare = rpc.Compare(
-        target=rpc.Compare.VERSION, result=rpc.Compare.EQUAL, key=key, version=rng.randrange(3)
-    )
+    compare = rpc.Compare(target=rpc.Compare.VERSION, result=rpc.Compare.EQUAL, key=key, version=rng.randrange(3))
     txn = rpc.TxnRequest(
         compare=[compare],
         success=[rpc.RequestOp(request_put=put)],
@@ -96,6 +94,4 @@ def test_kubernetes_writes_are_quick_and_unbounded_commands_are_not() -> None:
         assert not is_quick_command(txn(success=[operation]))
         assert not is_quick_command(txn(failure=[operation]))
     assert not is_quick_command(txn(success=[put] * 17))
-    assert not is_quick_command(
-        KvCommand(KvCommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k"))
-    )
+    assert not is_quick_command(KvCommand(KvCommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k")))

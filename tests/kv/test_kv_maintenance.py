@@ -53,9 +53,7 @@ def test_free_pages_are_released_in_steps_without_losing_data() -> None:
     run_virtual(etcd.upkeep.defragment)
     after = etcd.replica.status()
     assert after.db_size_bytes == after.db_size_in_use_bytes < before.db_size_bytes // 10
-    steps = [
-        command for command in etcd.replica.written if command.kind is KvCommandKind.DEFRAGMENT_STEP
-    ]
+    steps = [command for command in etcd.replica.written if command.kind is KvCommandKind.DEFRAGMENT_STEP]
     assert len(steps) > 1
     assert etcd.hash().hash == digest
     assert etcd.range(b"left").kvs[0].value == b"over"
@@ -76,10 +74,7 @@ def test_requests_run_between_the_steps() -> None:
         return [command.kind for command in etcd.replica.written[first:]]
 
     kinds = run_virtual(main)
-    first, last = (
-        kinds.index(KvCommandKind.DEFRAGMENT_STEP),
-        -1 - kinds[::-1].index(KvCommandKind.DEFRAGMENT_STEP),
-    )
+    first, last = (kinds.index(KvCommandKind.DEFRAGMENT_STEP), -1 - kinds[::-1].index(KvCommandKind.DEFRAGMENT_STEP))
     assert KvCommandKind.PUT in kinds[first:last]
 
 
@@ -140,9 +135,7 @@ def test_a_downgrade_by_one_minor_version_is_allowed(version: str) -> None:
         ("2.5.0", errors.InvalidDowngradeTarget),
     ],
 )
-def test_other_versions_are_refused(
-    action: int, version: str, error: type[errors.DqliteError]
-) -> None:
+def test_other_versions_are_refused(action: int, version: str, error: type[errors.DqliteError]) -> None:
     etcd = MaintainedStore()
     with pytest.raises(error):
         etcd.downgrade(action, version)
@@ -163,9 +156,7 @@ def test_a_downgrade_is_in_progress_until_it_is_cancelled() -> None:
 
 def test_only_one_of_two_concurrent_downgrades_starts() -> None:
     etcd = MaintainedStore()
-    command = KvCommand(
-        KvCommandKind.DOWNGRADE, rpc.DowngradeRequest(action=ENABLE, version="3.5.0")
-    )
+    command = KvCommand(KvCommandKind.DOWNGRADE, rpc.DowngradeRequest(action=ENABLE, version="3.5.0"))
     results: list[Any] = etcd.replica.write_batch([command, command])
     assert isinstance(results[0], rpc.DowngradeResponse)
     assert isinstance(results[1], errors.DowngradeInProgress)

@@ -19,22 +19,14 @@ from tests.kit.single_etcd import SingleEtcd
 
 def test_operations_of_a_batch_are_summed() -> None:
     operations = [3, DELETE_OP_MARKER, 10, 0, TXN_OP_MARKER, DELETE_OP_MARKER, TXN_OP_MARKER]
-    assert count_operations(operations, ((1, 60), (2, -1), (3, 5))) == OperationCounts(
-        3, 2, 2, 13, 2, 1
-    )
+    assert count_operations(operations, ((1, 60), (2, -1), (3, 5))) == OperationCounts(3, 2, 2, 13, 2, 1)
     assert count_operations([], ()) == ZERO_COUNTS
 
 
 def test_operation_counts_are_replicated_with_the_batch() -> None:
     activity = OperationCounts(1, 2, 3, 1 << 40, 5, 6)
     note = KvEntryMetadata(
-        7,
-        1,
-        1,
-        ((1, 60),),
-        frozenset({(1 << 63, 1)}),
-        auth_version=b"12345678",
-        operation_counts=activity,
+        7, 1, 1, ((1, 60),), frozenset({(1 << 63, 1)}), auth_version=b"12345678", operation_counts=activity
     )
     assert decode_kv_metadata(encode_kv_metadata(note)) == note
     etcd = SingleEtcd()

@@ -56,9 +56,7 @@ def values(responses: list[rpc.RangeResponse]) -> list[list[bytes]]:
     return [[one.value for one in response.kvs] for response in responses]
 
 
-def test_reads_of_one_loop_iteration_share_one_transaction(
-    etcd: SingleEtcd, counted: TransactionCounter
-) -> None:
+def test_reads_of_one_loop_iteration_share_one_transaction(etcd: SingleEtcd, counted: TransactionCounter) -> None:
     async def main() -> list[rpc.RangeResponse]:
         answers = [start_read(etcd, key) for key in (b"a", b"b", b"absent", b"a")]
         return [await answer for answer in answers]
@@ -67,9 +65,7 @@ def test_reads_of_one_loop_iteration_share_one_transaction(
     assert counted.begun == 1
 
 
-def test_a_single_read_runs_inline_until_reads_become_concurrent(
-    etcd: SingleEtcd, counted: TransactionCounter
-) -> None:
+def test_a_single_read_runs_inline_until_reads_become_concurrent(etcd: SingleEtcd, counted: TransactionCounter) -> None:
     async def main() -> None:
         await start_read(etcd, b"a")
         for _ in range(2):
@@ -102,9 +98,7 @@ def test_a_linearizable_read_begins_when_the_entry_that_it_waited_for_is_applied
     asyncio.run(main())
 
 
-def test_many_reads_do_not_monopolize_the_event_loop(
-    etcd: SingleEtcd, counted: TransactionCounter
-) -> None:
+def test_many_reads_do_not_monopolize_the_event_loop(etcd: SingleEtcd, counted: TransactionCounter) -> None:
     async def main() -> None:
         answers = [start_read(etcd, b"a") for _ in range(2 * MAX_READS_PER_BATCH + 1)]
         turns = 0
@@ -122,9 +116,7 @@ def test_many_reads_do_not_monopolize_the_event_loop(
 def test_slow_reads_yield_the_event_loop(
     etcd: SingleEtcd, counted: TransactionCounter, monkeypatch: pytest.MonkeyPatch, few: int
 ) -> None:
-    monkeypatch.setattr(
-        committed_reader, "BATCH_TIME_SLICE_S", -1.0
-    )  # each read exceeds the time slice
+    monkeypatch.setattr(committed_reader, "BATCH_TIME_SLICE_S", -1.0)  # each read exceeds the time slice
     monkeypatch.setattr(committed_reader, "SLOW_BATCH_MAX_READS", few)
 
     async def main() -> list[rpc.RangeResponse]:
@@ -137,9 +129,7 @@ def test_slow_reads_yield_the_event_loop(
     assert values(asyncio.run(main())) == [[b"1"], [b"2"], [b"1"]]
 
 
-def test_reads_of_a_slow_client_do_not_run_on_the_event_loop(
-    etcd: SingleEtcd, counted: TransactionCounter
-) -> None:
+def test_reads_of_a_slow_client_do_not_run_on_the_event_loop(etcd: SingleEtcd, counted: TransactionCounter) -> None:
     async def main() -> None:
         client = ClientState()
         CURRENT_CLIENT.set(client)
@@ -153,15 +143,9 @@ def test_reads_of_a_slow_client_do_not_run_on_the_event_loop(
     asyncio.run(main())
 
 
-def test_a_refused_read_does_not_affect_its_batch(
-    etcd: SingleEtcd, counted: TransactionCounter
-) -> None:
+def test_a_refused_read_does_not_affect_its_batch(etcd: SingleEtcd, counted: TransactionCounter) -> None:
     async def main() -> None:
-        good, bad, other = (
-            start_read(etcd, b"a"),
-            start_read(etcd, b"a", revision=99),
-            start_read(etcd, b"b"),
-        )
+        good, bad, other = (start_read(etcd, b"a"), start_read(etcd, b"a", revision=99), start_read(etcd, b"b"))
         with pytest.raises(errors.FutureRevision):
             await bad
         assert values([await good, await other]) == [[b"1"], [b"2"]]
@@ -192,9 +176,7 @@ def test_interrupted_reads_are_retried(etcd: SingleEtcd, counted: TransactionCou
     assert values(asyncio.run(main())) == [[b"1"], [b"2"]]
 
 
-def test_a_database_error_fails_the_whole_batch(
-    etcd: SingleEtcd, counted: TransactionCounter
-) -> None:
+def test_a_database_error_fails_the_whole_batch(etcd: SingleEtcd, counted: TransactionCounter) -> None:
     async def main() -> None:
         for answer in [start_read(etcd, b"a"), start_read(etcd, b"b")]:
             with pytest.raises(errors.NoLeader):
@@ -205,9 +187,7 @@ def test_a_database_error_fails_the_whole_batch(
     assert counted.begun == 1
 
 
-def test_a_read_sees_the_revision_committed_when_it_runs(
-    etcd: SingleEtcd, counted: TransactionCounter
-) -> None:
+def test_a_read_sees_the_revision_committed_when_it_runs(etcd: SingleEtcd, counted: TransactionCounter) -> None:
     async def main() -> rpc.RangeResponse:
         answer = start_read(etcd, b"a")
         await etcd.kv.put(rpc.PutRequest(key=b"a", value=b"new"))
@@ -232,9 +212,7 @@ def test_queued_reads_are_authorized_if_authentication_was_enabled_meanwhile(
 
 
 @pytest.mark.parametrize("range_end", [b"", b"z"])
-def test_a_range_is_linearizable_by_default(
-    etcd: SingleEtcd, counted: TransactionCounter, range_end: bytes
-) -> None:
+def test_a_range_is_linearizable_by_default(etcd: SingleEtcd, counted: TransactionCounter, range_end: bytes) -> None:
     etcd.range(b"a", range_end, serializable=True)
     before = etcd.replica.barriers
     etcd.range(b"a", range_end)

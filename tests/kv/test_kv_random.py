@@ -55,9 +55,7 @@ class ServiceAndModel:
             assert isinstance(found, errors.RequestRefused)
             return
         expected = call_model(oracle, request)
-        assert comparable_result(request, found) == comparable_result(request, expected), str(
-            request
-        )
+        assert comparable_result(request, found) == comparable_result(request, expected), str(request)
         if not isinstance(found, errors.DqliteError):
             self.source.learn(request, found)
 

@@ -412,18 +412,14 @@ def test_compaction_of_its_revision_ends_a_stream(monkeypatch: pytest.MonkeyPatc
         ({"key": b"a", "revision": 999}, errors.FutureRevision),
     ],
 )
-def test_unsupported_stream_options_are_refused(
-    fields: dict[str, Any], error: type[Exception]
-) -> None:
+def test_unsupported_stream_options_are_refused(fields: dict[str, Any], error: type[Exception]) -> None:
     etcd = SingleEtcd()
     with pytest.raises(error):
         stream_chunks(etcd, rpc.RangeRequest(**fields))
 
 
 # --- large responses that are read on demand ------------------------------------------------------
-def consume_response(
-    etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None
-) -> rpc.RangeResponse:
+def consume_response(etcd: SingleEtcd, request: rpc.RangeRequest, between: Any = None) -> rpc.RangeResponse:
     """Consume and return a range response, calling ``between`` after each lazy chunk."""
 
     async def take() -> bytes:
@@ -472,9 +468,7 @@ def test_the_length_of_a_lazy_response_is_known_in_advance(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_repeated_range_is_measured_from_its_changes(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_repeated_range_is_measured_from_its_changes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """``consume_response`` checks the announced length against the bytes received."""
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
     monkeypatch.setattr(
@@ -533,9 +527,7 @@ def test_a_lazy_response_continues_until_compaction_deletes_its_rows(
         assert consume_response(etcd, Range(**ALL), write) == before
 
 
-def test_a_range_compacted_before_it_is_sent_is_read_again(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_range_compacted_before_it_is_sent_is_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
     etcd = filled(monkeypatch, 2)
     monkeypatch.setattr(ranges, "MAX_BUFFERED_RESPONSE_BYTES", 1)
 
@@ -550,9 +542,7 @@ def test_a_range_compacted_before_it_is_sent_is_read_again(
 
 # --- counting -------------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", range(20))
-def test_an_adjusted_cached_count_equals_a_fresh_count(
-    monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_an_adjusted_cached_count_equals_a_fresh_count(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(count_cache, "CHANGE_TO_KEY_COST_RATIO", rng.choice([0.01, 0.5, 4]))
     etcd, compacted = SingleEtcd(), 0
@@ -581,9 +571,7 @@ def test_ranges_with_long_keys_are_not_cached(etcd: SingleEtcd) -> None:
     try:
         for number in range(50):
             end = b"c%d" % number + bytes(1_000_000)
-            assert (
-                consume_response(etcd, Range(key=b"a", range_end=end, count_only=True)).count == 3
-            )
+            assert consume_response(etcd, Range(key=b"a", range_end=end, count_only=True)).count == 3
         assert tracemalloc.get_traced_memory()[0] < 10_000_000
     finally:
         tracemalloc.stop()

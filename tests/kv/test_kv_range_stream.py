@@ -33,17 +33,13 @@ def etcd(monkeypatch: pytest.MonkeyPatch) -> SingleEtcd:
     return etcd
 
 
-async def parts_of(
-    etcd: SingleEtcd, fields: dict[str, Any]
-) -> AsyncGenerator[ChunkedMessage, None]:
+async def parts_of(etcd: SingleEtcd, fields: dict[str, Any]) -> AsyncGenerator[ChunkedMessage, None]:
     found = await etcd.kv.range_encoded(rpc.RangeRequest(**fields), allow_lazy=True)
     assert isinstance(found, LazyRangeResponse)
     return found.serialize().parts
 
 
-def test_the_pin_is_renewed_before_each_part(
-    etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_pin_is_renewed_before_each_part(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     told = []
     goes_on = RangePin.renew
 
@@ -64,15 +60,11 @@ def test_the_pin_is_renewed_before_each_part(
     asyncio.run(take())
 
 
-def test_nothing_is_buffered_while_the_client_does_not_read(
-    etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nothing_is_buffered_while_the_client_does_not_read(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     read_bytes = []
     next_rows = ranges.read_next_rows
 
-    def counted(
-        request: rpc.RangeRequest, place: RangeCursor, view: RevisionView
-    ) -> EncodedRangeRows:
+    def counted(request: rpc.RangeRequest, place: RangeCursor, view: RevisionView) -> EncodedRangeRows:
         rows = next_rows(request, place, view)
         read_bytes.append(sum(map(len, rows.chunks)))
         return rows
@@ -90,15 +82,11 @@ def test_nothing_is_buffered_while_the_client_does_not_read(
     asyncio.run(take())
 
 
-def test_no_measurement_of_a_key_is_wasted(
-    etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_measurement_of_a_key_is_wasted(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     keys = []
     measure = ranges.measure_next_rows
 
-    def counted(
-        request: rpc.RangeRequest, place: RangeCursor, view: RevisionView
-    ) -> RangeMeasurement:
+    def counted(request: rpc.RangeRequest, place: RangeCursor, view: RevisionView) -> RangeMeasurement:
         found = measure(request, place, view)
         keys.append(found.keys_sent - place.keys_sent)
         return found
@@ -109,15 +97,11 @@ def test_no_measurement_of_a_key_is_wasted(
     assert all(keys)
 
 
-def test_frequently_changed_keys_need_no_extra_reads(
-    etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_frequently_changed_keys_need_no_extra_reads(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     reads = []
     next_rows = ranges.read_next_rows
 
-    def counted(
-        request: rpc.RangeRequest, place: RangeCursor, view: RevisionView
-    ) -> EncodedRangeRows:
+    def counted(request: rpc.RangeRequest, place: RangeCursor, view: RevisionView) -> EncodedRangeRows:
         reads.append(place)
         return next_rows(request, place, view)
 

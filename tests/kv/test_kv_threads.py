@@ -28,9 +28,7 @@ def batch(number: int) -> KvCommand:
     """Return a batch that writes its revision to two keys and creates or deletes a third."""
     value = b"%d" % number
     third = op_delete(b"c") if number % 2 else op_put(b"c", value)
-    return KvCommand(
-        KvCommandKind.TXN, rpc.TxnRequest(success=[op_put(b"a", value), op_put(b"b", value), third])
-    )
+    return KvCommand(KvCommandKind.TXN, rpc.TxnRequest(success=[op_put(b"a", value), op_put(b"b", value), third]))
 
 
 def expected(number: int) -> list[tuple[bytes, bytes]]:
@@ -139,11 +137,6 @@ def test_a_read_reports_no_revision_newer_than_its_snapshot(tmp_path: Path) -> N
     store.run(batch(0))
     store.apply(0)
     reader = CommittedReader(LateReplica(store), store.machine)  # type: ignore[arg-type]
-    response = asyncio.run(
-        reader.read(
-            lambda view: ranges.execute_range(rpc.RangeRequest(**ALL), view),
-            inline=False,
-        )
-    )
+    response = asyncio.run(reader.read(lambda view: ranges.execute_range(rpc.RangeRequest(**ALL), view), inline=False))
     found = [(one.key, one.value) for one in response.kvs]
     assert found == expected(response.header.revision - FIRST)

@@ -104,9 +104,7 @@ def test_one_key_is_not_changed_twice(etcd: SingleEtcd, operations: list[Any]) -
         [op_delete(b"a", b"b"), PUT_B],
     ],
 )
-def test_operations_that_do_not_conflict_are_accepted(
-    etcd: SingleEtcd, operations: list[Any]
-) -> None:
+def test_operations_that_do_not_conflict_are_accepted(etcd: SingleEtcd, operations: list[Any]) -> None:
     assert etcd.txn(success=operations).header.revision == 5
     etcd.txn(success=[PUT_A], failure=[PUT_A])
 
@@ -170,9 +168,7 @@ def test_nested_compares_see_the_state_before_the_transaction(etcd: SingleEtcd) 
 # --- effects -----------------------------------------------------------------------------------
 @pytest.mark.parametrize("fields", [{}, {"lease": 7}])
 @pytest.mark.parametrize("seen", [1, 2])
-def test_the_compare_and_put_fast_path_matches_the_general_path(
-    seen: int, fields: dict[str, Any]
-) -> None:
+def test_the_compare_and_put_fast_path_matches_the_general_path(seen: int, fields: dict[str, Any]) -> None:
     """A second compare, which always holds, forces the general path."""
     found = []
     for more in ([], [Compare(key=b"absent", target=Compare.VERSION, version=0)]):
@@ -196,19 +192,13 @@ def test_a_compare_and_put_needs_an_existing_lease(etcd: SingleEtcd) -> None:
 
 def test_all_changes_share_a_revision_and_get_consecutive_sub_revisions(etcd: SingleEtcd) -> None:
     etcd.txn(success=[op_put(b"x"), op_delete(b"a", b"c"), op_txn(success=[op_put(b"y")])])
-    rows = etcd.replica.session.execute(
-        "SELECT id>>22, id>>1&0x1fffff, id&1 FROM revisions ORDER BY 1, 2"
-    )
+    rows = etcd.replica.session.execute("SELECT id>>22, id>>1&0x1fffff, id&1 FROM revisions ORDER BY 1, 2")
     assert list(rows)[3:] == [(5, 0, 0), (5, 1, 1), (5, 2, 1), (5, 3, 0)]
 
 
 def test_headers_inside_a_transaction(etcd: SingleEtcd) -> None:
-    response = etcd.txn(
-        success=[op_range(b"a"), op_delete(b"q"), PUT_A, op_range(b"a"), op_delete(b"q"), op_txn()]
-    )
-    revisions = [
-        getattr(one, one.WhichOneof("response")).header.revision for one in response.responses
-    ]
+    response = etcd.txn(success=[op_range(b"a"), op_delete(b"q"), PUT_A, op_range(b"a"), op_delete(b"q"), op_txn()])
+    revisions = [getattr(one, one.WhichOneof("response")).header.revision for one in response.responses]
     assert revisions == [4, 4, 5, 5, 5, 0]
     nested = response.responses[5].response_txn
     assert nested.HasField("header")

@@ -82,10 +82,7 @@ def test_compaction_keeps_what_was_overwritten_only_after_its_revision(etcd: Sin
     etcd.put(b"b")
     etcd.put(b"a", value=b"new")
     etcd.compact_fully(3)
-    assert [(one.key, one.value) for one in etcd.range(**ALL, revision=3).kvs] == [
-        (b"a", b""),
-        (b"b", b""),
-    ]
+    assert [(one.key, one.value) for one in etcd.range(**ALL, revision=3).kvs] == [(b"a", b""), (b"b", b"")]
 
 
 def test_a_read_whose_snapshot_lacks_rows_is_refused_or_retried(etcd: SingleEtcd) -> None:
@@ -97,12 +94,8 @@ def test_a_read_whose_snapshot_lacks_rows_is_refused_or_retried(etcd: SingleEtcd
         if not pending:
             pending.append(True)
             etcd.replica.write_batch([put(b"a", value=b"2"), put(b"a", value=b"3")])
-            etcd.replica.write_batch(
-                [KvCommand(KvCommandKind.COMPACT, rpc.CompactionRequest(revision=4))]
-            )
-            etcd.replica.write_batch(
-                [KvCommand(KvCommandKind.COMPACT_STEP, rpc.CompactionRequest(revision=4))]
-            )
+            etcd.replica.write_batch([KvCommand(KvCommandKind.COMPACT, rpc.CompactionRequest(revision=4))])
+            etcd.replica.write_batch([KvCommand(KvCommandKind.COMPACT_STEP, rpc.CompactionRequest(revision=4))])
             etcd.machine.revision = committed  # as sampled a moment ago
             try:
                 return read(query)
@@ -120,18 +113,14 @@ def test_a_read_whose_snapshot_lacks_rows_is_refused_or_retried(etcd: SingleEtcd
 
 
 def test_a_refused_command_leaves_the_counters_alone(etcd: SingleEtcd) -> None:
-    results = etcd.replica.write_batch(
-        [put(b"x"), put(b"y", lease=9), grant(9), put(b"z", lease=9)]
-    )
+    results = etcd.replica.write_batch([put(b"x"), put(b"y", lease=9), grant(9), put(b"z", lease=9)])
     assert isinstance(results[1], errors.LeaseNotFound)
     assert [one.header.revision for one in (results[0], *results[2:])] == [3, 3, 4]
 
 
 def test_restoring_a_mark_undoes_every_counter(etcd: SingleEtcd) -> None:
     session, machine = etcd.replica.session, etcd.machine
-    raised = rpc.AlarmRequest(
-        action=rpc.AlarmRequest.ACTIVATE, memberID=2**64 - 1, alarm=rpc.CORRUPT
-    )
+    raised = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=2**64 - 1, alarm=rpc.CORRUPT)
     before = machine.save_counters()
     with pytest.raises(RuntimeError), session:
         for command in (
@@ -144,9 +133,7 @@ def test_restoring_a_mark_undoes_every_counter(etcd: SingleEtcd) -> None:
         raise RuntimeError
     machine.restore_counters(before)
     assert machine.save_counters() == before
-    assert commands.decode_kv_metadata(machine.entry_metadata()) == commands.KvEntryMetadata(
-        2, -1, -1
-    )
+    assert commands.decode_kv_metadata(machine.entry_metadata()) == commands.KvEntryMetadata(2, -1, -1)
 
 
 def test_subscribers_get_committed_changes_in_order(etcd: SingleEtcd) -> None:
@@ -173,9 +160,7 @@ def test_too_many_lease_changes_make_other_members_reload_the_table(etcd: Single
 
 def test_the_largest_entry_metadata_fits_its_limit() -> None:
     alarms = frozenset((2**64 - 1 - member, 2) for member in range(30))
-    leases = tuple(
-        (2**63 - 1 - lease, 9_000_000_000) for lease in range(commands.MAX_LISTED_LEASES)
-    )
+    leases = tuple((2**63 - 1 - lease, 9_000_000_000) for lease in range(commands.MAX_LISTED_LEASES))
     note = commands.KvEntryMetadata(2**40, 2**40 - 1, -1, leases, alarms)
     assert len(commands.encode_kv_metadata(note)) <= 1024
     assert commands.decode_kv_metadata(commands.encode_kv_metadata(note)) == note
@@ -273,8 +258,7 @@ def test_history_has_changes_in_order_with_their_previous_values(etcd: SingleEtc
 
 
 @pytest.mark.parametrize(
-    ("key", "end", "found"),
-    [(b"b", b"", [3]), (b"b", b"c", [3]), (b"b", b"\0", [3, 4]), (b"a", b"c", [2, 3])],
+    ("key", "end", "found"), [(b"b", b"", [3]), (b"b", b"c", [3]), (b"b", b"\0", [3, 4]), (b"a", b"c", [2, 3])]
 )
 def test_history_of_a_key_range(etcd: SingleEtcd, key: bytes, end: bytes, found: list[int]) -> None:
     etcd.put(b"b")

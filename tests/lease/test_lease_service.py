@@ -125,9 +125,7 @@ async def test_revoking_deletes_all_keys_in_one_revision_in_key_order(leases: Le
     for key in (b"c", b"a", b"b"):
         await leases.put(key, 1)
     assert (await leases.revoke(1)).header.revision == 5
-    rows = leases.replica.session.execute(
-        "SELECT key, id>>22 FROM revisions WHERE id&1 ORDER BY id"
-    )
+    rows = leases.replica.session.execute("SELECT key, id>>22 FROM revisions WHERE id&1 ORDER BY id")
     assert list(rows) == [(b"a", 5), (b"b", 5), (b"c", 5)]
 
 
@@ -208,9 +206,7 @@ async def test_a_stall_during_revocations_does_not_count_either(leases: LeaseFix
 
 
 @running
-async def test_once_expired_a_keepalive_waits_for_the_revoke_and_gets_zero(
-    leases: LeaseFixture,
-) -> None:
+async def test_once_expired_a_keepalive_waits_for_the_revoke_and_gets_zero(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     leases.replica.fail_writes = errors.RequestTimeout()
     await asyncio.sleep(5.2)
@@ -239,9 +235,7 @@ async def test_a_new_leader_grants_full_ttl_and_an_election_timeout(leases: Leas
 
 
 @running
-async def test_a_keepalive_waiting_for_a_revoke_retries_on_the_next_leader(
-    leases: LeaseFixture,
-) -> None:
+async def test_a_keepalive_waiting_for_a_revoke_retries_on_the_next_leader(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     leases.replica.fail_writes = errors.RequestTimeout()
     await asyncio.sleep(5.2)
@@ -263,9 +257,7 @@ async def test_without_any_leader_a_keepalive_times_out(leases: LeaseFixture) ->
 
 
 @running
-async def test_a_leader_that_cannot_confirm_its_leadership_revokes_nothing(
-    leases: LeaseFixture,
-) -> None:
+async def test_a_leader_that_cannot_confirm_its_leadership_revokes_nothing(leases: LeaseFixture) -> None:
     await leases.grant(5, 1)
     leases.replica.fail_barriers = errors.RequestTimeout()
     await asyncio.sleep(30)
@@ -276,9 +268,7 @@ async def test_a_leader_that_cannot_confirm_its_leadership_revokes_nothing(
 
 
 @running
-async def test_an_expiry_queued_under_an_earlier_leadership_does_nothing(
-    leases: LeaseFixture,
-) -> None:
+async def test_an_expiry_queued_under_an_earlier_leadership_does_nothing(leases: LeaseFixture) -> None:
     """The command may wait out an election and run when the lease has been renewed elsewhere."""
     await leases.grant(5, 1)
     await asyncio.sleep(4.9)
@@ -308,13 +298,8 @@ async def test_an_expiry_is_never_forwarded(leases: LeaseFixture) -> None:
 
 
 @running
-async def test_more_changes_than_fit_in_entry_metadata_are_read_from_the_table(
-    leases: LeaseFixture,
-) -> None:
-    grants = [
-        KvCommand(KvCommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=5))
-        for lease in range(1, 101)
-    ]
+async def test_more_changes_than_fit_in_entry_metadata_are_read_from_the_table(leases: LeaseFixture) -> None:
+    grants = [KvCommand(KvCommandKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=5)) for lease in range(1, 101)]
     leases.replica.write_batch(grants)
     await asyncio.sleep(0.01)
     assert (await leases.left(100)).TTL == 4

@@ -74,9 +74,7 @@ def downgrade():
 """
 
 
-def test_upgrade_and_downgrade_keep_all_rows(
-    url: str, steps: Callable[[], Iterator[int]], tmp_path: Path
-) -> None:
+def test_upgrade_and_downgrade_keep_all_rows(url: str, steps: Callable[[], Iterator[int]], tmp_path: Path) -> None:
     (tmp_path / "versions").mkdir()
     (tmp_path / "env.py").write_text(ENVIRONMENT)
     (tmp_path / "versions/first.py").write_text(FIRST)
@@ -93,8 +91,6 @@ def test_upgrade_and_downgrade_keep_all_rows(
         assert columns["name"] is (number % 2 == 1)
         assert ("born" in columns) is (number % 2 == 0)
         with engine.connect() as connection:
-            books = connection.execute(
-                text("SELECT title, name FROM book JOIN author ON author.id = author_id")
-            )
+            books = connection.execute(text("SELECT title, name FROM book JOIN author ON author.id = author_id"))
             assert sorted(map(tuple, books)) == [("one", "ann"), ("three", "bob"), ("two", "bob")]
     engine.dispose()

@@ -27,10 +27,7 @@ pytestmark = [
 
 
 def test_each_task_has_its_result(
-    url: str,
-    steps: Callable[[], Iterator[int]],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    url: str, steps: Callable[[], Iterator[int]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TASKS_URL", url)
     tasks = importlib.import_module("tests.libraries.celery_tasks")
@@ -39,9 +36,7 @@ def test_each_task_has_its_result(
     with log.open("wb") as output:
         worker = spawn([*command, "--pool=threads", "--concurrency=2", "--loglevel=info"], output)
         try:
-            squares = [
-                tasks.square.delay(number).get(timeout=60, interval=0.05) for number in steps()
-            ]
+            squares = [tasks.square.delay(number).get(timeout=60, interval=0.05) for number in steps()]
         finally:
             worker.terminate()
             worker.wait(20)

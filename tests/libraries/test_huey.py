@@ -21,10 +21,7 @@ pytestmark = pytest.mark.process
 
 
 def test_each_task_runs_once(
-    url: str,
-    steps: Callable[[], Iterator[int]],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    url: str, steps: Callable[[], Iterator[int]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("ERRANDS_URL", url)
     errands = importlib.import_module("tests.libraries.errands")

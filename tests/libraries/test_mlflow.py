@@ -38,9 +38,7 @@ for wanted in (heavy, "tags.who LIKE 'a%'", "tags.who ILIKE 'a%'"):
 """
 
 
-def test_runs_are_logged_and_found(
-    url: str, kill_leader: Callable[[], None], tmp_path: Path
-) -> None:
+def test_runs_are_logged_and_found(url: str, kill_leader: Callable[[], None], tmp_path: Path) -> None:
     command = [sys.executable, "-c", PROGRAM, f"sqlite+{url}", tmp_path.as_uri()]
     with subprocess.Popen(command, cwd=REPOSITORY, stdout=subprocess.PIPE, text=True) as program:
         assert program.stdout is not None

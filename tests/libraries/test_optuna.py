@@ -48,9 +48,7 @@ def test_processes_share_a_study(url: str, kill_leader: Callable[[], None]) -> N
     command = [sys.executable, "-c", WORKER, url, str(TRIALS)]
     with ExitStack() as stack:
         workers = [
-            stack.enter_context(
-                subprocess.Popen(command, cwd=REPOSITORY, stderr=subprocess.PIPE, text=True)
-            )
+            stack.enter_context(subprocess.Popen(command, cwd=REPOSITORY, stderr=subprocess.PIPE, text=True))
             for _ in range(PROCESSES)
         ]
         for part in (1, 2):

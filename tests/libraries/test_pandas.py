@@ -29,9 +29,7 @@ def test_data_frames_round_trip(url: str, steps: Callable[[], Iterator[int]]) ->
     query = "SELECT * FROM measured ORDER BY step, value"
     parts = pandas.read_sql_query(query, engine, parse_dates=["at"], chunksize=1000)
     written = pandas.concat(frames, ignore_index=True)
-    pandas.testing.assert_frame_equal(
-        pandas.concat(parts, ignore_index=True), written, check_dtype=False
-    )
+    pandas.testing.assert_frame_equal(pandas.concat(parts, ignore_index=True), written, check_dtype=False)
     latest = pandas.read_sql_table("latest", engine, index_col="number")
     pandas.testing.assert_frame_equal(latest, frames[-1], check_dtype=False, check_names=False)
     engine.dispose()

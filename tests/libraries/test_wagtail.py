@@ -44,9 +44,7 @@ assert Page.find_problems() == ([],) * 5, Page.find_problems()
 """
 
 
-def test_the_page_tree_stays_consistent(
-    cluster: Cluster, kill_leader: Callable[[], None], tmp_path: Path
-) -> None:
+def test_the_page_tree_stays_consistent(cluster: Cluster, kill_leader: Callable[[], None], tmp_path: Path) -> None:
     def run(*command: str) -> None:
         subprocess.run([sys.executable, *command], cwd=tmp_path, check=True, capture_output=True)
 
@@ -58,15 +56,11 @@ def test_the_page_tree_stays_consistent(
     log, added = tmp_path / "editor.log", tmp_path / "added"
     told = f"import os; os.chdir({str(tmp_path)!r}); exec(open('editor.py').read())"
     with log.open("wb") as output:
-        editor = spawn(
-            [sys.executable, str(tmp_path / "manage.py"), "shell", "-v", "0", "-c", told], output
-        )
+        editor = spawn([sys.executable, str(tmp_path / "manage.py"), "shell", "-v", "0", "-c", told], output)
         try:
             for count in (5, 10):
                 eventually(
-                    lambda count=count: added.exists() and int(added.read_text() or 0) >= count,
-                    "pages are added",
-                    60,
+                    lambda count=count: added.exists() and int(added.read_text() or 0) >= count, "pages are added", 60
                 )
                 kill_leader()
         finally:

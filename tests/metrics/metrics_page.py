@@ -15,10 +15,7 @@ CALLS = {
     "grpc_server_handled_total": ("counter", "Calls finished, by status code (grpc_code)."),
     "grpc_server_msg_received_total": ("counter", "Messages received from clients."),
     "grpc_server_msg_sent_total": ("counter", "Messages sent to clients."),
-    "grpc_server_handling_seconds": (
-        "histogram",
-        "Seconds that calls took; only with --metrics=extensive.",
-    ),
+    "grpc_server_handling_seconds": ("histogram", "Seconds that calls took; only with --metrics=extensive."),
 }
 PROCESS = (
     "process_cpu_seconds_total",
@@ -44,8 +41,7 @@ ABSENT = {
     "etcd_server_feature_enabled": "no gate has a stage here",
     "etcd_server_learner_promote_failures": "the leader promotes a learner as soon as it may",
     "etcd_debugging_mvcc_keys_total": "nobody counts the keys: that would be a walk over the index",
-    "etcd_debugging_mvcc_pending_events_total": "what waits is bounded and counted in bytes: "
-    "dqlite_watch_queued_bytes",
+    "etcd_debugging_mvcc_pending_events_total": "what waits is bounded and counted in bytes: dqlite_watch_queued_bytes",
     "etcd_debugging_mvcc_db_compaction_keys_total": "steps do not tell what they delete",
     "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds": "a compaction pauses nobody",
     "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds": "the index is SQLite's",
@@ -113,9 +109,7 @@ what Prometheus' client libraries tell of any process.
 
 def page() -> str:
     """Return the content of docs/metrics.md."""
-    rows = {
-        name: (one.kind, one.label_names, one.help_text) for name, one in METRIC_FAMILIES.items()
-    }
+    rows = {name: (one.kind, one.label_names, one.help_text) for name, one in METRIC_FAMILIES.items()}
     rows |= {name: (kind, (), text) for name, (kind, text) in CALLS.items()}
     lines = [HEAD]
     for name, (kind, labels, text) in sorted(rows.items()):
@@ -127,10 +121,7 @@ def page() -> str:
 
 def is_absent(name: str) -> bool:
     """Return whether ``name`` is listed as an etcd metric that is not exported."""
-    return any(
-        name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern
-        for pattern in ABSENT
-    )
+    return any(name.startswith(pattern[:-1]) if pattern.endswith("*") else name == pattern for pattern in ABSENT)
 
 
 def main() -> int:

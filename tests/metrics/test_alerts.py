@@ -42,10 +42,7 @@ PROVOKED: Final[dict[str, dict[str, str]]] = {
         'etcd_disk_wal_fsync_duration_seconds_bucket{le="1.024"}': f"0+9{STEADY}",
         'etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}': f"0+9{STEADY}",
     },
-    "NearQuota": {
-        "etcd_mvcc_db_total_size_in_bytes": f"90{STEADY}",
-        "etcd_server_quota_backend_bytes": f"100{STEADY}",
-    },
+    "NearQuota": {"etcd_mvcc_db_total_size_in_bytes": f"90{STEADY}", "etcd_server_quota_backend_bytes": f"100{STEADY}"},
     "DiskNearlyFull": {
         "dqlite_disk_available_bytes": f"90{STEADY}",
         "dqlite_disk_sql_floor_bytes": f"20{STEADY}",
@@ -58,18 +55,14 @@ PROVOKED: Final[dict[str, dict[str, str]]] = {
     "BackupOverdue": {'dqlite_backup_overdue{operation="snapshot"}': f"1{STEADY}"},
     "BackupRetentionFailing": {'dqlite_backup_failing{operation="retention"}': f"1{STEADY}"},
     "BackupClockUnreliable": {"dqlite_backup_clock_unreliable": f"1{STEADY}"},
-    "CertificateEnds": {
-        'dqlite_tls_certificate_expiry_timestamp_seconds{subject="n1"}': f"{13 * DAY_S}{STEADY}"
-    },
+    "CertificateEnds": {'dqlite_tls_certificate_expiry_timestamp_seconds{subject="n1"}': f"{13 * DAY_S}{STEADY}"},
     "FewFilesLeft": {"os_fd_used": f"90{STEADY}", "os_fd_limit": f"100{STEADY}"},
     "WitnessBehind": {"dqlite_witness_covers_servers": f"0{STEADY}"},
 }
 
 
 def rules() -> list[dict[str, Any]]:
-    return [
-        rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]
-    ]
+    return [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
 
 
 def queries() -> list[str]:
@@ -92,9 +85,7 @@ def test_the_manual_has_instructions_for_each_alert() -> None:
 
 def promtool(*arguments: str | Path) -> None:
     requires(program("promtool", "prometheus"))
-    done = subprocess.run(
-        ["promtool", *arguments], capture_output=True, text=True, timeout=120, check=False
-    )
+    done = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
@@ -110,9 +101,7 @@ def recorded(shown: Scrape) -> dict[str, str]:
     """Return the metrics that alerts use, scraped from a real server and held for an hour."""
     wanted = {name for rule in rules() for name in NAME.findall(rule["expr"])}
     return {"up": f"1{STEADY}"} | {
-        name + "{" + ",".join(f'{label}="{text}"' for label, text in sorted(labels)) + "}": (
-            f"{value:.0f}{STEADY}"
-        )
+        name + "{" + ",".join(f'{label}="{text}"' for label, text in sorted(labels)) + "}": (f"{value:.0f}{STEADY}")
         for (name, labels), value in shown.samples.items()
         if name in wanted
     }
@@ -150,12 +139,8 @@ def test_each_alert_fires_for_its_own_condition(tmp_path: Path) -> None:
     cases = [case("", usual)]
     for name, provoking in PROVOKED.items():
         changed = {one.partition("{")[0] for one in provoking if "instance=" not in one}
-        rest = {
-            one: values for one, values in usual.items() if one.partition("{")[0] not in changed
-        }
+        rest = {one: values for one, values in usual.items() if one.partition("{")[0] not in changed}
         cases.append(case(name, rest | provoking))
     file = tmp_path / "alerts_test.yaml"
-    file.write_text(
-        yaml.safe_dump({"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": cases})
-    )
+    file.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": cases}))
     promtool("test", "rules", file)

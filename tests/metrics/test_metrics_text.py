@@ -48,9 +48,7 @@ def test_label_values_are_escaped() -> None:
 def test_every_metric_is_parsed_with_its_declared_type(name: str) -> None:
     series = METRIC_FAMILIES[name]
     value: float | Histogram = Histogram((1.0,)) if series.kind == HISTOGRAM else 3
-    values: MetricValues = (
-        {("x",) * len(series.label_names): value} if series.label_names else value
-    )
+    values: MetricValues = {("x",) * len(series.label_names): value} if series.label_names else value
     metrics = MetricsRegistry()
     metrics.register(**{name: lambda: values})
     exposition = asyncio.run(metrics.render_exposition()).decode()

@@ -56,9 +56,7 @@ def select_mutants(only: list[str]) -> list[Mutant]:
 def main() -> int:
     """Run the gate. Return 0 if every mutant was killed, 1 if not, and 2 if none was selected."""
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
-    parser.add_argument(
-        "--only", action="append", default=[], metavar="NAME", help="part of a name"
-    )
+    parser.add_argument("--only", action="append", default=[], metavar="NAME", help="part of a name")
     parser.add_argument("--jobs", type=int, default=2, help="mutants at a time (2)")
     parser.add_argument("--places", action="store_true", help="only say what is out of date")
     options = parser.parse_args()

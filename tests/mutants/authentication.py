@@ -187,10 +187,7 @@ MUTANTS: Final = (
     Mutant(
         name="gateway-serves-any-origin",
         within="JsonGateway._call",
-        old=(
-            "self._authenticator.check_gateway_origin("
-            "request, only_reads=method in READ_ONLY_METHODS)"
-        ),
+        old=("self._authenticator.check_gateway_origin(request, only_reads=method in READ_ONLY_METHODS)"),
         new="",
         slip="CORS protects the server",
         breaks="api: pages of other origins cannot write",

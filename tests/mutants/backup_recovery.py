@@ -31,10 +31,7 @@ MUTANTS: Final = (
         name="retention-counts-all-timelines",
         within="prune_automatic_backups",
         old="expired_snapshots(own, policy, now_s)",
-        new=(
-            "expired_snapshots([s for s in inventory.snapshots() if s.origin.trigger], "
-            "policy, now_s)"
-        ),
+        new=("expired_snapshots([s for s in inventory.snapshots() if s.origin.trigger], policy, now_s)"),
         slip="a directory is taken to have the backups of one cluster",
         breaks="a server deletes only what its own cluster wrote",
         chosen_from="design",

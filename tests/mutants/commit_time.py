@@ -33,10 +33,7 @@ MUTANTS: Final = (
         old="StampState(self._committed_us, self.all_members_read_stamps)",
         new="StampState(0, self.all_members_read_stamps)",
         slip="the log is expected to contain the last stamp",
-        breaks=(
-            'invariant "monotonic commit time": a new leader continues from the last committed '
-            "stamp"
-        ),
+        breaks=('invariant "monotonic commit time": a new leader continues from the last committed stamp'),
         chosen_from="design",
         likely=("test_the_last_stamp_survives_a_restart_with_an_empty_log",),
     ),
@@ -46,9 +43,7 @@ MUTANTS: Final = (
         old="self._joining_index = index",
         new="",
         slip="a member matters only once its addition is applied",
-        breaks=(
-            'invariant "monotonic commit time": an entry is stamped only if all members can read it'
-        ),
+        breaks=('invariant "monotonic commit time": an entry is stamped only if all members can read it'),
         chosen_from="design",
         likely=("test_no_entry_after_the_addition_of_an_unknown_member_is_stamped",),
     ),

@@ -62,9 +62,7 @@ def disagreements(
 
 def _listed(design: str) -> list[str]:
     """Return the invariants in the table or the numbered list of a DESIGN.md."""
-    table = re.search(
-        r"^\| *invariant *\|.*\n\|---.*\n((?:\|.*\n)+)", design, re.MULTILINE | re.IGNORECASE
-    )
+    table = re.search(r"^\| *invariant *\|.*\n\|---.*\n((?:\|.*\n)+)", design, re.MULTILINE | re.IGNORECASE)
     if table:
         return [row.split("|")[1].strip() for row in table[1].splitlines()]
     return re.findall(r"^(\d+\. .+)", design.partition("## Invariants\n")[2], re.MULTILINE)

@@ -189,9 +189,7 @@ MUTANTS: Final = (
         old="restore(start)",
         new="",
         slip="the rerun sets them anyway",
-        breaks=(
-            'invariant "batch isolation": a batch that is run again starts from the same counters'
-        ),
+        breaks=('invariant "batch isolation": a batch that is run again starts from the same counters'),
         chosen_from="design",
         likely=("test_a_job_that_ends_the_transaction_fails_alone",),
     ),
@@ -205,10 +203,7 @@ MUTANTS: Final = (
             return result
         """,
         slip="a new transaction is begun for the remaining requests",
-        breaks=(
-            'invariant "batch isolation": an error that ends the transaction also undoes the '
-            "earlier requests"
-        ),
+        breaks=('invariant "batch isolation": an error that ends the transaction also undoes the earlier requests'),
         chosen_from="design",
         likely=("test_a_job_that_ends_the_transaction_fails_alone",),
     ),
@@ -218,10 +213,7 @@ MUTANTS: Final = (
         old="frames + max_frames",
         new="NO_LIMIT",
         slip="the request's size was checked already",
-        breaks=(
-            'invariant "batch isolation": a transaction beyond the entry limit is refused before '
-            "COMMIT"
-        ),
+        breaks=('invariant "batch isolation": a transaction beyond the entry limit is refused before COMMIT'),
         chosen_from="design",
         likely=("test_a_request_above_the_entry_limit_is_refused_before_commit",),
     ),
@@ -311,8 +303,7 @@ MUTANTS: Final = (
         new="connection.status(_DEFERRED_KEYS)[0] < 0",
         slip="SQLite checks them anyway",
         breaks=(
-            'invariant "batch isolation": deferred foreign keys are checked per request, not at '
-            "the batch's COMMIT"
+            'invariant "batch isolation": deferred foreign keys are checked per request, not at the batch\'s COMMIT'
         ),
         chosen_from="code",
         likely=("test_deferred_foreign_keys_are_checked_at_the_end_of_each_job",),
@@ -383,10 +374,7 @@ MUTANTS: Final = (
         old="save is not None",
         new="False",
         slip="a checkpoint can be repeated, so it seems to need no undo data",
-        breaks=(
-            'invariant "exact delta base": a checkpoint saves the base pages of deltas before '
-            "overwriting them"
-        ),
+        breaks=('invariant "exact delta base": a checkpoint saves the base pages of deltas before overwriting them'),
         chosen_from="design",
         likely=("test_pages_are_saved_before_the_first_one_is_written",),
     ),

@@ -13,10 +13,7 @@ MUTANTS: Final = (
         old="self.snapshot_wanted.is_set() and (not drained.done())",
         new="False",
         slip="every proposal is assumed to commit soon",
-        breaks=(
-            'invariant "no snapshot deadlock": a batch never blocks a snapshot that its own '
-            "commit waits for"
-        ),
+        breaks=('invariant "no snapshot deadlock": a batch never blocks a snapshot that its own commit waits for'),
         chosen_from="code",
         likely=(
             "test_a_snapshot_is_made_although_a_write_waits_for_its_receiver",
@@ -39,10 +36,7 @@ MUTANTS: Final = (
         old="self._removals and message.commit >= self._removals[0]",
         new="False",
         slip="a quorum has the entry, so it seems safe to announce",
-        breaks=(
-            'invariant "safe membership change": no member learns of a removal before it is '
-            "durable on the leader"
-        ),
+        breaks=('invariant "safe membership change": no member learns of a removal before it is durable on the leader'),
         chosen_from="code",
         likely=("test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader",),
     ),
@@ -56,8 +50,7 @@ MUTANTS: Final = (
         new="",
         slip="the next heartbeat seems enough, but the removed member gets none",
         breaks=(
-            'invariant "safe membership change": a removed member is notified once the removal is'
-            " durable on the leader"
+            'invariant "safe membership change": a removed member is notified once the removal is durable on the leader'
         ),
         chosen_from="code",
         likely=("test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader",),
@@ -68,10 +61,7 @@ MUTANTS: Final = (
         old="self._removals = uncommitted_removal_indexes(storage, self.durable_commit)",
         new="self._removals: list[int] = []",
         slip="a new list is simply initialized as empty",
-        breaks=(
-            'invariant "safe membership change": no member learns of a removal before it is '
-            "durable on the leader"
-        ),
+        breaks=('invariant "safe membership change": no member learns of a removal before it is durable on the leader'),
         chosen_from="design",
         likely=("test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader",),
     ),

@@ -114,9 +114,7 @@ class MutationGate:
         self._sound = ProjectCopy(root, scratch / "sound")
         self._jobs = jobs
 
-    def run_all(
-        self, mutants: Iterable[Mutant], on_verdict: Callable[[Verdict], None]
-    ) -> list[Verdict]:
+    def run_all(self, mutants: Iterable[Mutant], on_verdict: Callable[[Verdict], None]) -> list[Verdict]:
         """Test every mutant, and return the verdicts in the given order.
 
         The callback receives each verdict as it is reached. At the end, all killing tests run once
@@ -144,16 +142,12 @@ class MutationGate:
         started_s = time.monotonic()
         try:
             with tree.broken_by(mutant) as breakage:
-                killer, trouble = self._find_killer(
-                    tree, tree.tests.named(mutant.likely), breakage.suites
-                )
+                killer, trouble = self._find_killer(tree, tree.tests.named(mutant.likely), breakage.suites)
         finally:
             self._trees.put(tree)
         return Verdict(mutant, killer, time.monotonic() - started_s, trouble)
 
-    def _find_killer(
-        self, tree: ProjectCopy, likely: Sequence[str], suites: Sequence[str]
-    ) -> tuple[str | None, str]:
+    def _find_killer(self, tree: ProjectCopy, likely: Sequence[str], suites: Sequence[str]) -> tuple[str | None, str]:
         """Run the likely tests first, then one suite after another."""
         if likely:
             killer, trouble = tree.first_failure(likely)

@@ -94,11 +94,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_echo_confirms_only_the_reads_before_it",
                 "test_raft_simulation",
             ),
-            (
-                "read-index-after-one-answer",
-                "read-before-first-commit-of-term",
-                "heartbeat-confirms-later-reads",
-            ),
+            ("read-index-after-one-answer", "read-before-first-commit-of-term", "heartbeat-confirms-later-reads"),
         ),
         Invariant(
             "learners neither vote nor count; a removed leader does not count itself (D 4.2)",
@@ -207,10 +203,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "After the first `OSError`, every call of the writer raises `DiskFailed`",
-            (
-                "test_after_a_failed_sync_nothing_is_written_any_more",
-                "test_every_failing_operation_stops_the_log",
-            ),
+            ("test_after_a_failed_sync_nothing_is_written_any_more", "test_every_failing_operation_stops_the_log"),
             ("write-after-a-failed-sync",),
         ),
         Invariant(
@@ -253,9 +246,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("injection-without-the-write-lock",),
         ),
         Invariant(
-            "A wal-index header never recurs",
-            ("test_a_wal_index_header_never_recurs",),
-            ("header-comes-again",),
+            "A wal-index header never recurs", ("test_a_wal_index_header_never_recurs",), ("header-comes-again",)
         ),
         Invariant(
             "Frame writes are not append-only; only the wal-index shows what is committed",
@@ -305,15 +296,9 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "The wal-index is in the heap, and no -wal, -shm or journal file exists",
-            (
-                "test_the_index_lives_in_the_heap",
-                "test_journal_files_of_another_program_are_refused",
-            ),
+            ("test_the_index_lives_in_the_heap", "test_journal_files_of_another_program_are_refused"),
         ),
-        Invariant(
-            "The database file is opened only through SQLite",
-            ("test_the_sources_do_not_undermine_the_locks",),
-        ),
+        Invariant("The database file is opened only through SQLite", ("test_the_sources_do_not_undermine_the_locks",)),
         Invariant(
             "The wal-index header and entries equal those that SQLite would write",
             (
@@ -343,15 +328,10 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "A delta produces the intended page or none",
-            (
-                "test_deltas_are_small_and_produce_the_same_pages",
-                "test_a_delta_on_the_wrong_page_gives_a_lost_page",
-            ),
+            ("test_deltas_are_small_and_produce_the_same_pages", "test_a_delta_on_the_wrong_page_gives_a_lost_page"),
             ("delta-on-another-page-is-data",),
         ),
-        Invariant(
-            "All members start from identical bytes", ("test_the_initial_image_never_changes",)
-        ),
+        Invariant("All members start from identical bytes", ("test_the_initial_image_never_changes",)),
     ),
     "sqlite": (
         Invariant(
@@ -359,10 +339,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("test_no_sql_runs_before_the_replay_is_done",),
             ("sql-before-replay-is-done",),
         ),
-        Invariant(
-            "After the replay every page is in the file or the WAL",
-            ("test_sqlite_damage",),
-        ),
+        Invariant("After the replay every page is in the file or the WAL", ("test_sqlite_damage",)),
         Invariant(
             "Frames are injected only when there is no speculation",
             ("test_pages_are_injected_only_without_speculation",),
@@ -379,10 +356,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "Only committed frames are checkpointed, up to the given position",
-            (
-                "test_speculation_never_reaches_the_file",
-                "test_later_commits_stay_out_of_the_checkpoint",
-            ),
+            ("test_speculation_never_reaches_the_file", "test_later_commits_stay_out_of_the_checkpoint"),
             ("checkpoint-of-speculation",),
         ),
         Invariant(
@@ -392,11 +366,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_the_file_is_synced_even_if_frames_arrive_meanwhile",
                 "test_a_failure_to_save_undo_pages_leaves_the_file_unchanged",
             ),
-            (
-                "file-not-synced-at-the-end",
-                "files-never-synced",
-                "pinned-checkpoint-counts-as-complete",
-            ),
+            ("file-not-synced-at-the-end", "files-never-synced", "pinned-checkpoint-counts-as-complete"),
         ),
         Invariant("A torn checkpoint is repaired by replay from the base", ("test_sqlite_chaos",)),
         Invariant(
@@ -413,36 +383,22 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ),
         ),
         Invariant("Permitted user statements behave as in sqlite3", ("test_sqlite_statements",)),
+        Invariant("Every table that a statement may read or write is reported", ("test_sqlite_table_access",)),
+        Invariant("Indexes that depend on SQLite's version are detected and rebuilt", ("test_sqlite_reindex",)),
         Invariant(
-            "Every table that a statement may read or write is reported",
-            ("test_sqlite_table_access",),
-        ),
-        Invariant(
-            "Indexes that depend on SQLite's version are detected and rebuilt",
-            ("test_sqlite_reindex",),
-        ),
-        Invariant(
-            "No statement takes unbounded time, memory or stack; the server's statements get "
-            "their memory",
+            "No statement takes unbounded time, memory or stack; the server's statements get their memory",
             ("test_sqlite_limits", "test_sql_hostile"),
         ),
-        Invariant(
-            "Replaced functions and rewritten statements give SQLite's results",
-            ("test_sqlite_rewrites",),
-        ),
+        Invariant("Replaced functions and rewritten statements give SQLite's results", ("test_sqlite_rewrites",)),
         Invariant("Django's functions return the same results", ("test_sqlite_django_functions",)),
-        Invariant(
-            "An interactive transaction commits as one batch or has no effect",
-            ("test_replica_transactions",),
-        ),
+        Invariant("An interactive transaction commits as one batch or has no effect", ("test_replica_transactions",)),
         Invariant(
             "Every connection has the settings that replication depends on",
             ("test_every_connection_is_configured",),
             ("checkpoint-on-close",),
         ),
         Invariant(
-            "Each client has its own pragmas, although all clients share the writer",
-            ("test_sqlite_connection_state",),
+            "Each client has its own pragmas, although all clients share the writer", ("test_sqlite_connection_state",)
         ),
         Invariant(
             "A long read keeps its snapshot, and verifies every page that it reads",
@@ -498,10 +454,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_the_base_is_sampled_when_the_checkpoint_starts",
                 "test_an_incomplete_checkpoint_moves_neither_the_base_nor_the_log",
             ),
-            (
-                "base-sampled-after-the-checkpoint",
-                "trims-after-an-incomplete-checkpoint",
-            ),
+            ("base-sampled-after-the-checkpoint", "trims-after-an-incomplete-checkpoint"),
         ),
         Invariant(
             "4. **Respond after commit.**",
@@ -569,10 +522,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_a_new_leader_gives_leases_their_full_ttl_and_an_election_timeout",
             ),
         ),
-        Invariant(
-            "10. **Exclusive transaction.**",
-            ("test_replica_transactions",),
-        ),
+        Invariant("10. **Exclusive transaction.**", ("test_replica_transactions",)),
         Invariant(
             "11. **Atomic idempotency keys.**",
             (
@@ -585,13 +535,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             ("test_a_member_refuses_damaged_files_with_one_line_that_names_them",),
             ("every-damaged-tail-is-a-torn-one",),
         ),
-        Invariant(
-            "13. **Authenticated join.**",
-            (
-                "test_join_protocol",
-                "test_join_under_tls",
-            ),
-        ),
+        Invariant("13. **Authenticated join.**", ("test_join_protocol", "test_join_under_tls")),
         Invariant(
             "14. **Unknown is not failed.**",
             (
@@ -630,10 +574,7 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_a_snapshot_is_made_although_a_write_waits_for_its_receiver",
                 "test_a_slow_write_is_not_rolled_back_unless_a_snapshot_is_needed",
             ),
-            (
-                "snapshot-waits-for-a-batch-that-waits-for-it",
-                "slow-batch-taken-back-for-nobody",
-            ),
+            ("snapshot-waits-for-a-batch-that-waits-for-it", "slow-batch-taken-back-for-nobody"),
         ),
         Invariant(
             "18. **Independent pipelines.**",
@@ -645,15 +586,9 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
         ),
         Invariant(
             "19. **Database identity.**",
-            (
-                "test_a_drop_deletes_the_files_and_frees_the_name",
-                "test_members_recover_from_crashes_around_a_drop",
-            ),
+            ("test_a_drop_deletes_the_files_and_frees_the_name", "test_members_recover_from_crashes_around_a_drop"),
         ),
-        Invariant(
-            "20. **Idle databases.**",
-            ("test_an_idle_database_has_no_connections_and_does_not_retain_the_log",),
-        ),
+        Invariant("20. **Idle databases.**", ("test_an_idle_database_has_no_connections_and_does_not_retain_the_log",)),
         Invariant(
             "21. **Sequential checkpoints.**",
             (

@@ -84,9 +84,7 @@ class Sources:
             if replacing.places > before:
                 found[file] = definitions[0][1]
         if replacing.places != 1:
-            raise NotApplicable(
-                f"{mutant.name}: {replacing.places} places to change in {mutant.within}"
-            )
+            raise NotApplicable(f"{mutant.name}: {replacing.places} places to change in {mutant.within}")
         ((file, module),) = found.items()
         return MutatedFile(file, ast.unparse(ast.fix_missing_locations(module)) + "\n")
 
@@ -103,10 +101,9 @@ def _named(node: ast.AST, name: str) -> Iterator[tuple[str, ast.AST]]:
         match child:
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 yield from _named(child, f"{name}.{child.name}")
-            case (
-                ast.Assign(targets=[ast.Name(id=constant)])
-                | ast.AnnAssign(target=ast.Name(id=constant))
-            ) if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            case ast.Assign(targets=[ast.Name(id=constant)]) | ast.AnnAssign(target=ast.Name(id=constant)) if (
+                not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+            ):
                 yield f"{name}.{constant}", child
             case ast.stmt():  # definitions in an `if` or `try` belong to the enclosing scope
                 yield from list(_named(child, name))[1:]

@@ -23,10 +23,7 @@ MUTANTS: Final = (
                     slot.start_index = self._env.applied.index
         """,
         slip="a leader seems ready as soon as it is elected",
-        breaks=(
-            'invariant "exact prefix": nothing executes until the no-op of the leader\'s term is '
-            "applied"
-        ),
+        breaks=('invariant "exact prefix": nothing executes until the no-op of the leader\'s term is applied'),
         chosen_from="design",
         likely=("test_a_leader_executes_nothing_before_its_own_no_op_is_applied",),
     ),
@@ -46,10 +43,7 @@ MUTANTS: Final = (
         old="head.index != index or head.term != term",
         new="head.index != index",
         slip="an index seems to identify an entry",
-        breaks=(
-            'invariant "exact prefix": injection is skipped only for the (term, index) executed '
-            "here"
-        ),
+        breaks=('invariant "exact prefix": injection is skipped only for the (term, index) executed here'),
         chosen_from="design",
         likely=("test_injection_is_skipped_only_for_the_exact_term_and_index",),
     ),
@@ -69,9 +63,7 @@ MUTANTS: Final = (
         old="raft.role is not Role.LEADER or raft.term != term",
         new="raft.role is not Role.LEADER",
         slip="being the leader seems enough to propose",
-        breaks=(
-            'invariant "exact prefix": frames are proposed only in the term they were executed in'
-        ),
+        breaks=('invariant "exact prefix": frames are proposed only in the term they were executed in'),
         chosen_from="design",
         likely=("test_a_proposal_for_an_earlier_term_is_refused",),
     ),
@@ -81,10 +73,7 @@ MUTANTS: Final = (
         old="entry.term != entry_term or entry.previous_index != previous",
         new="entry.term != entry_term and entry.previous_index != previous",
         slip="`and` is written instead of `or`",
-        breaks=(
-            'invariant "exact prefix": a frame entry names its term and its predecessor, and both'
-            " are checked"
-        ),
+        breaks=('invariant "exact prefix": a frame entry names its term and its predecessor, and both are checked'),
         chosen_from="design",
         likely=("test_members_stop_rather_than_apply_frames_of_another_prefix",),
     ),
@@ -94,10 +83,7 @@ MUTANTS: Final = (
         old="self.has_replayed or self._env.applied.index < self._replay_target",
         new="self.has_replayed",
         slip="the file exists, so it seems ready to open",
-        breaks=(
-            'invariant "replay before SQL": no SQL runs before all durably committed entries are '
-            "replayed"
-        ),
+        breaks=('invariant "replay before SQL": no SQL runs before all durably committed entries are replayed'),
         chosen_from="design",
         likely=("test_replay_ends_at_the_durable_commit_index_and_sql_waits_for_it",),
     ),
@@ -108,8 +94,7 @@ MUTANTS: Final = (
         new="",
         slip="a quorum has it, so it cannot be lost",
         breaks=(
-            'invariant "replay before SQL": a commit index covering every frame is durable before'
-            " the first page write"
+            'invariant "replay before SQL": a commit index covering every frame is durable before the first page write'
         ),
         chosen_from="design",
         likely=("test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_writes",),
@@ -150,10 +135,7 @@ MUTANTS: Final = (
         old="self._gates",
         new="0",
         slip="waiting for all batches to commit seems enough",
-        breaks=(
-            'invariant "no snapshot deadlock": no batch begins until a snapshot for a member has '
-            "its base"
-        ),
+        breaks=('invariant "no snapshot deadlock": no batch begins until a snapshot for a member has its base'),
         chosen_from="design",
         likely=("test_replica_rules_load", "test_replica_rules_snapshots"),
     ),
@@ -166,13 +148,9 @@ MUTANTS: Final = (
             await self.store_manifest(manifest)
         """,
         slip="two steps in the wrong order",
-        breaks=(
-            'invariant "manifest before trim": the manifest is durable before the log is trimmed'
-        ),
+        breaks=('invariant "manifest before trim": the manifest is durable before the log is trimmed'),
         chosen_from="design",
-        likely=(
-            "test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted",
-        ),
+        likely=("test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted",),
     ),
     Mutant(
         name="log-restarted-before-the-manifest",
@@ -186,10 +164,7 @@ MUTANTS: Final = (
             await retry_while_disk_full(partial(self._changes.store_manifest, manifest))
         """,
         slip="two steps in the wrong order",
-        breaks=(
-            'invariant "atomic snapshot": one manifest rename switches, and only then is the old '
-            "log removed"
-        ),
+        breaks=('invariant "atomic snapshot": one manifest rename switches, and only then is the old log removed'),
         chosen_from="design",
         likely=("test_a_power_cut_while_installing_leaves_the_old_or_the_new_state",),
     ),
@@ -210,10 +185,7 @@ MUTANTS: Final = (
             self._acknowledge([message])
         """,
         slip="the files have arrived, so the sender is acknowledged",
-        breaks=(
-            'invariant "atomic snapshot": a snapshot is acknowledged only after the manifest is '
-            "durable"
-        ),
+        breaks=('invariant "atomic snapshot": a snapshot is acknowledged only after the manifest is durable'),
         chosen_from="design",
         likely=("test_a_slow_installation_is_not_acknowledged_early",),
     ),
@@ -236,9 +208,7 @@ MUTANTS: Final = (
         old="incoming.file.fdatasync()",
         new="",
         slip="the digest matched, so the file is right",
-        breaks=(
-            'invariant "atomic snapshot": the new generation\'s files are durable before the switch'
-        ),
+        breaks=('invariant "atomic snapshot": the new generation\'s files are durable before the switch'),
         chosen_from="design",
         likely=("test_a_power_cut_while_installing_leaves_the_old_or_the_new_state",),
     ),
@@ -248,10 +218,7 @@ MUTANTS: Final = (
         old="file.fdatasync()",
         new="",
         slip="the creation is in the log, so it can be done again",
-        breaks=(
-            'invariant "durable base": file, fdatasync, directory, and only then the base that '
-            "makes it valid"
-        ),
+        breaks=('invariant "durable base": file, fdatasync, directory, and only then the base that makes it valid'),
         chosen_from="design",
         likely=("test_a_new_database_survives_a_power_cut",),
     ),
@@ -275,10 +242,7 @@ MUTANTS: Final = (
                 resolve_promise(request.promise, value)
         """,
         slip="the batch is executed and proposed, so its commit seems certain",
-        breaks=(
-            'invariant "respond after commit": no response is sent before Raft has committed what'
-            " it depends on"
-        ),
+        breaks=('invariant "respond after commit": no response is sent before Raft has committed what it depends on'),
         chosen_from="design",
         likely=("test_what_an_isolated_leader_executed_is_rolled_back",),
     ),
@@ -289,8 +253,7 @@ MUTANTS: Final = (
         new="confirmed(None)",
         slip="nothing was written, so there seems to be nothing to wait for",
         breaks=(
-            'invariant "respond after commit": a request without effect completes a read round '
-            "begun after it arrived"
+            'invariant "respond after commit": a request without effect completes a read round begun after it arrived'
         ),
         chosen_from="design",
         likely=("test_an_unchanged_write_waits_for_a_round_begun_after_it_arrived",),
@@ -301,14 +264,9 @@ MUTANTS: Final = (
         old="error is None and rests_on is not None and (not rests_on.is_resolved)",
         new="rests_on is not None and rests_on.is_resolved and (error is not None)",
         slip="the read round is taken to be enough",
-        breaks=(
-            'invariant "respond after commit": a response waits for the batches below the state '
-            "that it saw"
-        ),
+        breaks=('invariant "respond after commit": a response waits for the batches below the state that it saw'),
         chosen_from="design",
-        likely=(
-            "test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch",
-        ),
+        likely=("test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch",),
     ),
     Mutant(
         name="lost-proposal-answered-as-refused",
@@ -317,8 +275,7 @@ MUTANTS: Final = (
         new="NotLeader()",
         slip="this member is no longer the leader, so NotLeader seems accurate",
         breaks=(
-            'invariant "unknown is not failed": an unknown outcome is not reported as a failure, '
-            "and never retried"
+            'invariant "unknown is not failed": an unknown outcome is not reported as a failure, and never retried'
         ),
         chosen_from="design",
         likely=("test_what_an_isolated_leader_executed_is_rolled_back",),
@@ -339,9 +296,7 @@ MUTANTS: Final = (
         old="waiter.set_result(False)",
         new="waiter.set_result(True)",
         slip="all waiters are simply released",
-        breaks=(
-            'invariant "respond after commit": a rollback fails the wait and the read runs again'
-        ),
+        breaks=('invariant "respond after commit": a rollback fails the wait and the read runs again'),
         chosen_from="design",
         likely=("test_a_committed_read_never_returns_data_that_is_rolled_back",),
     ),

@@ -13,10 +13,7 @@ MUTANTS: Final = (
         old="store.row_id_bound(target)",
         new="store.row_id_bound(target + 1)",
         slip="off by one",
-        breaks=(
-            'invariant "respond after commit": rows are deleted only below the committed compact '
-            "revision"
-        ),
+        breaks=('invariant "respond after commit": rows are deleted only below the committed compact revision'),
         chosen_from="design",
         likely=("test_compaction_keeps_what_was_overwritten_only_after_its_revision",),
     ),
@@ -26,10 +23,7 @@ MUTANTS: Final = (
         old="revision > self.compact_revision",
         new="revision > self._compact_revision",
         slip="the writer uses its own, speculative counter",
-        breaks=(
-            'invariant "respond after commit": rows are deleted only below a committed compact '
-            "revision"
-        ),
+        breaks=('invariant "respond after commit": rows are deleted only below a committed compact revision'),
         chosen_from="design",
         likely=("test_rows_are_not_deleted_under_a_speculative_compact_revision",),
     ),
@@ -49,10 +43,7 @@ MUTANTS: Final = (
         old="now_s + ttl_s + self.grace_period_s",
         new="now_s + ttl_s",
         slip="full TTL seems generous enough",
-        breaks=(
-            'invariant "rebuild derived state": a new leader grants full TTL plus an election '
-            "timeout"
-        ),
+        breaks=('invariant "rebuild derived state": a new leader grants full TTL plus an election timeout'),
         chosen_from="design",
         likely=("test_promotion_gives_full_ttl_and_grace",),
     ),
@@ -62,10 +53,7 @@ MUTANTS: Final = (
         old="entry.is_revoking or now_s >= entry.deadline_s",
         new="now_s >= entry.deadline_s + self.grace_period_s",
         slip="a slightly late renewal seems harmless",
-        breaks=(
-            'invariant "rebuild derived state": once a revoke is queued, keepalives return a TTL '
-            "of 0"
-        ),
+        breaks=('invariant "rebuild derived state": once a revoke is queued, keepalives return a TTL of 0'),
         chosen_from="design",
         likely=("test_once_expired_a_keepalive_waits_for_the_revoke_and_gets_zero",),
     ),

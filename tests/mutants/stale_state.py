@@ -26,10 +26,7 @@ MUTANTS: Final = (
         old="accepted_term and accepted_term != self._leadership.term",
         new="False",
         slip="the new leader is trusted to authorize the request",
-        breaks=(
-            'invariant "no stale results": a request that a deposed leader authorized does not '
-            "reach the new one"
-        ),
+        breaks=('invariant "no stale results": a request that a deposed leader authorized does not reach the new one'),
         chosen_from="design",
         likely=_STALE,
     ),

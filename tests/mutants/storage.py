@@ -113,9 +113,7 @@ MUTANTS: Final = (
         old="max(state.commit, manifest.index)",
         new="max(self._index.last, manifest.index)",
         slip="what is on disk was acknowledged, so it looks committed",
-        breaks=(
-            'invariant "replay before SQL": replay goes up to the durable commit index, no further'
-        ),
+        breaks=('invariant "replay before SQL": replay goes up to the durable commit index, no further'),
         chosen_from="design",
         likely=("test_a_process_killed_without_close_loses_nothing_written",),
     ),
@@ -175,10 +173,7 @@ MUTANTS: Final = (
         old="manifest.index <= index.last and index.term(manifest.index) == manifest.term",
         new="manifest.index <= index.last",
         slip="a log that reaches far enough looks right",
-        breaks=(
-            'invariant "atomic snapshot": a log that contradicts the installed snapshot is '
-            "restarted"
-        ),
+        breaks=('invariant "atomic snapshot": a log that contradicts the installed snapshot is restarted'),
         chosen_from="code",
         likely=("test_random_operations_with_random_power_cuts_match_the_model",),
     ),

@@ -85,9 +85,7 @@ class Shop:
         ("raft.sums", "from os import path, sep", "sep = 1", "sep = 1"),
     ],
 )
-def test_a_place_is_found_by_its_name_and_its_syntax(
-    project: Path, within: str, old: str, new: str, line: str
-) -> None:
+def test_a_place_is_found_by_its_name_and_its_syntax(project: Path, within: str, old: str, new: str, line: str) -> None:
     (project / "dqlite_py/raft/sums.py").write_text(MODULE)
     breakage = Sources(project).broken_by(mutant(new, old=old, within=within))
     assert breakage.file == "raft/sums.py"
@@ -98,12 +96,9 @@ def test_a_place_is_found_by_its_name_and_its_syntax(
 
 
 @pytest.mark.parametrize(
-    ("within", "old"),
-    [("Shop.sell", "count > 4"), ("Shop", "return count"), ("Shop.buy", "count"), ("ell", "count")],
+    ("within", "old"), [("Shop.sell", "count > 4"), ("Shop", "return count"), ("Shop.buy", "count"), ("ell", "count")]
 )
-def test_code_that_does_not_occur_exactly_once_is_refused(
-    project: Path, within: str, old: str
-) -> None:
+def test_code_that_does_not_occur_exactly_once_is_refused(project: Path, within: str, old: str) -> None:
     (project / "dqlite_py/raft/sums.py").write_text(MODULE)
     with pytest.raises(NotApplicable):
         Sources(project).broken_by(mutant("x", old=old, within=within))
@@ -115,11 +110,7 @@ def test_names_in_the_tables_that_do_not_exist_are_reported(project: Path) -> No
     )
     kept = Invariant("four is four", ("test_four",), ("by number * 3",))
     lost = Invariant("six is six", ("test_six",), ("no-mutant",))
-    found = list(
-        disagreements(
-            project, [mutant("number * 3"), mutant("x", old="gone")], {"raft": (kept, lost)}
-        )
-    )
+    found = list(disagreements(project, [mutant("number * 3"), mutant("x", old="gone")], {"raft": (kept, lost)}))
     assert found == [
         "by x: 0 places to change in double",
         "raft/DESIGN.md does not say: six is six",

@@ -14,9 +14,7 @@ from tests.peers.test_peers_calls import pair
 
 
 @pytest.mark.parametrize(("request_bytes", "response_bytes"), [(2000, 0), (0, 2000)])
-def test_only_bulk_calls_are_rejected_on_a_congested_connection(
-    request_bytes: int, response_bytes: int
-) -> None:
+def test_only_bulk_calls_are_rejected_on_a_congested_connection(request_bytes: int, response_bytes: int) -> None:
     async def main() -> None:
         _, one, two = pair(limits=TransportLimits(bulk_backlog_bytes=1000))
         two.handler.answer = lambda *_: bytes(response_bytes)

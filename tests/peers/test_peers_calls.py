@@ -50,14 +50,10 @@ def _coroutine(payload: bytes) -> PeerCallResult:
 def test_a_call_returns_the_handlers_result_in_each_of_its_forms(kind) -> None:  # type: ignore[no-untyped-def]
     async def main() -> None:
         _, one, two = pair()
-        two.handler.answer = lambda from_id, method, payload: kind(
-            f"{from_id} {method} ".encode() + payload
-        )
+        two.handler.answer = lambda from_id, method, payload: kind(f"{from_id} {method} ".encode() + payload)
         async with running(one, two):
             await one.until_connected()
-            answers = await asyncio.gather(
-                *[one.transport.call(2, "m", str(n).encode(), 1) for n in range(20)]
-            )
+            answers = await asyncio.gather(*[one.transport.call(2, "m", str(n).encode(), 1) for n in range(20)])
             assert answers == [f"1 m {n}".encode() for n in range(20)]
 
     run_virtual(main)
@@ -66,9 +62,7 @@ def test_a_call_returns_the_handlers_result_in_each_of_its_forms(kind) -> None: 
 def test_calls_overtake_each_other() -> None:
     async def main() -> None:
         _, one, two = pair()
-        two.handler.answer = lambda _, method, payload: (_future if method == "slow" else _bytes)(
-            payload
-        )
+        two.handler.answer = lambda _, method, payload: (_future if method == "slow" else _bytes)(payload)
         async with running(one, two):
             await one.until_connected()
             slow = asyncio.ensure_future(one.transport.call(2, "slow", b"", 1))
@@ -90,9 +84,7 @@ async def _raise_later(error: BaseException) -> bytes:
 
 @pytest.mark.parametrize("later", [False, True])
 @pytest.mark.parametrize("error", [KeyNotFound(), LeaderChanged(), PeerFailed(detail="x")])
-def test_an_error_of_the_handler_is_raised_at_the_caller_with_class_and_data(
-    error: Exception, later: bool
-) -> None:
+def test_an_error_of_the_handler_is_raised_at_the_caller_with_class_and_data(error: Exception, later: bool) -> None:
     async def main() -> None:
         _, one, two = pair()
         two.handler.answer = lambda *_: (_raise_later if later else _raise)(error)

@@ -20,15 +20,7 @@ from dqlite_py.peers.frames import (
     encode_frame,
     encode_message,
 )
-from dqlite_py.raft.messages import (
-    LOCAL_KINDS,
-    ConfState,
-    Entry,
-    EntryKind,
-    Message,
-    MessageKind,
-    Snapshot,
-)
+from dqlite_py.raft.messages import LOCAL_KINDS, ConfState, Entry, EntryKind, Message, MessageKind, Snapshot
 
 number = st.integers(0, 2**64 - 1)
 ids = st.lists(number, max_size=3).map(tuple)
@@ -73,19 +65,13 @@ def test_an_entrys_data_travels_as_raw_bytes() -> None:
 
 
 APP = Message(
-    MessageKind.APP,
-    2,
-    1,
-    entries=(Entry(1, 1, EntryKind.NORMAL, b"x"),),
-    snapshot=Snapshot(1, 1, ConfState((1,))),
+    MessageKind.APP, 2, 1, entries=(Entry(1, 1, EntryKind.NORMAL, b"x"),), snapshot=Snapshot(1, 1, ConfState((1,)))
 )
 
 
 @pytest.mark.parametrize("position", range(1, 14))
 @pytest.mark.parametrize("junk", ["text", -1.5, {"a": 1}, [["x"]], [1, 2, 3, 4], b"bytes", None])
-def test_a_message_with_a_field_of_another_type_is_refused_or_still_a_message(
-    position: int, junk: object
-) -> None:
+def test_a_message_with_a_field_of_another_type_is_refused_or_still_a_message(position: int, junk: object) -> None:
     fields = body(encode_message(APP))
     fields[position] = junk
     try:
@@ -106,9 +92,7 @@ def _example(cls: type[errors.DqliteError]) -> errors.DqliteError:
 
 
 @pytest.mark.parametrize("cls", list(errors.DqliteError.registry.values()))
-def test_an_error_survives_the_wire_unless_it_is_the_other_members_fatal_one(
-    cls: type[errors.DqliteError],
-) -> None:
+def test_an_error_survives_the_wire_unless_it_is_the_other_members_fatal_one(cls: type[errors.DqliteError]) -> None:
     sent = _example(cls)
     kind, call_id, wire = body(encode_failure(7, sent))
     assert (kind, call_id) == (3, 7)

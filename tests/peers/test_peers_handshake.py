@@ -183,18 +183,11 @@ def test_no_common_protocol_version_is_refused_and_a_newer_hello_is_not() -> Non
             await asyncio.sleep(0.01)
             stream = await net.node("newer").connect(address(2))
             stream.write(
-                encode_frame(
-                    _hello(
-                        lowest=SUPPORTED_VERSIONS.highest + 1,
-                        highest=SUPPORTED_VERSIONS.highest + 2,
-                    )
-                )
+                encode_frame(_hello(lowest=SUPPORTED_VERSIONS.highest + 1, highest=SUPPORTED_VERSIONS.highest + 2))
             )
             kind, (name, (detail,)) = await receive(stream)
             assert (kind, name) == ("rejected", AuthenticationFailed.__name__)
-            spoken = (
-                f"protocol versions {SUPPORTED_VERSIONS.lowest} to {SUPPORTED_VERSIONS.highest}"
-            )
+            spoken = f"protocol versions {SUPPORTED_VERSIONS.lowest} to {SUPPORTED_VERSIONS.highest}"
             assert detail == f"{spoken} are spoken here"
             stream = await net.node("newer").connect(address(2))
             stream.write(encode_frame([*_hello(highest=9), "unknown field"]))

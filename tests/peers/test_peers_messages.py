@@ -10,10 +10,7 @@ from tests.kit.members import SimMember, heartbeat, running, until
 from tests.kit.network import SimNetwork
 
 SMALL = TransportLimits(
-    max_frame_bytes=64 << 10,
-    send_queue_bytes=80 << 10,
-    send_queue_messages=100,
-    max_calls_in_flight=4,
+    max_frame_bytes=64 << 10, send_queue_bytes=80 << 10, send_queue_messages=100, max_calls_in_flight=4
 )
 
 

@@ -8,12 +8,7 @@ from typing import Any
 import pytest
 
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, PeerInfo, VersionRange
-from dqlite_py.peers.frames import (
-    LENGTH_PREFIX_BYTES,
-    decode_frame_body,
-    encode_frame,
-    read_frame_body,
-)
+from dqlite_py.peers.frames import LENGTH_PREFIX_BYTES, decode_frame_body, encode_frame, read_frame_body
 from dqlite_py.peers.handshake import ConnectionEpoch, Handshaker
 from tests.kit.loop import run_virtual
 from tests.kit.members import SimMember, address, heartbeat, running, until
@@ -182,9 +177,7 @@ def test_unknown_extensions_are_ignored(words: object) -> None:
                 hello = Handshaker._hello_frame
 
                 def altered(own: Handshaker, *told: Any) -> bytes:
-                    return encode_frame(
-                        [*decode_frame_body(hello(own, *told)[LENGTH_PREFIX_BYTES:])[:-1], words]
-                    )
+                    return encode_frame([*decode_frame_body(hello(own, *told)[LENGTH_PREFIX_BYTES:])[:-1], words])
 
                 patch.setattr(Handshaker, "_hello_frame", altered)
                 await handshaker.initiate(stream, 2, ConnectionEpoch(bytes(16), 1))
@@ -195,11 +188,7 @@ def test_unknown_extensions_are_ignored(words: object) -> None:
 
 def test_members_that_change_their_secret_one_by_one_stay_connected() -> None:
     first, second, third = (b"the secret number %d" % number for number in (1, 2, 3))
-    pairs = [
-        ((first, b""), (second, first)),
-        ((second, first), (second, first)),
-        ((second, first), (second, b"")),
-    ]
+    pairs = [((first, b""), (second, first)), ((second, first), (second, first)), ((second, first), (second, b""))]
 
     async def main() -> None:
         for own, others in pairs:

@@ -19,16 +19,7 @@ from dqlite_py.raft.messages import Entry, EntryKind, Message, MessageKind
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.network import TcpNetwork
 from tests.kit.loop import run_virtual
-from tests.kit.members import (
-    CLUSTER_ID,
-    SECRET,
-    RecordingHandler,
-    SimMember,
-    address,
-    heartbeat,
-    running,
-    until,
-)
+from tests.kit.members import CLUSTER_ID, SECRET, RecordingHandler, SimMember, address, heartbeat, running, until
 from tests.kit.network import SimNetwork
 from tests.kit.ports import free_ports
 from tests.kit.sim_cluster import SimCluster
@@ -48,14 +39,7 @@ def run_by_a_stranger() -> str:
 # A pickle that calls this function without arguments.
 PICKLED = f"c{__name__}\n{run_by_a_stranger.__name__}\n(tR.".encode()
 HELLO = [HANDSHAKE_MAGIC, 1, 1, CLUSTER_ID, 1, 2, bytes(32), bytes(16), 1]
-APPEND = Message(
-    MessageKind.APP,
-    to=2,
-    from_=1,
-    term=99,
-    entries=(Entry(99, 1, EntryKind.NORMAL, b"x"),),
-    commit=1,
-)
+APPEND = Message(MessageKind.APP, to=2, from_=1, term=99, entries=(Entry(99, 1, EntryKind.NORMAL, b"x"),), commit=1)
 ATTACKS = {
     "framed as there": [struct.pack("<i", len(zlib.compress(PICKLED))) + zlib.compress(PICKLED)],
     "framed as here": [struct.pack(">I", len(PICKLED)) + PICKLED],

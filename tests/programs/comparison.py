@@ -25,9 +25,7 @@ class ComparedClient:
         level = random.choice(("DEFERRED", None))
         self.real = dqlite_py.connect(url, isolation_level=level, timeout=TIMEOUT_S)
         stack.callback(self.real.close)
-        self.model = stack.enter_context(
-            closing(sqlite3.connect(path, isolation_level=level, cached_statements=0))
-        )
+        self.model = stack.enter_context(closing(sqlite3.connect(path, isolation_level=level, cached_statements=0)))
         self.model.execute("PRAGMA synchronous = OFF")
         self.generator = StepGenerator(random, self.model)
         self.versions = self.data_versions()
@@ -55,10 +53,7 @@ class Comparison:
             admin = self._connect("")
             self._switch_the_feed_on(admin)
             feed = self._stack.enter_context(closing(admin.changes()))
-            self._clients = [
-                ComparedClient(self._stack, self._url(""), self._path, self._random)
-                for _ in range(2)
-            ]
+            self._clients = [ComparedClient(self._stack, self._url(""), self._path, self._random) for _ in range(2)]
             try:
                 while len(self._history) < length:
                     self._run_client_steps(self._random.choice(self._clients))
@@ -132,9 +127,7 @@ class Comparison:
 
     def _check_data_version(self, client):
         before, client.versions = client.versions, client.data_versions()
-        changed, model_changed = (
-            old != new for old, new in zip(before, client.versions, strict=True)
-        )
+        changed, model_changed = (old != new for old, new in zip(before, client.versions, strict=True))
         assert changed or not model_changed, "data_version missed another connection's commit"
         assert client.others_were_active or not changed, "data_version changed by itself"
         client.others_were_active = False

@@ -182,12 +182,8 @@ class StepGenerator:
             Step(insert, rows[1]),
             Step(f"{insert} RETURNING *", rows[0]),
             Step(f"{insert} ON CONFLICT DO UPDATE SET {column} = {number}", rows[0]),
-            Step(
-                f"INSERT {conflict} INTO {table}(a) VALUES (?), (?), (?)", (rows[0][0], 1, number)
-            ),
-            Step(
-                f"UPDATE {conflict} {table} NOT INDEXED SET {column} = ? WHERE a < 5", rows[0][:1]
-            ),
+            Step(f"INSERT {conflict} INTO {table}(a) VALUES (?), (?), (?)", (rows[0][0], 1, number)),
+            Step(f"UPDATE {conflict} {table} NOT INDEXED SET {column} = ? WHERE a < 5", rows[0][:1]),
             Step(f"DELETE FROM {table} NOT INDEXED WHERE a = {number}"),
             Step(self._pick((f"DELETE FROM {table}", "DELETE FROM audit"))),
         ]

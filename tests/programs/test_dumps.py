@@ -77,10 +77,7 @@ def shell(cluster, url, *words, typed=""):
 
 @pytest.mark.parametrize("name", [*PORTABLE, *SQLITE_ONLY])
 def test_a_dump_recreates_the_database(url, name):
-    with (
-        closing(dqlite_py.connect(url)) as source,
-        closing(dqlite_py.connect(url.replace("?", "copy?"))) as target,
-    ):
+    with closing(dqlite_py.connect(url)) as source, closing(dqlite_py.connect(url.replace("?", "copy?"))) as target:
         source.executescript({**PORTABLE, **SQLITE_ONLY}[name])
         expected = contents(source, WORDS)
         script = "\n".join(source.iterdump())

@@ -93,10 +93,7 @@ def test_the_feed_has_the_rows_of_a_table_created_from_a_query(url, start):
 
 
 def test_a_restore_keeps_names_that_differ_in_case_and_stored_columns(url):
-    with (
-        closing(dqlite_py.connect(url)) as connection,
-        closing(sqlite3.connect(":memory:")) as source,
-    ):
+    with closing(dqlite_py.connect(url)) as connection, closing(sqlite3.connect(":memory:")) as source:
         source.executescript("""CREATE VIRTUAL TABLE Ü USING fts5(a);
             CREATE VIRTUAL TABLE ü USING fts5(b); INSERT INTO ü VALUES ('x');
             CREATE TABLE t(a, third AS (CAST(a / 3.0 AS TEXT)) STORED); INSERT INTO t VALUES (1);

@@ -4,15 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dqlite_py.raft import (
-    Entry,
-    HardState,
-    Message,
-    MessageKind,
-    ProgressState,
-    RaftInvariantBroken,
-    Role,
-)
+from dqlite_py.raft import Entry, HardState, Message, MessageKind, ProgressState, RaftInvariantBroken, Role
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
 
 
@@ -52,13 +44,7 @@ def test_acknowledgement_of_earlier_term_is_ignored(reject: bool) -> None:
     cluster.settle()
     before = leader.progress[2].match, leader.progress[2].next, leader.commit
     stale = Message(
-        MessageKind.APP_RESP,
-        to=1,
-        from_=2,
-        term=leader.term - 1,
-        index=leader.last_index,
-        reject=reject,
-        reject_hint=1,
+        MessageKind.APP_RESP, to=1, from_=2, term=leader.term - 1, index=leader.last_index, reject=reject, reject_hint=1
     )
     leader.step(stale)
     assert (leader.progress[2].match, leader.progress[2].next, leader.commit) == before
@@ -109,14 +95,7 @@ def test_follower_acknowledges_and_votes_only_when_durable() -> None:
 def _append(term: int, index: int, log_term: int, *terms: int, commit: int = 0) -> Message:
     entries = tuple(Entry(each, index + 1 + n) for n, each in enumerate(terms))
     return Message(
-        MessageKind.APP,
-        to=2,
-        from_=1,
-        term=term,
-        log_term=log_term,
-        index=index,
-        entries=entries,
-        commit=commit,
+        MessageKind.APP, to=2, from_=1, term=term, log_term=log_term, index=index, entries=entries, commit=commit
     )
 
 
@@ -267,9 +246,7 @@ def test_a_commit_notice_is_ignored_if_the_log_may_differ() -> None:
     leader = cluster.elect(1)
     before = cluster[2].commit
     for index, term in ((leader.last_index + 1, leader.term), (leader.last_index, leader.term + 1)):
-        news = Message(
-            *(MessageKind.COMMIT, 2, 1, leader.term), log_term=term, index=index, commit=index
-        )
+        news = Message(*(MessageKind.COMMIT, 2, 1, leader.term), log_term=term, index=index, commit=index)
         cluster.deliver(news)
         assert cluster[2].commit == before
 
@@ -284,9 +261,7 @@ def test_a_follower_that_lacks_the_entry_gets_no_commit_notice() -> None:
     storage = cluster.storages[1]
     storage.create_snapshot(leader.commit, cluster.conf_state, b"")
     storage.compact(leader.commit)  # it needs a snapshot, not a commit notice
-    assert [(message.to, message.kind) for message in leader.take_commit_notices()] == [
-        (2, MessageKind.COMMIT)
-    ]
+    assert [(message.to, message.kind) for message in leader.take_commit_notices()] == [(2, MessageKind.COMMIT)]
     assert leader.progress[3].state is ProgressState.PROBE
 
 

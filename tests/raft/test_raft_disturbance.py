@@ -2,15 +2,7 @@
 
 from __future__ import annotations
 
-from dqlite_py.raft import (
-    ConfChange,
-    ConfChangeKind,
-    Entry,
-    EntryKind,
-    Message,
-    MessageKind,
-    Role,
-)
+from dqlite_py.raft import ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageKind, Role
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster
 
 
@@ -36,9 +28,7 @@ def test_write_report_of_an_earlier_term_does_not_cover_a_resent_entry() -> None
     log = cluster[3].log
     # Written, replaced, and sent again: only the last of three writes makes it durable.
     for term, sender, entry in ((2, 1, Entry(2, 2)), (3, 2, Entry(3, 2)), (4, 1, Entry(2, 2))):
-        append = Message(
-            MessageKind.APP, 3, sender, term=term, log_term=1, index=1, entries=(entry,)
-        )
+        append = Message(MessageKind.APP, 3, sender, term=term, log_term=1, index=1, entries=(entry,))
         cluster.deliver(append)
     for _ in range(2):
         cluster.finish_writes(3, 1)

@@ -128,13 +128,7 @@ def test_unreachable_member_is_probed_and_recovers() -> None:
 def test_committed_entries_are_handed_out_within_the_limit() -> None:
     storage = storage_with(ConfState((1,)), [1] * 10, HardState(1, 0, 11))
     node = RawNode(
-        RawNodeConfig(
-            id=1,
-            storage=storage,
-            random=random.Random(1),
-            max_committed_bytes_per_ready=1,
-            applied=1,
-        )
+        RawNodeConfig(id=1, storage=storage, random=random.Random(1), max_committed_bytes_per_ready=1, applied=1)
     )
     seen = []
     while node.has_ready():
@@ -193,11 +187,7 @@ def test_applying_waits_for_the_members_own_disk() -> None:
 
 
 def test_ready_and_advance_alternate() -> None:
-    node = RawNode(
-        RawNodeConfig(
-            id=1, storage=storage_with(ConfState((1,))), random=random.Random(1), applied=1
-        )
-    )
+    node = RawNode(RawNodeConfig(id=1, storage=storage_with(ConfState((1,))), random=random.Random(1), applied=1))
     node.campaign()
     ready = node.ready()
     with pytest.raises(RaftInvariantBroken):
@@ -226,26 +216,14 @@ def test_only_a_new_commit_index_needs_no_sync() -> None:
     ],
 )
 def test_contradictory_settings_are_refused(wrong: dict[str, int]) -> None:
-    settings: dict[str, object] = {
-        "id": 1,
-        "storage": MemoryStorage(),
-        "random": random.Random(1),
-        **wrong,
-    }
+    settings: dict[str, object] = {"id": 1, "storage": MemoryStorage(), "random": random.Random(1), **wrong}
     with pytest.raises(ValueError, match="must"):
         RawNode(RawNodeConfig(**settings))  # type: ignore[arg-type]
 
 
-_singles = st.builds(
-    ConfChangeSingle, st.sampled_from(ConfChangeKind), st.integers(0, (1 << 64) - 1)
-)
+_singles = st.builds(ConfChangeSingle, st.sampled_from(ConfChangeKind), st.integers(0, (1 << 64) - 1))
 _changes = st.one_of(
-    st.builds(
-        ConfChange,
-        st.sampled_from(ConfChangeKind),
-        st.integers(0, (1 << 64) - 1),
-        st.binary(max_size=50),
-    ),
+    st.builds(ConfChange, st.sampled_from(ConfChangeKind), st.integers(0, (1 << 64) - 1), st.binary(max_size=50)),
     st.builds(
         ConfChangeV2,
         st.sampled_from(ConfChangeTransition),
@@ -303,13 +281,9 @@ def test_simple_change_equals_the_same_change_through_a_joint_configuration(
         joint, joint_progress = changer.enter_joint(changes, auto_leave=False)
         left, left_progress = ConfigurationChanger(joint, joint_progress, 10, 10, 0).leave_joint()
         assert left == simple
-        assert {m: str(p) for m, p in left_progress.items()} == {
-            m: str(p) for m, p in simple_progress.items()
-        }
+        assert {m: str(p) for m, p in left_progress.items()} == {m: str(p) for m, p in simple_progress.items()}
         state = joint.conf_state()
-        restored, restored_progress = ConfigurationChanger(Configuration(), {}, 10, 10, 0).restore(
-            state
-        )
+        restored, restored_progress = ConfigurationChanger(Configuration(), {}, 10, 10, 0).restore(state)
         assert restored == joint
         assert {m: p.is_learner for m, p in restored_progress.items()} == {
             m: p.is_learner for m, p in joint_progress.items()

@@ -37,9 +37,7 @@ def test_vote_is_refused_to_a_shorter_or_older_log() -> None:
     cluster = Cluster(logs={3: [1, 2]})
     for log_term, index, granted in ((1, 9, False), (2, 2, False), (2, 3, True)):
         term = cluster[3].term + 1
-        cluster.deliver(
-            Message(MessageKind.VOTE, to=3, from_=1, term=term, log_term=log_term, index=index)
-        )
+        cluster.deliver(Message(MessageKind.VOTE, to=3, from_=1, term=term, log_term=log_term, index=index))
         assert cluster.network.pop().reject is not granted
 
 
@@ -289,11 +287,7 @@ def test_invalid_change_leaves_the_configuration_unchanged() -> None:
 
 
 @pytest.mark.parametrize(
-    "change",
-    [
-        ConfChangeV2(),
-        ConfChangeV2(changes=(ConfChangeSingle(ConfChangeKind.REMOVE_NODE, 1),) * 2),
-    ],
+    "change", [ConfChangeV2(), ConfChangeV2(changes=(ConfChangeSingle(ConfChangeKind.REMOVE_NODE, 1),) * 2)]
 )
 def test_change_that_could_not_be_applied_is_not_appended(change: ConfChangeV2) -> None:
     cluster = Cluster(voters=(1,))

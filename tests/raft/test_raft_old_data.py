@@ -174,9 +174,7 @@ def test_a_snapshot_of_another_history_is_not_mistaken_for_an_old_one() -> None:
     cluster, leader = _newer_than_the_others()
     snapshot = Snapshot(3, leader.term, ConfState((1, 2, 3)))
     with pytest.raises(CommittedEntryConflict):
-        cluster[3].step(
-            Message(MessageKind.SNAP, to=3, from_=1, term=leader.term, snapshot=snapshot)
-        )
+        cluster[3].step(Message(MessageKind.SNAP, to=3, from_=1, term=leader.term, snapshot=snapshot))
 
 
 def test_an_append_that_conflicts_at_the_commit_index_itself_is_detected() -> None:
@@ -196,9 +194,7 @@ def test_an_append_that_conflicts_at_the_commit_index_itself_is_detected() -> No
 
 # --- lost votes -----------------------------------------------------------------------------------
 @pytest.mark.parametrize("elections", [1, 5])
-def test_a_voter_that_may_have_lost_votes_causes_a_term_above_all_past_terms(
-    elections: int,
-) -> None:
+def test_a_voter_that_may_have_lost_votes_causes_a_term_above_all_past_terms(elections: int) -> None:
     """Member 3 elects 1, loses its votes, and then elects 2, which was away."""
     cluster = Cluster(pre_vote=True, check_quorum=True)
     cluster.isolate(2)

@@ -4,14 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dqlite_py.raft import (
-    LocalMessageFromPeer,
-    Message,
-    MessageKind,
-    PeerNotFound,
-    ProposalDropped,
-    Role,
-)
+from dqlite_py.raft import LocalMessageFromPeer, Message, MessageKind, PeerNotFound, ProposalDropped, Role
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
 
 

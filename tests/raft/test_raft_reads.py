@@ -4,13 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dqlite_py.raft import (
-    Message,
-    MessageKind,
-    ReadOnlyMode,
-    ReadState,
-    Role,
-)
+from dqlite_py.raft import Message, MessageKind, ReadOnlyMode, ReadState, Role
 from tests.kit.raft_cluster import ELECTION_TICK, Cluster, of_kind
 
 
@@ -92,16 +86,9 @@ def test_read_on_an_isolated_leader_is_never_confirmed() -> None:
 
 @pytest.mark.parametrize("voters", [(1,), (1, 2, 3)])
 @pytest.mark.parametrize("mode", list(ReadOnlyMode))
-def test_read_waits_for_the_first_commit_of_the_term(
-    voters: tuple[int, ...], mode: ReadOnlyMode
-) -> None:
+def test_read_waits_for_the_first_commit_of_the_term(voters: tuple[int, ...], mode: ReadOnlyMode) -> None:
     """A new leader's commit index may lag behind what its predecessor acknowledged."""
-    cluster = Cluster(
-        voters=voters,
-        logs=dict.fromkeys(voters, (1, 1)),
-        read_only=mode,
-        check_quorum=True,
-    )
+    cluster = Cluster(voters=voters, logs=dict.fromkeys(voters, (1, 1)), read_only=mode, check_quorum=True)
     cluster.slow_disks.add(1)
     leader = cluster[1]
     leader.campaign()
@@ -148,10 +135,7 @@ def test_echo_of_an_earlier_term_confirms_no_read() -> None:
     cluster[1].read_index(b"one")
     cluster.work(1)
     old = cluster.take(of_kind(MessageKind.HEARTBEAT))
-    old_answers = [
-        Message(MessageKind.HEARTBEAT_RESP, to=1, from_=m.to, term=m.term, context=m.context)
-        for m in old
-    ]
+    old_answers = [Message(MessageKind.HEARTBEAT_RESP, to=1, from_=m.to, term=m.term, context=m.context) for m in old]
     cluster.elect(2)
     cluster.elect(1)
     cluster.isolate(1)

@@ -22,13 +22,7 @@ from dqlite_py.raft import (
     Role,
     Snapshot,
 )
-from dqlite_py.raft.confchange import (
-    INFINITE_INDEX,
-    Configuration,
-    ConfigurationChanger,
-    JointConfig,
-    MajorityConfig,
-)
+from dqlite_py.raft.confchange import INFINITE_INDEX, Configuration, ConfigurationChanger, JointConfig, MajorityConfig
 from dqlite_py.raft.config import ReadOnlyMode
 from dqlite_py.raft.log import RaftLog
 from dqlite_py.raft.messages import NO_LIMIT
@@ -119,8 +113,7 @@ def test_membership_change_among_data_entries_keeps_its_position() -> None:
     found = [(e.index, e.kind, e.data) for e in cluster.applied[3] if e.index >= first]
     kinds = (EntryKind.NORMAL, EntryKind.CONF_CHANGE, EntryKind.NORMAL)
     assert found == [
-        (first + place, kind, entry.data)
-        for place, (kind, entry) in enumerate(zip(kinds, entries, strict=True))
+        (first + place, kind, entry.data) for place, (kind, entry) in enumerate(zip(kinds, entries, strict=True))
     ]
     assert cluster[3].conf_state.voters == (1, 2, 3, 4)
 

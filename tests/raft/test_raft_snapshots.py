@@ -25,9 +25,7 @@ _VOTERS = ConfState((1, 2, 3))
 
 
 def _snapshot_message(index: int, term: int, state: ConfState = _VOTERS) -> Message:
-    return Message(
-        MessageKind.SNAP, to=3, from_=1, term=term, snapshot=Snapshot(index, term, state, b"state")
-    )
+    return Message(MessageKind.SNAP, to=3, from_=1, term=term, snapshot=Snapshot(index, term, state, b"state"))
 
 
 def _behind_a_compacted_leader() -> Cluster:

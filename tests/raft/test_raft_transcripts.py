@@ -54,12 +54,7 @@ def _replay(path: Path, handle: Callable[[Directive], str]) -> None:
         if actual == directive.expected:
             continue
         diff = difflib.unified_diff(
-            directive.expected.split("\n"),
-            actual.split("\n"),
-            "expected",
-            "actual",
-            lineterm="",
-            n=5,
+            directive.expected.split("\n"), actual.split("\n"), "expected", "actual", lineterm="", n=5
         )
         where = f"{path.name}:{directive.line_number}: {directive.text}"
         pytest.fail("\n".join([where, *diff]), pytrace=False)
@@ -138,11 +133,7 @@ def _slow_committed(voters: MajorityConfig, acked: dict[int, int]) -> int:
         return INFINITE_INDEX
     candidates = [0, *(acked.get(member, 0) for member in voters.ids)]
     need = len(voters.ids) // 2 + 1
-    return max(
-        index
-        for index in candidates
-        if sum(acked.get(member, 0) >= index for member in voters.ids) >= need
-    )
+    return max(index for index in candidates if sum(acked.get(member, 0) >= index for member in voters.ids) >= need)
 
 
 def _quorum(directive: Directive) -> str:

@@ -92,11 +92,7 @@ def test_witness_steps_down_if_no_server_makes_progress() -> None:
     _committed_without_2(cluster, b"x", b"y")
     cluster.compact(3)
     _pass(cluster, 4 * WITNESS_ELECTION_TIMEOUTS * ELECTION_TICK, 3, 2)
-    ends = [
-        event
-        for event in cluster.events
-        if event.description.startswith("stepped down since nobody")
-    ]
+    ends = [event for event in cluster.events if event.description.startswith("stepped down since nobody")]
     assert len(ends) >= 2
 
 

@@ -8,16 +8,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.raft import (
-    LOCAL_APPLY_THREAD,
-    Entry,
-    EntryKind,
-    HardState,
-    Message,
-    MessageKind,
-    Ready,
-    Role,
-)
+from dqlite_py.raft import LOCAL_APPLY_THREAD, Entry, EntryKind, HardState, Message, MessageKind, Ready, Role
 from dqlite_py.replica.consensus.commit_pacing import ApplyBatcher
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.limits import ReplicaLimits

@@ -13,11 +13,7 @@ import pytest
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS, VersionRange
 from dqlite_py.peers.wall_clock import PeerClockEstimate
 from dqlite_py.replica.assembly import ReplicaSettings
-from dqlite_py.replica.consensus.cluster_time import (
-    CLOCK_TOLERANCE_S,
-    ClockOffset,
-    majority_clock_offset_s,
-)
+from dqlite_py.replica.consensus.cluster_time import CLOCK_TOLERANCE_S, ClockOffset, majority_clock_offset_s
 from tests.kit.loop import SimClock
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_join import join
@@ -127,9 +123,7 @@ def test_old_readings_expire_on_a_partitioned_member(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("pause_s", [3.0, 60.0])
-def test_pongs_that_waited_during_a_pause_do_not_set_the_time_back(
-    tmp_path: Path, pause_s: float
-) -> None:
+def test_pongs_that_waited_during_a_pause_do_not_set_the_time_back(tmp_path: Path, pause_s: float) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = others_than(cluster, leader_of(cluster))[0]
         set_clock(member, 500.0)  # so that only the peers' readings can form a majority

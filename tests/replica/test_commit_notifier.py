@@ -17,9 +17,7 @@ DELAY_S = 0.005
 LONG_S = 1.0
 
 
-def told_at(
-    scene: Callable[[CommitNotifier], Awaitable[None]], start_s: float | None = None
-) -> list[float]:
+def told_at(scene: Callable[[CommitNotifier], Awaitable[None]], start_s: float | None = None) -> list[float]:
     """Run a scenario, and return the times since its start at which followers were notified."""
 
     async def main() -> list[float]:
@@ -113,9 +111,7 @@ def test_requests_through_a_follower_do_not_wait_for_the_delay(tmp_path: Path) -
     run_scenario(tmp_path, scene, limits=replace(SMALL_LIMITS, commit_notify_delay_s=30.0))
 
 
-def test_a_follower_read_does_not_wait_for_a_commit_that_it_has_not_acknowledged(
-    tmp_path: Path,
-) -> None:
+def test_a_follower_read_does_not_wait_for_a_commit_that_it_has_not_acknowledged(tmp_path: Path) -> None:
     """The follower's acknowledgement is still in flight, so heartbeats cannot carry the commit."""
 
     async def scene(cluster: SimCluster) -> None:

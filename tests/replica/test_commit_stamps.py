@@ -274,9 +274,7 @@ def test_no_entry_after_the_addition_of_an_unknown_member_is_stamped(tmp_path: P
 
 
 @pytest.mark.parametrize("is_trimmed", [False, True])
-def test_stamps_continue_after_a_restart_while_a_member_stays_down(
-    tmp_path: Path, is_trimmed: bool
-) -> None:
+def test_stamps_continue_after_a_restart_while_a_member_stays_down(tmp_path: Path, is_trimmed: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         await cluster.settle()
         for member in cluster.members:
@@ -318,18 +316,14 @@ async def _write_under_faults(cluster: SimCluster, rounds: int) -> None:
     assert reliable > rounds // 4
 
 
-@pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 60))]
-)
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 60))])
 def test_stamps_stay_true_while_a_minority_of_the_clocks_jumps(tmp_path: Path, seed: int) -> None:
     size = 3 if seed % 2 else 5
     run_scenario(tmp_path, lambda cluster: _write_under_faults(cluster, 30), seed=seed, size=size)
 
 
 # --- reading the log ------------------------------------------------------------------------------
-def test_only_an_explicit_hold_retains_the_log_even_across_a_restart(
-    tmp_path: Path,
-) -> None:
+def test_only_an_explicit_hold_retains_the_log_even_across_a_restart(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = leader_of(cluster)
         member.replica.retain_log_after(0)
@@ -360,8 +354,6 @@ def test_a_flush_waits_for_an_acknowledged_write_that_the_local_disk_lacks(tmp_p
         await put(leader, b"key")
         assert not leader.replica.applied_entries_after(before, 1 << 20)
         await leader.replica.flush_applied()
-        assert [entry.index for entry in leader.replica.applied_entries_after(before, 1)] == [
-            before + 1
-        ]
+        assert [entry.index for entry in leader.replica.applied_entries_after(before, 1)] == [before + 1]
 
     run_scenario(tmp_path, scene)

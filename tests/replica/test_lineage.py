@@ -32,15 +32,11 @@ sys.stdout.buffer.write(catalog.encode(catalog.decode(sys.stdin.buffer.read()).w
 
 @pytest.mark.parametrize("value", [0, 1, (1 << 32) - 1, 1 << 32, 1 << 63, (1 << 64) - 1])
 def test_every_value_of_the_new_fields_is_stored(value: int) -> None:
-    catalog = replace(
-        BRANCHED, parent_cluster_id=value, branch_index=value, stamp_state=StampState(value)
-    )
+    catalog = replace(BRANCHED, parent_cluster_id=value, branch_index=value, stamp_state=StampState(value))
     assert catalogs.decode(catalogs.encode(catalog)) == catalog
 
 
-@pytest.mark.parametrize(
-    ("commit", "package"), [(FIRST, "dqlite_py.node"), (SECOND, "dqlite_py.replica")]
-)
+@pytest.mark.parametrize(("commit", "package"), [(FIRST, "dqlite_py.node"), (SECOND, "dqlite_py.replica")])
 def test_a_release_reads_the_catalogue_and_preserves_the_lineage(commit: str, package: str) -> None:
     source = released.source(commit)
     command = [sys.executable, "-c", REMOVE_MEMBER_2.format(package=package), str(source)]
@@ -61,9 +57,7 @@ class Branched(SimReplica):
         manifest = manifests.load(self.disk, self.path)
         assert manifest is not None
         catalog = catalogs.decode(manifest.payload)
-        payload = catalogs.encode(
-            replace(catalog, parent_cluster_id=LINEAGE[0], branch_index=LINEAGE[1])
-        )
+        payload = catalogs.encode(replace(catalog, parent_cluster_id=LINEAGE[0], branch_index=LINEAGE[1]))
         manifests.store(self.disk, self.path, replace(manifest, payload=payload))
 
 

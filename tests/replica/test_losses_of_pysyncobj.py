@@ -102,9 +102,7 @@ def known_not_to_have_happened(outcome: Any) -> bool:
     return isinstance(outcome, OutcomeUnknown | RequestRefused)
 
 
-def test_p1_an_incoming_snapshot_does_not_commit_an_old_leaders_conflicting_tail(
-    tmp_path: Path,
-) -> None:
+def test_p1_an_incoming_snapshot_does_not_commit_an_old_leaders_conflicting_tail(tmp_path: Path) -> None:
     """In pysyncobj, the first chunk carries the sender's commit index, and the receiver applies it
     to its own log: it applies its conflicting tail and reports success.
 
@@ -190,9 +188,7 @@ def test_p2_duplicate_rejections_and_old_appends_do_not_truncate_the_log(tmp_pat
     run_scenario(tmp_path, scene)
 
 
-async def acknowledgements(
-    cluster: SimCluster, leader: SimReplica, follower: SimReplica
-) -> list[Message]:
+async def acknowledgements(cluster: SimCluster, leader: SimReplica, follower: SimReplica) -> list[Message]:
     """Partition these two members from the rest; return the follower's responses to ten entries."""
     pair = [leader.name, follower.name]
     cluster.network.partition(pair, [m.name for m in cluster.members if m.name not in pair])
@@ -229,8 +225,7 @@ def test_p3_an_acknowledgement_of_an_earlier_term_commits_nothing(tmp_path: Path
         cluster.network.partition([old.name, helper.name], sorted(names - {old.name, helper.name}))
         writing = asyncio.create_task(outcome_of(put(old, b"w")))
         await cluster.wait_for(
-            lambda: old.commit_index < old.match_of(helper.number) == old.last_index,
-            "the write is on two of five",
+            lambda: old.commit_index < old.match_of(helper.number) == old.last_index, "the write is on two of five"
         )
         assert old.commit_index < old.last_index <= highest
         assert all(m.term < old.raw.term for m in stale)
@@ -264,11 +259,7 @@ def test_p7_bytes_of_an_old_connection_are_not_handled_after_a_new_one(tmp_path:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
         await put(leader, b"a")
-        ends = [
-            s
-            for s in cluster.network.streams()
-            if (s.owner, s.remote) == (leader.name, follower.name)
-        ]
+        ends = [s for s in cluster.network.streams() if (s.owner, s.remote) == (leader.name, follower.name)]
         held = record_received(follower, MessageKind.APP)
         for end in ends:
             end._rng = LoseAllUnsynced()  # closing it loses no data in flight
@@ -282,9 +273,7 @@ def test_p7_bytes_of_an_old_connection_are_not_handled_after_a_new_one(tmp_path:
         for end in ends:
             end.hold()
         await put_many(leader, "c", 4)
-        await cluster.wait_for(
-            lambda: follower.replica.applied_index == leader.replica.applied_index, "all arrived"
-        )
+        await cluster.wait_for(lambda: follower.replica.applied_index == leader.replica.applied_index, "all arrived")
         assert follower.transport.counters.connections_replaced > replaced
         last = follower.last_index
         handled = len(held)
@@ -361,9 +350,7 @@ def test_p11_a_failed_snapshot_does_not_acknowledge_an_old_tail(tmp_path: Path) 
         (third,) = [m for m in others_than(cluster, new) if m is not stale]
         await put_many(new, "k", 60)
         await new.replica.checkpoint()
-        await cluster.wait_for(
-            lambda: third.replica.applied_index == new.replica.applied_index, "the third has all"
-        )
+        await cluster.wait_for(lambda: third.replica.applied_index == new.replica.applied_index, "the third has all")
 
         failures = fail_to_switch(stale)
         lose_what_is_under_way(cluster)

@@ -132,12 +132,7 @@ def test_p5_a_vote_survives_a_power_cut_so_a_term_has_one_leader(tmp_path: Path)
         await voter.start()
         assert (voter.raw.term, voter.raw.vote) == (vote.term, elected.number)
         asked = Message(
-            MessageKind.VOTE,
-            to=voter.number,
-            from_=old.number,
-            term=vote.term,
-            log_term=vote.term,
-            index=1000,
+            MessageKind.VOTE, to=voter.number, from_=old.number, term=vote.term, log_term=vote.term, index=1000
         )
         voter.peers.on_message(asked)
         assert voter.raw.vote == elected.number
@@ -173,9 +168,7 @@ def test_p5_acknowledged_writes_survive_power_loss_of_all_members(tmp_path: Path
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-def test_p9_a_restart_of_all_without_any_snapshot_keeps_everything(
-    tmp_path: Path, compacted: bool
-) -> None:
+def test_p9_a_restart_of_all_without_any_snapshot_keeps_everything(tmp_path: Path, compacted: bool) -> None:
     """In pysyncobj without a dump file, compaction drops the head of the journal while its content
     is only in memory. After a clean restart of all members, the state is empty.
 

@@ -49,9 +49,7 @@ def test_a_batch_that_starts_early_cancels_its_delay() -> None:
         gathering = BatchDelay(LIMITS, lambda: pumped.append(None))
         gathering.record_commit(resolved=64, queued=0)
         assert gathering.should_wait(1, on_top=False)
-        assert not gathering.should_wait(64, on_top=False), (
-            "the crowd is there before the moment ends"
-        )
+        assert not gathering.should_wait(64, on_top=False), "the crowd is there before the moment ends"
         await asyncio.sleep(0.01)
         assert pumped == []
         assert gathering.should_wait(1, on_top=False)

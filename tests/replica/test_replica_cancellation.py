@@ -27,9 +27,7 @@ from tests.replica.test_replica_databases import create_database, rows, write
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_cancelled_copy_writes_no_page_beyond_the_durable_commit_index(
-    tmp_path: Path, seed: int
-) -> None:
+def test_a_cancelled_copy_writes_no_page_beyond_the_durable_commit_index(tmp_path: Path, seed: int) -> None:
     """The durable commit index must cover every page that a checkpoint writes.
 
     Otherwise a power cut leaves pages of a state that the replay does not reach (invariant "replay
@@ -75,14 +73,10 @@ def test_a_cancelled_copy_writes_no_page_beyond_the_durable_commit_index(
         assert len(found) == 1, found  # all rows have changed together
         await assert_identical(cluster)
 
-    run_scenario(
-        tmp_path, scene, seed=seed, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000)
-    )
+    run_scenario(tmp_path, scene, seed=seed, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=1000))
 
 
-def test_a_cancelled_commit_write_may_start_a_new_segment(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_cancelled_commit_write_may_start_a_new_segment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: the new segment was not published, so its entries were unreadable."""
     tiny = LogStorageLimits(segment_bytes=4096, first_segment_bytes=4096, cache_bytes=1)
     monkeypatch.setattr(sim_cluster, "SMALL_STORAGE", tiny)
@@ -99,9 +93,7 @@ def test_a_cancelled_commit_write_may_start_a_new_segment(
         for index in range(storage.first_index(), storage.last_index() + 1):
             storage.entries(index, index + 1, 1)
 
-    run_scenario(
-        tmp_path, scene, size=1, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=10_000)
-    )
+    run_scenario(tmp_path, scene, size=1, limits=replace(SMALL_LIMITS, checkpoint_interval_entries=10_000))
 
 
 @pytest.mark.parametrize("after_s", [0.15, 0.35, 0.55, 0.75, 0.95])

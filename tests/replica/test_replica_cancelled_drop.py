@@ -51,9 +51,7 @@ def test_an_uncommitted_drop_does_not_block_later_writes(tmp_path: Path) -> None
         while old.last_index == before:
             await asyncio.sleep(0)
         dropping.cancel()
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         await write(new, "app", "INSERT INTO t(b) VALUES('new')")
         cluster.network.heal()
         await assert_identical(cluster)

@@ -15,14 +15,7 @@ from dqlite_py.journal.datadir import EXPORT_DIRECTORY
 from dqlite_py.replica.copy.export import MAX_OPEN_COPIES
 from dqlite_py.replica.core.entries import TransactionPartEntry, decode
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
-    isolate,
-    leader_of,
-    others_than,
-    put,
-    run_scenario,
-    settle_follower,
-)
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, run_scenario, settle_follower
 from tests.kit.sql_cluster import NAME, SqlCluster, execute
 from tests.replica.test_replica_multi_part import LIMITS as PARTS
 from tests.replica.test_replica_multi_part import fill_database, update_begun
@@ -104,9 +97,7 @@ def test_a_copy_during_a_multi_part_transaction_records_its_first_part(tmp_path:
         isolate(cluster, follower)  # the remaining parts arrive after the copy
         copy = await follower.replica.copy_all()
         await writing
-        (entry,) = follower.log.entries(
-            copy.partial_transaction_index, copy.partial_transaction_index + 1, 1 << 20
-        )
+        (entry,) = follower.log.entries(copy.partial_transaction_index, copy.partial_transaction_index + 1, 1 << 20)
         part = decode(entry.data)
         assert isinstance(part, TransactionPartEntry)
         assert part.number == 0

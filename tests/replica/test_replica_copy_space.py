@@ -99,9 +99,7 @@ def test_a_cluster_without_space_for_a_stage_keeps_serving(tmp_path: Path) -> No
         await put_many(leader, "k", 200)
         for member in cluster.members:
             member.disk.fault = lambda operation, path: (
-                OSError(errno.ENOSPC, "simulated")
-                if "/staging/" in path and operation == "pwrite"
-                else None
+                OSError(errno.ENOSPC, "simulated") if "/staging/" in path and operation == "pwrite" else None
             )
         await behind.start()
         await asyncio.sleep(20.0)

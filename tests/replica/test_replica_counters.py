@@ -70,9 +70,7 @@ def test_slow_applies_are_counted_and_logged() -> None:
             role=Role.LEADER,
         )
         clock, limits = SimClock(asyncio.get_running_loop()), ReplicaLimits(slow_apply_s=0.2)
-        env = partial_env(
-            applied=applied, clock=clock, counters=counters, limits=limits, log_warning=report
-        )
+        env = partial_env(applied=applied, clock=clock, counters=counters, limits=limits, log_warning=report)
         applier = EntryApplier(env, around, around, around, around)
         applier.connect(around, around, around)
         running = asyncio.ensure_future(applier.run())

@@ -52,9 +52,7 @@ def test_no_write_follows_a_drop_whose_caller_has_gone(tmp_path: Path, cancelled
         await asyncio.sleep(0.1)
         dropping = asyncio.ensure_future(outcome_of(leader.replica.databases.drop("app")))
         await asyncio.sleep(0.05)
-        writing = asyncio.ensure_future(
-            outcome_of(write(leader, "app", "INSERT INTO t(b) VALUES('x')"))
-        )
+        writing = asyncio.ensure_future(outcome_of(write(leader, "app", "INSERT INTO t(b) VALUES('x')")))
         if cancelled:
             await asyncio.sleep(0.05)
             dropping.cancel()
@@ -72,9 +70,7 @@ def test_no_write_follows_a_drop_whose_caller_has_gone(tmp_path: Path, cancelled
     run_scenario(tmp_path, scene)
 
 
-def test_a_copy_during_a_drop_is_complete_or_refused(
-    tmp_path: Path,
-) -> None:
+def test_a_copy_during_a_drop_is_complete_or_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
         member = others_than(cluster, leader)[0]

@@ -9,13 +9,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.errors import (
-    DatabaseExists,
-    DatabaseNotFound,
-    InvalidDatabaseName,
-    LeaderChanged,
-    TooManyDatabases,
-)
+from dqlite_py.errors import DatabaseExists, DatabaseNotFound, InvalidDatabaseName, LeaderChanged, TooManyDatabases
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenarios import (
@@ -83,9 +77,7 @@ def test_invalid_and_duplicate_names_are_refused(tmp_path: Path) -> None:
         for name in ("etcd", "", "a/b", "../up", ".hidden", "a" * 65, "\N{SNOWMAN}"):
             with pytest.raises(InvalidDatabaseName):
                 await first.create(name)
-        found = await asyncio.gather(
-            first.create("app"), second.create("app"), return_exceptions=True
-        )
+        found = await asyncio.gather(first.create("app"), second.create("app"), return_exceptions=True)
         assert sorted(map(str, found)) == ["DatabaseExists()", "None"]
         with pytest.raises(DatabaseExists):
             await first.create("app")
@@ -101,9 +93,7 @@ def test_invalid_and_duplicate_names_are_refused(tmp_path: Path) -> None:
 def test_the_number_of_databases_is_limited(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         databases = leader_of(cluster).replica.databases
-        found = await asyncio.gather(
-            *(databases.create(f"d{number}") for number in range(4)), return_exceptions=True
-        )
+        found = await asyncio.gather(*(databases.create(f"d{number}") for number in range(4)), return_exceptions=True)
         assert found[:2] == [None, None]
         assert all(isinstance(one, TooManyDatabases) for one in found[2:])
 
@@ -170,13 +160,9 @@ def test_what_an_isolated_leader_executed_is_rolled_back_in_each_database(tmp_pa
         await old.replica.databases.create("idle")
         await cluster.settle()
         isolate(cluster, old)
-        writing = asyncio.ensure_future(
-            outcome_of(write(old, "app", "INSERT INTO t(b) VALUES('lost')"))
-        )
+        writing = asyncio.ensure_future(outcome_of(write(old, "app", "INSERT INTO t(b) VALUES('lost')")))
         reading = asyncio.ensure_future(rows(old, "app"))
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         await write(new, "app", "INSERT INTO t(b) VALUES('kept')")
         assert isinstance(await writing, LeaderChanged)
         assert await reading == []  # the rolled-back row is never visible
@@ -196,9 +182,7 @@ def test_a_failed_speculation_affects_only_its_own_database(tmp_path: Path) -> N
         leader.leadership.roll_back_speculation(app)
         assert leader.replica.is_leader
         await put(leader, b"k")
-        await cluster.wait_for(
-            lambda: app.rollback_count and not app.is_rolling_back, "the rollback"
-        )
+        await cluster.wait_for(lambda: app.rollback_count and not app.is_rolling_back, "the rollback")
         assert await write(leader, "app", "INSERT INTO t(b) VALUES(1) RETURNING b") == [(1,)]
         assert primary.rollback_count == 0
         await assert_identical(cluster)
@@ -298,9 +282,7 @@ def test_the_version_of_a_read_is_never_ahead_of_what_it_saw(tmp_path: Path) -> 
 
         async def read() -> None:
             count = "SELECT count(*) FROM t"
-            found, version = await leader.replica.databases.read(
-                "app", lambda s: next(iter(s.execute(count)))[0]
-            )
+            found, version = await leader.replica.databases.read("app", lambda s: next(iter(s.execute(count)))[0])
             seen.append((version, found))
 
         counts = {app.last_write_index: 0}

@@ -82,9 +82,7 @@ def test_the_entry_of_a_put_is_about_as_large_as_its_data(tmp_path: Path) -> Non
     run_scenario(tmp_path, scene)
 
 
-def test_deltas_start_only_after_all_members_upgrade_and_the_downgrade_window_ends(
-    tmp_path: Path,
-) -> None:
+def test_deltas_start_only_after_all_members_upgrade_and_the_downgrade_window_ends(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         older = cluster.members[1]
         leader = leader_of(cluster)
@@ -93,10 +91,7 @@ def test_deltas_start_only_after_all_members_upgrade_and_the_downgrade_window_en
         await older.crash()
         await older.start()
         await cluster.wait_for(
-            lambda: all(
-                m.replica.common_protocol_version() == SUPPORTED_VERSIONS.highest
-                for m in cluster.members
-            ),
+            lambda: all(m.replica.common_protocol_version() == SUPPORTED_VERSIONS.highest for m in cluster.members),
             "the upgrade",
         )
         leader = leader_of(cluster)
@@ -110,9 +105,7 @@ def test_deltas_start_only_after_all_members_upgrade_and_the_downgrade_window_en
     run_scenario(tmp_path, scene, limits=WAITING, kind=MixedCluster)
 
 
-def test_an_older_joiner_gets_full_pages_even_after_its_upgrade(
-    tmp_path: Path,
-) -> None:
+def test_an_older_joiner_gets_full_pages_even_after_its_upgrade(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await with_deltas(cluster)
         await put_many(leader, "a", 10)
@@ -127,8 +120,7 @@ def test_an_older_joiner_gets_full_pages_even_after_its_upgrade(
         await joiner.crash()
         await joiner.start()
         await cluster.wait_for(
-            lambda: leader.replica.common_protocol_version() == SUPPORTED_VERSIONS.highest,
-            "the upgrade",
+            lambda: leader.replica.common_protocol_version() == SUPPORTED_VERSIONS.highest, "the upgrade"
         )
         await put_many(leader, "c", 10)
         await settle_follower(cluster, joiner)
@@ -178,9 +170,7 @@ def test_a_follower_with_a_damaged_base_page_repairs_its_file(tmp_path: Path) ->
         for page in range(2, 40):
             damage(victim, page=page)
         await put_many(leader_of(cluster), "k", 60, 900)
-        await cluster.wait_for(
-            lambda: wait_until_repaired(victim), "the damaged file to be replaced"
-        )
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "the damaged file to be replaced")
         await put(leader_of(cluster), b"after", b"1")
         assert victim.stopped_by is None
         await assert_identical(cluster)

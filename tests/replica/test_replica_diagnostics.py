@@ -12,11 +12,7 @@ import pytest
 from dqlite_py.peers.contract import SUPPORTED_VERSIONS
 from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core.catalog import Catalog
-from dqlite_py.replica.network.peer_events import (
-    MAX_TRACKED_REJECTIONS,
-    REJECTION_LOG_QUIET_S,
-    RejectionLogLimiter,
-)
+from dqlite_py.replica.network.peer_events import MAX_TRACKED_REJECTIONS, REJECTION_LOG_QUIET_S, RejectionLogLimiter
 from dqlite_py.replica.network.reachability import PeerView
 from tests.kit.replica_env import partial_env
 from tests.kit.sim_cluster import SimCluster, SimReplica
@@ -52,13 +48,7 @@ def test_a_member_names_the_peers_that_it_waits_for(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("learns", "leader_id", "inbound", "reason", "remedy"),
     [
-        (
-            True,
-            2,
-            {2},
-            "the leader n2 (2) has not made this member a voter yet",
-            "`dqlite-py status`",
-        ),
+        (True, 2, {2}, "the leader n2 (2) has not made this member a voter yet", "`dqlite-py status`"),
         (False, 0, (), "no other member connects to this one, which is listed at http://a:1", "up"),
         (False, 0, {2}, "no leader has been elected yet", "log"),
     ],
@@ -74,9 +64,7 @@ def test_a_member_that_reaches_its_peers_explains_why_it_is_not_ready(
         connected_peers=lambda: frozenset((2,)),
         inbound_members=lambda: frozenset(inbound),
     )
-    wait = PeerView(
-        partial_env(history=around), around, around, around, SUPPORTED_VERSIONS
-    ).why_not_ready()
+    wait = PeerView(partial_env(history=around), around, around, around, SUPPORTED_VERSIONS).why_not_ready()
     assert wait.reason == reason
     assert remedy in wait.remedy
 
@@ -85,12 +73,8 @@ def test_a_member_knows_the_versions_of_its_peers(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster).replica
         ids = {member.id for member in leader.members()}
-        await cluster.wait_for(
-            lambda: not leader.members_older_than(SUPPORTED_VERSIONS.highest), "all are heard"
-        )
-        assert {
-            one.id for one in leader.members_older_than(SUPPORTED_VERSIONS.highest + 1)
-        } == ids - {leader.member_id}
+        await cluster.wait_for(lambda: not leader.members_older_than(SUPPORTED_VERSIONS.highest), "all are heard")
+        assert {one.id for one in leader.members_older_than(SUPPORTED_VERSIONS.highest + 1)} == ids - {leader.member_id}
         versions = leader.sqlite_versions()
         assert versions.keys() == ids
         assert len(set(versions.values())) == 1
@@ -107,11 +91,7 @@ def test_a_member_exposes_its_statistics(tmp_path: Path) -> None:
         await put(leader, b"k", bytes(1000))
         assert figures.log_bytes_written > before_bytes
         assert figures.counters.damaged_pages == 0
-        assert (
-            figures.timed_out_reads,
-            figures.retried_read_rounds,
-            figures.reads_in_progress,
-        ) == (0, 0, 0)
+        assert (figures.timed_out_reads, figures.retried_read_rounds, figures.reads_in_progress) == (0, 0, 0)
         assert figures.peer_counters().keys() == figures.connected_peers() == others
 
     run_scenario(tmp_path, scene)

@@ -17,9 +17,7 @@ from tests.kit.sim_scenarios import isolate, leader_of, others_than, outcome_of,
 LIMITS = replace(SMALL_LIMITS, max_caller_thread_readers=1)
 
 
-def read(
-    member: SimReplica, sql: str = "SELECT b FROM t", values: Any = ()
-) -> DirectQueryResult | None:
+def read(member: SimReplica, sql: str = "SELECT b FROM t", values: Any = ()) -> DirectQueryResult | None:
     query = partial(run_direct_query, sql=sql, parameters=values)
     return member.replica.databases.read_on_caller_thread("app", query)
 
@@ -93,9 +91,7 @@ def test_followers_serve_reads_once_their_connections_are_open(tmp_path: Path) -
     run_scenario(tmp_path, scene, limits=LIMITS)
 
 
-def test_invalid_and_large_queries_fall_back_to_the_general_path(
-    tmp_path: Path, monkeypatch: Any
-) -> None:
+def test_invalid_and_large_queries_fall_back_to_the_general_path(tmp_path: Path, monkeypatch: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
         for wrong in (
@@ -112,9 +108,7 @@ def test_invalid_and_large_queries_fall_back_to_the_general_path(
         assert found is not None
         assert found.rows == []
         assert [column[:2] for column in found.columns] == [("b", "TEXT"), ("one", None)]
-        many = (
-            "WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM r LIMIT ?) SELECT n FROM r"
-        )
+        many = "WITH RECURSIVE r(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM r LIMIT ?) SELECT n FROM r"
         found = read(leader, many, (2500,))
         assert found is not None
         assert found.rows == [(n,) for n in range(1, 2501)]

@@ -41,9 +41,7 @@ async def gone(member: SimReplica) -> None:
 
 
 @pytest.mark.parametrize("leads", [True, False])
-def test_a_copy_under_writes_is_what_was_committed_at_its_index(
-    tmp_path: Path, leads: bool
-) -> None:
+def test_a_copy_under_writes_is_what_was_committed_at_its_index(tmp_path: Path, leads: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         member = leader if leads else others_than(cluster, leader)[0]
@@ -70,9 +68,7 @@ def test_a_copy_under_writes_is_what_was_committed_at_its_index(
     run_scenario(tmp_path, scene)
 
 
-def test_a_stalled_client_blocks_neither_writes_nor_checkpoints(
-    tmp_path: Path,
-) -> None:
+def test_a_stalled_client_blocks_neither_writes_nor_checkpoints(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k")

@@ -54,9 +54,7 @@ def test_an_append_repeated_after_a_failed_write_is_not_acknowledged(tmp_path: P
         follower.parts.tasks.fail = failed  # type: ignore[method-assign]
         follower.transport.send = send  # type: ignore[method-assign]
         refusal = OSError(errno.EIO, "simulated")
-        follower.disk.fault = lambda operation, path: (
-            refusal if path.endswith(".seg") and "sync" in operation else None
-        )
+        follower.disk.fault = lambda operation, path: refusal if path.endswith(".seg") and "sync" in operation else None
         await put(leader, b"k")
         await follower.stopped.wait()
         assert isinstance(follower.stopped_by, DiskFailed)
@@ -94,18 +92,14 @@ def test_a_snapshot_that_overtakes_the_replay_ends_the_replay(tmp_path: Path) ->
     run_scenario(tmp_path, scene, limits=replace(TIGHT_LIMITS, checkpoint_interval_entries=1000))
 
 
-def test_a_create_whose_entry_is_replaced_by_a_snapshot_has_an_unknown_outcome(
-    tmp_path: Path,
-) -> None:
+def test_a_create_whose_entry_is_replaced_by_a_snapshot_has_an_unknown_outcome(tmp_path: Path) -> None:
     """Found by simulator seed 72005 with tight limits: the deposed leader stopped with an error."""
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         isolate(cluster, old)
         creating = asyncio.create_task(outcome_of(old.replica.databases.create("app")))
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         await put_many(new, "k", 20)
         await new.replica.checkpoint()
         for other in others_than(cluster, old):

@@ -28,14 +28,9 @@ from tests.simulation.churn import MAKE, READING
 from tests.simulation.full_disks import CAPACITY_BYTES, ReservingCluster
 
 KIB = 1 << 10
-_LITTLE_MEMORY = replace(
-    SMALL_LIMITS, wal_hard_limit_bytes=256 * KIB, wal_soft_limit_bytes=64 * KIB
-)
+_LITTLE_MEMORY = replace(SMALL_LIMITS, wal_hard_limit_bytes=256 * KIB, wal_soft_limit_bytes=64 * KIB)
 _IN_PARTS = replace(
-    SMALL_LIMITS,
-    multi_part_threshold_bytes=6 * KIB,
-    max_part_frames_bytes=4 * KIB,
-    downgrade_window_s=0.0,
+    SMALL_LIMITS, multi_part_threshold_bytes=6 * KIB, max_part_frames_bytes=4 * KIB, downgrade_window_s=0.0
 )
 
 
@@ -56,15 +51,11 @@ def _assert_all_run(cluster: Any) -> None:
 
 
 def _refuse_writes(member: Any, path_part: str) -> None:
-    member.disk.fault = lambda operation, path: (
-        no_space() if operation == "pwrite" and path_part in path else None
-    )
+    member.disk.fault = lambda operation, path: no_space() if operation == "pwrite" and path_part in path else None
 
 
 @pytest.mark.parametrize("greed", [0.0, 1.0])
-def test_reads_deletes_restarts_and_drops_work_with_all_disks_full(
-    tmp_path: Path, greed: float
-) -> None:
+def test_reads_deletes_restarts_and_drops_work_with_all_disks_full(tmp_path: Path, greed: float) -> None:
     async def scene(cluster: Any) -> None:
         leader = leader_of(cluster)
         await put_many(leader, "k", 20)
@@ -127,9 +118,7 @@ def test_followers_reach_a_drop_although_no_checkpoint_frees_their_memory(tmp_pa
         for member in cluster.members:
             _refuse_writes(member, ".sqlite")
         await leader_of(cluster).replica.databases.drop("app")
-        await cluster.wait_for(
-            lambda: all(len(member.hosted) == 1 for member in cluster.members), "the drop"
-        )
+        await cluster.wait_for(lambda: all(len(member.hosted) == 1 for member in cluster.members), "the drop")
         await put(leader_of(cluster), b"after")
 
     run_scenario(tmp_path, scene, kind=ReservingCluster, limits=_LITTLE_MEMORY)
@@ -261,9 +250,7 @@ def test_a_power_cut_in_the_checkpoint_after_one_that_lacked_space_loses_nothing
             await change(value)
         await member.replica.checkpoint()
         await change(b"3")
-        disk.fault = lambda found, path: (
-            no_space() if found == operation and path_part in path else None
-        )
+        disk.fault = lambda found, path: no_space() if found == operation and path_part in path else None
         assert isinstance(await outcome_of(member.replica.checkpoint()), CopyRefused)
         disk.fault = None
         await change(b"4")
@@ -276,10 +263,7 @@ def test_a_power_cut_in_the_checkpoint_after_one_that_lacked_space_loses_nothing
         _assert_all_run(cluster)
 
     limits = replace(
-        SMALL_LIMITS,
-        downgrade_window_s=0.0,
-        checkpoint_interval_entries=1000,
-        wal_soft_limit_bytes=1 << 20,
+        SMALL_LIMITS, downgrade_window_s=0.0, checkpoint_interval_entries=1000, wal_soft_limit_bytes=1 << 20
     )
     run_scenario(tmp_path, scene, seed=seed, size=1, kind=ReservingCluster, limits=limits)
 
@@ -330,9 +314,7 @@ class _WithoutReserve(ReservingCluster):
 
 async def _acknowledged(work: Any) -> bool:
     outcome = await outcome_of(work)
-    if isinstance(outcome, Exception) and (
-        isinstance(outcome, Fatal) or not isinstance(outcome, DqliteError)
-    ):
+    if isinstance(outcome, Exception) and (isinstance(outcome, Fatal) or not isinstance(outcome, DqliteError)):
         raise outcome
     return not isinstance(outcome, Exception)
 
@@ -395,14 +377,7 @@ def _fail_at(folder: Path, size: int, first: int, count: int) -> int:
 
 @pytest.mark.parametrize(
     ("size", "step", "count"),
-    [
-        (1, 47, 1),
-        *(
-            pytest.param(size, 1, count, marks=pytest.mark.long)
-            for size in (1, 3)
-            for count in (1, 4)
-        ),
-    ],
+    [(1, 47, 1), *(pytest.param(size, 1, count, marks=pytest.mark.long) for size in (1, 3) for count in (1, 4))],
 )
 def test_any_operation_may_lack_space(tmp_path: Path, size: int, step: int, count: int) -> None:
     total = _fail_at(tmp_path / "none", size, 0, 0)
@@ -426,9 +401,7 @@ def test_any_operation_of_a_repair_may_lack_space(tmp_path: Path, step: int) -> 
             damaged.disk.flip(damaged.primary.db.path, 3000)
             damaged.disk.fault = shortage = _Shortage(first, 1)
             await damaged.parts.scrubber.scrub_all()
-            await cluster.wait_for(
-                lambda n=healed: damaged.parts.counters.repaired_databases > n, "another file"
-            )
+            await cluster.wait_for(lambda n=healed: damaged.parts.counters.repaired_databases > n, "another file")
             damaged.disk.fault = None
             await damaged.crash()
             await assert_identical(cluster)

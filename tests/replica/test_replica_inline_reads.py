@@ -60,15 +60,8 @@ def test_the_last_write_index_advances_on_the_leader_and_on_followers(tmp_path: 
         assert follower.read_inline("app", texts) == (["old"], before)
         await write(leader, "INSERT INTO t(b) VALUES('new')")
         await cluster.settle()
-        assert (
-            follower.last_write_index("app")
-            == leader.replica.databases.last_write_index("app")
-            > before
-        )
-        assert follower.read_inline("app", texts) == (
-            ["old", "new"],
-            follower.last_write_index("app"),
-        )
+        assert follower.last_write_index("app") == leader.replica.databases.last_write_index("app") > before
+        assert follower.read_inline("app", texts) == (["old", "new"], follower.last_write_index("app"))
 
     run_scenario(tmp_path, scene)
 

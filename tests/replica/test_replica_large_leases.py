@@ -80,8 +80,7 @@ async def keys(member: SimReplica) -> list[bytes]:
 
 
 def play_with_leases(
-    folder: Path,
-    scene: Callable[[SimCluster, SimReplica, LeaseService], Coroutine[Any, Any, None]],
+    folder: Path, scene: Callable[[SimCluster, SimReplica, LeaseService], Coroutine[Any, Any, None]]
 ) -> None:
     async def whole(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
@@ -120,9 +119,7 @@ def test_a_large_lease_expires_with_authentication_enabled(tmp_path: Path) -> No
             assert await leader.replica.read_committed(partial(leases.lease_has_keys, lease=LEASE))
             await asyncio.sleep(2 * TTL_S)
             assert not await leader.replica.read_committed(leases.load_leases)
-            assert not await leader.replica.read_committed(
-                partial(leases.lease_has_keys, lease=LEASE)
-            )
+            assert not await leader.replica.read_committed(partial(leases.lease_has_keys, lease=LEASE))
 
     run_scenario(tmp_path, scene, limits=LIMITS)
 

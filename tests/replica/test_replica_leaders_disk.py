@@ -56,9 +56,7 @@ def test_acknowledged_writes_survive_a_crash_of_the_stalled_leader(tmp_path: Pat
     run_scenario(tmp_path, scene)
 
 
-def test_a_checkpoint_waits_until_the_local_log_has_its_entries(
-    tmp_path: Path,
-) -> None:
+def test_a_checkpoint_waits_until_the_local_log_has_its_entries(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         as_before = slow_down(leader, "log", STANDS_STILL_S)
@@ -77,9 +75,7 @@ def test_a_checkpoint_waits_until_the_local_log_has_its_entries(
     run_scenario(tmp_path, scene)
 
 
-def test_a_long_stall_transfers_leadership_and_keeps_memory_bounded(
-    tmp_path: Path,
-) -> None:
+def test_a_long_stall_transfers_leadership_and_keeps_memory_bounded(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader, limits = leader_of(cluster), cluster.limits
         client, value = others_than(cluster, leader)[0], bytes(100_000)
@@ -96,9 +92,7 @@ def test_a_long_stall_transfers_leadership_and_keeps_memory_bounded(
     run_scenario(tmp_path, scene)
 
 
-def test_a_catalog_change_blocked_by_the_stall_is_applied_by_another_leader(
-    tmp_path: Path,
-) -> None:
+def test_a_catalog_change_blocked_by_the_stall_is_applied_by_another_leader(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         client = others_than(cluster, leader)[0]

@@ -21,10 +21,7 @@ def test_a_newly_promoted_voter_can_become_the_leader(tmp_path: Path, seed: int)
         leader = leader_of(cluster)
         joiner = await join(cluster, leader)
         await put_many(leader, "k", 20)
-        await cluster.wait_for(
-            lambda: leader.match_of(joiner.number) == leader.last_index,
-            "it caught up",
-        )
+        await cluster.wait_for(lambda: leader.match_of(joiner.number) == leader.last_index, "it caught up")
         await leader.replica.promote_member(joiner.number)
         # It may not have applied its promotion yet, and then ignores the request to campaign.
         await leader.replica.transfer_leadership(joiner.number)
@@ -64,15 +61,12 @@ def test_an_untargeted_transfer_skips_dead_members(tmp_path: Path, dead: int) ->
         leader = leader_of(cluster)
         await put(leader, b"k")
         await cluster.wait_for(
-            lambda: len({each.match for each in leader.raw.progress.values()}) == 1,
-            "both have as much of the log",
+            lambda: len({each.match for each in leader.raw.progress.values()}) == 1, "both have as much of the log"
         )
         followers = others_than(cluster, leader)
         gone = followers.pop(dead)
         await gone.crash()
-        await cluster.wait_for(
-            lambda: gone.number not in leader.transport.connected_peers(), "its connection ended"
-        )
+        await cluster.wait_for(lambda: gone.number not in leader.transport.connected_peers(), "its connection ended")
         async with asyncio.timeout(ELECTION_S):
             await leader.replica.transfer_leadership(0)
         assert leader.raw.leader_id == followers[0].number

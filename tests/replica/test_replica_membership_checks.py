@@ -39,9 +39,7 @@ from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env
 
 
-def member(
-    member_id: int, *, name: str = "n", learner: bool = False, stays: bool = False
-) -> Member:
+def member(member_id: int, *, name: str = "n", learner: bool = False, stays: bool = False) -> Member:
     urls = (f"http://{member_id}:1",)
     return Member(member_id, name, urls, (), is_learner=learner or stays, stays_learner=stays)
 
@@ -74,9 +72,7 @@ NEWCOMERS = tuple(member(number, name="", learner=True) for number in range(10, 
         (catalog(*STARTED), member(5, stays=True), None),
     ],
 )
-def test_a_member_is_added_as_etcd_would(
-    there: Catalog, new: Member, error: type[DqliteError] | None
-) -> None:
+def test_a_member_is_added_as_etcd_would(there: Catalog, new: Member, error: type[DqliteError] | None) -> None:
     if error is None:
         validate_add(there, new, max_learners=1)
         return
@@ -170,9 +166,7 @@ class FakeCore:
         self.proposed.append(change)
 
 
-def membership(
-    core: FakeCore, there: Catalog, reachable: Callable[[int], bool]
-) -> MembershipChanger:
+def membership(core: FakeCore, there: Catalog, reachable: Callable[[int], bool]) -> MembershipChanger:
     around: Any = SimpleNamespace(
         is_serving=True,
         schedule_outputs=lambda: None,

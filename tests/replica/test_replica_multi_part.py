@@ -98,14 +98,10 @@ def parts_files(member: SimReplica) -> list[str]:
     return [path for path in member.disk.files() if "+parts" in path]
 
 
-async def update_begun(
-    cluster: SimCluster, leader: SimReplica, parts: int = 5
-) -> tuple[asyncio.Task[Any], SimReplica]:
+async def update_begun(cluster: SimCluster, leader: SimReplica, parts: int = 5) -> tuple[asyncio.Task[Any], SimReplica]:
     """Start rewriting all rows; return the task and a follower that has applied some parts."""
     writing = asyncio.create_task(outcome_of(write(leader, "app", UPDATE)))
-    while not (
-        found := [m for m in others_than(cluster, leader) if pending_part_count(m) >= parts]
-    ):
+    while not (found := [m for m in others_than(cluster, leader) if pending_part_count(m) >= parts]):
         assert not writing.done()
         await asyncio.sleep(0.00002)
     return writing, found[0]
@@ -172,9 +168,7 @@ def test_writes_do_not_wait_for_the_checkpoint_of_a_large_transaction(tmp_path: 
     play(tmp_path, scene, limits=replace(LIMITS, wal_soft_limit_bytes=32 * KIB))
 
 
-def test_consecutive_large_transactions_keep_the_wal_bounded(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_consecutive_large_transactions_keep_the_wal_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each commits before the previous one is checkpointed, and is too large to move at once."""
     monkeypatch.setattr("dqlite_py.vfs.frames._MAX_MOVED_FRAMES", 50)
 
@@ -215,9 +209,7 @@ def test_a_transaction_without_its_last_part_has_no_effect(tmp_path: Path) -> No
         writing, follower = await update_begun(cluster, leader)
         isolate(cluster, leader)
         assert isinstance(await writing, NotLeader)  # so it may be retried on another member
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not leader else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not leader else None, "another leader")
         assert await kinds(new) == ["old"]
         assert pending_part_count(follower) == 0
         await write(new, "app", "INSERT INTO t(b) VALUES('more')")
@@ -306,9 +298,7 @@ def test_a_transaction_is_rolled_back_if_its_commit_waits_for_a_snapshot(tmp_pat
         assert isinstance(await writing, NotLeader)
         assert await kinds(leader) == ["old"]
         leadership = leader.parts.leadership
-        await cluster.wait_for(
-            lambda: not leadership.stopped_pipelines, "the leader to execute again"
-        )
+        await cluster.wait_for(lambda: not leadership.stopped_pipelines, "the leader to execute again")
         await write(leader, "app", UPDATE)
         await assert_identical(cluster)
 
@@ -452,9 +442,7 @@ def test_a_transaction_beyond_the_size_limit_is_refused(tmp_path: Path) -> None:
         await write(leader, "app", UPDATE)
         await assert_identical(cluster)
 
-    limits = replace(
-        LIMITS, max_entry_frames_bytes=64 * KIB, max_transaction_frames_bytes=200 * KIB
-    )
+    limits = replace(LIMITS, max_entry_frames_bytes=64 * KIB, max_transaction_frames_bytes=200 * KIB)
     play(tmp_path, scene, limits=limits)
 
 
@@ -483,8 +471,7 @@ def test_nothing_is_written_in_parts_before_all_members_can_read_it(tmp_path: Pa
         await cluster.members[1].crash()
         await cluster.members[1].start()
         await cluster.wait_for(
-            lambda: all(m.replica.common_protocol_version() == 4 for m in cluster.members),
-            "the upgrade",
+            lambda: all(m.replica.common_protocol_version() == 4 for m in cluster.members), "the upgrade"
         )
         await asyncio.sleep(1)
         await write(leader_of(cluster), "app", FILL)

@@ -92,11 +92,7 @@ def test_an_incomplete_checkpoint_moves_neither_the_base_nor_the_log(tmp_path: P
         kept = hosted.base_index, leader.first_index, leader.trims
         await put_many(leader, "after", 60)
         await cluster.wait_for(lambda: len(started) > 1, "several attempts")
-        assert kept == (
-            hosted.base_index,
-            leader.first_index,
-            leader.trims,
-        )
+        assert kept == (hosted.base_index, leader.first_index, leader.trims)
         hosted.db.checkpoint = checkpoint  # type: ignore[method-assign]
         await leader.replica.checkpoint()
         assert leader.first_index > kept[1]
@@ -144,9 +140,7 @@ def test_frames_applied_during_a_copy_are_not_in_the_copy(tmp_path: Path) -> Non
     run_scenario(tmp_path, scene)
 
 
-def test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch(
-    tmp_path: Path,
-) -> None:
+def test_a_read_barrier_does_not_release_results_that_depend_on_an_uncommitted_batch(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k", b"old")
@@ -240,9 +234,7 @@ def test_a_vote_in_an_already_known_term_survives_a_power_cut(tmp_path: Path) ->
         voter, candidate = others_than(cluster, leader)
         isolate(cluster, voter)
         raw, driver = voter.raw, voter.driver
-        asked = Message(
-            MessageKind.VOTE, to=voter.number, term=raw.term + 1, context=TRANSFER_CONTEXT
-        )
+        asked = Message(MessageKind.VOTE, to=voter.number, term=raw.term + 1, context=TRANSFER_CONTEXT)
         driver.step(replace(asked, from_=leader.number))  # its log is too short
         driver.process_outputs()
         await asyncio.sleep(0.05)

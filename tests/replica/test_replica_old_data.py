@@ -155,9 +155,7 @@ def test_a_returning_member_with_later_terms_does_not_take_over(tmp_path: Path) 
     run_scenario(tmp_path, scene)
 
 
-def test_a_member_with_long_lost_entries_gets_a_snapshot_and_never_serves_them(
-    tmp_path: Path,
-) -> None:
+def test_a_member_with_long_lost_entries_gets_a_snapshot_and_never_serves_them(tmp_path: Path) -> None:
     """The majority's log starts after the member's last entry, so there is nothing to compare."""
 
     async def scene(cluster: SimCluster) -> None:

@@ -9,14 +9,7 @@ import pytest
 
 from dqlite_py.replica.copy import page_reuse
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import (
-    assert_identical,
-    leader_of,
-    others_than,
-    put_many,
-    run_scenario,
-    slow_down,
-)
+from tests.kit.sim_scenarios import assert_identical, leader_of, others_than, put_many, run_scenario, slow_down
 
 PAGE = 512
 
@@ -31,9 +24,7 @@ PAGE = 512
         ([1, 0, 1, 0], [(6, 7), (8, 9)]),
     ],
 )
-def test_missing_pages_are_sent_as_contiguous_ranges(
-    own: list[int], runs: list[tuple[int, int]]
-) -> None:
+def test_missing_pages_are_sent_as_contiguous_ranges(own: list[int], runs: list[tuple[int, int]]) -> None:
     found = page_reuse.missing_ranges(bytes(own), 5 * PAGE, PAGE, 100 * PAGE)
     assert list(found) == [(start * PAGE, end * PAGE) for start, end in runs]
 
@@ -43,9 +34,7 @@ def _sent_to(cluster: SimCluster, number: int) -> int:
 
 
 @pytest.mark.parametrize("knows", [True, False], ids=["knows the call", "an earlier version"])
-def test_a_member_that_was_down_for_long_receives_only_changed_pages(
-    tmp_path: Path, knows: bool
-) -> None:
+def test_a_member_that_was_down_for_long_receives_only_changed_pages(tmp_path: Path, knows: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away = others_than(cluster, leader)[0]

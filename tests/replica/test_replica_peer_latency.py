@@ -12,10 +12,7 @@ from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.peers.contract import TransportCounters
 from dqlite_py.raft import RawNode
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.replica.network.peer_latency import (
-    PeerLatencyMonitor,
-    recommended_election_timeout_ms,
-)
+from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor, recommended_election_timeout_ms
 from dqlite_py.status.findings import ClusterView, ServerReport, diagnose_cluster
 from tests.kit.loop import run_virtual
 from tests.kit.raft_cluster import Cluster
@@ -24,12 +21,9 @@ from tests.kit.sim_cluster import SimCluster
 
 
 @pytest.mark.parametrize(
-    ("round_trip_s", "wanted_ms"),
-    [(0.0, 0), (0.2, 0), (0.5, 0), (0.51, 1600), (0.7, 2100), (2.0, 6000)],
+    ("round_trip_s", "wanted_ms"), [(0.0, 0), (0.2, 0), (0.5, 0), (0.51, 1600), (0.7, 2100), (2.0, 6000)]
 )
-def test_the_election_timeout_must_cover_two_round_trips(
-    round_trip_s: float, wanted_ms: int
-) -> None:
+def test_the_election_timeout_must_cover_two_round_trips(round_trip_s: float, wanted_ms: int) -> None:
     assert recommended_election_timeout_ms(round_trip_s, 1.0) == wanted_ms
 
 
@@ -140,9 +134,7 @@ def test_the_status_recommends_an_election_timeout() -> None:
     seen = admin_pb2.SeenMember(id=2, connected=True, election_timeout_wanted_ms=2100)
     answer = ServerReport(
         "10.0.0.1:2379",
-        rpc_pb2.StatusResponse(
-            header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=1), leader=1, raftTerm=2
-        ),
+        rpc_pb2.StatusResponse(header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=1), leader=1, raftTerm=2),
         tuple(names),
         lacks_describe=False,
         description=admin_pb2.DescribeResponse(version="1.0", others=[seen]),
@@ -150,6 +142,5 @@ def test_the_status_recommends_an_election_timeout() -> None:
     )
     sight = ClusterView(0.0, (answer,), ())
     assert (
-        "n2 is too far from other members for their election timeout: "
-        "start all members with --election-timeout=2100"
+        "n2 is too far from other members for their election timeout: start all members with --election-timeout=2100"
     ) in [one.text for one in diagnose_cluster(sight, sight, 0.0)]

@@ -57,9 +57,7 @@ def play_cut(folder: Path, cut: int) -> None:
         await create_database(cluster, "next-1.5")
         await write(leader, "next-1.5", "INSERT INTO t(b) VALUES(randomblob(5000))")
         await put_many(leader, "k", 60)
-        record = await leader.replica.add_member(
-            [peer_url(4)], is_learner=True, name="n4", token_id="token"
-        )
+        record = await leader.replica.add_member([peer_url(4)], is_learner=True, name="n4", token_id="token")
         joiner = JoiningReplica(cluster, record, tuple(leader.replica.members()))
         cluster.members.append(joiner)
         working = asyncio.ensure_future(put_many(leader, "during", 300, 200))

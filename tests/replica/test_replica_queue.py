@@ -11,13 +11,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.errors import (
-    BatchTooLarge,
-    InvariantBroken,
-    RequestTimeout,
-    RequestTooLarge,
-    TooManyRequests,
-)
+from dqlite_py.errors import BatchTooLarge, InvariantBroken, RequestTimeout, RequestTooLarge, TooManyRequests
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.storage.hosted_database import FileDamage
 from dqlite_py.replica.write.pipeline import WritePipeline
@@ -58,9 +52,7 @@ class PipelineHarness:
         self.failures: list[BaseException] = []
         self.now_s = 0.0
         self.room: bool | Exception = True
-        self.database = SimpleNamespace(
-            execute_batch=self.execute, wal_bytes=0, checkpointed_wal_bytes=0
-        )
+        self.database = SimpleNamespace(execute_batch=self.execute, wal_bytes=0, checkpointed_wal_bytes=0)
         hosted: Any = SimpleNamespace(
             speculation=deque(), is_rolling_back=False, visible_write_index=0, batch_number=0,
             db=self.database, partial_indexes=None, damage=FileDamage(), last_metadata=b"",
@@ -171,9 +163,7 @@ def test_commands_of_one_loop_iteration_share_a_batch_unless_the_load_was_serial
 def test_maintenance_steps_run_alone_and_alternate_with_other_commands() -> None:
     async def course(world: PipelineHarness) -> None:
         submit, order = world.pipeline.submit, list[str]()
-        answers = [
-            submit(name, 1, is_maintenance_step=True) for name in ("first step", "second step")
-        ]
+        answers = [submit(name, 1, is_maintenance_step=True) for name in ("first step", "second step")]
         answers += [submit(name, 1) for name in ("a", "b")]
         for answer in answers:
             answer.add_done_callback(lambda done: order.append(done.result()))
@@ -189,10 +179,7 @@ def test_maintenance_steps_run_alone_and_alternate_with_other_commands() -> None
 
 def test_a_cancelled_step_blocks_no_command() -> None:
     async def course(world: PipelineHarness) -> None:
-        step, answer = (
-            world.pipeline.submit("step", 1, is_maintenance_step=True),
-            world.pipeline.submit("a", 1),
-        )
+        step, answer = (world.pipeline.submit("step", 1, is_maintenance_step=True), world.pipeline.submit("a", 1))
         step.cancel()
         world.pipeline.resume_batches()
         assert await answer == "a"

@@ -107,10 +107,7 @@ def test_two_clients_get_equal_time_regardless_of_the_cost_of_their_reads(cost_s
         dear = scene.flood(one, 200, cost_s)
         cheap = [scene.ask(two, "cheap", SMALL_S) for _ in range(2_000)]
         await asyncio.wait([*dear[100:101], *cheap[1_900:1_901]], return_when="FIRST_COMPLETED")
-        spent_s = {
-            "flood": cost_s * len(scene.ended_s["flood"]),
-            "cheap": SMALL_S * len(scene.ended_s["cheap"]),
-        }
+        spent_s = {"flood": cost_s * len(scene.ended_s["flood"]), "cheap": SMALL_S * len(scene.ended_s["cheap"])}
         assert abs(spent_s["flood"] - spent_s["cheap"]) < 5 * cost_s, spent_s
         await asyncio.gather(*dear, *cheap)
 
@@ -189,9 +186,7 @@ def test_a_read_cancelled_while_running_is_interrupted() -> None:
     play(main)
 
 
-def test_the_longest_queue_loses_reads_when_too_many_wait(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_the_longest_queue_loses_reads_when_too_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
 
     async def main() -> None:
@@ -230,9 +225,7 @@ def test_a_client_with_unsent_responses_is_skipped_until_it_catches_up() -> None
     play(main)
 
 
-def test_held_back_reads_count_against_the_limit_and_fail_on_close(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_held_back_reads_count_against_the_limit_and_fail_on_close(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_scheduler, "MAX_WAITING_READS", 10)
 
     async def main() -> None:

@@ -72,17 +72,13 @@ async def fill_database(cluster: SimCluster) -> SimReplica:
 
 
 @pytest.mark.parametrize("leads", [False, True])
-def test_the_scrubber_finds_a_damaged_page_and_the_file_is_repaired(
-    tmp_path: Any, leads: bool
-) -> None:
+def test_the_scrubber_finds_a_damaged_page_and_the_file_is_repaired(tmp_path: Any, leads: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await fill_database(cluster)
         victim = leader if leads else others_than(cluster, leader)[0]
         damage(victim)
         await victim.parts.scrubber.scrub_all()
-        await cluster.wait_for(
-            lambda: wait_until_repaired(victim), "the damaged file to be replaced"
-        )
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "the damaged file to be replaced")
         assert victim.stopped_by is None
         assert (leader_of(cluster) is victim) is False
         await put(leader_of(cluster), b"after", b"1")
@@ -109,9 +105,7 @@ def test_the_scrubber_finds_a_damaged_page_and_the_file_is_repaired(
         ),
     ],
 )
-def test_rows_that_violate_application_constraints_are_not_damage(
-    tmp_path: Any, statements: tuple[str, ...]
-) -> None:
+def test_rows_that_violate_application_constraints_are_not_damage(tmp_path: Any, statements: tuple[str, ...]) -> None:
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
         await create_database(cluster)
@@ -183,18 +177,14 @@ def test_a_damaged_first_page_is_repaired_at_start(tmp_path: Any) -> None:
         await leader.crash()
         damage(leader, page=1)
         await leader.start()
-        await cluster.wait_for(
-            lambda: wait_until_repaired(leader), "the damaged file to be replaced"
-        )
+        await cluster.wait_for(lambda: wait_until_repaired(leader), "the damaged file to be replaced")
         await cluster.settle()
         await assert_identical(cluster)
 
     run_scenario(tmp_path, scene, limits=QUIET)
 
 
-def test_damage_is_detected_after_the_checksum_file_was_damaged(
-    tmp_path: Any,
-) -> None:
+def test_damage_is_detected_after_the_checksum_file_was_damaged(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         victim = others_than(cluster, await fill_database(cluster))[0]
         await victim.replica.checkpoint()
@@ -208,18 +198,14 @@ def test_damage_is_detected_after_the_checksum_file_was_damaged(
         await victim.start()
         await cluster.settle()
         await victim.parts.scrubber.scrub_all()
-        await cluster.wait_for(
-            lambda: wait_until_repaired(victim), "the damaged file to be replaced"
-        )
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "the damaged file to be replaced")
         await assert_identical(cluster)
 
     run_scenario(tmp_path, scene, limits=QUIET)
 
 
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
-def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(
-    tmp_path: Any, limits: ReplicaLimits
-) -> None:
+def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(tmp_path: Any, limits: ReplicaLimits) -> None:
     """The result is like a torn checkpoint, or the damaged file, which is detected again."""
 
     async def scene(cluster: SimCluster) -> None:
@@ -243,9 +229,7 @@ def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(
             damage(victim, page=5)
             await victim.parts.scrubber.scrub_all()
             await cluster.wait_for(
-                lambda before=before: (
-                    victim.stopped_by is not None or wait_until_repaired(victim) > before
-                ),
+                lambda before=before: victim.stopped_by is not None or wait_until_repaired(victim) > before,
                 "the end of the exchange",
             )
             if victim.stopped_by is None:
@@ -255,8 +239,7 @@ def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(
             await cluster.settle()
             await victim.parts.scrubber.scrub_all()
             await cluster.wait_for(
-                lambda: not any(one.damage.page_numbers for one in victim.parts.databases.hosted),
-                "a whole file",
+                lambda: not any(one.damage.page_numbers for one in victim.parts.databases.hosted), "a whole file"
             )
             await assert_identical(cluster)
         assert operations > 10
@@ -268,9 +251,7 @@ def test_a_power_cut_at_any_step_of_the_file_replacement_is_recovered(
 @pytest.mark.parametrize("of", ["etcd", "all", "app"])
 def test_a_copy_that_meets_damage_waits_for_the_repair(tmp_path: Any, of: str) -> None:
     async def scene(cluster: SimCluster) -> None:
-        await write(
-            await create_database(cluster), "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))"
-        )
+        await write(await create_database(cluster), "app", "INSERT INTO t VALUES(1, hex(zeroblob(6000)))")
         victim = others_than(cluster, await fill_database(cluster))[0]
         damage(victim, "app" if of == "app" else "etcd")
         makes: dict[str, Callable[[], Awaitable[Any]]] = {
@@ -332,9 +313,7 @@ def test_a_source_that_was_damaged_is_retried(tmp_path: Any) -> None:
         victim, *others = others_than(cluster, await fill_database(cluster))
         others.append(leader_of(cluster))
         worn, busy = SnapshotDamaged(detail="page 5"), CopyRefused()
-        answers = dict(
-            zip((one.number for one in others), ([worn, busy], [busy, worn]), strict=True)
-        )
+        answers = dict(zip((one.number for one in others), ([worn, busy], [busy, worn]), strict=True))
         fetch = victim.parts.repairer._fetch
 
         async def asked(member_id: int, *fields: Any) -> Any:
@@ -345,9 +324,7 @@ def test_a_source_that_was_damaged_is_retried(tmp_path: Any) -> None:
         victim.parts.repairer._fetch = asked  # type: ignore[method-assign]
         damage(victim)
         await victim.parts.scrubber.scrub_all()
-        await cluster.wait_for(
-            lambda: wait_until_repaired(victim) or victim.stopped_by, "another file"
-        )
+        await cluster.wait_for(lambda: wait_until_repaired(victim) or victim.stopped_by, "another file")
         assert victim.stopped_by is None
         await assert_identical(cluster)
 
@@ -392,9 +369,7 @@ def test_a_write_that_meets_damage_is_executed_by_the_next_leader(tmp_path: Any)
 
 @pytest.mark.parametrize("limits", [QUIET, LONG_LOG])
 @pytest.mark.parametrize("offset", [None, 17])
-def test_a_missing_or_invalid_file_is_repaired(
-    tmp_path: Any, offset: int | None, limits: ReplicaLimits
-) -> None:
+def test_a_missing_or_invalid_file_is_repaired(tmp_path: Any, offset: int | None, limits: ReplicaLimits) -> None:
     async def scene(cluster: SimCluster) -> None:
         victim = others_than(cluster, await fill_database(cluster))[0]
         await victim.crash()
@@ -464,9 +439,7 @@ def test_a_single_server_with_damage_stops_with_a_remedy(tmp_path: Any) -> None:
     run_scenario(tmp_path, scene, limits=QUIET, size=1)
 
 
-def test_a_single_server_with_a_lost_file_stops_although_its_log_has_the_creation(
-    tmp_path: Any,
-) -> None:
+def test_a_single_server_with_a_lost_file_stops_although_its_log_has_the_creation(tmp_path: Any) -> None:
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
         await fill_database(cluster)
@@ -487,9 +460,7 @@ def test_a_member_stops_with_a_remedy_if_all_copies_are_damaged(tmp_path: Any) -
         for number, member in enumerate(cluster.members):
             damage(member, page=5 + number)
         await leader.parts.scrubber.scrub_all()
-        ended = await cluster.wait_for(
-            lambda: [one.stopped_by for one in cluster.members if one.stopped_by], "an end"
-        )
+        ended = await cluster.wait_for(lambda: [one.stopped_by for one in cluster.members if one.stopped_by], "an end")
         assert isinstance(ended[0], NoSoundCopy)
         for member in cluster.members:
             await member.crash()
@@ -552,9 +523,7 @@ def test_writes_during_a_long_repair_do_not_accumulate_in_memory(tmp_path: Any) 
         for number in range(6):
             await put_many(leader_of(cluster), f"more-{number}-", 60, 3000)
             index = leader_of(cluster).replica.applied_index
-            await cluster.wait_for(
-                lambda index=index: victim.replica.applied_index >= index, "it to follow"
-            )
+            await cluster.wait_for(lambda index=index: victim.replica.applied_index >= index, "it to follow")
         assert victim.parts.databases.wal_bytes < QUIET.wal_hard_limit_bytes / 2
         victim.disk.free = free_bytes
         await cluster.wait_for(lambda: wait_until_repaired(victim), "another file")
@@ -637,9 +606,7 @@ def test_a_slow_leader_does_not_count_as_damaged(tmp_path: Any) -> None:
         assert victim.stopped_by is None
         assert not wait_until_repaired(victim)
         as_usual()
-        await cluster.wait_for(
-            lambda: wait_until_repaired(victim), "the damaged file to be replaced", 300.0
-        )
+        await cluster.wait_for(lambda: wait_until_repaired(victim), "the damaged file to be replaced", 300.0)
         await assert_identical(cluster)
 
     run_scenario(tmp_path, scene, limits=QUIET, size=2)

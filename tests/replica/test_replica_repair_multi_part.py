@@ -56,9 +56,7 @@ def test_a_file_is_repaired_after_the_first_parts_came_with_a_snapshot(tmp_path:
         await other.crash()
         assert parts_files(behind)
         (path,) = [
-            one
-            for one in behind.disk.files()
-            if "/app-" in one and one.endswith(".sqlite") and "+parts" not in one
+            one for one in behind.disk.files() if "/app-" in one and one.endswith(".sqlite") and "+parts" not in one
         ]
         behind.disk.flip(path, 5000)
         await behind.parts.scrubber.scrub_all()

@@ -52,9 +52,7 @@ def test_a_snapshot_and_the_next_append_may_arrive_in_one_loop_iteration(tmp_pat
         follower.driver.step = step_both  # type: ignore[method-assign]
         while not pairs:
             await put(leader, b"meanwhile")
-        await cluster.wait_for(
-            lambda: follower.replica.applied_index == leader.replica.applied_index, "catching up"
-        )
+        await cluster.wait_for(lambda: follower.replica.applied_index == leader.replica.applied_index, "catching up")
         assert follower.stopped_by is None
 
     run_scenario(tmp_path, scene)
@@ -128,9 +126,7 @@ def test_a_confirmed_read_that_is_never_applied_times_out() -> None:
 
 
 @pytest.mark.parametrize("lone", [False, True])
-def test_a_single_reader_starts_a_round_immediately_and_concurrent_ones_share_one(
-    lone: bool,
-) -> None:
+def test_a_single_reader_starts_a_round_immediately_and_concurrent_ones_share_one(lone: bool) -> None:
     """The only member of a cluster confirms a round before ``begin`` has returned."""
 
     def begin(context: bytes) -> None:

@@ -86,16 +86,7 @@ def is_kept(name: str) -> bool:
 
 
 @pytest.mark.parametrize(
-    "damage",
-    [
-        flip_log,
-        shorten_log,
-        lose_log,
-        flip_manifest,
-        lose_manifest,
-        flip_base,
-        lose_base,
-    ],
+    "damage", [flip_log, shorten_log, lose_log, flip_manifest, lose_manifest, flip_base, lose_base]
 )
 def test_a_member_refuses_damaged_files_with_one_line_that_names_them(
     tmp_path: Path, damage: Callable[[SimReplica], str]

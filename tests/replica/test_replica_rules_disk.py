@@ -68,9 +68,7 @@ def test_replay_ends_at_the_durable_commit_index_and_sql_waits_for_it(
         await put_many(old, "k", 50)  # some of these appends also write the commit index
         isolate(cluster, old)
         writing = asyncio.create_task(outcome_of(put(old, b"uncommitted")))
-        await cluster.wait_for(
-            lambda: old.log.last_index() > old.replica.applied_index, "it is in the log"
-        )
+        await cluster.wait_for(lambda: old.log.last_index() > old.replica.applied_index, "it is in the log")
         await old.crash()
         writing.cancel()
         commit = durable_commit(old)
@@ -90,20 +88,14 @@ def test_replay_ends_at_the_durable_commit_index_and_sql_waits_for_it(
         assert commit > old.hosted[0].base_index
         assert rows_seen_by_sqlite(old, b"uncommitted") == 0
         assert await get(old, b"k8", serializable=True) is not None
-        await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         await assert_identical(cluster)
 
-    no_checkpoints = replace(
-        SMALL_LIMITS, checkpoint_interval_entries=10**6, wal_soft_limit_bytes=1 << 40
-    )
+    no_checkpoints = replace(SMALL_LIMITS, checkpoint_interval_entries=10**6, wal_soft_limit_bytes=1 << 40)
     run_scenario(tmp_path, scene, limits=no_checkpoints)
 
 
-def test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_writes(
-    tmp_path: Path,
-) -> None:
+def test_a_commit_index_covering_its_frames_is_durable_before_a_checkpoint_writes(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         member = others_than(cluster, leader)[0]
@@ -150,15 +142,11 @@ def test_a_commit_index_below_a_base_refuses_to_start(tmp_path: Path, entries: i
     run_scenario(tmp_path, scene)
 
 
-def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted(
-    tmp_path: Path,
-) -> None:
+def test_file_base_and_manifest_are_durable_in_this_order_before_a_segment_is_deleted(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         changes = leader.parts.state_changes
-        changes._env = replace(
-            changes._env, file_worker=LateStartWorker(changes._env.file_worker, 0.1)
-        )
+        changes._env = replace(changes._env, file_worker=LateStartWorker(changes._env.file_worker, 0.1))
         trace = leader.disk.trace
         removal = f"unlink {leader.path}/raft/"
         number = 0
@@ -280,9 +268,7 @@ def test_a_power_cut_at_any_operation_of_a_checkpoint_loses_nothing(tmp_path: Pa
     run_scenario(tmp_path, scene)
 
 
-async def checkpoint_with_cut(
-    cluster: SimCluster, member: SimReplica, disk: SimulatedDisk, number: int | None
-) -> None:
+async def checkpoint_with_cut(cluster: SimCluster, member: SimReplica, disk: SimulatedDisk, number: int | None) -> None:
     """Start ``member`` on a copy of ``disk``, and checkpoint with a power cut at one operation."""
     member.disk = disk.copy(random.Random(f"{cluster.seed}/{number}"))
     member.disk.cut_power_at = number

@@ -34,9 +34,7 @@ from tests.kit.sim_scenarios import (
 def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        SimWorker, "run_inline_if_idle", SimWorker.run
-    )  # no job runs inline and avoids the delay
+    monkeypatch.setattr(SimWorker, "run_inline_if_idle", SimWorker.run)  # no job runs inline and avoids the delay
 
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
@@ -64,18 +62,14 @@ def test_a_leader_executes_nothing_before_its_own_no_op_is_applied(
 
 
 @pytest.mark.parametrize("forged", [{"term": 1 << 40}, {"previous_index": 3}])
-def test_members_stop_rather_than_apply_frames_of_another_prefix(
-    tmp_path: Path, forged: dict[str, int]
-) -> None:
+def test_members_stop_rather_than_apply_frames_of_another_prefix(tmp_path: Path, forged: dict[str, int]) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k")
         applied = leader.replica.applied_index
         good = frames_entry(leader, applied)._replace(previous_index=applied)
         bad = good._replace(**forged)
-        data = entries.encode_frames(
-            bad.database_id, bad.term, bad.previous_index, bad.metadata, bad.frames
-        )
+        data = entries.encode_frames(bad.database_id, bad.term, bad.previous_index, bad.metadata, bad.frames)
         assert leader.driver.propose(leader.replica.term, data) is not None
 
         def stopped() -> list[BaseException]:
@@ -119,9 +113,7 @@ def test_proposals_are_neither_forwarded_nor_accepted_from_peers(tmp_path: Path)
     run_scenario(tmp_path, scene)
 
 
-def test_a_dropped_proposal_is_rolled_back_and_its_write_is_retried_once(
-    tmp_path: Path,
-) -> None:
+def test_a_dropped_proposal_is_rolled_back_and_its_write_is_retried_once(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away = others_than(cluster, leader)[0]
@@ -150,9 +142,7 @@ def test_what_an_isolated_leader_executed_is_rolled_back(tmp_path: Path) -> None
         isolate(cluster, old)
         writing = asyncio.create_task(outcome_of(put(old, b"lost")))
         await cluster.wait_for(lambda: rows_seen_by_sqlite(old, b"lost"), "the speculation")
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         await put(new, b"k")
         assert isinstance(await writing, LeaderChanged)
         await cluster.wait_for(lambda: not rows_seen_by_sqlite(old, b"lost"), "the rollback")
@@ -177,13 +167,9 @@ def test_an_old_leaders_own_entry_is_injected_after_its_rollback(tmp_path: Path)
         assert isinstance(await writing, LeaderChanged)
         hosted = old.primary
         assert hosted is not None
-        await cluster.wait_for(
-            lambda: hosted.rollback_count and not hosted.is_rolling_back, "the rollback"
-        )
+        await cluster.wait_for(lambda: hosted.rollback_count and not hosted.is_rolling_back, "the rollback")
         assert rows_seen_by_sqlite(old, b"k") == 0
-        await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         cluster.network.heal()
         await cluster.wait_for(lambda: rows_seen_by_sqlite(old, b"k"), "the injection")
         assert await version_of(old, b"k") == 1

@@ -34,10 +34,7 @@ from tests.kit.sim_scenarios import (
 
 KIB = 1 << 10
 BY_BYTES = replace(
-    SMALL_LIMITS,
-    wal_soft_limit_bytes=128 * KIB,
-    wal_hard_limit_bytes=512 * KIB,
-    checkpoint_interval_entries=1 << 30,
+    SMALL_LIMITS, wal_soft_limit_bytes=128 * KIB, wal_hard_limit_bytes=512 * KIB, checkpoint_interval_entries=1 << 30
 )
 
 
@@ -132,9 +129,7 @@ def test_writes_continue_after_a_cancelled_checkpoint(tmp_path: Path) -> None:
     run_scenario(tmp_path, scene, limits=replace(BY_BYTES, wal_soft_limit_bytes=limit_bytes))
 
 
-def test_the_wal_is_freed_although_the_writer_was_busy_at_the_previous_checkpoint(
-    tmp_path: Path,
-) -> None:
+def test_the_wal_is_freed_although_the_writer_was_busy_at_the_previous_checkpoint(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         hosted = leader.hosted[0]
@@ -199,9 +194,7 @@ async def together(leader: SimReplica, requests: list[Any]) -> list[Any]:
     kv = leader.kv
     pipeline.pause_batches()
     tasks = [
-        asyncio.create_task(
-            outcome_of(kv.put(one) if isinstance(one, rpc_pb2.PutRequest) else kv.txn(one))
-        )
+        asyncio.create_task(outcome_of(kv.put(one) if isinstance(one, rpc_pb2.PutRequest) else kv.txn(one)))
         for one in requests
     ]
     await asyncio.sleep(0.01)
@@ -257,9 +250,7 @@ def test_a_request_that_aborts_the_transaction_fails_alone(tmp_path: Path) -> No
     run_scenario(tmp_path, scene)
 
 
-def test_a_batch_too_large_for_an_entry_is_split_and_a_lone_request_refused(
-    tmp_path: Path,
-) -> None:
+def test_a_batch_too_large_for_an_entry_is_split_and_a_lone_request_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         before = leader.replica.applied_index
@@ -296,15 +287,11 @@ def test_revisions_continue_from_the_tables_after_a_rollback(tmp_path: Path) -> 
         isolate(cluster, old)
         writing = [asyncio.create_task(outcome_of(put(old, b"lost"))) for _ in range(5)]
         await cluster.wait_for(lambda: rows_seen_by_sqlite(old, b"lost"), "the speculation")
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         revision = (await put(new, b"k")).header.revision
         await asyncio.gather(*writing)
         cluster.network.heal()
-        await cluster.wait_for(
-            lambda: old.replica.applied_index == new.replica.applied_index, "it caught up"
-        )
+        await cluster.wait_for(lambda: old.replica.applied_index == new.replica.applied_index, "it caught up")
         assert old.kv.revision == revision
         await new.replica.transfer_leadership(old.number)
         assert (await put(old, b"k")).header.revision == revision + 1

@@ -7,13 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dqlite_py.errors import (
-    LeaderChanged,
-    LearnerNotReady,
-    MemberExists,
-    MemberNotFound,
-    TooManyLearners,
-)
+from dqlite_py.errors import LeaderChanged, LearnerNotReady, MemberExists, MemberNotFound, TooManyLearners
 from dqlite_py.raft import ConfChange, EntryKind, decode_conf_change
 from dqlite_py.replica.consensus.member_changes import decode_change_context
 from dqlite_py.replica.contract import Member
@@ -35,10 +29,7 @@ from tests.kit.sim_scenarios import (
 async def promote_when_caught_up(cluster: SimCluster, joiner: SimReplica) -> None:
     """Wait until the learner has caught up and make it a voter."""
     leader = leader_of(cluster)
-    await cluster.wait_for(
-        lambda: leader.match_of(joiner.number) == leader.last_index,
-        "the learner caught up",
-    )
+    await cluster.wait_for(lambda: leader.match_of(joiner.number) == leader.last_index, "the learner caught up")
     await leader.replica.promote_member(joiner.number)
 
 
@@ -71,9 +62,7 @@ def test_a_removed_leader_steps_down_and_the_cluster_continues(tmp_path: Path) -
         through = others_than(cluster, old)[0]
         removing = asyncio.create_task(outcome_of(through.replica.remove_member(old.number)))
         await asyncio.wait_for(old.replica.wait_removed(), 10.0)
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         assert not old.replica.is_leader
         await removing
         await old.stop()
@@ -122,13 +111,9 @@ def test_concurrent_changes_are_validated_one_after_another(tmp_path: Path) -> N
 def test_the_entry_of_a_change_carries_the_member_record_and_the_token_id(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        added = await leader.replica.add_member(
-            [peer_url(4)], is_learner=True, name="four", token_id="the token"
-        )
+        added = await leader.replica.add_member([peer_url(4)], is_learner=True, name="four", token_id="the token")
         (record,) = (one for one in leader.replica.members() if one.id == added.id)
-        (entry,) = leader.log.entries(
-            leader.replica.applied_index, leader.replica.applied_index + 1, 1 << 20
-        )
+        (entry,) = leader.log.entries(leader.replica.applied_index, leader.replica.applied_index + 1, 1 << 20)
         assert entry.kind is not EntryKind.NORMAL
         change = decode_conf_change(entry)
         assert isinstance(change, ConfChange)
@@ -156,9 +141,7 @@ def test_a_change_has_an_unknown_outcome_when_leadership_is_lost(tmp_path: Path)
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         isolate(cluster, old)
-        adding = asyncio.create_task(
-            outcome_of(old.replica.add_member([peer_url(4)], is_learner=True, name="four"))
-        )
+        adding = asyncio.create_task(outcome_of(old.replica.add_member([peer_url(4)], is_learner=True, name="four")))
         assert isinstance(await adding, LeaderChanged)
         new = await cluster.wait_for(lambda: cluster.leader, "another leader")
         await put(new, b"k")

@@ -29,9 +29,7 @@ from tests.kit.sim_scenarios import (
 
 async def put_if_value(member: SimReplica, key: bytes, wanted: bytes, value: bytes) -> bool:
     """Put ``value`` if the key's current value is ``wanted``; return whether it was."""
-    compare = rpc_pb2.Compare(
-        key=key, target=rpc_pb2.Compare.VALUE, result=rpc_pb2.Compare.EQUAL, value=wanted
-    )
+    compare = rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.VALUE, result=rpc_pb2.Compare.EQUAL, value=wanted)
     change = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value))
     response = await member.kv.txn(rpc_pb2.TxnRequest(compare=[compare], success=[change]))
     return response.succeeded
@@ -47,22 +45,13 @@ async def other_leader(cluster: SimCluster, old: SimReplica) -> SimReplica:
 async def depose_unnoticed(cluster: SimCluster, old: SimReplica) -> SimReplica:
     """Have another member elected immediately, while the partitioned ``old`` believes it leads."""
     heir = others_than(cluster, old)[0]
-    heir.driver.step(
-        Message(
-            kind=MessageKind.TIMEOUT_NOW,
-            to=heir.number,
-            from_=old.number,
-            term=old.replica.term,
-        )
-    )
+    heir.driver.step(Message(kind=MessageKind.TIMEOUT_NOW, to=heir.number, from_=old.number, term=old.replica.term))
     heir.driver.process_outputs()
     await cluster.wait_for(lambda: heir.replica.is_leader, "the heir leads")
     return heir
 
 
-def test_a_deposed_leader_does_not_fail_a_compare_from_its_stale_state(
-    tmp_path: Path,
-) -> None:
+def test_a_deposed_leader_does_not_fail_a_compare_from_its_stale_state(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await put(old, b"k", b"old")
@@ -125,9 +114,7 @@ def test_a_leader_serves_once_the_tables_of_its_machine_are_committed(tmp_path: 
     run_scenario(tmp_path, scene, kind=SlowLogs)
 
 
-def test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on(
-    tmp_path: Path,
-) -> None:
+def test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await put(old, b"k", b"old")
@@ -140,9 +127,7 @@ def test_an_unchanged_write_waits_for_the_uncommitted_batch_it_was_executed_on(
             asyncio.create_task(put_if_value(old, b"k", b"old", b"newest"))
             for _ in range(cluster.limits.min_pipelined_batch_commands)
         ]
-        await cluster.wait_for(
-            lambda: hosted.batch_number > below, "they run on top, where k is b'speculative'"
-        )
+        await cluster.wait_for(lambda: hosted.batch_number > below, "they run on top, where k is b'speculative'")
         new = await other_leader(cluster, old)
         assert not any(task.done() for task in comparing)
         cluster.network.heal()
@@ -161,12 +146,9 @@ def test_a_committed_read_never_returns_data_that_is_rolled_back(tmp_path: Path)
         tables = LeaseStore(old.replica, old.machine)
         await tables.grant(rpc_pb2.LeaseGrantRequest(ID=1, TTL=60))
         isolate(cluster, old)
-        granting = asyncio.create_task(
-            outcome_of(tables.grant(rpc_pb2.LeaseGrantRequest(ID=2, TTL=60)))
-        )
+        granting = asyncio.create_task(outcome_of(tables.grant(rpc_pb2.LeaseGrantRequest(ID=2, TTL=60))))
         await cluster.wait_for(
-            lambda: len(old.replica.read_inline(leases.load_leases)) == 2,
-            "the second lease in SQLite",
+            lambda: len(old.replica.read_inline(leases.load_leases)) == 2, "the second lease in SQLite"
         )
         reading = asyncio.create_task(old.replica.read_committed(leases.load_leases))
         await asyncio.sleep(0.3)
@@ -188,9 +170,7 @@ def test_a_committed_read_returns_once_its_data_is_committed(tmp_path: Path) -> 
         tables = LeaseStore(leader.replica, leader.machine)
         isolate(cluster, leader)
         granting = asyncio.create_task(tables.grant(rpc_pb2.LeaseGrantRequest(ID=2, TTL=60)))
-        await cluster.wait_for(
-            lambda: leader.replica.read_inline(leases.load_leases), "a lease in SQLite"
-        )
+        await cluster.wait_for(lambda: leader.replica.read_inline(leases.load_leases), "a lease in SQLite")
         reading = asyncio.create_task(leader.replica.read_committed(leases.load_leases))
         await asyncio.sleep(0.1)
         assert not reading.done()
@@ -231,9 +211,7 @@ def test_a_follower_reads_its_own_forwarded_write_even_serializably(tmp_path: Pa
     run_scenario(tmp_path, scene)
 
 
-def test_a_linearizable_read_on_a_partitioned_leader_returns_the_current_value(
-    tmp_path: Path,
-) -> None:
+def test_a_linearizable_read_on_a_partitioned_leader_returns_the_current_value(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await put(old, b"k", b"old")

@@ -37,9 +37,7 @@ async def leave_behind(cluster: SimCluster) -> SimReplica:
     leader = leader_of(cluster)
     behind = others_than(cluster, leader)[0]
     await put(leader, b"generation", b"old")
-    await cluster.wait_for(
-        lambda: behind.replica.applied_index == leader.replica.applied_index, "it has that"
-    )
+    await cluster.wait_for(lambda: behind.replica.applied_index == leader.replica.applied_index, "it has that")
     await behind.replica.checkpoint()
     await behind.crash()
     await put_many(leader, "k", 60)
@@ -164,9 +162,7 @@ def test_a_snapshot_is_taken_sent_and_installed_under_constant_writes(tmp_path: 
         writers = [asyncio.create_task(write(client)) for client in range(4)]
         await behind.start()
         await cluster.wait_for(lambda: behind.snapshots_received, "the snapshot")
-        await cluster.wait_for(
-            lambda: leader.replica.applied_index - behind.replica.applied_index < 5, "it keeps up"
-        )
+        await cluster.wait_for(lambda: leader.replica.applied_index - behind.replica.applied_index < 5, "it keeps up")
         done = True
         await asyncio.gather(*writers)
         await assert_identical(cluster)
@@ -308,10 +304,7 @@ def install_with_cut(folder: Path, number: int | None) -> SimReplica:
         started = await outcome_of(behind.start())
         if started is None:
             await cluster.wait_for(
-                lambda: (
-                    behind.stopped_by is not None
-                    or (behind.snapshots_received and not behind.sink.is_installing)
-                ),
+                lambda: behind.stopped_by is not None or (behind.snapshots_received and not behind.sink.is_installing),
                 "the installation or the power cut",
             )
         else:
@@ -336,11 +329,7 @@ def install_with_cut(folder: Path, number: int | None) -> SimReplica:
 def test_a_power_cut_while_installing_leaves_the_old_or_the_new_state(tmp_path: Path) -> None:
     trace = install_with_cut(tmp_path / "whole", None).disk.trace
     switch = next(number for number, line in enumerate(trace) if line.endswith("/manifest"))
-    removal = next(
-        number
-        for number, line in enumerate(trace)
-        if line.startswith("rmtree") and line.endswith("/db/1")
-    )
+    removal = next(number for number, line in enumerate(trace) if line.startswith("rmtree") and line.endswith("/db/1"))
     assert switch < removal
     for number in (*range(0, switch - 5, 8), *range(switch - 5, removal + 2)):
         install_with_cut(tmp_path / str(number), number)

@@ -86,9 +86,7 @@ class ShrinkingScenario:
                 leader = self.cluster.leader
                 if leader is not None:
                     target = self.rng.choice(self.cluster.members).number
-                    await asyncio.gather(
-                        leader.replica.transfer_leadership(target), return_exceptions=True
-                    )
+                    await asyncio.gather(leader.replica.transfer_leadership(target), return_exceptions=True)
                 continue
             member = self.someone()
             await member.crash()

@@ -111,9 +111,7 @@ async def _nemesis(cluster: SimCluster, course: RunResults, until_s: float) -> N
                 course.failures += 1
 
 
-async def _crash_and_restart(
-    cluster: SimCluster, course: RunResults, victim: SimReplica, rng: random.Random
-) -> None:
+async def _crash_and_restart(cluster: SimCluster, course: RunResults, victim: SimReplica, rng: random.Random) -> None:
     if not victim.up:
         return
     course.crashes += 1
@@ -122,9 +120,7 @@ async def _crash_and_restart(
     await victim.start()
 
 
-async def _tear_checkpoint(
-    cluster: SimCluster, course: RunResults, victim: SimReplica, rng: random.Random
-) -> None:
+async def _tear_checkpoint(cluster: SimCluster, course: RunResults, victim: SimReplica, rng: random.Random) -> None:
     """Cut the power after some pages of a checkpoint have been written."""
     if not victim.up or victim.primary is None:
         return

@@ -28,9 +28,7 @@ from tests.simulation.random_limits import TIGHT_LIMITS
 
 
 @pytest.mark.parametrize("asks_for", ["copy", "checkpoint", "stage"])
-def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(
-    tmp_path: Path, asks_for: str
-) -> None:
+def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(tmp_path: Path, asks_for: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
         behind = others_than(cluster, leader)[0]
@@ -67,9 +65,7 @@ def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(
 
 
 @pytest.mark.parametrize("after", range(0, 24, 3))
-def test_a_drop_during_a_checkpoint_keeps_the_log_that_the_file_needs(
-    tmp_path: Path, after: int
-) -> None:
+def test_a_drop_during_a_checkpoint_keeps_the_log_that_the_file_needs(tmp_path: Path, after: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
         member = others_than(cluster, leader)[0]

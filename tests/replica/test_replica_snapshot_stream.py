@@ -14,13 +14,7 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from dqlite_py.errors import (
-    DqliteError,
-    InvariantBroken,
-    NewerFormat,
-    PeerFailed,
-    SnapshotDamaged,
-)
+from dqlite_py.errors import DqliteError, InvariantBroken, NewerFormat, PeerFailed, SnapshotDamaged
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.raft import ConfState
@@ -79,15 +73,11 @@ def new_sink(disk: SimulatedDisk) -> SnapshotReceiver:
         generation_directory=paths.generation_path,
         file_path=lambda generation, record: paths.database_path(generation, record.name),
         base_file_path=lambda generation, record: paths.base_index_path(generation, record.name),
-        checksum_file=lambda generation, record: ChecksumFile(
-            disk, paths.checksums_path(generation, record.name)
-        ),
+        checksum_file=lambda generation, record: ChecksumFile(disk, paths.checksums_path(generation, record.name)),
     )
     worker: Any = InlineWorker()
     clock: Any = SimpleNamespace(now_s=lambda: 0.0)
-    return SnapshotReceiver(
-        partial_env(disk=disk, file_disk=disk, file_worker=worker, clock=clock), databases
-    )
+    return SnapshotReceiver(partial_env(disk=disk, file_disk=disk, file_worker=worker, clock=clock), databases)
 
 
 def receive(calls: list[tuple[str, bytes]]) -> tuple[bool, dict[str, bytes]]:
@@ -212,16 +202,12 @@ def test_an_entry_of_a_newer_version_is_refused(whole: bytes) -> None:
 
 
 def test_a_part_of_a_transaction_is_read_as_it_was_written() -> None:
-    part = entries.TransactionPartEntry(
-        6, 7, entries.FramesEntry(3, 2, 9, b"note", b"compressed pages")
-    )
+    part = entries.TransactionPartEntry(6, 7, entries.FramesEntry(3, 2, 9, b"note", b"compressed pages"))
     assert entries.decode(PART) == part
 
 
 @pytest.mark.parametrize("whole", [FRAMES, PART, CREATE, LIMITED, DROP])
-def test_a_corrupted_entry_decodes_differently_or_raises_a_known_error(
-    whole: bytes,
-) -> None:
+def test_a_corrupted_entry_decodes_differently_or_raises_a_known_error(whole: bytes) -> None:
     """Detecting damage is the job of the log's checksum. The decoder must only fail cleanly."""
     meant = entries.decode(whole)
     for offset in range(len(whole)):

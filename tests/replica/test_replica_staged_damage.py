@@ -8,14 +8,7 @@ from pathlib import Path
 
 from dqlite_py.errors import CorruptFile
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
-    assert_identical,
-    get,
-    leader_of,
-    others_than,
-    put_many,
-    run_scenario,
-)
+from tests.kit.sim_scenarios import assert_identical, get, leader_of, others_than, put_many, run_scenario
 
 Damage = Callable[[str, int], None]
 
@@ -59,9 +52,7 @@ def test_a_flipped_byte_in_the_stage_makes_the_sender_stage_again(tmp_path: Path
         damaged = damage_first_stage(leader, flip)
         await behind.start()
         await cluster.wait_for(lambda: behind.snapshots_received, "a snapshot arrived whole")
-        await cluster.wait_for(
-            lambda: behind.replica.applied_index == leader.replica.applied_index, "caught up"
-        )
+        await cluster.wait_for(lambda: behind.replica.applied_index == leader.replica.applied_index, "caught up")
         assert damaged
         assert leader.snapshots.sent_count == 1
         assert await get(behind, b"k59", serializable=True) is not None

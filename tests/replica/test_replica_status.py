@@ -28,10 +28,7 @@ def test_a_replica_reports_its_status_and_refuses_impossible_transfers(tmp_path:
         assert (replica.leader_id, replica.stats.pending_writes) == (replica.member_id, 0)
         assert replica.stats.leader_changes_seen >= 1
         follower = next(m for m in cluster.members if m is not leader).replica
-        assert (follower.stats.pending_writes, follower.status().leader_id) == (
-            0,
-            replica.member_id,
-        )
+        assert (follower.stats.pending_writes, follower.status().leader_id) == (0, replica.member_id)
         await replica.transfer_leadership(replica.member_id)
         assert replica.is_leader
         with pytest.raises(BadLeaderTransferee):

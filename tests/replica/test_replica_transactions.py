@@ -117,9 +117,7 @@ def test_cancelling_a_transaction_as_it_gets_the_lock_releases_the_lock(tmp_path
         leader, first = await begin(cluster)
         loop = asyncio.get_running_loop()
         for delay_s in (0.0, 0.0, 0.001, 0.002, 0.005):
-            waiting = asyncio.ensure_future(
-                leader.replica.databases.begin_transaction("app", LIMIT_S)
-            )
+            waiting = asyncio.ensure_future(leader.replica.databases.begin_transaction("app", LIMIT_S))
             await asyncio.sleep(0)
             first.roll_back()
             await asyncio.sleep(delay_s)
@@ -140,14 +138,10 @@ def test_a_transaction_is_lost_with_the_leadership(tmp_path: Path) -> None:
         await run(transaction, "INSERT INTO t(b) VALUES('lost')")
         isolate(cluster, old)
         committing = asyncio.ensure_future(outcome_of(commit(transaction)))
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         await write(new, "app", "INSERT INTO t(b) VALUES('kept')")
         assert isinstance(await committing, LeaderChanged)
-        holding = asyncio.ensure_future(
-            outcome_of(old.replica.databases.begin_transaction("app", LIMIT_S))
-        )
+        holding = asyncio.ensure_future(outcome_of(old.replica.databases.begin_transaction("app", LIMIT_S)))
         assert isinstance(await holding, NotLeader)
         cluster.network.heal()
         await assert_identical(cluster)

@@ -16,14 +16,7 @@ import pytest
 from dqlite_py.errors import DiskFailed, Fatal, NoSoundCopy
 from tests.kit.disk import PowerCut
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
-    LoseAllUnsynced,
-    assert_identical,
-    get,
-    leader_of,
-    put_many,
-    run_scenario,
-)
+from tests.kit.sim_scenarios import LoseAllUnsynced, assert_identical, get, leader_of, put_many, run_scenario
 from tests.replica.test_replica_databases import create_database, rows, write
 from tests.replica.test_replica_deltas import deltas_in, with_deltas
 from tests.replica.test_replica_repair import damage
@@ -32,9 +25,7 @@ from tests.replica.test_replica_repair import damage
 PATIENT = replace(SMALL_LIMITS, wal_soft_limit_bytes=1 << 21, checkpoint_interval_entries=10_000)
 
 
-async def cut_power(
-    member: SimReplica, when: Callable[[str, str], bool], *, killed: bool = False
-) -> None:
+async def cut_power(member: SimReplica, when: Callable[[str, str], bool], *, killed: bool = False) -> None:
     """Run a checkpoint, and cut the power at the first disk operation that matches ``when``."""
 
     def fault(operation: str, path: str) -> OSError | None:
@@ -56,9 +47,7 @@ async def is_whole(cluster: SimCluster) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_restored_pages_keep_their_checksums_after_a_second_power_cut(
-    tmp_path: Path, seed: int
-) -> None:
+def test_restored_pages_keep_their_checksums_after_a_second_power_cut(tmp_path: Path, seed: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await with_deltas(cluster)
         await put_many(leader, "a", 60)
@@ -84,9 +73,7 @@ def test_restored_pages_keep_their_checksums_after_a_second_power_cut(
 
 
 @pytest.mark.parametrize("cut", range(1, 12, 3))
-def test_cancelling_while_the_base_is_written_keeps_the_next_undo_file_valid(
-    tmp_path: Path, cut: int
-) -> None:
+def test_cancelling_while_the_base_is_written_keeps_the_next_undo_file_valid(tmp_path: Path, cut: int) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await with_deltas(cluster)
         await put_many(leader, "a", 20)
@@ -119,9 +106,7 @@ def test_cancelling_while_the_base_is_written_keeps_the_next_undo_file_valid(
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "fdatasync"])
-def test_a_disk_error_while_restoring_undo_pages_names_the_file(
-    tmp_path: Path, operation: str
-) -> None:
+def test_a_disk_error_while_restoring_undo_pages_names_the_file(tmp_path: Path, operation: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await with_deltas(cluster)
         await put_many(leader, "a", 60)
@@ -170,9 +155,7 @@ def test_a_full_disk_does_not_prevent_restoring_undo_pages(tmp_path: Path) -> No
     run_scenario(tmp_path, scene, size=1, limits=PATIENT)
 
 
-def test_a_base_renamed_by_a_killed_server_is_synced_before_the_log_is_trimmed(
-    tmp_path: Path,
-) -> None:
+def test_a_base_renamed_by_a_killed_server_is_synced_before_the_log_is_trimmed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await with_deltas(cluster)
         await put_many(leader, "a", 60)
@@ -194,15 +177,11 @@ def test_a_base_renamed_by_a_killed_server_is_synced_before_the_log_is_trimmed(
         await leader.start()
         await is_whole(cluster)
 
-    run_scenario(
-        tmp_path, scene, size=1, limits=replace(PATIENT, catch_up_entries=0, catch_up_bytes=0)
-    )
+    run_scenario(tmp_path, scene, size=1, limits=replace(PATIENT, catch_up_entries=0, catch_up_bytes=0))
 
 
 @pytest.mark.parametrize("is_cured", [True, False])
-def test_a_single_server_tolerates_a_damaged_page_that_its_log_overwrites(
-    tmp_path: Path, is_cured: bool
-) -> None:
+def test_a_single_server_tolerates_a_damaged_page_that_its_log_overwrites(tmp_path: Path, is_cured: bool) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await create_database(cluster)
         await write(leader, "app", "INSERT INTO t VALUES(1, 'first')")
@@ -212,9 +191,7 @@ def test_a_single_server_tolerates_a_damaged_page_that_its_log_overwrites(
         assert len(deltas_in(leader)) > 0
         if is_cured:
             leadership = leader.parts.leadership
-            leadership._env = replace(
-                leadership._env, limits=replace(PATIENT, use_page_deltas=False)
-            )
+            leadership._env = replace(leadership._env, limits=replace(PATIENT, use_page_deltas=False))
             leadership.update_format_gates()
             await write(leader, "app", "UPDATE t SET b = 'third'")
         await leader.crash()

@@ -14,14 +14,7 @@ from dqlite_py.raft import Message
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from tests.kit.disk import failing_sync
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import (
-    assert_identical,
-    leader_of,
-    others_than,
-    put_many,
-    run_scenario,
-    settle_follower,
-)
+from tests.kit.sim_scenarios import assert_identical, leader_of, others_than, put_many, run_scenario, settle_follower
 from tests.replica import test_replica_multi_part as parts
 from tests.replica.test_replica_deltas import with_deltas
 from tests.replica.test_replica_staged_damage import leave_one_behind
@@ -51,9 +44,7 @@ def test_damage_found_while_a_snapshot_is_installed_stops_the_member(tmp_path: P
     run_scenario(tmp_path, scene)
 
 
-def test_a_failed_sync_of_a_received_snapshot_stops_the_member(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_sync_of_a_received_snapshot_stops_the_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dqlite_py.replica.storage.file_copy.SYNC_INTERVAL_BYTES", 16 << 10)
 
     async def scene(cluster: SimCluster) -> None:
@@ -71,9 +62,7 @@ def test_a_failed_sync_of_a_received_snapshot_stops_the_member(
     run_scenario(tmp_path, scene)
 
 
-def test_damaged_parts_of_a_transaction_that_came_with_a_snapshot_are_refused(
-    tmp_path: Path,
-) -> None:
+def test_damaged_parts_of_a_transaction_that_came_with_a_snapshot_are_refused(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = await parts.fill_database(cluster)
         behind, other = others_than(cluster, leader)
@@ -95,9 +84,7 @@ def test_damaged_parts_of_a_transaction_that_came_with_a_snapshot_are_refused(
         with pytest.raises(CorruptFile, match=r"\+parts"):
             await behind.start()
 
-    run_scenario(
-        tmp_path, scene, limits=replace(parts.LIMITS, catch_up_entries=0, catch_up_bytes=0)
-    )
+    run_scenario(tmp_path, scene, limits=replace(parts.LIMITS, catch_up_entries=0, catch_up_bytes=0))
 
 
 def test_a_start_on_a_full_disk_keeps_the_checksums(tmp_path: Path) -> None:

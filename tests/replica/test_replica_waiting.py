@@ -56,9 +56,7 @@ def test_linearizable_reads_beyond_the_waiting_limit_are_refused(tmp_path: Path)
         member = await leaderless(cluster)
         request = rpc.RangeRequest(key=b"k")
         reads = [member.kv.range(request) for _ in range(25)]
-        local = asyncio.ensure_future(
-            member.kv.range(rpc.RangeRequest(key=b"k", serializable=True))
-        )
+        local = asyncio.ensure_future(member.kv.range(rpc.RangeRequest(key=b"k", serializable=True)))
         became = await response_types(reads)
         assert became.count(TooManyRequests) == 15
         assert became.count(RequestTimeout) == 10
@@ -78,15 +76,11 @@ def test_waiting_requests_are_served_when_a_leader_returns(tmp_path: Path) -> No
     run_scenario(tmp_path, scene, limits=LIMITS)
 
 
-def test_a_call_with_a_long_timeout_waits_only_the_request_timeout_for_a_leader(
-    tmp_path: Path,
-) -> None:
+def test_a_call_with_a_long_timeout_waits_only_the_request_timeout_for_a_leader(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = await leaderless(cluster)
         began_s = asyncio.get_running_loop().time()
-        assert await response_types([member.replica.call_leader("any", b"", 300.0)]) == [
-            RequestTimeout
-        ]
+        assert await response_types([member.replica.call_leader("any", b"", 300.0)]) == [RequestTimeout]
         waited_s = asyncio.get_running_loop().time() - began_s
         assert waited_s < 2 * LIMITS.request_timeout_s
 

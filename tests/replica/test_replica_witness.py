@@ -91,15 +91,11 @@ def test_a_returning_server_catches_up_from_the_witness(tmp_path: Path, seed: in
     play_site(tmp_path, scene, seed=seed)
 
 
-def test_a_witness_that_trimmed_needed_entries_warns_and_waits_for_the_other_server(
-    tmp_path: Path,
-) -> None:
+def test_a_witness_that_trimmed_needed_entries_warns_and_waits_for_the_other_server(tmp_path: Path) -> None:
     async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await put(leader, b"before")
-        await site.wait_for(
-            lambda: site.witness.witness.retention.min_match_index(), "it has asked"
-        )
+        await site.wait_for(lambda: site.witness.witness.retention.min_match_index(), "it has asked")
         await other.crash()
         for _ in range(6):
             await put_many(leader, "k", 30, size_bytes=1500)
@@ -108,9 +104,7 @@ def test_a_witness_that_trimmed_needed_entries_warns_and_waits_for_the_other_ser
         witness = site.witness.witness
         await site.wait_for(lambda: not witness.covers_servers, "it says so")
         assert "a server lacks more than this witness keeps" in dict(site.witness.log)
-        await site.wait_for(
-            lambda: not leader.replica.status().witness_covers_servers, "the leader knows"
-        )
+        await site.wait_for(lambda: not leader.replica.status().witness_covers_servers, "the leader knows")
         await leader.crash()
         await other.start()
         await asyncio.sleep(30)
@@ -120,16 +114,12 @@ def test_a_witness_that_trimmed_needed_entries_warns_and_waits_for_the_other_ser
         await site.settle()
         assert await get(other, b"last") == b"word"
         await site.wait_for(lambda: witness.covers_servers, "the site can lose a server again")
-        await site.wait_for(
-            lambda: leader.replica.status().witness_covers_servers, "the leader knows"
-        )
+        await site.wait_for(lambda: leader.replica.status().witness_covers_servers, "the leader knows")
 
     play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=64 << 10))
 
 
-def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(
-    tmp_path: Path,
-) -> None:
+def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(tmp_path: Path) -> None:
     async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         for _ in range(5):
@@ -144,9 +134,7 @@ def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(
         await put(leader, b"k")
         witness = site.witness.witness
         await site.wait_for(lambda: witness.retention.has_match_indexes, "it has asked")
-        await site.wait_for(
-            lambda: leader.replica.status().witness_covers_servers is None, "it says so"
-        )
+        await site.wait_for(lambda: leader.replica.status().witness_covers_servers is None, "it says so")
         assert witness.covers_servers is None
         told = [event for event, _ in site.witness.log]
         assert "a server has not told what it has: it may lack more than this witness keeps" in told
@@ -157,9 +145,7 @@ def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(
     play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=64 << 10))
 
 
-def test_a_witness_fetches_match_indexes_when_a_server_returns(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_witness_fetches_match_indexes_when_a_server_returns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await put(leader, b"k")
@@ -195,9 +181,7 @@ def test_the_witness_trims_entries_that_both_servers_have(tmp_path: Path) -> Non
     play_site(tmp_path, scene, tail=WitnessLogLimits(max_bytes=256 << 10))
 
 
-def test_a_witness_that_was_down_for_long_restarts_at_the_start_of_the_leaders_log(
-    tmp_path: Path,
-) -> None:
+def test_a_witness_that_was_down_for_long_restarts_at_the_start_of_the_leaders_log(tmp_path: Path) -> None:
     async def scene(site: SimWitnessCluster) -> None:
         leader, other = both(site)
         await site.witness.crash()
@@ -206,9 +190,7 @@ def test_a_witness_that_was_down_for_long_restarts_at_the_start_of_the_leaders_l
         await site.wait_for(lambda: leader.log.first_index() > 100, "the log was cut")
         await site.witness.start()
         await put(leader, b"last", b"word")
-        await site.wait_for(
-            lambda: leader.match_of(site.witness.number) == leader.last_index, "it caught up"
-        )
+        await site.wait_for(lambda: leader.match_of(site.witness.number) == leader.last_index, "it caught up")
         assert site.witness.witness.log_start > 100
         await leader.crash()
         await lead(site, other)
@@ -226,9 +208,7 @@ def test_the_witness_trims_no_uncommitted_entries(tmp_path: Path) -> None:
         writing = asyncio.ensure_future(put(leader, b"k", b"2"))
         raw = leader.replica._components.raft
         await site.wait_for(lambda: leader.match_of(other.number) > raw.commit, "only one has it")
-        held = dict(
-            msgpack.unpackb(await leader.replica._components.membership.serve_match_indexes(b""))
-        )
+        held = dict(msgpack.unpackb(await leader.replica._components.membership.serve_match_indexes(b"")))
         assert held[other.number] == raw.commit
         undo()
         site.network.heal()

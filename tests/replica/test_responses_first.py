@@ -8,15 +8,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.raft import (
-    LOCAL_APPEND_THREAD,
-    Entry,
-    HardState,
-    Message,
-    MessageKind,
-    Ready,
-    Role,
-)
+from dqlite_py.raft import LOCAL_APPEND_THREAD, Entry, HardState, Message, MessageKind, Ready, Role
 from dqlite_py.replica.consensus.driver import RaftDriver
 from tests.kit.loop import run_virtual
 from tests.kit.replica_env import partial_env
@@ -61,9 +53,7 @@ def drive(core: Any, around: Any, log_worker: Any = None) -> RaftDriver:
 
 
 @pytest.mark.parametrize(("unwritten", "turns"), [(0, TURNS), (1, 0)])
-def test_outputs_are_deferred_after_responses_unless_the_log_needs_a_write(
-    unwritten: int, turns: int
-) -> None:
+def test_outputs_are_deferred_after_responses_unless_the_log_needs_a_write(unwritten: int, turns: int) -> None:
     async def main() -> None:
         core: Any = FakeCore(unwritten)
         given: list[int] = [1]  # responses that are still to be sent
@@ -89,8 +79,7 @@ def test_outputs_are_deferred_after_responses_unless_the_log_needs_a_write(
 def test_queued_entries_are_written_as_soon_as_the_previous_write_ends() -> None:
     async def main() -> None:
         first, second = [
-            Message(MessageKind.STORAGE_APPEND, LOCAL_APPEND_THREAD, entries=(Entry(1, index),))
-            for index in (1, 2)
+            Message(MessageKind.STORAGE_APPEND, LOCAL_APPEND_THREAD, entries=(Entry(1, index),)) for index in (1, 2)
         ]
         writes: list[asyncio.Future[Any]] = []
 

@@ -14,10 +14,7 @@ WORDS = ("apple", "Banana", "cherry", "Āb", "\uff5e", "\U0001f34c", "nul\0insid
 
 # Each feature is a schema, and the tables that receive random rows with their column counts.
 PORTABLE = (
-    (
-        "CREATE TABLE heap(a, b); CREATE INDEX heap_a ON heap(a DESC, b COLLATE NOCASE)",
-        {"heap": 2},
-    ),
+    ("CREATE TABLE heap(a, b); CREATE INDEX heap_a ON heap(a DESC, b COLLATE NOCASE)", {"heap": 2}),
     ("CREATE TABLE keyed(k TEXT PRIMARY KEY, r REAL, u UNIQUE)", {"keyed": 3}),
     (
         (
@@ -58,10 +55,7 @@ PORTABLE = (
         {},
     ),
     (
-        (
-            "CREATE TABLE violating(a CHECK (a = 0), b REFERENCES missing(id));"
-            "INSERT INTO violating VALUES (1, 2)"
-        ),
+        ("CREATE TABLE violating(a CHECK (a = 0), b REFERENCES missing(id));INSERT INTO violating VALUES (1, 2)"),
         {"violating": 2},
     ),
     (
@@ -176,12 +170,8 @@ def random_file(rng: random.Random, path: Path, *, rows_max: int = 40) -> bytes:
             connection.execute("BEGIN")
             for table, columns in tables.items():
                 marks = ", ".join("?" * columns)
-                rows = [
-                    [_value(rng) for _ in range(columns)] for _ in range(rng.randrange(rows_max))
-                ]
-                connection.executemany(
-                    f"INSERT OR IGNORE INTO {quote_identifier(table)} VALUES ({marks})", rows
-                )
+                rows = [[_value(rng) for _ in range(columns)] for _ in range(rng.randrange(rows_max))]
+                connection.executemany(f"INSERT OR IGNORE INTO {quote_identifier(table)} VALUES ({marks})", rows)
                 if table not in ("clustered", "sorted_key"):
                     connection.execute(f"DELETE FROM {quote_identifier(table)} WHERE oid % 3 = 1")
             connection.execute("COMMIT")

@@ -24,9 +24,7 @@ LIMITS = replace(
 )
 
 
-def play_restore(
-    directory: Path, scene: Any, *, foreign_keys: bool = False, **options: Any
-) -> None:
+def play_restore(directory: Path, scene: Any, *, foreign_keys: bool = False, **options: Any) -> None:
     """Run a scene on a cluster that has an empty database."""
 
     async def with_database(cluster: SqlCluster) -> None:

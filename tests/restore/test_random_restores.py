@@ -17,13 +17,7 @@ from dqlite_py.sql.restore import UPLOAD_IDLE_TIMEOUT_S
 from tests.kit.sim_scenarios import isolate, leader_of, others_than
 from tests.kit.sql_cluster import NAME, SimTransaction, execute, query, run_query_request, statement
 from tests.restore.files import connect, integrity_problems, observable_contents, random_file
-from tests.restore.scenes import (
-    play_restore,
-    restore,
-    restore_successfully,
-    save_copy,
-    temporary_files,
-)
+from tests.restore.scenes import play_restore, restore, restore_successfully, save_copy, temporary_files
 
 FAULTS = ("none", "cancel", "crash", "isolate", "transfer", "full disk", "lagging member")
 TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name"
@@ -86,9 +80,7 @@ async def assert_members_have(cluster, folder: Path, allowed: list[dict]) -> dic
         assert (await query(member, TABLES))[0] == tables
         if "heap" in tables:
             count = len(found["rows of heap"])
-            assert (await query(member, "SELECT count(b) + count(*) - count(b) FROM heap"))[0] == [
-                count
-            ]
+            assert (await query(member, "SELECT count(b) + count(*) - count(b) FROM heap"))[0] == [count]
         if "search" in tables:
             search = "SELECT body FROM page WHERE rowid IN (SELECT rowid FROM search('banana'))"
             assert (await query(member, search))[0] == ["banana"]
@@ -159,9 +151,7 @@ async def use_everything(member) -> None:
     rows, _ = await query(member, objects)
     for kind, name, table in rows:
         through = f" INDEXED BY {name}" if kind == "index" else ""
-        request = pb.QueryRequest(
-            database=NAME, statement=statement(f"SELECT * FROM {table}{through}")
-        )
+        request = pb.QueryRequest(database=NAME, statement=statement(f"SELECT * FROM {table}{through}"))
         await run_query_request(member, request)
     for kind, name, _ in rows:
         if kind == "table":
@@ -235,9 +225,7 @@ def test_a_damaged_virtual_table_fails_statements_but_no_member(seed: int, tmp_p
             with suppress(StatementFailed):
                 assert (await member.replica.databases.read(NAME, find_btree_damage))[0] == ""
             search = f"SELECT * FROM v WHERE {condition}"
-            await run_query_request(
-                member, pb.QueryRequest(database=NAME, statement=statement(search))
-            )
+            await run_query_request(member, pb.QueryRequest(database=NAME, statement=statement(search)))
             for sql in (f"INSERT INTO v VALUES ({row})", "DELETE FROM v", "DROP TABLE v"):
                 talk = SimTransaction(member)
                 await talk.begin()

@@ -45,9 +45,7 @@ def connection(cluster):
 
 
 @pytest.mark.parametrize("companion", ["-wal", "-journal"])
-def test_a_file_left_by_a_crash_is_restored_as_sqlite_recovers_it(
-    companion: str, connection, tmp_path: Path
-) -> None:
+def test_a_file_left_by_a_crash_is_restored_as_sqlite_recovers_it(companion: str, connection, tmp_path: Path) -> None:
     live, crashed = tmp_path / "live.db", tmp_path / "crashed.db"
     with closing(sqlite3.connect(live, isolation_level=None)) as writer:
         writer.execute(f"PRAGMA journal_mode={'WAL' if companion == '-wal' else 'DELETE'}")
@@ -63,9 +61,7 @@ def test_a_file_left_by_a_crash_is_restored_as_sqlite_recovers_it(
 
 def test_a_file_that_ends_inside_its_last_page_is_refused(connection, tmp_path: Path) -> None:
     path = tmp_path / "file.db"
-    content = create_database_file(
-        path, "CREATE TABLE t(a); INSERT INTO t VALUES (randomblob(12000))"
-    )
+    content = create_database_file(path, "CREATE TABLE t(a); INSERT INTO t VALUES (randomblob(12000))")
     path.write_bytes(content[:-1000])
     with pytest.raises(dqlite_py.DatabaseError, match="truncated"):
         connection.restore(path)
@@ -98,9 +94,7 @@ def test_a_restore_continues_across_a_leader_change(cluster, connection, tmp_pat
     def move_leader_once(done_bytes: int) -> None:
         if not progress:
             leader = cluster.wait_leader()
-            cluster.move_leader_to(
-                next(member for member in cluster.members if member is not leader)
-            )
+            cluster.move_leader_to(next(member for member in cluster.members if member is not leader))
         progress.append(done_bytes)
 
     connection.restore(tmp_path / "file.db", move_leader_once)
@@ -138,9 +132,7 @@ def test_an_embedded_node_restores_a_file(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", released.COMMITS)
-def test_a_member_of_an_older_release_applies_a_restore_but_cannot_lead_one(
-    commit: str, tmp_path: Path
-) -> None:
+def test_a_member_of_an_older_release_applies_a_restore_but_cannot_lead_one(commit: str, tmp_path: Path) -> None:
     path = tmp_path / "file.db"
     create_database_file(path, LARGE)
     with Cluster(released_server(commit)) as cluster:

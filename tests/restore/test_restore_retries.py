@@ -14,9 +14,7 @@ from tests.restore.files import create_database_file
 
 
 @pytest.mark.parametrize("lost_responses", [MAX_ATTEMPTS - 1, MAX_ATTEMPTS])
-def test_a_restore_is_repeated_and_then_reported_as_unknown(
-    lost_responses: int, tmp_path: Path
-) -> None:
+def test_a_restore_is_repeated_and_then_reported_as_unknown(lost_responses: int, tmp_path: Path) -> None:
     path = tmp_path / "file.db"
     create_database_file(path, "CREATE TABLE t(a); INSERT INTO t VALUES (1)")
     with FakeSql() as service, closing(dqlite_py.connect(service.url())) as connection:

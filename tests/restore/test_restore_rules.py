@@ -39,9 +39,7 @@ EDIT = "PRAGMA writable_schema=ON; UPDATE sqlite_master SET sql = {} WHERE name 
 
 
 def of_size(path: Path, size_bytes: int) -> bytes:
-    return create_database_file(
-        path, f"CREATE TABLE t(a); INSERT INTO t VALUES (randomblob({size_bytes}))"
-    )
+    return create_database_file(path, f"CREATE TABLE t(a); INSERT INTO t VALUES (randomblob({size_bytes}))")
 
 
 def prepared(content: bytes) -> apsw.Connection:
@@ -60,9 +58,7 @@ def test_cached_statements_see_a_restored_schema_with_the_same_cookie(tmp_path: 
     async def scene(cluster) -> None:
         for number, columns in enumerate(("a, b", "b, a", "a, b")):
             script = f"CREATE TABLE t({columns}); INSERT INTO t VALUES (1, 2)"
-            await restore_successfully(
-                leader_of(cluster), create_database_file(tmp_path / f"{number}.db", script)
-            )
+            await restore_successfully(leader_of(cluster), create_database_file(tmp_path / f"{number}.db", script))
             wanted = 2 if number == 1 else 1
             for member in cluster.members:
                 assert (await query(member, "SELECT a FROM t"))[0] == [wanted]
@@ -140,9 +136,7 @@ def test_a_write_based_on_reads_before_the_restore_is_refused(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("keys_hold", [False, True])
-def test_the_foreign_key_default_and_vacuum_outlast_a_restore(
-    keys_hold: bool, tmp_path: Path
-) -> None:
+def test_the_foreign_key_default_and_vacuum_outlast_a_restore(keys_hold: bool, tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         await restore_successfully(leader_of(cluster), of_size(tmp_path / "file.db", 100_000))
         for member in cluster.members:
@@ -164,9 +158,7 @@ def test_concurrent_readers_see_the_old_or_the_new_database(tmp_path: Path) -> N
         await execute(leader, "CREATE TABLE t(a)", "INSERT INTO t VALUES (zeroblob(300000))")
         talk = SimTransaction(leader)  # the restore waits for this transaction
         await talk.begin()
-        restoring = asyncio.create_task(
-            restore_successfully(leader, of_size(tmp_path / "file.db", 200_000))
-        )
+        restoring = asyncio.create_task(restore_successfully(leader, of_size(tmp_path / "file.db", 200_000)))
         await asyncio.sleep(1)
         assert not (await talk.commit()).HasField("error")
         for _ in range(100):
@@ -221,9 +213,7 @@ def test_a_file_above_the_quota_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("announced", [True, False])
-def test_a_file_that_would_fill_a_followers_disk_is_refused(
-    announced: bool, tmp_path: Path
-) -> None:
+def test_a_file_that_would_fill_a_followers_disk_is_refused(announced: bool, tmp_path: Path) -> None:
     async def scene(cluster) -> None:
         leader, content = leader_of(cluster), of_size(tmp_path / "file.db", 100_000)
         follower = others_than(cluster, leader)[0]
@@ -307,16 +297,12 @@ def test_an_incomplete_or_disordered_upload_is_refused(tmp_path: Path) -> None:
         ),
         (
             "CREATE TABLE t(a); CREATE TABLE u(a); INSERT INTO u VALUES (1);"
-            "CREATE INDEX i ON u(a COLLATE backwards);"
-            + EDIT.format("replace(sql, 'u(', 't('), tbl_name = 't'", "i"),
+            "CREATE INDEX i ON u(a COLLATE backwards);" + EDIT.format("replace(sql, 'u(', 't('), tbl_name = 't'", "i"),
             "index i has an invalid record",
         ),
         ("CREATE TABLE t(a);" + EDIT.format("'CREATE TABLE t(('", "t"), "cannot load it"),
         ("CREATE TABLE t(a);" + EDIT.format("sql || CAST(x'2d2de4' AS TEXT)", "t"), "not valid"),
-        (
-            "CREATE TABLE t(a);" + EDIT.format("'CREATE TABLE t(a CHECK (a REGEXP 1))'", "t"),
-            "unsafe use of REGEXP",
-        ),
+        ("CREATE TABLE t(a);" + EDIT.format("'CREATE TABLE t(a CHECK (a REGEXP 1))'", "t"), "unsafe use of REGEXP"),
         ("CREATE VIRTUAL TABLE v USING fts5(a); DROP TABLE v_idx", "v_idx is missing or altered"),
         ("CREATE TABLE t(a); CREATE INDEX _dqlite_changes_kept_9 ON t(a)", "reserved prefix"),
         ("CREATE TABLE _dqlite_notes(a)", "reserved prefix"),
@@ -334,9 +320,7 @@ def test_a_file_that_cannot_be_served_is_refused(script: str, reason: str, tmp_p
 def test_an_index_next_to_one_that_cannot_be_checked_is_rebuilt(tmp_path: Path) -> None:
     script = """CREATE TABLE t(a, b); CREATE INDEX unknown ON t(a COLLATE backwards);
         CREATE INDEX i ON t(a); INSERT INTO t VALUES (1, 2);"""
-    damaged = create_database_file(
-        tmp_path / "file.db", script + EDIT.format("'CREATE INDEX i ON t(b)'", "i")
-    )
+    damaged = create_database_file(tmp_path / "file.db", script + EDIT.format("'CREATE INDEX i ON t(b)'", "i"))
 
     async def scene(cluster) -> None:
         await restore_successfully(leader_of(cluster), damaged)
@@ -353,9 +337,7 @@ def test_a_truncated_file_is_refused(missing_bytes: int, tmp_path: Path) -> None
 
 
 def test_a_zeroed_record_is_refused(tmp_path: Path) -> None:
-    content = create_database_file(
-        tmp_path / "file.db", "CREATE TABLE t(a); INSERT INTO t VALUES (1)"
-    )
+    content = create_database_file(tmp_path / "file.db", "CREATE TABLE t(a); INSERT INTO t VALUES (1)")
     with pytest.raises(StatementError, match=r"table t .*record"):
         prepared(content[:-4] + bytes(4))
 
@@ -373,9 +355,7 @@ def test_a_temporary_file_that_the_disk_damages_is_not_replicated(tmp_path: Path
 def test_an_index_that_another_sqlite_version_filled_differently_is_rebuilt(tmp_path: Path) -> None:
     script = "CREATE TABLE t(a); INSERT INTO t VALUES (0.1 + 0.2); CREATE INDEX i ON t(a || 'x');"
     connection = prepared(
-        create_database_file(
-            tmp_path / "file.db", script + EDIT.format("replace(sql, '''x', '''y')", "i")
-        )
+        create_database_file(tmp_path / "file.db", script + EDIT.format("replace(sql, '''x', '''y')", "i"))
     )
     assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 

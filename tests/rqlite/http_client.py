@@ -51,16 +51,12 @@ OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}), _NoRedirec
 
 def send_request(endpoint: str, path: str, payload: Any = None, **headers: str) -> HttpResponse:
     """Send a GET, or a POST if there is a body. Bytes are sent unchanged, anything else as JSON."""
-    body = (
-        payload if payload is None or isinstance(payload, bytes) else json.dumps(payload).encode()
-    )
+    body = payload if payload is None or isinstance(payload, bytes) else json.dumps(payload).encode()
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     request = urllib.request.Request(f"http://{endpoint}{path}", body, named)
     try:
         with OPENER.open(request, timeout=TIMEOUT_S) as response:
-            return HttpResponse(
-                response.status, _headers(response.headers), response.read().decode()
-            )
+            return HttpResponse(response.status, _headers(response.headers), response.read().decode())
     except urllib.error.HTTPError as refused:
         return HttpResponse(refused.code, _headers(refused.headers), refused.read().decode())
 

@@ -106,12 +106,8 @@ def test_every_backup_can_be_loaded(
 
 def test_vacuum_leaves_out_free_pages(follower: str, database: str) -> None:
     script = "CREATE TABLE t(a ); CREATE TABLE big AS SELECT zeroblob(500000)"
-    assert loaded(
-        send_request(follower, f"/db/execute?database={database}", [script, "DROP TABLE big"])
-    )
-    whole, small = (
-        download(follower, f"/db/backup?database={database}{x}") for x in ("", "&vacuum")
-    )
+    assert loaded(send_request(follower, f"/db/execute?database={database}", [script, "DROP TABLE big"]))
+    whole, small = (download(follower, f"/db/backup?database={database}{x}") for x in ("", "&vacuum"))
     assert len(small) < 50_000 < len(whole)
 
 
@@ -133,21 +129,15 @@ def test_a_dump_of_sqlite3_with_a_full_text_index_is_added(follower: str, databa
         assert not loaded(send_request(follower, url, broken))
     assert query_rows(follower, database, "SELECT name FROM sqlite_schema") == [["t"]]
     assert loaded(send_request(follower, url, dump))
-    assert query_rows(follower, database, "SELECT words.rowid, a FROM words('banana'), t") == [
-        [5, 1]
-    ]
+    assert query_rows(follower, database, "SELECT words.rowid, a FROM words('banana'), t") == [[5, 1]]
 
 
-def test_a_dump_may_exceed_the_limits_of_requests_and_statements(
-    follower: str, database: str
-) -> None:
+def test_a_dump_may_exceed_the_limits_of_requests_and_statements(follower: str, database: str) -> None:
     url = f"/db/load?database={database}"
     inserts = f"INSERT INTO t VALUES ('{'é;' * 400}');\n" * 2500
     (result,) = send_request(follower, url, f"CREATE TABLE t(a); {inserts}".encode()).results
     assert result == {"last_insert_id": 2500}
-    assert loaded(
-        send_request(follower, url, f"INSERT INTO t VALUES (x'{'ab' * 2_200_000}')".encode())
-    )
+    assert loaded(send_request(follower, url, f"INSERT INTO t VALUES (x'{'ab' * 2_200_000}')".encode()))
     sizes = query_rows(follower, database, "SELECT length(a), count(*) FROM t GROUP BY 1")
     assert sizes == [[800, 2500], [2_200_000, 1]]
 
@@ -179,12 +169,8 @@ def test_an_interrupted_upload_changes_nothing(follower: str, database: str) -> 
     with socket.create_connection((host, int(port))) as upload:
         head = f"POST /db/load?database={database} HTTP/1.1\r\nHost: x\r\nContent-Length: 900000"
         upload.sendall(f"{head}\r\n\r\nCREATE TABLE cut(a);{' ' * 600_000}".encode())
-        assert loaded(
-            send_request(follower, f"/db/execute?database={database}", ["CREATE TABLE t(a)"])
-        )
-    assert loaded(
-        send_request(follower, f"/db/load?database={database}", b"INSERT INTO t VALUES (1)")
-    )
+        assert loaded(send_request(follower, f"/db/execute?database={database}", ["CREATE TABLE t(a)"]))
+    assert loaded(send_request(follower, f"/db/load?database={database}", b"INSERT INTO t VALUES (1)"))
     assert query_rows(follower, database, "SELECT name FROM sqlite_schema") == [["t"]]
 
 
@@ -203,16 +189,12 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def test_temporary_files_leave_the_last_free_space_to_the_log(small_disk: Path) -> None:
     with Cluster(size=1, directory=small_disk) as cluster:
         endpoint = cluster.start().endpoints[0]
-        assert loaded(
-            send_request(endpoint, "/db/load", b"CREATE TABLE t(a); INSERT INTO t VALUES (1)")
-        )
+        assert loaded(send_request(endpoint, "/db/load", b"CREATE TABLE t(a); INSERT INTO t VALUES (1)"))
         response = send_request(endpoint, "/db/load", b"DELETE FROM t;" + b" " * (60 << 20))
         assert response.status == 429, response
         eventually(lambda: not leftovers(cluster), "the temporary files are removed")
         insert = ["INSERT INTO t VALUES (2)"]
-        eventually(
-            lambda: "error" not in send_request(endpoint, "/db/execute", insert).text, "a write"
-        )
+        eventually(lambda: "error" not in send_request(endpoint, "/db/execute", insert).text, "a write")
         (small_disk / "filler").write_bytes(bytes(shutil.disk_usage(small_disk).free - (1 << 20)))
         response = send_request(endpoint, "/db/backup?fmt=sql")
         assert response.status == 429, response
@@ -222,21 +204,14 @@ def test_temporary_files_leave_the_last_free_space_to_the_log(small_disk: Path) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
-def test_loads_are_atomic_while_the_leader_changes(
-    cluster: Cluster, database: str, tmp_path: Path, seed: int
-) -> None:
+def test_loads_are_atomic_while_the_leader_changes(cluster: Cluster, database: str, tmp_path: Path, seed: int) -> None:
     chance, url = random.Random(seed), f"/db/load?database={database}"
     query = "SELECT count(*), min(a), max(a) FROM t"
-    assert loaded(
-        send_request(cluster.endpoints[0], url, b"CREATE TABLE t(a); INSERT INTO t VALUES (0)")
-    )
+    assert loaded(send_request(cluster.endpoints[0], url, b"CREATE TABLE t(a); INSERT INTO t VALUES (0)"))
     state = [[1, 0, 0]]
     for number in range(1, 40):
         count = chance.choice((10, 2500))
-        dump = (
-            "DROP TABLE IF EXISTS t; CREATE TABLE t(a);"
-            + f"INSERT INTO t VALUES ({number});" * count
-        )
+        dump = "DROP TABLE IF EXISTS t; CREATE TABLE t(a);" + f"INSERT INTO t VALUES ({number});" * count
         bodies = dump.encode(), file_of(f"BEGIN; {dump} COMMIT", tmp_path / f"{number}.db")
         with changing_leaders(cluster, chance.randrange(1 << 30)):
             response = send_request(chance.choice(cluster.endpoints), url, chance.choice(bodies))

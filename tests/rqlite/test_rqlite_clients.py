@@ -21,9 +21,7 @@ REFUSED: Final = "UNIQUE constraint failed"
 
 
 @pytest.fixture(scope="module")
-def endpoints(
-    tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
-) -> Iterator[list[str]]:
+def endpoints(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[list[str]]:
     """Three servers with the leader last, so that clients must find it; one in a quick run."""
     size = 3 if request.config.getoption("--long") else 1
     with Cluster(size=size, directory=tmp_path_factory.mktemp("rqlite")) as cluster:

@@ -25,9 +25,7 @@ def test_high_parameter_numbers_take_no_memory() -> None:
         tracemalloc.stop()
 
 
-def test_a_missing_savepoint_is_not_compared_with_each_open_one(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_missing_savepoint_is_not_compared_with_each_open_one(monkeypatch: pytest.MonkeyPatch) -> None:
     comparisons = 0
 
     class Key(str):
@@ -38,9 +36,7 @@ def test_a_missing_savepoint_is_not_compared_with_each_open_one(
             comparisons += 1
             return super().__eq__(other)
 
-    monkeypatch.setattr(
-        TransactionControl, "savepoint_key", property(lambda control: Key(control.savepoint))
-    )
+    monkeypatch.setattr(TransactionControl, "savepoint_key", property(lambda control: Key(control.savepoint)))
     nesting = TransactionNesting()
     for number in range(1000):
         assert nesting.apply(TransactionControl("SAVEPOINT", f"s{number}")) is None
@@ -51,15 +47,11 @@ def test_a_missing_savepoint_is_not_compared_with_each_open_one(
 
 
 @pytest.mark.process
-def test_a_large_dump_with_one_insert_per_row_loads_completely_or_not_at_all(
-    follower: str, database: str
-) -> None:
+def test_a_large_dump_with_one_insert_per_row_loads_completely_or_not_at_all(follower: str, database: str) -> None:
     path = f"/db/load?database={database}"
     rows = "".join(f"insert into `t` values ({n}, '{';' * 200}');\n" for n in range(10_000))
     dump = f"CREATE TABLE t (a UNIQUE, b);\n{rows}"
-    (failure,) = send_request(
-        follower, path, f"{dump}insert into `t` values (7, 7);".encode()
-    ).results
+    (failure,) = send_request(follower, path, f"{dump}insert into `t` values (7, 7);".encode()).results
     assert failure["error"] == "UNIQUE constraint failed: t.a"
     (loaded,) = send_request(follower, path, dump.encode()).results
     assert "error" not in loaded

@@ -24,9 +24,7 @@ from dqlite_py.pb import sql_pb2 as pb
 COLUMNS = [pb.Column(name="id", declared_type="INTEGER"), pb.Column(name="x")]
 
 
-def written(
-    rows: list[Any], columns: list[pb.Column], *, pretty: bool = False, **how: bool
-) -> tuple[Any, str]:
+def written(rows: list[Any], columns: list[pb.Column], *, pretty: bool = False, **how: bool) -> tuple[Any, str]:
     writer = JsonWriter(pretty=pretty, blob_array=how.get("blob_array", False))
     result = RowsWriter(writer, columns, associative=how.get("associative", False))
     text = b"".join(result.encode_rows([row]) for row in rows) + result.encode_end({"time": 0.5})
@@ -53,10 +51,7 @@ def test_parameter_values_keep_their_types() -> None:
 def test_a_statement_may_have_named_parameters() -> None:
     (one,) = parse_statements(b'[["SELECT :a, $b", {"a": 1, "$b": null}]]')
     named = one.parameters[0].named
-    assert {name: value.WhichOneof("kind") for name, value in named.items()} == {
-        "a": "integer",
-        "b": None,
-    }
+    assert {name: value.WhichOneof("kind") for name, value in named.items()} == {"a": "integer", "b": None}
 
 
 @pytest.mark.parametrize(
@@ -70,9 +65,7 @@ def test_a_statement_may_have_named_parameters() -> None:
 def test_a_blob_literal_among_the_values_is_a_blob(text: str, value: str | bytes) -> None:
     assert values(text) == [value]
     (named,) = parse_statements(json.dumps([["SELECT :v", {"v": text}]]).encode())
-    assert named.parameters[0].named["v"].WhichOneof("kind") == (
-        "blob" if isinstance(value, bytes) else "text"
-    )
+    assert named.parameters[0].named["v"].WhichOneof("kind") == ("blob" if isinstance(value, bytes) else "text")
 
 
 def test_a_body_of_sql_is_a_script() -> None:
@@ -197,9 +190,7 @@ def test_a_long_text_takes_no_memory_for_each_character() -> None:
         ("INTEGER", 1, 1),
     ],
 )
-def test_booleans_and_dates_are_converted_by_declared_type(
-    declared: str, stored: Any, shown: Any
-) -> None:
+def test_booleans_and_dates_are_converted_by_declared_type(declared: str, stored: Any, shown: Any) -> None:
     found, _ = written([[stored]], [pb.Column(name="c", declared_type=declared)])
     assert found["values"] == [[shown]]
     assert type(found["values"][0][0]) is type(shown)

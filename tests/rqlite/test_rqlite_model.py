@@ -172,9 +172,7 @@ def state_of(image: bytes) -> list[Any]:
 def server_state(endpoint: str, database: str) -> list[Any]:
     def read() -> list[Any] | None:
         response = send_request(endpoint, f"/db/query?database={database}&transaction", STATE)
-        return (
-            [one.get("values", []) for one in response.results] if response.status == 200 else None
-        )
+        return [one.get("values", []) for one in response.results] if response.status == 200 else None
 
     state = eventually(read, "the database can be read")
     assert state is not None
@@ -206,10 +204,7 @@ def compare(cluster: Cluster, database: str, seed: int, requests: int) -> None:
     with closing(sqlite3.connect(":memory:")) as empty:
         empty.executescript(SCHEMA)
         image = empty.serialize()
-    assert (
-        "error"
-        not in send_request(cluster.endpoints[0], f"/db/execute?database={database}", [SCHEMA]).text
-    )
+    assert "error" not in send_request(cluster.endpoints[0], f"/db/execute?database={database}", [SCHEMA]).text
     for _ in range(requests):
         strings, endpoint = random_request(chance), chance.choice(cluster.endpoints)
         path, atomic = chance.choice(("execute", "request")), chance.random() < 0.25
@@ -244,19 +239,15 @@ def changing_leaders(cluster: Cluster, seed: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("seed", "requests"),
-    [(0, 100), *(pytest.param(n, 500, marks=pytest.mark.long) for n in (1, 2))],
+    ("seed", "requests"), [(0, 100), *(pytest.param(n, 500, marks=pytest.mark.long) for n in (1, 2))]
 )
 def test_requests_match_sqlite(cluster: Cluster, database: str, seed: int, requests: int) -> None:
     compare(cluster, database, seed, requests)
 
 
 @pytest.mark.parametrize(
-    ("seed", "requests"),
-    [(3, 40), *(pytest.param(n, 500, marks=pytest.mark.long) for n in (4, 5))],
+    ("seed", "requests"), [(3, 40), *(pytest.param(n, 500, marks=pytest.mark.long) for n in (4, 5))]
 )
-def test_results_stay_true_while_the_leader_changes(
-    cluster: Cluster, database: str, seed: int, requests: int
-) -> None:
+def test_results_stay_true_while_the_leader_changes(cluster: Cluster, database: str, seed: int, requests: int) -> None:
     with changing_leaders(cluster, seed):
         compare(cluster, database, seed, requests)

@@ -57,18 +57,14 @@ def test_golang_migrate_goes_up_and_down(follower: str, tmp_path: Path) -> None:
         return done.stderr
 
     migrate("up", "2")
-    assert query_rows(follower, "main", "SELECT * FROM lamp, lamp_history") == [
-        [1, "a;b", 3, "a;b"]
-    ]
+    assert query_rows(follower, "main", "SELECT * FROM lamp, lamp_history") == [[1, "a;b", 3, "a;b"]]
     migrate("up", exit_code=1)
     assert migrate("version").strip() == "3 (dirty)"
     migrate("force", "2")
     migrate("down", "1")
     assert query_rows(follower, "main", "SELECT * FROM lamp") == [[1, "a;b"]]
     migrate("down", "-all")
-    assert (
-        query_rows(follower, "main", "SELECT name FROM sqlite_schema WHERE name LIKE 'lamp%'") == []
-    )
+    assert query_rows(follower, "main", "SELECT name FROM sqlite_schema WHERE name LIKE 'lamp%'") == []
 
 
 class Mailpit:

@@ -68,16 +68,12 @@ def test_a_plain_script_with_a_transaction_stops_at_its_first_error(send: Send) 
 
 @pytest.mark.parametrize("begin", [["BEGIN", 1], "BEGIN TRANSACTION a b", "SAVEPOINT a-b"])
 def test_nothing_runs_after_a_begin_that_failed(send: Send, begin: Any) -> None:
-    assert (
-        failed(send("execute", ["SELECT 1", begin, "DELETE FROM t", "ROLLBACK"]))[1:] == [True] * 3
-    )
+    assert failed(send("execute", ["SELECT 1", begin, "DELETE FROM t", "ROLLBACK"]))[1:] == [True] * 3
     assert column(send) == [1, 2, 3]
 
 
 def test_pragma_foreign_keys_applies_to_the_rest_of_its_request(send: Send) -> None:
-    child = (
-        "CREATE TABLE child(a REFERENCES t(a) ON DELETE CASCADE); INSERT INTO child VALUES (1), (2)"
-    )
+    child = "CREATE TABLE child(a REFERENCES t(a) ON DELETE CASCADE); INSERT INTO child VALUES (1), (2)"
     migration = f"PRAGMA foreign_keys=off; BEGIN; {child}; COMMIT; PRAGMA foreign_keys=on;"
     assert failed(send("execute", [migration, "DELETE FROM t WHERE a = 1"])) == [False, False]
     body = ["PRAGMA foreign_keys=off", "DELETE FROM t"]
@@ -167,11 +163,7 @@ def test_raft_index_is_the_entry_of_the_write(send: Send, follower: str) -> None
     for body in bodies:
         before = send_request(follower, "/status?key=store.raft.applied_index").json()
         indexes.append(send("execute", body, "raft_index").json()["raft_index"])
-        assert (
-            before
-            < indexes[-1]
-            <= send_request(follower, "/status?key=store.raft.applied_index").json()
-        )
+        assert before < indexes[-1] <= send_request(follower, "/status?key=store.raft.applied_index").json()
     assert send("query", ["SELECT 1"], "raft_index&level=strong").json()["raft_index"] == indexes[1]
     assert "raft_index" not in send("execute", ["DELETE FROM t"]).json()
 
@@ -261,6 +253,4 @@ def test_statements_end_where_sqlite_ends_them(seed: int) -> None:
 
 def _ends_at(text: str, end: int) -> bool:
     """Return whether the semicolon before ``end`` completes a statement, and is in no comment."""
-    return sqlite3.complete_statement(text[:end]) and not sqlite3.complete_statement(
-        f"{text[:end]}x"
-    )
+    return sqlite3.complete_statement(text[:end]) and not sqlite3.complete_statement(f"{text[:end]}x")

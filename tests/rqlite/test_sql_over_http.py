@@ -42,15 +42,11 @@ def basic(credentials: str) -> str:
 
 
 def test_a_request_without_a_database_uses_main(server: str) -> None:
-    assert query(server, "SELECT 1").results == [
-        {"columns": ["1"], "types": ["integer"], "values": [[1]]}
-    ]
+    assert query(server, "SELECT 1").results == [{"columns": ["1"], "types": ["integer"], "values": [[1]]}]
     assert query(server, "SELECT 1", "database=main").status == 200
     missing = query(server, "SELECT 1", "database=shop")
     assert (missing.status, "create" in missing.error) == (404, True)
-    assert send_request(
-        server, "/db/execute?database=shop&create", ["CREATE TABLE t(a)"]
-    ).results == [{}]
+    assert send_request(server, "/db/execute?database=shop&create", ["CREATE TABLE t(a)"]).results == [{}]
     assert query(server, "SELECT * FROM t", "database=shop").results[0]["columns"] == ["a"]
 
 
@@ -89,13 +85,8 @@ def test_no_database_is_created_for_a_request_that_fails(server: str) -> None:
     ):
         url = f"{path}{'&' if '?' in path else '?'}database=vain&create"
         assert "error" in send_request(server, url, body).results[-1]
-        assert send_request(server, "/db/query?database=vain", ["SELECT 1"]).status == 404, (
-            path,
-            body,
-        )
-    outcomes = send_request(
-        server, "/db/execute?database=vain&create", [insert, made, insert]
-    ).results
+        assert send_request(server, "/db/query?database=vain", ["SELECT 1"]).status == 404, (path, body)
+    outcomes = send_request(server, "/db/execute?database=vain&create", [insert, made, insert]).results
     assert ["error" in one for one in outcomes] == [True, False, False]
     assert outcomes[0]["error"] == "no such table: lamp"
 
@@ -106,12 +97,8 @@ def test_a_long_blob_can_be_a_list(server: str) -> None:
 
 
 def test_the_timeout_covers_the_whole_response(server: str) -> None:
-    counts = (
-        "WITH c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c LIMIT 300000) SELECT max(n) FROM c"
-    )
-    assert send_request(server, "/db/query?timeout=1m", [counts]).results[0]["values"] == [
-        [300_000]
-    ]
+    counts = "WITH c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c LIMIT 300000) SELECT max(n) FROM c"
+    assert send_request(server, "/db/query?timeout=1m", [counts]).results[0]["values"] == [[300_000]]
     assert send_request(server, "/db/query?timeout=1s", [counts] * 100).status == 504
 
 
@@ -127,10 +114,7 @@ def test_failing_statements_do_not_affect_the_others(server: str) -> None:
     # A failure that shows only at the commit is attributed to its statement too.
     child = "CREATE TABLE child(a REFERENCES pair_of(id) DEFERRABLE INITIALLY DEFERRED)"
     send_request(server, "/db/execute", ["CREATE TABLE pair_of(id INTEGER PRIMARY KEY)", child])
-    body = [
-        "INSERT INTO pair_of VALUES (1)",
-        *(f"INSERT INTO child VALUES ({n})" for n in (1, 2, 1)),
-    ]
+    body = ["INSERT INTO pair_of VALUES (1)", *(f"INSERT INTO child VALUES ({n})" for n in (1, 2, 1))]
     outcomes = send_request(server, "/db/execute?foreign_keys", body).results
     assert ["error" in one for one in outcomes] == [False, False, True, False]
 
@@ -138,9 +122,7 @@ def test_failing_statements_do_not_affect_the_others(server: str) -> None:
 def test_each_error_is_that_of_its_own_statement(server: str) -> None:
     insert, several = "INSERT INTO mark VALUES (1)", "SELECT 1; SELECT b"
     send_request(server, "/db/execute", ["CREATE TABLE mark(a)"])
-    outcomes = send_request(
-        server, "/db/execute", [insert, "bad", several, "nonsense", insert]
-    ).results
+    outcomes = send_request(server, "/db/execute", [insert, "bad", several, "nonsense", insert]).results
     body = [one.get("error", "")[:18] for one in outcomes]
     assert body == ["", 'near "bad": syntax', "no such column: b", 'near "nonsense": s', ""]
 
@@ -151,9 +133,7 @@ def test_a_later_statement_cannot_repair_a_deferred_foreign_key(server: str) -> 
     body = ["INSERT INTO leaf VALUES (1)", "INSERT INTO tree VALUES (1)"]
     outcomes = send_request(server, "/db/execute?foreign_keys", body).results
     assert ["error" in one for one in outcomes] == [True, False]
-    outcomes = send_request(
-        server, "/db/execute?foreign_keys&transaction", ["DELETE FROM tree", *body]
-    ).results
+    outcomes = send_request(server, "/db/execute?foreign_keys&transaction", ["DELETE FROM tree", *body]).results
     assert ["error" in one for one in outcomes] == [False] * 3
 
 
@@ -215,9 +195,7 @@ def test_one_request_reads_and_writes(server: str) -> None:
 def test_queries_do_not_write(server: str) -> None:
     send_request(server, "/db/execute", ["CREATE TABLE IF NOT EXISTS still(a)"])
     for options in ("", "?transaction"):
-        found = send_request(
-            server, f"/db/query{options}", ["DELETE FROM still", "SELECT 1"]
-        ).results
+        found = send_request(server, f"/db/query{options}", ["DELETE FROM still", "SELECT 1"]).results
         assert "/db/execute" in found[0]["error"]
         assert found[1]["values"] == [[1]]
 
@@ -239,9 +217,7 @@ def test_a_large_result_is_streamed_in_chunks(server: str) -> None:
     (found,) = response.results
     assert found["types"] == ["integer", "text"]
     assert [row[0] for row in found["values"]] == list(range(1, 100_001))
-    broken = query(
-        server, f"{numbers} SELECT i, abs(iif(i < 90000, i, -9223372036854775807 - 1)) FROM n"
-    )
+    broken = query(server, f"{numbers} SELECT i, abs(iif(i < 90000, i, -9223372036854775807 - 1)) FROM n")
     assert broken.results[0]["error"] == "integer overflow"
 
 
@@ -357,14 +333,10 @@ def test_cross_origin_requests_are_refused(server: str) -> None:
     assert query(server, "SELECT * FROM mine", Host="other.example").status == 200  # not a browser
     assert query(server, "SELECT * FROM mine", Accept_Language="en").status == 200
     for own in (f"http://{server}", FRIEND):
-        assert (
-            send_request(server, "/db/execute", write, Origin=own, Content_Type=FORM).status == 200
-        )
+        assert send_request(server, "/db/execute", write, Origin=own, Content_Type=FORM).status == 200
 
 
-def test_permissions_apply_to_http_requests(
-    server: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_permissions_apply_to_http_requests(server: str, capsys: pytest.CaptureFixture[str]) -> None:
     send_request(server, "/db/execute", ["CREATE TABLE secret(a)"])
     with UserClient(server) as users:
         users.call(grant("as", b"dqlite/sql/main", kind=READ), enable_auth_with_users(users))
@@ -391,13 +363,9 @@ def test_permissions_apply_to_http_requests(
                 assert send_request(server, path, body, Authorization=alice).status == 403
                 assert send_request(server, path, body).status == 401
             script[1] = "SELECT * FROM secret"
-            assert (
-                "error" not in send_request(server, "/db/request", script, Authorization=alice).text
-            )
+            assert "error" not in send_request(server, "/db/request", script, Authorization=alice).text
             reads = ["SELECT * FROM secret", "SELECT 1"]
-            assert send_request(
-                server, "/db/request?transaction", reads, Authorization=alice
-            ).results
+            assert send_request(server, "/db/request?transaction", reads, Authorization=alice).results
             assert query(server, "SELECT 1", "database=shop", Authorization=alice).status == 403
             for page in ("/status", "/nodes", "/leader", "/db/backup"):
                 assert send_request(server, page).status == 401

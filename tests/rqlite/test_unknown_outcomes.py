@@ -7,12 +7,7 @@ from typing import Any
 
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.sql_http.options import UrlOptions
-from dqlite_py.api.sql_http.response import (
-    NOT_RUN_MESSAGE,
-    OUTCOME_UNKNOWN_MESSAGE,
-    BufferedResponse,
-    ResultsWriter,
-)
+from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE, OUTCOME_UNKNOWN_MESSAGE, BufferedResponse, ResultsWriter
 from dqlite_py.api.sql_http.statements import HttpStatementRunner
 from dqlite_py.errors import LeaderChanged
 from dqlite_py.http.grpc.service import GrpcError
@@ -27,9 +22,7 @@ def test_each_statement_has_a_result_when_the_outcome_is_unknown() -> None:
     async def run(_path: str, request: pb.ExecuteRequest) -> Any:
         batch_sizes.append(len(request.statements))
         if len(batch_sizes) == 1:
-            return pb.ExecuteResponse(
-                results=[pb.Result(rows_affected=1)] * len(request.statements)
-            )
+            return pb.ExecuteResponse(results=[pb.Result(rows_affected=1)] * len(request.statements))
         raise GrpcError(Code.UNAVAILABLE, "the leader changed") from LeaderChanged()
 
     async def answer() -> Any:
@@ -38,9 +31,7 @@ def test_each_statement_has_a_result_when_the_outcome_is_unknown() -> None:
         statements = [pb.Statement(sql=f"DELETE FROM t{number}") for number in range(4)]
         statements[2:2] = [pb.Statement(sql="PRAGMA user_version=1")]
         try:
-            await HttpStatementRunner(run, options, results, BoundedExecutor(1)).write_each(
-                statements
-            )
+            await HttpStatementRunner(run, options, results, BoundedExecutor(1)).write_each(statements)
         except GrpcError as refused:
             await results.end_with_refusal(refused, len(statements))
         return recorded.json()["results"]

@@ -104,9 +104,7 @@ def test_an_origin_is_accepted_only_if_it_is_this_server_or_allowed(
 
 
 @pytest.mark.parametrize("host", ["other.example:2379", "other.example", "[", ""])
-def test_a_browser_cannot_read_under_a_host_name_that_others_may_own(
-    site: SingleAuth, host: str
-) -> None:
+def test_a_browser_cannot_read_under_a_host_name_that_others_may_own(site: SingleAuth, host: str) -> None:
     callers = HttpAuthenticator(site.auth, ("*", "http://site.example:81"), ("db.example", "*"))
 
     def ask(host: str, **headers: str) -> None:

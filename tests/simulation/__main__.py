@@ -76,12 +76,7 @@ def main() -> int:
     options = parse()
     console = Console()
     total, done, failed = Coverage(), 0, 0
-    columns = (
-        TextColumn("{task.description}"),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TimeElapsedColumn(),
-    )
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     context = multiprocessing.get_context("spawn")
     with Progress(*columns, console=console) as progress, context.Pool(options.processes) as pool:
         bar = progress.add_task("seeds", total=options.seeds)

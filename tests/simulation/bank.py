@@ -7,13 +7,7 @@ import random
 from contextlib import suppress
 from functools import partial
 
-from dqlite_py.errors import (
-    DatabaseExists,
-    DqliteError,
-    OutcomeUnknown,
-    RequestRefused,
-    RequestTooLarge,
-)
+from dqlite_py.errors import DatabaseExists, DqliteError, OutcomeUnknown, RequestRefused, RequestTooLarge
 from dqlite_py.pb import sql_pb2 as pb
 from tests.kit.sql_cluster import NAME, SimTransaction, execute, query, run_query_request, statement
 from tests.simulation.consensus import require
@@ -167,17 +161,13 @@ class BankClients:
             if not self._world.active:
                 return
 
-    async def _at_once(
-        self, member: SimServer, key: str, name: str, source: int, target: int
-    ) -> None:
+    async def _at_once(self, member: SimServer, key: str, name: str, source: int, target: int) -> None:
         moves = statement(_TAKE, (1, source), (-1, target))
         asked = execute(member, moves, statement(_NOTE, (name,)), idempotency_key=key)
         answer = await member.request(asked)
         require_done(answer, name)
 
-    async def _step_by_step(
-        self, member: SimServer, key: str, name: str, source: int, target: int
-    ) -> None:
+    async def _step_by_step(self, member: SimServer, key: str, name: str, source: int, target: int) -> None:
         talk = SimTransaction(member)
         begun = await member.request(talk.begin(idempotency_key=key, timeout_ms=500))
         if not begun.open:

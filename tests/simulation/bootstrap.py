@@ -32,12 +32,7 @@ from typing import Any
 
 from dqlite_py.cluster import initial_state as origins
 from dqlite_py.cluster.admission import JoinService, LearnerPromoter, PeerProbeService
-from dqlite_py.cluster.bootstrap import (
-    BootstrapCandidate,
-    BootstrapCredential,
-    BootstrapRoster,
-    ClusterBootstrap,
-)
+from dqlite_py.cluster.bootstrap import BootstrapCandidate, BootstrapCredential, BootstrapRoster, ClusterBootstrap
 from dqlite_py.cluster.first_start import (
     REMOTE_DIAL_WAIT_S,
     create_single_member_cluster,
@@ -130,9 +125,7 @@ class BootstrapServer(SimReplica):
     def change_disk(self) -> None:
         """Replace the disk by an empty one while the machine is off."""
         self.cluster.count("disks lost")
-        self.disk = SimulatedDisk(
-            random.Random(f"{self.cluster.seed}/new/{self.name}/{self.lives}")
-        )
+        self.disk = SimulatedDisk(random.Random(f"{self.cluster.seed}/new/{self.name}/{self.lives}"))
 
     async def _lose_power(self) -> None:
         begun, self.begun = self.begun, False
@@ -171,9 +164,7 @@ class BootstrapServer(SimReplica):
             datadir.close()
         self.begun = True
         await self.start()
-        ended = [
-            asyncio.ensure_future(one) for one in (self.stopped.wait(), self.replica.wait_removed())
-        ]
+        ended = [asyncio.ensure_future(one) for one in (self.stopped.wait(), self.replica.wait_removed())]
         try:
             await asyncio.wait(ended, return_when=asyncio.FIRST_COMPLETED)
             if ended[1].done():
@@ -203,27 +194,19 @@ class BootstrapServer(SimReplica):
     ) -> InitialState:
         url, mark = (peer_url_of(self.name),), origins.ensure_disk_id(datadir, life.randbytes)
         own = BootstrapCandidate(self.name, url, (client_url_of(self.name),), mark, roster.digest)
-        return await ClusterBootstrap(
-            own, roster, BootstrapCredential(TOKEN), network, url, life.randbytes
-        ).run()
+        return await ClusterBootstrap(own, roster, BootstrapCredential(TOKEN), network, url, life.randbytes).run()
 
-    async def _found_alone(
-        self, datadir: DataDir, network: SimNode, life: random.Random
-    ) -> InitialState:
+    async def _found_alone(self, datadir: DataDir, network: SimNode, life: random.Random) -> InitialState:
         """Start like a server whose initial member list contains only itself."""
         url = peer_url_of(self.name)
         missed = origins.load_missing_member(datadir)
         if missed is None:
-            missed = await detect_existing_cluster(
-                network, [url], REMOTE_DIAL_WAIT_S, BootstrapCredential(TOKEN), life
-            )
+            missed = await detect_existing_cluster(network, [url], REMOTE_DIAL_WAIT_S, BootstrapCredential(TOKEN), life)
             if missed is not None:
                 origins.store_missing_member(datadir, missed)
         if missed is not None:
             self.cluster.count("sole founders refused")
-            return await self._gather(
-                datadir, network, life, rejoin_roster(missed, self.name, (url,))
-            )
+            return await self._gather(datadir, network, life, rejoin_roster(missed, self.name, (url,)))
         flags = {
             "name": self.name,
             "listen-peer-urls": url,
@@ -240,14 +223,7 @@ class BootstrapServer(SimReplica):
         life = random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/visits")
         clock = self.parts.seams.clock
         joins = JoinService(self.replica, TOKEN, clock, life.randbytes)
-        PeerProbeService(
-            self.replica,
-            joins,
-            TOKEN,
-            self.origin,
-            by_certificate=False,
-            random_bytes=life.randbytes,
-        )
+        PeerProbeService(self.replica, joins, TOKEN, self.origin, by_certificate=False, random_bytes=life.randbytes)
         promoter = LearnerPromoter(self.replica)
         return [*super().services(), promoter.run(), self._publish()]
 
@@ -285,9 +261,7 @@ class BootstrapScenario:
         for number in range(size + 1, size + 1 + self.rng.choice((0, 0, 1, 2))):
             whole = (*listed, (f"n{number}", (peer_url_of(f"n{number}"),)))
             self.servers.append(
-                BootstrapServer(
-                    self, number, BootstrapRoster(whole, "simulated", may_create_cluster=False)
-                )
+                BootstrapServer(self, number, BootstrapRoster(whole, "simulated", may_create_cluster=False))
             )
         self.origins: dict[int, ClusterOrigin] = {}
         self.acknowledged: dict[bytes, int] = {}
@@ -304,20 +278,12 @@ class BootstrapScenario:
         """Check that all founding members of one cluster id agree on its origin."""
         known = self.origins.setdefault(origin.cluster_id, origin)
         if known != origin:
-            raise BootstrapViolation(
-                f"two foundings of {origin.cluster_id:x}: {known} and {origin}"
-            )
+            raise BootstrapViolation(f"two foundings of {origin.cluster_id:x}: {known} and {origin}")
 
     def view(self, cluster_id: int) -> tuple[Member, ...]:
         """Return the most up-to-date member list of a cluster, or else its founding members."""
-        views = [
-            (one.replica.applied_index, one.replica.members())
-            for one in self.servers
-            if one.lives_in(cluster_id)
-        ]
-        return (
-            tuple(max(views, key=lambda view: view[0])[1]) if views else self.founding(cluster_id)
-        )
+        views = [(one.replica.applied_index, one.replica.members()) for one in self.servers if one.lives_in(cluster_id)]
+        return tuple(max(views, key=lambda view: view[0])[1]) if views else self.founding(cluster_id)
 
     def founding(self, cluster_id: int) -> tuple[Member, ...]:
         return self.origins[cluster_id].members
@@ -345,11 +311,7 @@ class BootstrapScenario:
             everyone = self.view(cluster_id)
             voters = [one for one in everyone if not one.is_learner]
             for members in (everyone, voters):
-                left = [
-                    one
-                    for one in members
-                    if one.name != server.name and self.has_disk_of(one, cluster_id)
-                ]
+                left = [one for one in members if one.name != server.name and self.has_disk_of(one, cluster_id)]
                 if len(left) <= len(members) // 2:
                     return False
         return True
@@ -358,9 +320,7 @@ class BootstrapScenario:
     async def course(self) -> None:
         """Start all servers at random times, and inject faults while clients write."""
         loop, rng = asyncio.get_running_loop(), self.rng
-        late = {
-            one: rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 15))) for one in self.servers
-        }
+        late = {one: rng.choice((0.0, rng.uniform(0, 3), rng.uniform(0, 15))) for one in self.servers}
         for server in self.servers:
             loop.call_later(late[server], self._first_start, server)
         writing = loop.create_task(self._write())
@@ -418,9 +378,7 @@ class BootstrapScenario:
         founder.turn_on()
         await asyncio.sleep(REMOTE_DIAL_WAIT_S + TICK_S)
         if f"{founder.path}/{MISSING_MEMBER_FILE}" not in founder.disk.files():
-            raise BootstrapViolation(
-                f"{founder.name} lost its disk and founds anew: {self._standing()}"
-            )
+            raise BootstrapViolation(f"{founder.name} lost its disk and founds anew: {self._standing()}")
 
     async def _write(self) -> None:
         while True:
@@ -450,9 +408,7 @@ class BootstrapScenario:
         deadline_s = loop.time() + SETTLED_WITHIN_S
         while not await self._is_whole():
             if loop.time() > deadline_s:
-                raise BootstrapViolation(
-                    f"no whole cluster after {SETTLED_WITHIN_S:g} s: {self._standing()}"
-                )
+                raise BootstrapViolation(f"no whole cluster after {SETTLED_WITHIN_S:g} s: {self._standing()}")
             await self._obey()
             await asyncio.sleep(TICK_S)
         leader = next(one for one in self.servers if one.serves and one.replica.is_leader)

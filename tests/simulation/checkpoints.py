@@ -128,8 +128,7 @@ class CheckpointScenario(Churn):
             if member.rots:  # otherwise the comparison may be the first to read a page
                 await member.parts.scrubber.scrub_all()
                 await self._cluster.wait_for(
-                    lambda member=member: not any(one.damage.page_numbers for one in member.hosted),
-                    "whole files",
+                    lambda member=member: not any(one.damage.page_numbers for one in member.hosted), "whole files"
                 )
 
     def _members(self) -> list[RepairFreeMember]:
@@ -294,9 +293,7 @@ class CheckpointScenario(Churn):
         self.did["no room for saved pages"] += left < 0
         await self._restart(victim)
 
-    async def _until_stopped(
-        self, victim: SimReplica, fault: Callable[[str, str], OSError | None]
-    ) -> None:
+    async def _until_stopped(self, victim: SimReplica, fault: Callable[[str, str], OSError | None]) -> None:
         victim.disk.fault = fault
         if victim.stopped_by is None:
             await self._attempt(self._bring_up, victim, self._rng)
@@ -349,9 +346,7 @@ class CheckpointScenario(Churn):
             await victim.crash()
             await self._start(victim)
             with suppress(PowerCut):
-                saved = any(
-                    next(one.undo_file.saved_pages(one.base_index), None) for one in victim.hosted
-                )
+                saved = any(next(one.undo_file.saved_pages(one.base_index), None) for one in victim.hosted)
                 self.did["pages put back"] += saved
             if victim.disk.cut_power_at is None:
                 return

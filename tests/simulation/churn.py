@@ -104,9 +104,7 @@ class Churn:
             (action,) = rng.choices(list(actions), list(actions.values()))
             await self._attempt(action, rng.choice(ready), rng)
 
-    async def _attempt(
-        self, action: Callable[..., Awaitable[Any]], member: SimReplica, rng: random.Random
-    ) -> None:
+    async def _attempt(self, action: Callable[..., Awaitable[Any]], member: SimReplica, rng: random.Random) -> None:
         """Send one request, tolerating a timeout or a crash of the member."""
         try:
             async with asyncio.timeout(rng.choice(self.patience_s)):

@@ -97,8 +97,7 @@ class KeyValueClients:
         """Check that a linearizable read is not older than any revision known at its start."""
         require(
             revision >= asked.floor,
-            f"stale: {asked.member.name} answered at {revision}, {asked.floor} was known at "
-            f"{asked.started_s:.4f}",
+            f"stale: {asked.member.name} answered at {revision}, {asked.floor} was known at {asked.started_s:.4f}",
         )
         self.floor = max(self.floor, revision)
 
@@ -166,10 +165,7 @@ class KeyValueClients:
             self._written(asked, revision)
             before = revision - 1
         history = self.world.history
-        history.check_when_known(
-            revision,
-            lambda: history.check_pairs("delete", response.prev_kvs, key, end, before),
-        )
+        history.check_when_known(revision, lambda: history.check_pairs("delete", response.prev_kvs, key, end, before))
 
     async def compare_and_swap(self, rng: random.Random) -> None:
         """Run a compare-and-swap against a version from the history, sometimes an outdated one."""
@@ -178,9 +174,7 @@ class KeyValueClients:
         guess = history.at(key, max(1, history.revision - rng.choice((0, 0, 0, 0, 20))))
         wanted = guess.revision if guess else 0
         request = rpc.TxnRequest()
-        request.compare.add(
-            target=rpc.Compare.MOD, result=rpc.Compare.EQUAL, key=key, mod_revision=wanted
-        )
+        request.compare.add(target=rpc.Compare.MOD, result=rpc.Compare.EQUAL, key=key, mod_revision=wanted)
         request.success.add(request_put=rpc.PutRequest(key=key, value=value))
         if rng.random() < 0.4:
             request.success.add(request_put=rpc.PutRequest(key=other, value=second))
@@ -191,16 +185,12 @@ class KeyValueClients:
         revision = response.header.revision
         if response.succeeded:
             self._written(asked, revision)
-            history.check_when_known(
-                revision, lambda: self._check_swap(key, value, wanted, revision)
-            )
+            history.check_when_known(revision, lambda: self._check_swap(key, value, wanted, revision))
         else:
             self.refused.update((value, second))
             self._was_read(asked, revision)
             pairs = response.responses[0].response_range.kvs
-            history.check_when_known(
-                revision, lambda: self._check_no_swap(key, wanted, pairs, revision)
-            )
+            history.check_when_known(revision, lambda: self._check_no_swap(key, wanted, pairs, revision))
 
     def _check_swap(self, key: bytes, value: bytes, wanted: int, revision: int) -> None:
         before = self.world.history.at(key, revision - 1)
@@ -236,9 +226,7 @@ class KeyValueClients:
 
     def _reader(self, rng: random.Random) -> SimServer:
         """Choose a member to read from, preferring those that may be stale without knowing it."""
-        doubtful = [
-            m for m in self.world.responsive_members() if m.deposed or self.world.is_cut_off(m)
-        ]
+        doubtful = [m for m in self.world.responsive_members() if m.deposed or self.world.is_cut_off(m)]
         return rng.choice(doubtful) if doubtful and rng.random() < 0.5 else self.member(rng)
 
     async def _read(self, rng: random.Random, key: bytes, end: bytes) -> None:
@@ -249,9 +237,7 @@ class KeyValueClients:
         revision = response.header.revision
         self._was_read(asked, revision)
         history = self.world.history
-        history.check_when_known(
-            revision, lambda: history.check_pairs("read", response.kvs, key, end, revision)
-        )
+        history.check_when_known(revision, lambda: history.check_pairs("read", response.kvs, key, end, revision))
 
     async def read_past(self, rng: random.Random) -> None:
         history = self.world.history
@@ -282,9 +268,7 @@ class KeyValueClients:
         if life == member.lives:
             require(revision >= before, f"{member.name} went back from {before} to {revision}")
         history = self.world.history
-        history.check_when_known(
-            revision, lambda: history.check_pairs("local read", response.kvs, key, b"", revision)
-        )
+        history.check_when_known(revision, lambda: history.check_pairs("local read", response.kvs, key, b"", revision))
 
     # --- final checks -----------------------------------------------------------------------------
     def check_refused(self) -> None:

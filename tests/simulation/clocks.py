@@ -50,10 +50,7 @@ class StampChecker:
 
     def _check(self, entry: Entry, stamp: CommitStamp) -> None:
         context = f"entry {entry.index} has {stamp} after {self._last}"
-        require(
-            stamp.follows_clock_step or stamp.unix_s >= self._last.unix_s,
-            f"time went back: {context}",
-        )
+        require(stamp.follows_clock_step or stamp.unix_s >= self._last.unix_s, f"time went back: {context}")
         if not stamp.is_reliable:
             self._coverage.hit("unreliable stamps")
             require(stamp.unix_s == self._last.unix_s, f"an unreliable stamp moved: {context}")

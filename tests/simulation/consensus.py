@@ -6,16 +6,7 @@ import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dqlite_py.raft import (
-    ConfChangeV2,
-    Entry,
-    EntryKind,
-    HardState,
-    Message,
-    MessageKind,
-    RawNode,
-    decode_conf_change,
-)
+from dqlite_py.raft import ConfChangeV2, Entry, EntryKind, HardState, Message, MessageKind, RawNode, decode_conf_change
 from dqlite_py.replica.core import entries as codec
 from dqlite_py.replica.core.entries import FramesEntry, TransactionPartEntry
 from tests.simulation.coverage import Coverage
@@ -74,10 +65,7 @@ class RaftSafetyChecker:
     def on_leading(self, member_id: int, raw: RawNode) -> None:
         """Check that a member that considers itself leader is the only leader of its term."""
         known = self.leaders.get(raw.term)
-        require(
-            known in (None, member_id),
-            f"term {raw.term} has two leaders: {known} and {member_id}",
-        )
+        require(known in (None, member_id), f"term {raw.term} has two leaders: {known} and {member_id}")
         if known is None:
             self._elected(member_id, raw)
 
@@ -95,8 +83,7 @@ class RaftSafetyChecker:
         last = self.last_committed
         require(
             log.last_index() >= last,
-            f"{member_id} leads term {raw.term} with a log up to {log.last_index()}, "
-            f"but {last} is committed",
+            f"{member_id} leads term {raw.term} with a log up to {log.last_index()}, but {last} is committed",
         )
         for index in range(max(log.first_index(), last - _COMPARED_AT_ELECTION), last + 1):
             require(
@@ -117,10 +104,7 @@ class RaftSafetyChecker:
             self._promised_entries(member_id, message, raw)
         elif message.kind is MessageKind.VOTE_RESP and not message.reject:
             promise = self._promise(member_id, message.term)
-            require(
-                promise.vote in (0, message.to),
-                f"{member_id} votes twice in term {message.term}",
-            )
+            require(promise.vote in (0, message.to), f"{member_id} votes twice in term {message.term}")
             promise.vote = message.to
 
     def _check_chain(self, message: Message) -> None:
@@ -129,10 +113,7 @@ class RaftSafetyChecker:
         for entry in message.entries:
             found = (identity_of(entry), before)
             known = self._appended.setdefault((entry.index, entry.term), found)
-            require(
-                known == found,
-                f"two entries at index {entry.index} of term {entry.term}: {known} and {found}",
-            )
+            require(known == found, f"two entries at index {entry.index} of term {entry.term}: {known} and {found}")
             before = entry.term
 
     def _promise(self, member_id: int, term: int) -> Promise:
@@ -157,14 +138,12 @@ class RaftSafetyChecker:
         if promise is None:
             return
         require(
-            state.term >= promise.term,
-            f"{member_id} answered in term {promise.term} and came up in term {state.term}",
+            state.term >= promise.term, f"{member_id} answered in term {promise.term} and came up in term {state.term}"
         )
         if state.term == promise.term and promise.vote:
             require(
                 state.vote == promise.vote,
-                f"{member_id} voted for {promise.vote} in term {state.term}, "
-                f"but its disk says {state.vote}",
+                f"{member_id} voted for {promise.vote} in term {state.term}, but its disk says {state.vote}",
             )
         require(
             (last_term, last_index) >= (promise.last_term, promise.last_index),
@@ -181,10 +160,7 @@ class RaftSafetyChecker:
             if known is None:
                 self._committed(entry, found)
             else:
-                require(
-                    known == found,
-                    f"{member_id} applies {found} at {entry.index}, others {known}",
-                )
+                require(known == found, f"{member_id} applies {found} at {entry.index}, others {known}")
 
     def _committed(self, entry: Entry, found: EntryIdentity) -> None:
         self.committed[entry.index] = found

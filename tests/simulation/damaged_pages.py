@@ -172,9 +172,7 @@ class DamagedPages:
         await self._lead(member)
         compaction = rpc.CompactionRequest(revision=member.machine.revision, physical=True)
         await member.kv.compact(compaction)
-        await KeyspaceMaintenance(
-            member.replica, member.machine, cluster_version="3.6.0"
-        ).defragment()
+        await KeyspaceMaintenance(member.replica, member.machine, cluster_version="3.6.0").defragment()
 
     # --- reads -----------------------------------------------------------------------------------
     async def _list(self, member: SimReplica) -> None:
@@ -185,9 +183,7 @@ class DamagedPages:
         keys = {}
 
         async def receive(piece: EncodedRangeResponse) -> None:
-            response = rpc.RangeStreamResponse.FromString(
-                piece.serialize_for_stream()
-            ).range_response
+            response = rpc.RangeStreamResponse.FromString(piece.serialize_for_stream()).range_response
             assert all(self._keys.get(kv.key) == kv.value for kv in response.kvs)
             keys.update((kv.key, kv.value) for kv in response.kvs)
 

@@ -20,13 +20,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.core.free_space import FreeSpaceFloors
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenarios import assert_identical, leader_of, put, run_scenario
-from tests.kit.sql_cluster import (
-    SimTransaction,
-    SqlCluster,
-    SqlReplica,
-    run_query_request,
-    statement,
-)
+from tests.kit.sql_cluster import SimTransaction, SqlCluster, SqlReplica, run_query_request, statement
 
 MIB: Final = 1 << 20
 DATABASES: Final = ("a", "b", "c")
@@ -53,9 +47,7 @@ async def run_sql(member: SimReplica, database: str, *statements: str | pb.State
 async def column(member: SimReplica, database: str, sql: str) -> list[Any]:
     """Return the rows of a linearizable query."""
     assert isinstance(member, SqlReplica)
-    rows, head = await run_query_request(
-        member, pb.QueryRequest(database=database, statement=statement(sql))
-    )
+    rows, head = await run_query_request(member, pb.QueryRequest(database=database, statement=statement(sql)))
     assert not head.HasField("error"), head.error
     return rows
 
@@ -128,9 +120,7 @@ class Filling:
             await self._delete_row(self._random.choice(mine))
         elif dice < 0.2 and mine:
             _, number = self._random.choice(mine)
-            update = statement(
-                "UPDATE t SET v = substr(?, 1, length(v)) WHERE id = ?", (value, number)
-            )
+            update = statement("UPDATE t SET v = substr(?, 1, length(v)) WHERE id = ?", (value, number))
             with suppress(DqliteError):
                 await run_sql(self._member(), database, update)
         else:
@@ -151,10 +141,7 @@ class Filling:
         """A deletion comes first, which must not lend its allowance to the insert."""
         talk = SimTransaction(self._member())
         response = await talk.begin(database=write[0])
-        for sql, *runs in (
-            ("DELETE FROM t WHERE id = 0",),
-            ("INSERT INTO t VALUES (?, ?)", (write[1], value)),
-        ):
+        for sql, *runs in (("DELETE FROM t WHERE id = 0",), ("INSERT INTO t VALUES (?, ?)", (write[1], value))):
             if response.HasField("error"):
                 break
             response = await talk.execute(sql, *runs)
@@ -170,9 +157,7 @@ class Filling:
     async def _delete_row(self, write: Write) -> None:
         self._present.remove(write)
         with suppress(DqliteError):
-            response = await run_sql(
-                self._member(), write[0], f"DELETE FROM t WHERE id = {write[1]}"
-            )
+            response = await run_sql(self._member(), write[0], f"DELETE FROM t WHERE id = {write[1]}")
             assert not response.HasField("error"), response.error
             self._absent.add(write)
 
@@ -205,12 +190,8 @@ class Filling:
                 response = await run_sql(leader, name, sql)
                 assert not response.HasField("error"), response.error
                 await asyncio.sleep(4)  # for the checkpoint that frees the log's space
-        deleted = await leader.kv.delete_range(
-            rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0")
-        )
-        await leader.kv.compact(
-            rpc_pb2.CompactionRequest(revision=deleted.header.revision, physical=True)
-        )
+        deleted = await leader.kv.delete_range(rpc_pb2.DeleteRangeRequest(key=b"\0", range_end=b"\0"))
+        await leader.kv.compact(rpc_pb2.CompactionRequest(revision=deleted.header.revision, physical=True))
         await asyncio.sleep(10)
         assert [member.machine.alarms for member in cluster.members] == [frozenset()] * 3
         await put(self._member(), b"resumed")
@@ -219,9 +200,7 @@ class Filling:
         await assert_identical(cluster)
 
     async def _stored(self, member: SimReplica) -> set[Write]:
-        listed = await member.kv.range(
-            rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
-        )
+        listed = await member.kv.range(rpc_pb2.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True))
         stored = {("key", int(pair.key)) for pair in listed.kvs}
         for name in DATABASES:
             stored |= {(name, number) for number in await column(member, name, "SELECT id FROM t")}

@@ -16,10 +16,7 @@ from dqlite_py.pb import kv_pb2
 from dqlite_py.replica.contract import SqlConnection
 from tests.simulation.consensus import require
 
-_ROWS = (
-    "SELECT id, key, create_revision, version, lease, value FROM revisions "
-    "WHERE id>=? AND id<? ORDER BY id"
-)
+_ROWS = "SELECT id, key, create_revision, version, lease, value FROM revisions WHERE id>=? AND id<? ORDER BY id"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,8 +92,7 @@ class History:
         for revision, count in present.items():
             if revision > max(self.compact_asked, first - 1):
                 require(
-                    count == len(self.by_revision[revision]),
-                    f"{member} has {count} changes of revision {revision}",
+                    count == len(self.by_revision[revision]), f"{member} has {count} changes of revision {revision}"
                 )
 
     def _add(self, row: Change, now_s: float) -> None:
@@ -166,22 +162,15 @@ class History:
         stop = bisect_right(self._revisions, high)
         return [c for c in self.changes[start:stop] if is_in_range(c.key, first, end)]
 
-    def check_pairs(
-        self, what: str, pairs: Iterable[kv_pb2.KeyValue], first: bytes, end: bytes, revision: int
-    ) -> None:
+    def check_pairs(self, what: str, pairs: Iterable[kv_pb2.KeyValue], first: bytes, end: bytes, revision: int) -> None:
         """Check that ``pairs`` are the contents of a key range at ``revision``."""
         found = [as_change(pair) for pair in pairs]
         expected = self.interval(first, end, revision)
-        require(
-            found == expected,
-            f"{what} at revision {revision}: {_short(found)} instead of {_short(expected)}",
-        )
+        require(found == expected, f"{what} at revision {revision}: {_short(found)} instead of {_short(expected)}")
 
 
 def as_change(pair: kv_pb2.KeyValue) -> Change:
-    return Change(
-        pair.mod_revision, pair.key, pair.value, pair.create_revision, pair.version, pair.lease
-    )
+    return Change(pair.mod_revision, pair.key, pair.value, pair.create_revision, pair.version, pair.lease)
 
 
 def _short(changes: list[Change]) -> str:

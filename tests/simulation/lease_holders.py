@@ -59,9 +59,7 @@ class LeaseHolders:
         loop = asyncio.get_running_loop()
         member = self._clients.member(rng)
         started_s = loop.time()
-        granted = await member.request(
-            member.leases.grant(rpc.LeaseGrantRequest(TTL=rng.randint(1, 5)))
-        )
+        granted = await member.request(member.leases.grant(rpc.LeaseGrantRequest(TTL=rng.randint(1, 5))))
         self._world.coverage.hit("leases granted")
         self._granted += 1
         key = f"lease/{self._granted}".encode()
@@ -106,8 +104,7 @@ class LeaseHolders:
     def _may_end(self, tenancy: HeldLease, now_s: float) -> None:
         require(
             tenancy.given_up or now_s >= tenancy.earliest_end_s,
-            f"lease {tenancy.lease} of {tenancy.ttl_s} s, renewed at {tenancy.renewed_s:.3f}, "
-            f"ended at {now_s:.3f}",
+            f"lease {tenancy.lease} of {tenancy.ttl_s} s, renewed at {tenancy.renewed_s:.3f}, ended at {now_s:.3f}",
         )
 
     def all_gone(self) -> bool:

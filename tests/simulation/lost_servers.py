@@ -145,9 +145,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
 
     async def main() -> Counter[str]:
         cluster = SimCluster(seed, folder, 2)
-        witness = SimWitness(
-            cluster, _WITNESS, WitnessLogLimits(max_bytes=rng.choice((1 << 16, 1 << 20)))
-        )
+        witness = SimWitness(cluster, _WITNESS, WitnessLogLimits(max_bytes=rng.choice((1 << 16, 1 << 20))))
         prepare_witness_cluster(cluster, witness)
         await witness.start()
         await cluster.start()

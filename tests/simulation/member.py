@@ -47,9 +47,7 @@ T = TypeVar("T")
 REQUEST_LIMIT_S = 12.0
 REFUSALS = (CorruptFile, NewerFormat, StartRefused)
 _SHOW_AGAIN_S = 0.002
-WATCH_LIMITS = WatchLimits(
-    progress_interval_s=3.0, stream_min_bytes=4 << 10, stream_max_bytes=16 << 10
-)
+WATCH_LIMITS = WatchLimits(progress_interval_s=3.0, stream_min_bytes=4 << 10, stream_max_bytes=16 << 10)
 
 
 async def _answer_to(request: Awaitable[T]) -> T:
@@ -127,9 +125,7 @@ class SimServer(SqlReplica):
         if self.drift > 1:  # sleeps ignore drift, so shorten the tick instead
             limits = replace(limits, tick_interval_s=limits.tick_interval_s / self.drift)
         return replace(
-            super().settings(),
-            limits=limits,
-            make_member_id=lambda urls, _now_s, _taken: number_of(urls[0]),
+            super().settings(), limits=limits, make_member_id=lambda urls, _now_s, _taken: number_of(urls[0])
         )
 
     def services(self) -> list[Coroutine[Any, Any, None]]:
@@ -140,9 +136,7 @@ class SimServer(SqlReplica):
         clock = self.parts.seams.clock
         election_timeout_s = self.parts.settings.limits.election_timeout_s
         life = random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/services")
-        self.leases = LeaseService(
-            replica, tables, life, clock.now_s, election_timeout_s=election_timeout_s
-        )
+        self.leases = LeaseService(replica, tables, life, clock.now_s, election_timeout_s=election_timeout_s)
         self.hub = WatchHub(replica, machine, StoredHistory(), WATCH_LIMITS, life)
         machine.subscribe_revision(self.hub.on_revision)
         compactor = Compactor(replica, machine)
@@ -368,10 +362,7 @@ class SimServer(SqlReplica):
 
     def _mangle_messages(self) -> None:
         """Duplicate some incoming Raft messages, and delay others so that they are reordered."""
-        cluster, rng = (
-            self.cluster,
-            random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/m"),
-        )
+        cluster, rng = (self.cluster, random.Random(f"{self.cluster.seed}/{self.name}/{self.lives}/m"))
         handler: Any = self.transport._env.handler
         deliver = handler.on_message
         loop = asyncio.get_running_loop()

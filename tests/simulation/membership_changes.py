@@ -6,14 +6,7 @@ import asyncio
 import random
 
 from dqlite_py.errors import DqliteError
-from dqlite_py.raft import (
-    ConfChangeKind,
-    ConfChangeSingle,
-    ConfChangeTransition,
-    ConfChangeV2,
-    ProposalDropped,
-    Role,
-)
+from dqlite_py.raft import ConfChangeKind, ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ProposalDropped, Role
 from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.world import World
 

@@ -108,9 +108,7 @@ class Nemesis:
                 await member.start()
             member.busy = False
 
-    async def _until_stopped(
-        self, victim: SimServer, limit_s: float, failed: Callable[[], bool] | None = None
-    ) -> bool:
+    async def _until_stopped(self, victim: SimServer, limit_s: float, failed: Callable[[], bool] | None = None) -> bool:
         """Wait for the active fault to stop the replica, and return whether it did.
 
         If ``failed`` returns True, the fault has occurred, and the wait is extended briefly.
@@ -142,9 +140,7 @@ class Nemesis:
         left = self.rng.randrange(1, 30)
         await self._tear(victim, "fdatasync", ".seg", left, "power cuts mid-write")
 
-    async def _tear(
-        self, victim: SimServer, operation: str, suffix: str, left: int, name: str
-    ) -> None:
+    async def _tear(self, victim: SimServer, operation: str, suffix: str, left: int, name: str) -> None:
         def fault(found: str, path: str) -> OSError | None:
             nonlocal left
             if found == operation and path.endswith(suffix):

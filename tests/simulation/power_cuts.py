@@ -33,12 +33,7 @@ _ROUNDS = 20
 _NAME = "app"
 Point = tuple[str, str, int]
 # Points in a checkpoint: an operation, a kind of file, and a bound on the occurrence to pick.
-_EARLY = (
-    ("pwrite", ".undo", 2),
-    ("fdatasync", ".undo", 3),
-    ("fdatasync", ".undo", 2),
-    ("pwrite", ".sqlite", 12),
-)
+_EARLY = (("pwrite", ".undo", 2), ("fdatasync", ".undo", 3), ("fdatasync", ".undo", 2), ("pwrite", ".sqlite", 12))
 _LATE = (
     ("fdatasync", ".sqlite", 3),
     ("pwrite", ".sums", 4),
@@ -103,9 +98,7 @@ class PowerCuts:
 
     async def _ready(self) -> None:
         member = self._member
-        await self._cluster.wait_for(
-            lambda: member.stopped_by or self._cluster.leader, "a leader on the data as it is"
-        )
+        await self._cluster.wait_for(lambda: member.stopped_by or self._cluster.leader, "a leader on the data as it is")
         if member.stopped_by is not None:
             raise UnexpectedStop(member.healed_without_need) from member.stopped_by
         if self._rng.random() < 0.8:
@@ -188,9 +181,7 @@ class PowerCuts:
                 member._workers.stop()
                 rng.choice((member.disk.kill, member.disk.crash))()
             else:
-                await asyncio.sleep(
-                    rng.choice((0.1, 1.0))
-                )  # the test kit cannot stop tasks that have not started
+                await asyncio.sleep(rng.choice((0.1, 1.0)))  # the test kit cannot stop tasks that have not started
                 await member.crash()
         await member.start()
         self.did["pages put back"] += any(

@@ -12,11 +12,7 @@ from tests.kit.sim_cluster import SMALL_LIMITS
 KIB: Final = 1 << 10
 # The log is trimmed fully after every checkpoint, and entries are applied one at a time.
 TIGHT_LIMITS: Final = replace(
-    SMALL_LIMITS,
-    catch_up_entries=0,
-    catch_up_bytes=0,
-    checkpoint_interval_entries=7,
-    max_applying_bytes=600,
+    SMALL_LIMITS, catch_up_entries=0, catch_up_bytes=0, checkpoint_interval_entries=7, max_applying_bytes=600
 )
 _CHOICES: Final[dict[str, tuple[Any, ...]]] = {
     "max_applying_bytes": (1, 600, 8 << 20),

@@ -97,9 +97,7 @@ class RestoredDisks:
                 era, _, number = (found or b"0.0").partition(b".")
                 self.did["reads"] += 1
                 if floor[0] == self._era and (int(era), int(number)) < floor:
-                    raise RestoreViolation(
-                        f"{member.name} reads {found!r} after {floor} was acknowledged"
-                    )
+                    raise RestoreViolation(f"{member.name} reads {found!r} after {floor} was acknowledged")
 
     async def _write_and_copy(self) -> None:
         """Write, with some members down at times, and copy each disk at a random moment."""
@@ -187,9 +185,7 @@ def run(seed: int, folder: Path) -> Counter[str]:
 
     async def main() -> Counter[str]:
         size = random.Random(seed).choice((3, 3, 5))
-        cluster = CrashTolerantCluster(
-            seed, folder, size, replace(limits_of(seed), pre_vote=seed % 5 != 0)
-        )
+        cluster = CrashTolerantCluster(seed, folder, size, replace(limits_of(seed), pre_vote=seed % 5 != 0))
         await cluster.start()
         await cluster.wait_for(lambda: cluster.leader, "a first leader")
         relapses = RestoredDisks(cluster, seed)

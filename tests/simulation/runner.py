@@ -38,12 +38,7 @@ class SeedResult:
 
 
 def simulate(
-    seed: int,
-    folder: Path,
-    *,
-    virtual_seconds: float = 60.0,
-    operations: int = 2000,
-    kind: type[World] = World,
+    seed: int, folder: Path, *, virtual_seconds: float = 60.0, operations: int = 2000, kind: type[World] = World
 ) -> SeedResult:
     """Run one seed. The directory must not exist yet, and receives a few small scratch files."""
     folder.mkdir(parents=True)
@@ -103,9 +98,7 @@ async def _work(world: World, duration_s: float, operations: int) -> None:
         world.active = True
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(world.run_operator())
-            tasks.create_task(
-                _end_faults_when_done(world, duration_s, tasks.create_task(clients.run()))
-            )
+            tasks.create_task(_end_faults_when_done(world, duration_s, tasks.create_task(clients.run())))
             tasks.create_task(tenants.run())
             tasks.create_task(bankers.run())
             tasks.create_task(MembershipChanges(world).run())
@@ -119,9 +112,7 @@ async def _work(world: World, duration_s: float, operations: int) -> None:
         await asyncio.sleep(_LEASES_END_S)  # for leases to which no key was attached
         await world.settle()
         await _eventually(
-            lambda: all(watcher.is_complete() for watcher in watchers),
-            "all watchers have everything",
-            _WATCHERS_END_S,
+            lambda: all(watcher.is_complete() for watcher in watchers), "all watchers have everything", _WATCHERS_END_S
         )
         for task in watching:
             task.cancel()
@@ -130,9 +121,7 @@ async def _work(world: World, duration_s: float, operations: int) -> None:
         await bankers.check(member)
 
 
-async def _end_faults_when_done(
-    world: World, duration_s: float, clients: asyncio.Task[None]
-) -> None:
+async def _end_faults_when_done(world: World, duration_s: float, clients: asyncio.Task[None]) -> None:
     """End the faults once the time is up and the clients have finished."""
     await asyncio.sleep(duration_s)
     await asyncio.wait([clients], timeout=_PATIENCE * duration_s)

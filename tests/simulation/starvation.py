@@ -39,9 +39,7 @@ PARTITION_S = 7.0
 MAX_SNAPSHOTS = 1  # for a member that returns or joins under one leader
 MAKE, INSERT = "CREATE TABLE IF NOT EXISTS t(a)", "INSERT INTO t VALUES (1)"
 UNDECIDED = (errors.OutcomeUnknown, errors.NotLeader, errors.NoLeader, TimeoutError)
-LIMITS = replace(
-    SMALL_LIMITS, checkpoint_interval_entries=200, catch_up_entries=100, max_learners=4
-)
+LIMITS = replace(SMALL_LIMITS, checkpoint_interval_entries=200, catch_up_entries=100, max_learners=4)
 
 
 class CatalogChurn:
@@ -73,9 +71,7 @@ class CatalogChurn:
                 await self._run_step(step)
             self._stopping = True
         await assert_identical(self._cluster)
-        left = {
-            status.name for status in leader_of(self._cluster).replica.databases.list_databases()
-        }
+        left = {status.name for status in leader_of(self._cluster).replica.databases.list_databases()}
         require(not left & self._dropped, f"dropped databases exist: {left & self._dropped}")
 
     async def _run_step(self, step: str) -> None:
@@ -198,12 +194,8 @@ class CatalogChurn:
         hosted = member.database(KEPT[0])
         assert hosted is not None
         healed = member.parts.counters.repaired_databases
-        member.parts.repairer.try_repair(
-            errors.DamagedPage(path=hosted.db.path, detail="a test", page=2)
-        )
-        await self._cluster.wait_for(
-            lambda: member.parts.counters.repaired_databases > healed, "the repair"
-        )
+        member.parts.repairer.try_repair(errors.DamagedPage(path=hosted.db.path, detail="a test", page=2))
+        await self._cluster.wait_for(lambda: member.parts.counters.repaired_databases > healed, "the repair")
 
     async def _deposed_leader(self) -> None:
         deposed = leader_of(self._cluster)

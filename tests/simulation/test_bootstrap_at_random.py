@@ -10,9 +10,7 @@ from tests.simulation.bootstrap import run
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])
-def test_a_bootstrap_under_faults_ends_in_one_cluster_with_all_writes(
-    tmp_path: Path, seed: int
-) -> None:
+def test_a_bootstrap_under_faults_ends_in_one_cluster_with_all_writes(tmp_path: Path, seed: int) -> None:
     assert run(seed, tmp_path)["writes"]
 
 

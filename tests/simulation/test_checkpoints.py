@@ -18,7 +18,5 @@ def test_each_start_recovers_the_base_pages_of_deltas(tmp_path: Path, seed: int)
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(100, 140))
-def test_each_start_recovers_the_base_pages_of_deltas_in_long_runs(
-    tmp_path: Path, seed: int
-) -> None:
+def test_each_start_recovers_the_base_pages_of_deltas_in_long_runs(tmp_path: Path, seed: int) -> None:
     assert run(seed, tmp_path)["given up"]

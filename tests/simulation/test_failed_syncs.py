@@ -9,8 +9,6 @@ import pytest
 from tests.simulation.failed_syncs import run
 
 
-@pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 160))]
-)
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(100, 160))])
 def test_nothing_acknowledged_is_lost_after_failed_syncs(tmp_path: Path, seed: int) -> None:
     assert run(seed, tmp_path)["sectors dropped"]

@@ -83,9 +83,7 @@ class MixedCluster(SimCluster):
         await leader.kv.put(rpc_pb2.PutRequest(key=b"k", value=value.encode()))
 
 
-def in_cluster(
-    seed: int, folder: Path, main: Callable[[MixedCluster], Coroutine[Any, Any, None]]
-) -> None:
+def in_cluster(seed: int, folder: Path, main: Callable[[MixedCluster], Coroutine[Any, Any, None]]) -> None:
     async def whole() -> None:
         cluster = MixedCluster(seed, folder)
         await cluster.start()
@@ -99,9 +97,7 @@ def in_cluster(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_common_protocol_version_rises_when_the_last_member_is_upgraded(
-    seed: int, tmp_path: Path
-) -> None:
+def test_the_common_protocol_version_rises_when_the_last_member_is_upgraded(seed: int, tmp_path: Path) -> None:
     async def main(cluster: MixedCluster) -> None:
         first, second, third = cluster.members
         for number, member in enumerate(cluster.members):
@@ -110,14 +106,11 @@ def test_the_common_protocol_version_rises_when_the_last_member_is_upgraded(
             await cluster.exchange(member, SUPPORTED_VERSIONS)
         await cluster.put("after")
         await cluster.wait_for(
-            lambda: all(m.replica.common_protocol_version() == NEWEST for m in cluster.members),
-            "the newest version",
+            lambda: all(m.replica.common_protocol_version() == NEWEST for m in cluster.members), "the newest version"
         )
         assert first.replica.member_versions() == {1: "2.0", 2: "2.0", 3: "2.0"}
         await cluster.exchange(third, RELEASED)
-        await cluster.wait_for(
-            lambda: second.replica.common_protocol_version() == 2, "version 2 again"
-        )
+        await cluster.wait_for(lambda: second.replica.common_protocol_version() == 2, "version 2 again")
         assert second.replica.member_versions() == {1: "2.0", 2: "2.0"}
         await cluster.put("taken back")
 
@@ -129,29 +122,19 @@ def test_a_member_that_never_connected_counts_as_of_the_oldest_version(tmp_path:
         first, second, third = cluster.members
         for member in cluster.members:
             await cluster.exchange(member, SUPPORTED_VERSIONS)
-        await cluster.wait_for(
-            lambda: second.replica.common_protocol_version() == NEWEST, "the newest version"
-        )
+        await cluster.wait_for(lambda: second.replica.common_protocol_version() == NEWEST, "the newest version")
         await third.crash()
         await cluster.exchange(first, SUPPORTED_VERSIONS)
         await cluster.put("without the third")
         await asyncio.sleep(5)
-        assert (
-            first.replica.common_protocol_version(),
-            second.replica.common_protocol_version(),
-        ) == (
-            2,
-            NEWEST,
-        )
+        assert (first.replica.common_protocol_version(), second.replica.common_protocol_version()) == (2, NEWEST)
         assert first.replica.member_versions() == {1: "2.0", 2: "2.0"}
 
     in_cluster(1, tmp_path, main)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_members_that_move_and_change_versions_at_random_stay_one_cluster(
-    seed: int, tmp_path: Path
-) -> None:
+def test_members_that_move_and_change_versions_at_random_stay_one_cluster(seed: int, tmp_path: Path) -> None:
     """One member is down at a time. A member of the released version cannot move."""
 
     async def main(cluster: MixedCluster) -> None:
@@ -181,9 +164,7 @@ def test_members_that_move_and_change_versions_at_random_stay_one_cluster(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_members_that_moved_find_each_other_through_one_that_stayed(
-    seed: int, tmp_path: Path
-) -> None:
+def test_members_that_moved_find_each_other_through_one_that_stayed(seed: int, tmp_path: Path) -> None:
     async def main(cluster: MixedCluster) -> None:
         for member in cluster.members:
             await cluster.exchange(member, SUPPORTED_VERSIONS)
@@ -196,9 +177,7 @@ def test_members_that_moved_find_each_other_through_one_that_stayed(
         for member in (second, third):
             await member.start()
         await cluster.wait_for(
-            lambda: all(
-                cluster.listed()[one.number] == f"http://{one.address}" for one in cluster.members
-            ),
+            lambda: all(cluster.listed()[one.number] == f"http://{one.address}" for one in cluster.members),
             "both are listed anew",
         )
         await cluster.settle()
@@ -219,9 +198,7 @@ def test_a_lagging_released_member_gets_a_leader_that_it_can_reach(tmp_path: Pat
         await cluster.wait_for(lambda: cluster.listed()[3] == f"http://{third.address}", "listed")
         await first.replica.transfer_leadership(third.number)
         await second.start()
-        await cluster.wait_for(
-            lambda: second.replica.applied_index == third.replica.applied_index, "caught up"
-        )
+        await cluster.wait_for(lambda: second.replica.applied_index == third.replica.applied_index, "caught up")
 
     in_cluster(1, tmp_path, main)
 

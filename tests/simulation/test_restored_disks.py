@@ -19,7 +19,5 @@ def test_the_remaining_members_continue_with_one_history(tmp_path: Path, seed: i
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(1000, 1040))
-def test_the_remaining_members_continue_with_one_history_with_many_seeds(
-    tmp_path: Path, seed: int
-) -> None:
+def test_the_remaining_members_continue_with_one_history_with_many_seeds(tmp_path: Path, seed: int) -> None:
     print(f"seed {seed}: {dict(restored_disks.run(seed, tmp_path))}")

@@ -99,9 +99,7 @@ class RevocationScenario:
     def __init__(self, cluster: Any, seed: int) -> None:
         self.cluster = cluster
         self.rng = random.Random(seed)
-        self.granted = {
-            (user, database): {"read", "write"} for user in USERS for database in DATABASES
-        }
+        self.granted = {(user, database): {"read", "write"} for user in USERS for database in DATABASES}
         self.has_role = dict.fromkeys(USERS, True)
         self.passwords = {user: f"{SECRET}-{user}" for user in ("root", *USERS)}
         self.tokens: dict[str, str] = {}
@@ -127,9 +125,7 @@ class RevocationScenario:
         member = leader_of(self.cluster) if event == "leader.move" else None
         await self.call("root", method, request, member)
         user = "root" if self.tokens else ""
-        self.changes.append(
-            {"event": event, "outcome": "ok", "user": user, "client": address_of("root"), **fields}
-        )
+        self.changes.append({"event": event, "outcome": "ok", "user": user, "client": address_of("root"), **fields})
 
     async def log_in(self, user: str) -> None:
         request = rpc.AuthenticateRequest(name=user, password=self.passwords[user])
@@ -144,9 +140,7 @@ class RevocationScenario:
 
     async def grant_role(self, user: str) -> None:
         fields = {"target_user": user, "role": user}
-        await self.administer(
-            "Auth/UserGrantRole", grant_role(user, user), "user.grant-role", **fields
-        )
+        await self.administer("Auth/UserGrantRole", grant_role(user, user), "user.grant-role", **fields)
         self.has_role[user] = True
 
     async def grant(self, user: str, database: str, kind: int) -> None:
@@ -159,15 +153,11 @@ class RevocationScenario:
     async def set_up(self) -> None:
         for name in DATABASES:
             request = pb.CreateDatabaseRequest(name=name)
-            await self.administer(
-                "SQL/CreateDatabase", request, "database.create", database=name, quota_bytes=0
-            )
+            await self.administer("SQL/CreateDatabase", request, "database.create", database=name, quota_bytes=0)
             await self.as_root(name, "CREATE TABLE t(a)")
         await self.add_user("root")
         for user in USERS:
-            await self.administer(
-                "Auth/RoleAdd", rpc.AuthRoleAddRequest(name=user), "role.add", role=user
-            )
+            await self.administer("Auth/RoleAdd", rpc.AuthRoleAddRequest(name=user), "role.add", role=user)
             await self.add_user(user)
             for database in DATABASES:
                 await self.grant(user, database, READWRITE)
@@ -221,9 +211,7 @@ class RevocationScenario:
         if operation is None:
             return
         value = f"{SECRET}-{self.rng.random()}"
-        response = await operation.stream.exchange(
-            execute=statement("INSERT INTO t VALUES(?)", [value])
-        )
+        response = await operation.stream.exchange(execute=statement("INSERT INTO t VALUES(?)", [value]))
         assert response.result.rows_affected == 1, response
         operation.inserted.append(value)
         if self.rng.random() < 0.3:
@@ -243,16 +231,12 @@ class RevocationScenario:
         elif choice == 1 and self.granted[user, database]:
             request = rpc.AuthRoleRevokePermissionRequest(role=user, key=key_of(database))
             fields = {"role": user, "key": key_of(database).decode(), "range_end": ""}
-            await self.administer(
-                "Auth/RoleRevokePermission", request, "role.revoke-permission", **fields
-            )
+            await self.administer("Auth/RoleRevokePermission", request, "role.revoke-permission", **fields)
             self.granted[user, database] = set()
         elif choice == 2:
             self.passwords[user], loses_login = f"{SECRET}-{self.rng.random()}", True
             request = rpc.AuthUserChangePasswordRequest(name=user, password=self.passwords[user])
-            await self.administer(
-                "Auth/UserChangePassword", request, "user.change-password", target_user=user
-            )
+            await self.administer("Auth/UserChangePassword", request, "user.change-password", target_user=user)
         elif choice == 3:
             request, loses_login = rpc.AuthUserDeleteRequest(name=user), True
             await self.administer("Auth/UserDelete", request, "user.delete", target_user=user)
@@ -307,11 +291,7 @@ class RevocationScenario:
             request = rpc.AuthenticateRequest(name=self.passwords[user], password=user)
             line = "login", "denied", audit.UNKNOWN_USER
         elif choice == 1:
-            method, request, expected = (
-                "Auth/UserDelete",
-                rpc.AuthUserDeleteRequest(name=SECRET),
-                PermissionDenied,
-            )
+            method, request, expected = ("Auth/UserDelete", rpc.AuthUserDeleteRequest(name=SECRET), PermissionDenied)
             line = "user.delete", "denied", user
         elif choice == 2:
             method, request, expected = "KV/Put", rpc.PutRequest(key=b"k"), InvalidAuthToken
@@ -333,20 +313,12 @@ class RevocationScenario:
         await self.close("SQL/Transact", "SQL/Restore")
         target = self.rng.choice(self.cluster.members)
         request = rpc.MoveLeaderRequest(targetID=target.number)
-        await self.administer(
-            "Maintenance/MoveLeader", request, "leader.move", member=f"{target.number:x}"
-        )
+        await self.administer("Maintenance/MoveLeader", request, "leader.move", member=f"{target.number:x}")
         await asyncio.sleep(SETTLE_S)
 
     async def run(self) -> None:
         await self.set_up()
-        steps = [
-            self.start_any,
-            self.use_transaction,
-            self.change_rights,
-            self.fail,
-            self.move_leader,
-        ]
+        steps = [self.start_any, self.use_transaction, self.change_rights, self.fail, self.move_leader]
         for step in self.rng.choices(steps, [10, 5, 6, 2, 0.5], k=STEPS):
             await step()
         await self.close("SQL/Transact", "SQL/Restore", "SQL/Query", "SQL/Backup")
@@ -367,9 +339,7 @@ class RevocationScenario:
         assert not [secret for secret in self.secrets if secret in repr(lines)]
 
 
-@pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 200))]
-)
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 200))])
 def test_revoked_operations_end_and_the_audit_log_matches(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, seed: int
 ) -> None:
@@ -420,16 +390,11 @@ def test_a_write_that_waits_for_the_writer_is_not_run_after_a_revocation(tmp_pat
         scene = RevocationScenario(cluster, 1)
         await scene.set_up()
         await scene.start("SQL/Transact", "ann", "one")
-        insert = pb.ExecuteRequest(
-            database="one", statements=[statement("INSERT INTO t VALUES(1)")]
-        )
+        insert = pb.ExecuteRequest(database="one", statements=[statement("INSERT INTO t VALUES(1)")])
         waiting = [
             scene.call("ann", "SQL/Execute", insert),
             Stream(
-                cluster.members[0],
-                "SQL/Transact",
-                pb.TransactRequest(begin={"database": "one"}),
-                scene.call_of("ann"),
+                cluster.members[0], "SQL/Transact", pb.TransactRequest(begin={"database": "one"}), scene.call_of("ann")
             ).receive(),
         ]
         outcomes = asyncio.gather(*waiting, return_exceptions=True)
@@ -446,9 +411,7 @@ def test_a_revocation_during_the_commit_of_a_restore_stops_it(tmp_path: Path) ->
     async def run(cluster: Any) -> None:
         scene, (member,) = RevocationScenario(cluster, 1), cluster.members
         await scene.set_up()
-        empty = await member.call(
-            "SQL/Backup", pb.BackupRequest(database="two"), scene.tokens["ann"]
-        )
+        empty = await member.call("SQL/Backup", pb.BackupRequest(database="two"), scene.tokens["ann"])
         await scene.as_root("one", "INSERT INTO t VALUES(1)")
         await scene.start("SQL/Restore", "ann", "one")
         stream = scene.running["SQL/Restore", "one"].stream

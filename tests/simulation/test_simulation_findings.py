@@ -201,9 +201,7 @@ def _lose_power_at_the_next_commit_index(member: SimReplica) -> None:
 
 
 @pytest.mark.parametrize("crashes", [1, 2])
-def test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader(
-    tmp_path: Path, crashes: int
-) -> None:
+def test_a_member_learns_of_its_removal_only_once_that_is_durable_on_the_leader(tmp_path: Path, crashes: int) -> None:
     """The member stops when it learns. A leader that forgot would wait for its vote forever."""
 
     async def scene(cluster: SimCluster) -> None:
@@ -276,18 +274,13 @@ def test_a_returning_member_follows_a_leader_that_is_not_in_its_member_list(tmp_
         await away.crash()
         joiner = await join(cluster, leader)
         await put_many(leader, "k", 100)
-        await cluster.wait_for(
-            lambda: leader.match_of(joiner.number) == leader.last_index,
-            "it caught up",
-        )
+        await cluster.wait_for(lambda: leader.match_of(joiner.number) == leader.last_index, "it caught up")
         await leader.replica.promote_member(joiner.number)
         await leader.replica.transfer_leadership(joiner.number)
         for member in others_than(cluster, away):
             await member.replica.checkpoint()
         await away.start()
-        await cluster.wait_for(
-            lambda: away.replica.applied_index >= joiner.replica.applied_index, "it follows"
-        )
+        await cluster.wait_for(lambda: away.replica.applied_index >= joiner.replica.applied_index, "it follows")
         assert cluster.leader is joiner
 
     run_scenario(tmp_path, scene)

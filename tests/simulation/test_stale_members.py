@@ -19,13 +19,7 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals
-from dqlite_py.cluster.join_protocol import (
-    JOIN_PROTOCOL_VERSION,
-    NONCE_BYTES,
-    JoinNonces,
-    JoinRequest,
-    make_prover,
-)
+from dqlite_py.cluster.join_protocol import JOIN_PROTOCOL_VERSION, NONCE_BYTES, JoinNonces, JoinRequest, make_prover
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import join_pb2, lock_pb2
@@ -34,23 +28,14 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.version import CLUSTER_VERSION
 from tests.kit.served_cluster import ServedCluster, ServedReplica, cluster_token
 from tests.kit.sim_cluster import CLUSTER_ID, SMALL_LIMITS
-from tests.kit.sim_scenarios import (
-    leader_of,
-    others_than,
-    outcome_of,
-    run_scenario,
-    settle_follower,
-)
+from tests.kit.sim_scenarios import leader_of, others_than, outcome_of, run_scenario, settle_follower
 from tests.kit.users import add_user, grant, grant_role
 
 LIMITS = replace(SMALL_LIMITS, max_learners=8)
 OLD_LEASE, NEW_LEASE, LEASE_TTL_S = 11, 12, 600
 PARTITION_S = 2.0  # after the requests were sent; shorter than a request timeout
 ATTEMPTS = 5
-UNDECIDED = (
-    *(errors.OutcomeUnknown, errors.NoLeader),
-    *(errors.UnhealthyCluster, errors.TransactionEnded),
-)
+UNDECIDED = (*(errors.OutcomeUnknown, errors.NoLeader), *(errors.UnhealthyCluster, errors.TransactionEnded))
 STALE_MEMBERS = ("deposed leader", "lagging follower", "follower of a deposed leader")
 
 # Routes that are served from local state on purpose; replica/DESIGN.md gives the reasons.
@@ -93,9 +78,7 @@ def query(database: str, sql: str = "SELECT 1") -> pb.QueryRequest:
 
 
 def begin(database: str, key: str = "") -> pb.TransactRequest:
-    return pb.TransactRequest(
-        begin=pb.TransactRequest.Begin(database=database, idempotency_key=key)
-    )
+    return pb.TransactRequest(begin=pb.TransactRequest.Begin(database=database, idempotency_key=key))
 
 
 def restore(database: str) -> pb.RestoreRequest:
@@ -216,9 +199,7 @@ async def members(leader: ServedReplica) -> Change:
 async def redeem(member: ServedReplica, name: str) -> join_pb2.RedeemRequest:
     """Return a server's join request, with its proof for a challenge from ``member``."""
     token, nonce = cluster_token(), bytes(NONCE_BYTES)
-    request = join_pb2.ChallengeRequest(
-        version=JOIN_PROTOCOL_VERSION, token_id=token.id, client_nonce=nonce
-    )
+    request = join_pb2.ChallengeRequest(version=JOIN_PROTOCOL_VERSION, token_id=token.id, client_nonce=nonce)
     nonces = JoinNonces(nonce, (await member.call("Join/Challenge", request)).server_nonce)
     # The second peer URL makes it conflict with a learner that has the first, not match it.
     peer_urls = f"http://{name}:2380", f"http://{name}:2381"
@@ -286,9 +267,7 @@ async def maintenance(leader: ServedReplica) -> Change:
         await member.call("Maintenance/Alarm", alarm(actions.ACTIVATE))
         major, minor = CLUSTER_VERSION.split(".")[:2]
         version = f"{major}.{int(minor) - 1}"
-        await member.call(
-            "Maintenance/Downgrade", downgrades(action=downgrades.ENABLE, version=version)
-        )
+        await member.call("Maintenance/Downgrade", downgrades(action=downgrades.ENABLE, version=version))
         rows = [
             Row("Maintenance/Alarm", alarm(actions.GET), lambda got: len(got.alarms) == 1),
             Row("KV/Put", put(b"k"), errors.NoSpace),
@@ -311,9 +290,7 @@ async def locks_and_elections(leader: ServedReplica) -> Change:
         await member.call("Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=OLD_LEASE))
         await grant_lease(member, NEW_LEASE)
         won, resigning = [
-            await member.call(
-                "Election/Campaign", election.CampaignRequest(name=name, lease=NEW_LEASE)
-            )
+            await member.call("Election/Campaign", election.CampaignRequest(name=name, lease=NEW_LEASE))
             for name in (b"won", b"resigning")
         ]
         held = await member.call("Lock/Lock", lock_pb2.LockRequest(name=b"held", lease=NEW_LEASE))
@@ -339,9 +316,7 @@ async def log_in(member: ServedReplica, name: str, password: str = "old") -> str
 
 
 async def enable_auth(member: ServedReplica) -> None:
-    await change_auth(
-        member, add_user("root", "old"), grant_role("root", "root"), rpc.AuthEnableRequest()
-    )
+    await change_auth(member, add_user("root", "old"), grant_role("root", "root"), rpc.AuthEnableRequest())
 
 
 def user_rows(root, fresh, ended, promoted, demoted):
@@ -388,9 +363,7 @@ async def users(leader: ServedReplica) -> Change:
         grant_role("demoted", "writer"),
     )
     await enable_auth(leader)
-    root, ended, promoted, demoted = [
-        await log_in(leader, name) for name in ("root", "admin", "promoted", "demoted")
-    ]
+    root, ended, promoted, demoted = [await log_in(leader, name) for name in ("root", "admin", "promoted", "demoted")]
 
     async def change(member: ServedReplica, _stale: ServedReplica) -> Sequence[Row]:
         await change_auth(
@@ -428,10 +401,7 @@ async def enabling_auth(leader: ServedReplica) -> Change:
     return change
 
 
-SCENARIOS = (
-    *(databases, members, keys_and_leases, maintenance),
-    *(locks_and_elections, users, enabling_auth),
-)
+SCENARIOS = (*(databases, members, keys_and_leases, maintenance), *(locks_and_elections, users, enabling_auth))
 
 
 async def cut_off(cluster: ServedCluster, role: str) -> tuple[Any, Any]:
@@ -505,9 +475,7 @@ def run(folder: Path, scenario: Scenario, role: str, seed: int, older: str = "")
 
 @pytest.mark.parametrize("role", STALE_MEMBERS)
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_a_stale_member_gives_no_result_from_its_old_state(
-    tmp_path: Path, scenario: Scenario, role: str
-) -> None:
+def test_a_stale_member_gives_no_result_from_its_old_state(tmp_path: Path, scenario: Scenario, role: str) -> None:
     run(tmp_path, scenario, role, seed=1)
 
 

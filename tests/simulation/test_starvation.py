@@ -10,14 +10,7 @@ import pytest
 
 from dqlite_py.replica.copy import log_retention
 from tests.kit.sim_cluster import SimCluster, SimReplica
-from tests.kit.sim_scenarios import (
-    assert_identical,
-    leader_of,
-    put_many,
-    run_scenario,
-    settle_follower,
-    slow_down,
-)
+from tests.kit.sim_scenarios import assert_identical, leader_of, put_many, run_scenario, settle_follower, slow_down
 from tests.replica.test_replica_rules_snapshots import leave_behind
 from tests.simulation.starvation import STEPS, run
 
@@ -36,9 +29,7 @@ def test_all_steps_finish_under_catalog_churn(tmp_path: Path, seed: int) -> None
     assert set(STEPS) <= set(run(seed, tmp_path))
 
 
-def test_a_snapshot_gets_its_base_while_new_databases_are_written_immediately(
-    tmp_path: Path,
-) -> None:
+def test_a_snapshot_gets_its_base_while_new_databases_are_written_immediately(tmp_path: Path) -> None:
     async def keep_writing(leader: SimReplica, name: str) -> None:
         for number in itertools.count():
             sql = f"CREATE TABLE t{number}(a)"

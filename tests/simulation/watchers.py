@@ -45,9 +45,7 @@ class Watcher:
             if self.next == 0:
                 history = self.world.history
                 oldest = max(history.compact_asked, 2)
-                self.next = self.rng.randint(
-                    min(oldest, history.revision + 1), history.revision + 1
-                )
+                self.next = self.rng.randint(min(oldest, history.revision + 1), history.revision + 1)
             try:
                 await self._watch(self.rng.choice(members))
             except (MemberGone, DqliteError):
@@ -58,22 +56,16 @@ class Watcher:
         self._streams += 1
         if self._streams > 1:
             self.world.coverage.hit("watch resumes")
-        request = rpc.WatchCreateRequest(
-            key=self.first, range_end=self.end, start_revision=self.next
-        )
+        request = rpc.WatchCreateRequest(key=self.first, range_end=self.end, start_revision=self.next)
         heard = asyncio.Event()
         loop = asyncio.get_running_loop()
         leaves_s = loop.time() + self.rng.choice((1.0, 5.0, 30.0))
-        stream = loop.create_task(
-            member.run_stream(member.hub.watch(_asking(request), self._receiver(heard)))
-        )
+        stream = loop.create_task(member.run_stream(member.hub.watch(_asking(request), self._receiver(heard))))
         try:
             while not stream.done() and loop.time() < leaves_s:
                 heard.clear()
                 waiting = loop.create_task(heard.wait())
-                await asyncio.wait(
-                    [stream, waiting], timeout=_SILENCE_S, return_when=asyncio.FIRST_COMPLETED
-                )
+                await asyncio.wait([stream, waiting], timeout=_SILENCE_S, return_when=asyncio.FIRST_COMPLETED)
                 waiting.cancel()
                 if not heard.is_set():
                     break
@@ -124,14 +116,7 @@ class Watcher:
                 found.append(Change(pair.mod_revision, pair.key, None, 0, 0, 0))
             else:
                 found.append(
-                    Change(
-                        pair.mod_revision,
-                        pair.key,
-                        pair.value,
-                        pair.create_revision,
-                        pair.version,
-                        pair.lease,
-                    )
+                    Change(pair.mod_revision, pair.key, pair.value, pair.create_revision, pair.version, pair.lease)
                 )
         self._expect(found, found[-1].revision)
         self.delivered += len(found)
@@ -145,8 +130,7 @@ class Watcher:
             expected = history.between(self.first, self.end, low, last)
             require(
                 found == expected,
-                f"{self.name} was sent {_named(found)} for {low}..{last} instead of "
-                f"{_named(expected)}",
+                f"{self.name} was sent {_named(found)} for {low}..{last} instead of {_named(expected)}",
             )
 
         history.check_when_known(last, check)

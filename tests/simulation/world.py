@@ -50,9 +50,7 @@ class World(SimCluster):
         self.stamps = StampChecker(self.coverage)
         self.is_over = False  # set during the teardown
         self._traced = 0
-        self._recent: defaultdict[str, deque[tuple[int, str]]] = defaultdict(
-            lambda: deque(maxlen=_LINES_EACH)
-        )
+        self._recent: defaultdict[str, deque[tuple[int, str]]] = defaultdict(lambda: deque(maxlen=_LINES_EACH))
         self.violation: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.retired: list[SimServer] = []
         self.next_number = 1

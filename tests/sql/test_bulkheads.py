@@ -22,15 +22,7 @@ from dqlite_py.sql.restore import MAX_UPLOADS
 from dqlite_py.sqlite import transaction_memory
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster
 from tests.kit.sim_scenarios import isolate, leader_of, others_than, put, put_many, slow_down
-from tests.kit.sql_cluster import (
-    NAME,
-    SimTransaction,
-    SqlReplica,
-    execute,
-    query,
-    run_query_request,
-    statement,
-)
+from tests.kit.sql_cluster import NAME, SimTransaction, SqlReplica, execute, query, run_query_request, statement
 from tests.sql.test_sql_inline_queries import InlineQueryCounter, read
 from tests.sql.test_sql_streams import LOCAL, MANY, collect_responses, play_sql, rows_of
 
@@ -158,9 +150,7 @@ def test_a_flood_of_requests_is_refused_and_leaves_capacity_for_other_tenants(
     play_sql(tmp_path, scene)
 
 
-def test_a_write_whose_result_finds_no_memory_has_no_effect(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_write_whose_result_finds_no_memory_has_no_effect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "MAX_WRITE_RESULTS_BYTES", 1 << 20)
 
     async def scene(cluster: SimCluster) -> None:
@@ -175,9 +165,7 @@ def test_a_write_whose_result_finds_no_memory_has_no_effect(
     play_sql(tmp_path, scene)
 
 
-def test_unread_rows_share_one_bound_and_all_arrive(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unread_rows_share_one_bound_and_all_arrive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "MAX_BUFFERED_ROWS_BYTES", 100_000)
 
     async def scene(cluster: SimCluster) -> None:
@@ -204,10 +192,7 @@ def test_requests_that_lose_their_leader_or_client_release_their_shares(tmp_path
         calls += [asyncio.ensure_future(SimTransaction(leader).begin()) for _ in range(3)]
         calls += [asyncio.ensure_future(query(leader, "SELECT 1")) for _ in range(3)]
         await asyncio.sleep(0.1)
-        assert (
-            leader.sql.admission.write_result_quota.free_capacity
-            < admission.MAX_WRITE_RESULTS_BYTES
-        )
+        assert leader.sql.admission.write_result_quota.free_capacity < admission.MAX_WRITE_RESULTS_BYTES
         for call in calls[::2]:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)
@@ -217,9 +202,7 @@ def test_requests_that_lose_their_leader_or_client_release_their_shares(tmp_path
     play_sql(tmp_path, scene)
 
 
-def test_a_user_with_many_writes_does_not_keep_another_waiting(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_user_with_many_writes_does_not_keep_another_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = sql_leader(cluster)
         enable_users(leader)
@@ -260,10 +243,7 @@ def test_transactions_of_users_alternate(tmp_path: Path) -> None:
         enable_users(leader)
 
         async def transact(caller: Caller) -> None:
-            conversation, begin = (
-                leader.sql.create_transaction_proxy(),
-                pb.TransactRequest.Begin(database=NAME),
-            )
+            conversation, begin = (leader.sql.create_transaction_proxy(), pb.TransactRequest.Begin(database=NAME))
             assert (await conversation.begin(pb.TransactRequest(begin=begin), caller)).open
             order.append(caller)
             await asyncio.sleep(0.05)
@@ -275,9 +255,7 @@ def test_transactions_of_users_alternate(tmp_path: Path) -> None:
     play_sql(tmp_path, scene)
 
 
-def test_open_transactions_share_one_bound_on_their_pages(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_open_transactions_share_one_bound_on_their_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction_memory, "MAX_UNCOMMITTED_BYTES", 300_000)
 
     async def scene(cluster: SimCluster) -> None:
@@ -293,17 +271,13 @@ def test_open_transactions_share_one_bound_on_their_pages(
             sql = statement("SELECT a = zeroblob(3000000) FROM t")
             for member in cluster.members:
                 assert isinstance(member, SqlReplica)
-                rows, _ = await run_query_request(
-                    member, pb.QueryRequest(database=name, statement=sql)
-                )
+                rows, _ = await run_query_request(member, pb.QueryRequest(database=name, statement=sql))
                 assert rows == [1]
 
     play_sql(tmp_path, scene)
 
 
-def test_feeds_of_one_database_leave_slots_for_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_feeds_of_one_database_leave_slots_for_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "MAX_FEEDS", 4)
 
     async def scene(cluster: SimCluster) -> None:
@@ -332,9 +306,7 @@ def test_a_slow_query_on_the_loop_sends_all_queries_to_threads_for_a_while(
         now_s = leader.sql._inline._now_s
         with monkeypatch.context() as slow:
             slow.setattr(leader.sql._inline, "_now_s", lambda: now_s() + next(readings) / 100)
-            slow.setattr(
-                inline_query, "time", SimpleNamespace(thread_time=lambda: next(readings) / 100)
-            )
+            slow.setattr(inline_query, "time", SimpleNamespace(thread_time=lambda: next(readings) / 100))
             await read(leader, "SELECT 1")  # from now on CPU time is measured
             await read(leader, "SELECT 1")
         await read(leader, "SELECT 2")

@@ -44,9 +44,7 @@ def test_connection_state_that_an_older_leader_would_ignore_is_refused(tmp_path:
             answer = await execute(follower, sql, connection=asked)
             assert OLDER in answer.error.message
         await execute(leader, DECLARES, "INSERT INTO c VALUES (1)")
-        assert (
-            OLDER in (await execute(follower, "DELETE FROM t", connection=KEYS_OFF)).error.message
-        )
+        assert OLDER in (await execute(follower, "DELETE FROM t", connection=KEYS_OFF)).error.message
         assert OLDER in (await SimTransaction(follower).begin(connection=KEYS_OFF)).error.message
         assert (await query(leader, "SELECT t FROM c"))[0] == [1]
 
@@ -79,9 +77,7 @@ def test_a_call_that_failed_for_another_reason_is_not_resent(tmp_path: Path) -> 
 
         calls_of(leader)["sql.execute" + CONNECTION_STATE_SUFFIX] = fails
         with pytest.raises(OutcomeUnknown):
-            await execute(
-                others_than(cluster, leader)[0], "INSERT INTO t(b) VALUES (1)", connection=KEYS_OFF
-            )
+            await execute(others_than(cluster, leader)[0], "INSERT INTO t(b) VALUES (1)", connection=KEYS_OFF)
         assert (await query(leader, COUNT))[0] == [0]
 
     play_sql(tmp_path, scene)

@@ -17,23 +17,8 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.feed import decode_changes
 from dqlite_py.sqlite.user import change_log, reindex
-from tests.kit.sim_scenarios import (
-    isolate,
-    leader_of,
-    others_than,
-    outcome_of,
-    put_many,
-    run_scenario,
-)
-from tests.kit.sql_cluster import (
-    NAME,
-    SimTransaction,
-    SqlCluster,
-    execute,
-    query,
-    run_query_request,
-    statement,
-)
+from tests.kit.sim_scenarios import isolate, leader_of, others_than, outcome_of, put_many, run_scenario
+from tests.kit.sql_cluster import NAME, SimTransaction, SqlCluster, execute, query, run_query_request, statement
 
 BEFORE = (
     "CREATE TABLE t(name, mail)",
@@ -84,9 +69,7 @@ async def plan_and_pragma(member):
 
 async def columns_in_the_feed(member):
     await execute_successfully(member, WRITE)
-    ((data,),) = await on_a_reader(
-        member, "SELECT data FROM _dqlite_changes ORDER BY position DESC LIMIT 1"
-    )
+    ((data,),) = await on_a_reader(member, "SELECT data FROM _dqlite_changes ORDER BY position DESC LIMIT 1")
     return [list(change.get("new", ())) for change in decode_changes(data)]
 
 
@@ -114,12 +97,8 @@ async def stamps(member):
 
 
 async def count_and_size(member):
-    counts = {
-        (await short_read(member, "SELECT count(*) FROM audit")).packed_rows for _ in range(3)
-    }
-    (pages,), _ = await query(
-        member, "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
-    )
+    counts = {(await short_read(member, "SELECT count(*) FROM audit")).packed_rows for _ in range(3)}
+    (pages,), _ = await query(member, "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
     (listed,) = (await member.sql.list_databases(None)).databases
     assert listed.size_bytes == pages
     return {packed[-1] for packed in counts}, pages > 300_000
@@ -134,9 +113,7 @@ class Cache(NamedTuple):
 CACHES = {
     "column names": Cache((ADD_CITY,), column_names, {("name", "mail", "city")}),
     "plans and pragmas": Cache(("CREATE INDEX by_mail ON t(mail)",), plan_and_pragma, (True, 1)),
-    "tables of the feed": Cache(
-        (ADD_CITY,), columns_in_the_feed, [["rowid", "name", "mail", "city"]]
-    ),
+    "tables of the feed": Cache((ADD_CITY,), columns_in_the_feed, [["rowid", "name", "mail", "city"]]),
     "virtual tables": Cache(("CREATE VIRTUAL TABLE v USING fts5(a)",), tables_read, {"all"}),
     "tables of a statement": Cache(
         ("CREATE TRIGGER g AFTER UPDATE ON t BEGIN INSERT INTO audit VALUES (1); END",),
@@ -152,9 +129,7 @@ CACHES = {
         [2],
     ),
     "version stamp": Cache(("CREATE INDEX i ON t(mail || '')",), stamps, 1),
-    "counts and sizes": Cache(
-        ("INSERT INTO audit VALUES (zeroblob(300000))",), count_and_size, ({1}, True)
-    ),
+    "counts and sizes": Cache(("INSERT INTO audit VALUES (zeroblob(300000))",), count_and_size, ({1}, True)),
 }
 
 
@@ -217,9 +192,7 @@ async def leader_change(cluster, member, change, entries=0):
     """The member executes the decoys, but loses its leadership before they are committed."""
     isolate(cluster, member)
     assert isinstance(await outcome_of(execute(member, *decoys(change))), Exception)
-    other = await cluster.wait_for(
-        lambda: cluster.leader if cluster.leader is not member else None, "another leader"
-    )
+    other = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not member else None, "another leader")
     await execute_successfully(other, *change)
     await put_many(other, "key", entries)
     cluster.network.heal()
@@ -297,9 +270,7 @@ def test_data_version_and_conflict_detection_notice_a_change(tmp_path, event):
 
 
 @pytest.mark.parametrize("is_snapshot", [False, True])
-def test_a_cached_count_of_keys_follows_changes_that_arrive_from_another_leader(
-    tmp_path, monkeypatch, is_snapshot
-):
+def test_a_cached_count_of_keys_follows_changes_that_arrive_from_another_leader(tmp_path, monkeypatch, is_snapshot):
     monkeypatch.setattr("dqlite_py.kv.count_cache.MIN_KEYS_TO_CACHE", 1)
 
     async def scene(cluster):

@@ -20,9 +20,7 @@ def test_a_refused_request_defers_no_keys_of_its_neighbours(tmp_path: Path, refu
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await execute(
-            leader,
-            "CREATE TABLE parent(a INTEGER PRIMARY KEY)",
-            "CREATE TABLE child(a REFERENCES parent(a))",
+            leader, "CREATE TABLE parent(a INTEGER PRIMARY KEY)", "CREATE TABLE child(a REFERENCES parent(a))"
         )
         _, first, second = await asyncio.gather(
             execute(leader, "SELECT 1"),  # while it runs the others queue up for one batch

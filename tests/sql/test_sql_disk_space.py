@@ -201,9 +201,7 @@ def test_an_open_transaction_keeps_its_space_from_other_databases(tmp_path: Path
 
 @pytest.mark.parametrize("interactive", [False, True])
 @pytest.mark.parametrize("limit", ["quota", "disk"])
-def test_a_huge_transaction_is_stopped_while_it_runs(
-    limit: str, interactive: bool, tmp_path: Path
-) -> None:
+def test_a_huge_transaction_is_stopped_while_it_runs(limit: str, interactive: bool, tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         if limit == "quota":
@@ -292,8 +290,4 @@ def test_the_disk_of_a_witness_counts(tmp_path: Path) -> None:
         await set_available_space(site.witness, PLENTY)
         await put(leader, b"key")
 
-    run_scenario(
-        tmp_path,
-        scene,
-        kind=lambda seed, folder, _, limits: SimWitnessCluster(seed, folder, limits=limits),
-    )
+    run_scenario(tmp_path, scene, kind=lambda seed, folder, _, limits: SimWitnessCluster(seed, folder, limits=limits))

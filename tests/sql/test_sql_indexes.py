@@ -59,14 +59,10 @@ def test_an_index_returns_the_same_rows_as_a_scan(tmp_path: Path) -> None:
         assert await change(others_than(cluster, leader)[0], CREATE) == ""
         assert [await query_keyspace(leader, query) for query in queries] == scanned
         of_kv = queries[: len(terms)]
-        plans = [
-            str(await query_keyspace(leader, f"EXPLAIN QUERY PLAN {query}")) for query in of_kv
-        ]
+        plans = [str(await query_keyspace(leader, f"EXPLAIN QUERY PLAN {query}")) for query in of_kv]
         assert sum("index_by_n:" in plan for plan in plans) > len(terms) / 2
         assert "index_by_n:2" in plans[0]
-        assert await query_keyspace(leader, "SELECT name, expression FROM indexes") == [
-            ("by_n", BY_N)
-        ]
+        assert await query_keyspace(leader, "SELECT name, expression FROM indexes") == [("by_n", BY_N)]
         wrong = f"SELECT key FROM kv WHERE {BY_N} = 1 AND nothing = 2"
         request = pb.QueryRequest(database="etcd", statement=statement(wrong))
         assert isinstance(leader, SqlReplica)
@@ -92,18 +88,14 @@ def test_an_index_is_replicated_and_changes_nothing_for_etcd(tmp_path: Path) -> 
         assert behind.snapshots_received == 1
         await leader.kv.compact(rpc.CompactionRequest(revision=leader.machine.revision))
         await cluster.wait_for(
-            lambda: leader.machine.finished_compact_revision == leader.machine.revision,
-            "the compaction",
+            lambda: leader.machine.finished_compact_revision == leader.machine.revision, "the compaction"
         )
         for member in cluster.members:
             await member.crash()
         await cluster.settle()
         await assert_identical(cluster)
         for member in cluster.members:
-            assert await query_keyspace(member, f"SELECT key FROM kv WHERE {BY_N} > 4") == [
-                "/pods/1",
-                "/new",
-            ]
+            assert await query_keyspace(member, f"SELECT key FROM kv WHERE {BY_N} > 4") == ["/pods/1", "/new"]
         assert await change(behind, "DROP INDEX by_n") == ""
         assert await query_keyspace(behind, f"SELECT key FROM kv WHERE {BY_N} = 77") == ["/new"]
 
@@ -118,9 +110,7 @@ def test_creating_an_index_needs_root_space_and_a_single_statement(tmp_path: Pat
         talk = SimTransaction(leader)
         assert "use autocommit" in (await talk.begin(database="etcd")).error.message
         assert await change(leader, CREATE.replace("by_n", "old")) == ""
-        alarm = rpc.AlarmRequest(
-            action=rpc.AlarmRequest.ACTIVATE, memberID=leader.replica.member_id, alarm=rpc.NOSPACE
-        )
+        alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=leader.replica.member_id, alarm=rpc.NOSPACE)
         await leader.replica.write(KvCommand(KvCommandKind.ALARM, alarm))
         with pytest.raises(NoSpace):
             await change(leader, CREATE)

@@ -109,18 +109,14 @@ def test_a_slow_query_loses_its_eligibility_only_if_it_read_the_disk(
         leader = leader_of(cluster)
         assert isinstance(leader, SqlReplica)
         blocks = count() if reads_disk else repeat(0)
-        monkeypatch.setattr(
-            inline_query.resource, "getrusage", lambda _: SimpleNamespace(ru_inblock=next(blocks))
-        )
+        monkeypatch.setattr(inline_query.resource, "getrusage", lambda _: SimpleNamespace(ru_inblock=next(blocks)))
         seconds = count()
         monkeypatch.setattr(leader.sql._inline, "_now_s", lambda: float(next(seconds)))
         await read(leader)
         counted = InlineQueryCounter(leader, monkeypatch)
         for _ in range(4):
             assert rows(await read(leader)) == [1]
-        assert counted.completed == (
-            2 if reads_disk else 4
-        )  # the first measurement has no baseline
+        assert counted.completed == (2 if reads_disk else 4)  # the first measurement has no baseline
 
     play_sql(tmp_path, scene)
 
@@ -133,9 +129,7 @@ def test_a_result_from_before_the_read_barrier_is_used_only_if_still_current(
         assert rows(await read(old)) == [1]
         isolate(cluster, old)
         others = others_than(cluster, old)
-        await cluster.wait_for(
-            lambda: any(one.replica.is_leader for one in others), "another one leads"
-        )
+        await cluster.wait_for(lambda: any(one.replica.is_leader for one in others), "another one leads")
         await execute(others[0], "INSERT INTO t VALUES (2)")
         counted = InlineQueryCounter(old, monkeypatch)
         asked = asyncio.ensure_future(read(old))
@@ -158,9 +152,7 @@ def test_an_inline_query_reports_sqlites_error(tmp_path: Path) -> None:
     play_sql(tmp_path, scene)
 
 
-def test_a_query_that_is_slow_on_a_thread_never_runs_inline(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_query_that_is_slow_on_a_thread_never_runs_inline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # This is one uninterruptible step of SQLite's VM, like count(*) on a large table.
     one_step = "SELECT length(hex(zeroblob(20000000)))"
 
@@ -175,9 +167,7 @@ def test_a_query_that_is_slow_on_a_thread_never_runs_inline(
 
 
 @pytest.mark.parametrize("asked", ["length(hex(zeroblob(?)))", "length(?)"])
-def test_large_values_are_not_handled_inline(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str
-) -> None:
+def test_large_values_are_not_handled_inline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str) -> None:
     small, large = (1, 1_000_000) if "zeroblob" in asked else ("a", "a" * 1_000_000)
 
     async def scene(cluster: SimCluster) -> None:
@@ -194,9 +184,7 @@ def test_large_values_are_not_handled_inline(
     play_sql(tmp_path, scene)
 
 
-def test_a_large_result_is_marked_unfinished(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_large_result_is_marked_unfinished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wide = """WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT ?)
         SELECT x, hex(zeroblob(10000)) FROM r"""
 
@@ -211,9 +199,7 @@ def test_a_large_result_is_marked_unfinished(
     play_sql(tmp_path, scene)
 
 
-def test_eligibility_is_tracked_per_database(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_eligibility_is_tracked_per_database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await leader.replica.databases.create("other")
@@ -277,9 +263,7 @@ def test_a_query_needs_a_new_trial_run_after_its_database_has_grown(
         "SELECT name FROM pragma_table_xinfo('search')",
     ],
 )
-def test_a_repeated_query_describes_views_and_virtual_tables_alike(
-    tmp_path: Path, sql: str
-) -> None:
+def test_a_repeated_query_describes_views_and_virtual_tables_alike(tmp_path: Path, sql: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         for _ in range(3):  # so that the loop's connection loads the schema after its restrictions

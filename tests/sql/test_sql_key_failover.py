@@ -34,9 +34,7 @@ class RetryingClients:
     async def send(self, key: str, size_bytes: int) -> str:
         member = self.rng.choice(self.cluster.members)
         try:
-            response = await execute(
-                member, statement(INSERT, (key, size_bytes)), idempotency_key=key
-            )
+            response = await execute(member, statement(INSERT, (key, size_bytes)), idempotency_key=key)
         except DqliteError as error:
             outcome = "refused" if isinstance(error, idempotency.KeyForgotten) else "lost"
         else:
@@ -76,9 +74,7 @@ def test_writes_take_effect_once_and_in_order_across_failovers(
             await asyncio.sleep(1)
             old = await cluster.wait_for(lambda: cluster.leader, "a leader")
             block_inbound(cluster, old)  # its entries get out, but no acknowledgement comes back
-            await cluster.wait_for(
-                lambda old=old: cluster.leader if cluster.leader is not old else None, "a failover"
-            )
+            await cluster.wait_for(lambda old=old: cluster.leader if cluster.leader is not old else None, "a failover")
             cluster.network.heal()
         await working
         rows, _ = await query(leader_of(cluster), "SELECT b, a FROM t ORDER BY a")

@@ -127,15 +127,11 @@ class ModelLeader:
         if self.is_older:
             self.released["store"](session, *record)
         else:
-            idempotency.store_record(
-                session, *record, request.user, run_cleanup=not self.has_written
-            )
+            idempotency.store_record(session, *record, request.user, run_cleanup=not self.has_written)
         return "executed"
 
 
-def new_request(
-    rng: random.Random, leader: ModelLeader, clients: list[KeyedRequest]
-) -> KeyedRequest:
+def new_request(rng: random.Random, leader: ModelLeader, clients: list[KeyedRequest]) -> KeyedRequest:
     is_commit = rng.random() < 0.15
     size = 0 if is_commit else rng.choice((5, 5, 5, 70, 300, 5_000, 40_000))
     response = rng.randbytes(size)
@@ -149,9 +145,7 @@ def new_request(
     last = clients[place]
     number = last.number + 1
     key = f"{last.client}{number:016x}"
-    clients[place] = request = KeyedRequest(
-        key, last.user, response, is_commit, last.client, number
-    )
+    clients[place] = request = KeyedRequest(key, last.user, response, is_commit, last.client, number)
     del clients[:-12]
     return request
 
@@ -204,9 +198,7 @@ def test_no_request_runs_twice_or_after_a_later_one(
     assert min(outcomes[kind] for kind in ("executed", "repeated", "unknown")) > 100, outcomes
 
 
-def sequenced(
-    client: int, number: int, user: str = "alice", response: bytes = b"ok"
-) -> KeyedRequest:
+def sequenced(client: int, number: int, user: str = "alice", response: bytes = b"ok") -> KeyedRequest:
     prefix = f"2:seq:{client:032x}:"
     return KeyedRequest(f"{prefix}{number:016x}", user, response, False, prefix, number)
 
@@ -221,9 +213,7 @@ def test_a_client_has_one_record_however_much_it_writes(session: Any, released: 
 
 
 @pytest.mark.parametrize("response_bytes", [2, 1_000, 30_000])
-@pytest.mark.parametrize(
-    ("user", "is_sequenced"), [("bob", False), ("bob", True), ("alice", False)]
-)
+@pytest.mark.parametrize(("user", "is_sequenced"), [("bob", False), ("bob", True), ("alice", False)])
 def test_a_flood_evicts_its_own_records(
     session: Any, released: Any, user: str, is_sequenced: bool, response_bytes: int
 ) -> None:
@@ -274,9 +264,7 @@ def test_the_table_of_a_release_shrinks_in_steps(session: Any, released: Any) ->
     assert {leader.deliver(request) for request in old} <= {"unknown", "repeated"}
 
 
-def test_a_request_that_an_older_leader_ran_late_does_not_hide_an_expired_one(
-    session: Any, released: Any
-) -> None:
+def test_a_request_that_an_older_leader_ran_late_does_not_hide_an_expired_one(session: Any, released: Any) -> None:
     leader = ModelLeader(session, released)
     leader.is_older = True
     for request in (sequenced(1, 2), sequenced(1, 1), sequenced(2, 1)):

@@ -20,9 +20,7 @@ from tests.kit.sim_scenarios import isolate, leader_of, others_than, outcome_of,
 from tests.kit.sql_cluster import SqlCluster, SqlReplica, run_query_request, statement
 
 
-async def query_keyspace(
-    member: SimReplica, sql: str, caller: Caller | None = None, **fields: Any
-) -> Any:
+async def query_keyspace(member: SimReplica, sql: str, caller: Caller | None = None, **fields: Any) -> Any:
     """Return the rows of a query over the keyspace, or the message of its error."""
     assert isinstance(member, SqlReplica)
     request = pb.QueryRequest(database="etcd", statement=statement(sql), **fields)
@@ -67,17 +65,9 @@ def test_keys_and_their_json_at_any_revision(tmp_path: Path) -> None:
         with pytest.raises(Compacted):
             await query_keyspace(member, "SELECT * FROM kv_at(6)")
         assert "argument" in await query_keyspace(member, "SELECT * FROM kv_at")
-        assert [len(row) for row in await query_keyspace(member, "SELECT * FROM members")] == [
-            6,
-            6,
-            6,
-        ]
-        assert await query_keyspace(member, "SELECT name FROM members WHERE is_leader") == [
-            leader_of(cluster).name
-        ]
-        plan = await query_keyspace(
-            member, "EXPLAIN QUERY PLAN SELECT * FROM kv WHERE key = '/other'"
-        )
+        assert [len(row) for row in await query_keyspace(member, "SELECT * FROM members")] == [6, 6, 6]
+        assert await query_keyspace(member, "SELECT name FROM members WHERE is_leader") == [leader_of(cluster).name]
+        plan = await query_keyspace(member, "EXPLAIN QUERY PLAN SELECT * FROM kv WHERE key = '/other'")
         assert "VIRTUAL TABLE" in plan[0][-1]
 
     play_keys(tmp_path, scene)
@@ -104,12 +94,8 @@ def test_keys_and_their_json_at_any_revision(tmp_path: Path) -> None:
 def test_a_condition_on_the_key_returns_the_same_rows_as_a_scan(tmp_path: Path, term: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        scanned = (
-            f"WITH every AS MATERIALIZED (SELECT key FROM kv) SELECT key FROM every WHERE {term}"
-        )
-        assert await query_keyspace(
-            leader, f"SELECT key FROM kv WHERE {term}"
-        ) == await query_keyspace(leader, scanned)
+        scanned = f"WITH every AS MATERIALIZED (SELECT key FROM kv) SELECT key FROM every WHERE {term}"
+        assert await query_keyspace(leader, f"SELECT key FROM kv WHERE {term}") == await query_keyspace(leader, scanned)
 
     play_keys(tmp_path, scene)
 
@@ -143,15 +129,11 @@ def test_a_user_sees_the_keys_that_it_may_read(tmp_path: Path) -> None:
         leader.machine.auth._install(state)
         query = "SELECT id FROM leases"
         for name, found in (("ann", [1]), ("root", [1, 2])):  # the same rule as for LeaseLeases
-            assert (
-                await query_keyspace(leader, query, Caller(name, 1), consistency=pb.LOCAL) == found
-            )
+            assert await query_keyspace(leader, query, Caller(name, 1), consistency=pb.LOCAL) == found
         for name, count in (("ann", 2), ("root", 6)):
             for table in ("kv", "kv_at(10)"):
                 query = f"SELECT count(*) FROM {table}"
-                assert await query_keyspace(
-                    leader, query, Caller(name, 1), consistency=pb.LOCAL
-                ) == [count]
+                assert await query_keyspace(leader, query, Caller(name, 1), consistency=pb.LOCAL) == [count]
 
     play_keys(tmp_path, scene)
 

@@ -15,9 +15,7 @@ from tests.sql.test_sql_service import COUNT, play_sql
 INSERT = "INSERT INTO t(b) VALUES('x') RETURNING a"
 
 
-def test_a_new_key_is_accepted_after_a_long_idle_period(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_key_is_accepted_after_a_long_idle_period(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "RETAINED_ENTRIES", 20)
 
     async def scene(cluster: SimCluster) -> None:

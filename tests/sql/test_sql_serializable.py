@@ -18,15 +18,7 @@ from jepsen.checkers.list_append import check_list_append
 from jepsen.history import FAIL, INFO, INVOKE, OK, Event, pair_events
 from tests.kit.sim_cluster import SimCluster, SimReplica
 from tests.kit.sim_scenarios import assert_identical, leader_of, others_than
-from tests.kit.sql_cluster import (
-    NAME,
-    SimTransaction,
-    SqlReplica,
-    execute,
-    plain,
-    run_query_request,
-    statement,
-)
+from tests.kit.sql_cluster import NAME, SimTransaction, SqlReplica, execute, plain, run_query_request, statement
 from tests.sql.test_sql_service import play_sql
 
 LISTS = ("a", "b", "c", "d")
@@ -85,12 +77,8 @@ def test_only_clients_that_read_the_written_table_are_refused(tmp_path: Path) ->
     play_sql(tmp_path, scene)
 
 
-@pytest.mark.parametrize(
-    "failing", ["INSERT INTO e VALUES(?)", "INSERT OR FAIL INTO e VALUES(?), (7)"]
-)
-def test_partial_effects_of_a_failed_statement_count_as_writes(
-    tmp_path: Path, failing: str
-) -> None:
+@pytest.mark.parametrize("failing", ["INSERT INTO e VALUES(?)", "INSERT OR FAIL INTO e VALUES(?), (7)"])
+def test_partial_effects_of_a_failed_statement_count_as_writes(tmp_path: Path, failing: str) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await execute(leader, "CREATE TABLE e(x PRIMARY KEY)", "CREATE TABLE f(x)")
@@ -175,9 +163,7 @@ class ReadWriteClients:
             column = "lists" if name == "both" else "list"
             row, seen = await read(self._member(), f"SELECT {column} FROM {name}")
             found.append(seen)
-            lists = (
-                zip(("a", "b"), row.split(","), strict=True) if name == "both" else [(name, row)]
-            )
+            lists = zip(("a", "b"), row.split(","), strict=True) if name == "both" else [(name, row)]
             reads += [["r", key, [int(one) for one in text.split()]] for key, text in lists]
         return found
 

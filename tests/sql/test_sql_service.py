@@ -26,15 +26,7 @@ from tests.kit.sim_scenarios import (
     put_many,
     run_scenario,
 )
-from tests.kit.sql_cluster import (
-    NAME,
-    SqlCluster,
-    SqlReplica,
-    execute,
-    query,
-    run_query_request,
-    statement,
-)
+from tests.kit.sql_cluster import NAME, SqlCluster, SqlReplica, execute, query, run_query_request, statement
 
 CREATE_TABLE = "CREATE TABLE t(a INTEGER PRIMARY KEY, b)"
 COUNT = "SELECT count(*) FROM t"
@@ -84,9 +76,7 @@ def test_a_transaction_above_the_size_limit_is_refused_with_that_limit(tmp_path:
     play_sql(tmp_path, scene, limits=replace(SMALL_LIMITS, **sizes))
 
 
-def test_one_request_that_ends_the_transaction_does_not_harm_its_neighbours(
-    tmp_path: Path,
-) -> None:
+def test_one_request_that_ends_the_transaction_does_not_harm_its_neighbours(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await execute(leader, "INSERT INTO t VALUES(1, 0)")
@@ -139,12 +129,8 @@ def test_a_request_repeated_under_its_key_takes_effect_once(tmp_path: Path) -> N
         key = f"{version}:one"
         insert = "INSERT INTO t(b) VALUES('x') RETURNING a"
         block_inbound(cluster, old)  # the entry gets out, but no acknowledgement comes back
-        assert isinstance(
-            await outcome_of(execute(old, insert, idempotency_key=key)), OutcomeUnknown
-        )
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        assert isinstance(await outcome_of(execute(old, insert, idempotency_key=key)), OutcomeUnknown)
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         responses = [await execute(new, insert, idempotency_key=key) for _ in range(2)]
         assert [response.results[0].rows[0].values[0].integer for response in responses] == [1, 1]
         assert (await query(new, COUNT))[0] == [1]
@@ -162,9 +148,7 @@ def test_a_request_repeated_under_its_key_takes_effect_once(tmp_path: Path) -> N
     play_sql(tmp_path, scene)
 
 
-def test_a_key_that_may_have_been_forgotten_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_key_that_may_have_been_forgotten_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "RETAINED_ENTRIES", 20)
 
     async def scene(cluster: SimCluster) -> None:
@@ -216,9 +200,7 @@ def test_a_database_keeps_to_its_quota(tmp_path: Path) -> None:
         await leader.replica.databases.drop(NAME)
         await leader.replica.databases.create(NAME, quota_bytes=30_000)
         await execute(leader, CREATE_TABLE)
-        responses = [
-            await execute(leader, "INSERT INTO t(b) VALUES(zeroblob(5000))") for _ in range(8)
-        ]
+        responses = [await execute(leader, "INSERT INTO t(b) VALUES(zeroblob(5000))") for _ in range(8)]
         assert responses[0].error.code == 0
         assert responses[-1].error.name == "SQLITE_FULL"
         assert not (await execute(leader, "DELETE FROM t WHERE a < 4")).HasField("error")
@@ -255,9 +237,7 @@ def test_a_database_above_a_new_quota_is_read_and_shrinks_but_does_not_grow(tmp_
     play_sql(tmp_path, scene)
 
 
-def test_a_statement_has_limits_of_time_rows_and_bytes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_statement_has_limits_of_time_rows_and_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "MAX_RESULT_BYTES", 10_000)
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x FROM r"
 
@@ -269,9 +249,7 @@ def test_a_statement_has_limits_of_time_rows_and_bytes(
         rows, _ = await query(leader, f"{endless} LIMIT 50000")  # most of it from a file
         assert rows == list(range(1, 50_001))
         spooled = [path for path in leader.disk.files() if "/export/" in path]
-        await cluster.wait_for(
-            lambda: not any(path in leader.disk.files() for path in spooled), "the file went"
-        )
+        await cluster.wait_for(lambda: not any(path in leader.disk.files() for path in spooled), "the file went")
         with pytest.raises(DatabaseNotFound):
             await leader.replica.databases.read("other", lambda session: None)
 
@@ -319,9 +297,7 @@ def test_a_query_that_is_restarted_too_often_fails(
 
         monkeypatch.setattr(leader.sql, "_now_s", interrupting_now_s)
         count = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n LIMIT 20000)"
-        request = pb.QueryRequest(
-            database=NAME, statement=statement(f"{count} SELECT max(x) FROM n")
-        )
+        request = pb.QueryRequest(database=NAME, statement=statement(f"{count} SELECT max(x) FROM n"))
         rows, head = await run_query_request(leader, request)
         assert met == interruptions
         if interruptions < MAX_READ_ATTEMPTS:

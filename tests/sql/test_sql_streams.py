@@ -44,9 +44,7 @@ def rows_of(responses: list[pb.QueryResponse]) -> list[Any]:
     return [plain(row) for message in responses for row in message.rows]
 
 
-def during_query(
-    member: SqlReplica, monkeypatch: pytest.MonkeyPatch, act: Callable[[], None]
-) -> None:
+def during_query(member: SqlReplica, monkeypatch: pytest.MonkeyPatch, act: Callable[[], None]) -> None:
     """Call ``act`` whenever SQLite's progress handler reads the clock."""
     now_s = member.clock(asyncio.get_running_loop()).now_s
 
@@ -103,9 +101,7 @@ def test_large_rows_are_not_in_memory_together(tmp_path: Path) -> None:
         assert isinstance(leader, SqlReplica)
         request = pb.QueryRequest(database=NAME, statement=statement(sql), packs_rows=True)
         responses = await collect_responses(await leader.sql.query(request, None))
-        assert [row[0] for message in responses for row in decode_rows(message)] == list(
-            range(1, small + 21)
-        )
+        assert [row[0] for message in responses for row in decode_rows(message)] == list(range(1, small + 21))
         assert max(len(message.packed_rows) for message in responses) < 1_100_000
 
     play_sql(tmp_path, scene)
@@ -119,9 +115,7 @@ def test_a_short_result_comes_in_one_message(tmp_path: Path, packs_rows: bool) -
 
         async def read(sql: str, **fields: Any) -> pb.QueryResponse:
             fields = {"database": NAME, "packs_rows": packs_rows, **fields}
-            return await leader.sql.query_unary(
-                pb.QueryRequest(statement=statement(sql), **fields), None
-            )
+            return await leader.sql.query_unary(pb.QueryRequest(statement=statement(sql), **fields), None)
 
         version = (await execute(leader, "INSERT INTO t VALUES(1, 'x'), (2, NULL)")).version
         responses = await read("SELECT * FROM t")
@@ -242,9 +236,7 @@ def test_while_the_wal_is_full_rows_are_held_back_and_the_query_restarts(
     play_sql(tmp_path, scene)
 
 
-def test_a_query_cannot_run_ahead_of_its_client_without_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_query_cannot_run_ahead_of_its_client_without_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     endless = "WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r) SELECT x FROM r"
 
     async def scene(cluster: SimCluster) -> None:

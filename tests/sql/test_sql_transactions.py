@@ -12,14 +12,7 @@ from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SimCluster
-from tests.kit.sim_scenarios import (
-    assert_identical,
-    block_inbound,
-    isolate,
-    leader_of,
-    others_than,
-    outcome_of,
-)
+from tests.kit.sim_scenarios import assert_identical, block_inbound, isolate, leader_of, others_than, outcome_of
 from tests.kit.sql_cluster import SimTransaction, execute, query
 from tests.sql.test_sql_service import COUNT, play_sql
 
@@ -74,9 +67,7 @@ def test_a_blob_is_written_in_chunks(tmp_path: Path) -> None:
     play_sql(tmp_path, scene)
 
 
-def test_a_vanished_client_blocks_writers_no_longer_than_its_idle_limit(
-    tmp_path: Path,
-) -> None:
+def test_a_vanished_client_blocks_writers_no_longer_than_its_idle_limit(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         away, other = others_than(cluster, leader)
@@ -99,9 +90,7 @@ def test_a_vanished_client_blocks_writers_no_longer_than_its_idle_limit(
     play_sql(tmp_path, scene)
 
 
-def test_a_transaction_whose_member_crashed_does_not_block_writers(
-    tmp_path: Path,
-) -> None:
+def test_a_transaction_whose_member_crashed_does_not_block_writers(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         loop, leader = asyncio.get_running_loop(), leader_of(cluster)
         away, other = others_than(cluster, leader)
@@ -129,9 +118,7 @@ def test_queued_transactions_of_a_crashed_member_do_not_block_writers(tmp_path: 
         away = others_than(cluster, leader)[0]
         talk = SimTransaction(leader)
         await talk.begin()
-        waiting = [
-            asyncio.ensure_future(outcome_of(SimTransaction(away).begin())) for _ in range(5)
-        ]
+        waiting = [asyncio.ensure_future(outcome_of(SimTransaction(away).begin())) for _ in range(5)]
         await asyncio.sleep(0.5)
         await away.crash()
         last = asyncio.ensure_future(SimTransaction(leader).begin())  # queued behind those five
@@ -146,15 +133,11 @@ def test_queued_transactions_of_a_crashed_member_do_not_block_writers(tmp_path: 
     play_sql(tmp_path, scene)
 
 
-def test_a_replayed_transaction_has_priority_on_the_new_leader(
-    tmp_path: Path,
-) -> None:
+def test_a_replayed_transaction_has_priority_on_the_new_leader(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         old = leader_of(cluster)
         await old.crash()
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         order = []
 
         async def insert(who: str, *, anew: bool) -> None:
@@ -219,9 +202,7 @@ def test_a_transaction_repeated_under_its_key_is_committed_once(tmp_path: Path) 
         block_inbound(cluster, old)  # the entry gets out, but no acknowledgement comes back
         assert isinstance(await outcome_of(talk.commit()), OutcomeUnknown)
         assert not talk.open
-        new = await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        new = await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         again = await SimTransaction(new).begin(idempotency_key=key)
         assert not again.open  # it is committed
         assert not again.HasField("error")
@@ -244,9 +225,7 @@ def test_a_transaction_does_not_outlive_its_leader(tmp_path: Path, cut_off: bool
             isolate(cluster, old)
         else:
             await old.replica.transfer_leadership(follower.number)
-        await cluster.wait_for(
-            lambda: cluster.leader if cluster.leader is not old else None, "another leader"
-        )
+        await cluster.wait_for(lambda: cluster.leader if cluster.leader is not old else None, "another leader")
         assert (await talk.execute(INSERT, (2,))).error.code == SQLITE_ABORT_ROLLBACK
         assert not talk.open
         assert (await query(follower, COUNT))[0] == [0]

@@ -16,9 +16,7 @@ DOUBLE = "INSERT INTO t VALUES(1, 'again')"
 
 
 @pytest.mark.parametrize("leads_on", [True, False])
-def test_a_refused_statement_does_not_hide_that_the_transaction_is_over(
-    tmp_path: Path, leads_on: bool
-) -> None:
+def test_a_refused_statement_does_not_hide_that_the_transaction_is_over(tmp_path: Path, leads_on: bool) -> None:
     """Otherwise the client would see only the statement's error, and commit the second half.
 
     Other writers may wait longer than the idle limit, because a running statement is not idle time.
@@ -27,9 +25,7 @@ def test_a_refused_statement_does_not_hide_that_the_transaction_is_over(
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await leader.replica.databases.create(NAME)
-        await execute(
-            leader, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)", "INSERT INTO t VALUES(1, 0)"
-        )
+        await execute(leader, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)", "INSERT INTO t VALUES(1, 0)")
         talk = SimTransaction(leader)
         assert (await talk.begin(timeout_ms=1000)).open
         assert (await talk.execute("INSERT INTO t VALUES(2, 'first half')")).open

@@ -132,9 +132,7 @@ def test_a_failed_statement_is_freed_without_the_garbage_collector() -> None:
 
         takers.add(take)
         with closing(apsw.Connection(":memory:")) as connection:
-            StatementRunner(connection, is_late=bool, max_result_bytes=0).run(
-                "SELECT missing", (), take
-            )
+            StatementRunner(connection, is_late=bool, max_result_bytes=0).run("SELECT missing", (), take)
 
     async def scene() -> None:
         with suppress(StatementError):

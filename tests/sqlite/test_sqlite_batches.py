@@ -127,11 +127,7 @@ def interrupted_write(session: apsw.Connection) -> None:
 
 
 def test_deferred_foreign_keys_are_checked_at_the_end_of_each_job(database: Database) -> None:
-    execute(
-        database,
-        insert(1),
-        statement("CREATE TABLE c(p REFERENCES t DEFERRABLE INITIALLY DEFERRED)"),
-    )
+    execute(database, insert(1), statement("CREATE TABLE c(p REFERENCES t DEFERRABLE INITIALLY DEFERRED)"))
 
     def mends_itself(session: apsw.Connection) -> None:
         session.execute("INSERT INTO c VALUES(5)")
@@ -166,9 +162,7 @@ def test_an_unknown_error_undoes_the_whole_batch(database: Database) -> None:
 
 
 @pytest.mark.parametrize("cache_kib", [32, 4096])
-def test_a_request_above_the_entry_limit_is_refused_before_commit(
-    tmp_path: Path, cache_kib: int
-) -> None:
+def test_a_request_above_the_entry_limit_is_refused_before_commit(tmp_path: Path, cache_kib: int) -> None:
     leader = create(tmp_path, "leader", writer_cache_kib=cache_kib)
     follower = create(tmp_path, "follower")
     replicate(leader, [follower], MAKE)
@@ -219,9 +213,7 @@ def test_a_refusal_keeps_its_own_class(database: Database) -> None:
 # --- jobs that validate before they write ---------------------------------------------------------
 def run_bare(database: Database, counter: Counter, *inner: Job) -> list[Any]:
     jobs = [counter.job(job) for job in inner]
-    outcome = database.execute_batch(
-        jobs, mark=counter.mark, restore=counter.restore, validates_before_writing=True
-    )
+    outcome = database.execute_batch(jobs, mark=counter.mark, restore=counter.restore, validates_before_writing=True)
     return [type(r) if isinstance(r, Exception) else r for r in outcome.results]
 
 
@@ -243,9 +235,7 @@ def savepoints_of(database: Database) -> list[str]:
     return found
 
 
-def test_validating_jobs_need_no_savepoints_and_failures_restore_the_counters(
-    database: Database,
-) -> None:
+def test_validating_jobs_need_no_savepoints_and_failures_restore_the_counters(database: Database) -> None:
     counter = Counter()
     savepoints = savepoints_of(database)
     results = run_bare(database, counter, insert(1), refuse_first, insert(2))
@@ -254,9 +244,7 @@ def test_validating_jobs_need_no_savepoints_and_failures_restore_the_counters(
     assert savepoints == []
 
 
-def test_a_validating_job_that_writes_before_failing_causes_a_rerun_with_savepoints(
-    database: Database,
-) -> None:
+def test_a_validating_job_that_writes_before_failing_causes_a_rerun_with_savepoints(database: Database) -> None:
     counter = Counter()
     savepoints = savepoints_of(database)
     assert run_bare(database, counter, insert(1), refuse, insert(2)) == [1, LeaseNotFound, 2]

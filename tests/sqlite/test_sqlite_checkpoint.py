@@ -18,15 +18,7 @@ from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs import frames
 from tests.kit.dbfile import SimulatedMainFiles
 from tests.kit.disk import SimulatedDisk
-from tests.kit.replicated import (
-    assert_equal,
-    create,
-    execute,
-    image,
-    is_checkpointed,
-    replicate,
-    statement,
-)
+from tests.kit.replicated import assert_equal, create, execute, image, is_checkpointed, replicate, statement
 from tests.kit.slow_reader import SlowReader
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
@@ -243,9 +235,7 @@ def test_restarting_the_wal_frees_its_memory(tmp_path: Path) -> None:
     database.close()
 
 
-def test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint(
-    kept: RecordedDatabase,
-) -> None:
+def test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint(kept: RecordedDatabase) -> None:
     """The next checkpoint continues from there, so no pause in writes is needed."""
     database = kept.database
     generation = database.position().generation
@@ -265,9 +255,7 @@ def test_under_constant_load_the_wal_keeps_frames_written_during_the_checkpoint(
     database.close()
 
 
-def test_pages_of_a_large_transaction_are_sorted_in_chunks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pages_of_a_large_transaction_are_sorted_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint, "_SORT_CHUNK_FRAMES", 3)
     database = create(tmp_path, "one", writer_cache_kib=16)
     database.set_committed(execute(database, MAKE, *[INSERT] * 20).position)
@@ -295,9 +283,7 @@ def test_no_other_process_can_open_the_file(tmp_path: Path) -> None:
     database.set_committed(execute(database, MAKE, INSERT).position)
     assert database.checkpoint().complete
     assert database.copy_file(lambda _: None, 1 << 20)
-    script = (
-        f"import sqlite3; sqlite3.connect({database.path!r}, timeout=0).execute('select * from t')"
-    )
+    script = f"import sqlite3; sqlite3.connect({database.path!r}, timeout=0).execute('select * from t')"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
     assert "locked" in done.stderr
     assert sorted(path.name for path in tmp_path.iterdir()) == ["one.sqlite"]

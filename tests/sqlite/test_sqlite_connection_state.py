@@ -121,9 +121,7 @@ ASKING = """
 
 
 @pytest.mark.parametrize("mine", [0, 3, 7, 5000])
-def test_a_statement_and_its_triggers_each_see_their_own_changes(
-    database: Database, mine: int
-) -> None:
+def test_a_statement_and_its_triggers_each_see_their_own_changes(database: Database, mine: int) -> None:
     many = (
         "WITH RECURSIVE r(n) AS (VALUES(0) UNION ALL SELECT n + 1 FROM r)"
         f" INSERT INTO few SELECT 10 FROM r LIMIT {mine}"
@@ -151,9 +149,7 @@ def test_a_statement_that_never_ran_does_not_affect_changes(database: Database) 
 
     def job(session: Any) -> ExecutionResult:
         state = ConnectionState(changes=2)
-        running = StatementRunner(
-            session, is_late=bool, max_result_bytes=99, state=state, continue_on_error=True
-        )
+        running = StatementRunner(session, is_late=bool, max_result_bytes=99, state=state, continue_on_error=True)
         with pytest.raises(StatementError, match="no such table"):
             running.run(gone)
         return running.run("SELECT changes()")
@@ -161,9 +157,7 @@ def test_a_statement_that_never_ran_does_not_affect_changes(database: Database) 
     assert execute(database, job).results[0].rows == [(2,)]
 
 
-def test_like_is_allowed_in_a_schema_regardless_of_other_clients_pragmas(
-    database: Database,
-) -> None:
+def test_like_is_allowed_in_a_schema_regardless_of_other_clients_pragmas(database: Database) -> None:
     for number, state in enumerate((ON, OFF, PLAIN)):
         made = f"CREATE TABLE made{number}(a, b AS (a LIKE 'x%') STORED)"
         attempt(database, made, f"INSERT INTO made{number} VALUES('xy')", state=state)
@@ -193,9 +187,7 @@ def test_other_pragmas_apply_only_to_the_client_that_set_them(database: Database
         ("PRAGMA shrink_memory", []),
     ],
 )
-def test_pragmas_that_only_tune_are_accepted_without_effect(
-    database: Database, sql: str, rows: list[object]
-) -> None:
+def test_pragmas_that_only_tune_are_accepted_without_effect(database: Database, sql: str, rows: list[object]) -> None:
     names = ("synchronous", "cache_size", "temp_store", "wal_autocheckpoint", "busy_timeout")
     ask = [f"PRAGMA {name}" for name in names]
     before = [one.rows for one in attempt(database, *ask)]

@@ -48,14 +48,10 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> IntactDatabase:
     database.set_committed(database.position())
     assert database.checkpoint().complete
     database.close()
-    return IntactDatabase(
-        Path(database.path).read_bytes(), rows, tuple(database.checksums.checksums)
-    )
+    return IntactDatabase(Path(database.path).read_bytes(), rows, tuple(database.checksums.checksums))
 
 
-def read(
-    folder: Path, image: bytes, sums: Sequence[int] = ()
-) -> tuple[list[tuple[int, bytes, bytes]], list[str]]:
+def read(folder: Path, image: bytes, sums: Sequence[int] = ()) -> tuple[list[tuple[int, bytes, bytes]], list[str]]:
     """Open a database with this file, and return its rows and its integrity problems."""
     path = folder / "damaged.sqlite"
     path.write_bytes(image)
@@ -78,9 +74,7 @@ def test_the_original_is_intact(original: IntactDatabase, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("offset", SIGNATURE)
-def test_a_damaged_signature_is_refused(
-    original: IntactDatabase, tmp_path: Path, offset: int
-) -> None:
+def test_a_damaged_signature_is_refused(original: IntactDatabase, tmp_path: Path, offset: int) -> None:
     image = bytearray(original.image)
     image[offset] ^= 0x10
     with pytest.raises(CorruptFile, match=r"damaged\.sqlite"):
@@ -99,9 +93,7 @@ def test_pages_that_the_replay_restores_may_be_missing(tmp_path: Path) -> None:
     """This happens after a crash in a checkpoint that had written only the first page."""
     database = create(tmp_path, "one", PAGE_BYTES)
     genesis = Path(database.path).read_bytes()
-    outcome = execute(
-        database, statement("CREATE TABLE t(v)"), statement("INSERT INTO t VALUES(zeroblob(9000))")
-    )
+    outcome = execute(database, statement("CREATE TABLE t(v)"), statement("INSERT INTO t VALUES(zeroblob(9000))"))
     assert outcome.batch is not None
     database.set_committed(outcome.position)
     assert database.checkpoint().complete
@@ -116,9 +108,7 @@ def test_pages_that_the_replay_restores_may_be_missing(tmp_path: Path) -> None:
     again.close()
 
 
-def test_without_checksums_most_flipped_bits_are_undetected(
-    original: IntactDatabase, tmp_path: Path
-) -> None:
+def test_without_checksums_most_flipped_bits_are_undetected(original: IntactDatabase, tmp_path: Path) -> None:
     random = Random(2)
     seen: Counter[str] = Counter()
     for _ in range(250):
@@ -137,9 +127,7 @@ def test_without_checksums_most_flipped_bits_are_undetected(
     assert seen["wrong, noticed"] + seen["refused by a read"] < seen["wrong, silent"]
 
 
-def test_with_checksums_every_flipped_bit_is_detected(
-    original: IntactDatabase, tmp_path: Path
-) -> None:
+def test_with_checksums_every_flipped_bit_is_detected(original: IntactDatabase, tmp_path: Path) -> None:
     random = Random(3)
     assert read(tmp_path, original.image, original.sums) == (original.rows, [])
     for _ in range(250):
@@ -167,9 +155,7 @@ def test_flipped_bits_in_long_values_are_detected(tmp_path: Path, page_bytes: in
         damaged = bytearray(image)
         damaged[image.index(at)] ^= 1
         path.write_bytes(damaged)
-        again = Database(
-            str(path), page_size=page_bytes, checksums=PageChecksums(page_bytes, array("I", known))
-        )
+        again = Database(str(path), page_size=page_bytes, checksums=PageChecksums(page_bytes, array("I", known)))
         with pytest.raises(DamagedPage):
             again.open_sql(readers=1)
             again.read(statement("SELECT v FROM t"))
@@ -184,9 +170,7 @@ def test_checksums_of_truncated_pages_are_also_dropped_on_disk() -> None:
     assert list(sums.checksums) == [1, 2, 0, 0, 6]
 
 
-def test_a_retained_open_error_keeps_no_connection_open(
-    tmp_path: Path,
-) -> None:
+def test_a_retained_open_error_keeps_no_connection_open(tmp_path: Path) -> None:
     whole = create(tmp_path, "one", PAGE_BYTES)
     # The schema has several pages, so a connection has opened the WAL when it reads the last.
     execute(whole, *[statement(f"CREATE TABLE {'t' * 90}{n}(a)") for n in range(8)])
@@ -235,9 +219,7 @@ def test_a_damaged_page_is_not_copied(original: IntactDatabase, tmp_path: Path) 
     database.close()
 
 
-def test_no_delta_is_based_on_a_page_without_a_checksum(
-    original: IntactDatabase, tmp_path: Path
-) -> None:
+def test_no_delta_is_based_on_a_page_without_a_checksum(original: IntactDatabase, tmp_path: Path) -> None:
     """If that page were damaged, all members with the intact page would lose it."""
     rotten = bytearray(original.image)
     rotten[rotten.index(original.rows[100][2])] ^= 1

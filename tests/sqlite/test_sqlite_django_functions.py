@@ -108,13 +108,9 @@ def test_aggregates(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
         ((expected,),) = djangos.execute(f"{values} SELECT {name}(x) FROM t").fetchall()
         ((found,),) = ours.run(f"{values} SELECT {name}(x) FROM t").rows
         assert found == pytest.approx(expected, rel=1e-12)
-    nothing = (
-        "WITH t(x) AS (VALUES (NULL), (5)) SELECT var_samp(x), var_pop(x), any_value(x) FROM t"
-    )
+    nothing = "WITH t(x) AS (VALUES (NULL), (5)) SELECT var_samp(x), var_pop(x), any_value(x) FROM t"
     assert ours.run(nothing).rows == [(None, 0.0, 5)]
-    bits = (
-        "WITH t(x) AS (VALUES (12), (NULL), (10)) SELECT bit_and(x), bit_or(x), bit_xor(x) FROM t"
-    )
+    bits = "WITH t(x) AS (VALUES (12), (NULL), (10)) SELECT bit_and(x), bit_or(x), bit_xor(x) FROM t"
     assert ours.run(bits).rows == [(8, 14, 6)]
     ((chance, name),) = ours.run("SELECT rand(), uuidv4()").rows
     assert isinstance(chance, float)
@@ -132,10 +128,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
         ("SELECT var_pop('a')", "var_pop()"),
         ("SELECT django_date_extract('eon', '2026-01-01')", "'eon' is none of year"),
         ("SELECT django_datetime_cast_date('2026-01-01', 'Mars/North', 'UTC')", "'Mars/North'"),
-        (
-            "SELECT django_datetime_cast_date('2026-01-01', '../../etc/passwd', 'UTC')",
-            "no time zone",
-        ),
+        ("SELECT django_datetime_cast_date('2026-01-01', '../../etc/passwd', 'UTC')", "no time zone"),
         ("SELECT django_datetime_cast_date('2026-01-01', 'America', 'UTC')", "no time zone"),
         ("SELECT django_datetime_cast_date('2026-01-01', 'America+01', 'UTC')", "(): Is a dir"),
         ("SELECT django_format_dtdelta('*', 'a', 1 << 40)", "only numbers"),
@@ -146,9 +139,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
         ("SELECT repeat('a', 1 << 21) REGEXP 'b'", "too long"),
     ],
 )
-def test_a_failing_function_fails_only_its_statement(
-    ours: StatementRunner, sql: str, reason: str
-) -> None:
+def test_a_failing_function_fails_only_its_statement(ours: StatementRunner, sql: str, reason: str) -> None:
     require_module("re2")
     with pytest.raises(StatementError) as caught:
         ours.run(sql)

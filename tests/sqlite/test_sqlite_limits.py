@@ -20,12 +20,7 @@ from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StopReason
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.sqlite.user import change_log
-from dqlite_py.sqlite.user.statements import (
-    ExecutionResult,
-    StatementError,
-    StatementRunner,
-    run_direct_query,
-)
+from dqlite_py.sqlite.user.statements import ExecutionResult, StatementError, StatementRunner, run_direct_query
 from dqlite_py.system.disk import OsDisk
 from dqlite_py.system.memory import memory_limit_bytes
 from tests.kit import hostile_sql
@@ -54,9 +49,7 @@ def run(session: Any, sql: str, parameters: Any = (), limit_s: float = 30.0) -> 
     return statements.run(sql, [parameters])
 
 
-def write(
-    database: Database, sql: str, parameters: Any = (), limit_s: float = 30.0
-) -> ExecutionResult:
+def write(database: Database, sql: str, parameters: Any = (), limit_s: float = 30.0) -> ExecutionResult:
     (result,) = execute(database, lambda session: run(session, sql, parameters, limit_s)).results
     if isinstance(result, Exception):
         raise result
@@ -65,12 +58,8 @@ def write(
 
 
 @pytest.mark.parametrize("kind", hostile_sql.KINDS)
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 25))]
-)
-def test_a_hostile_statement_ends_within_the_budget(
-    database: Database, kind: str, seed: int
-) -> None:
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 25))])
+def test_a_hostile_statement_ends_within_the_budget(database: Database, kind: str, seed: int) -> None:
     """Without the limits each runs for minutes, takes gigabytes, or overflows the stack."""
     hostile = hostile_sql.KINDS[kind](Random(seed))
     for sql in hostile_sql.SCHEMA if kind == "full_text" else hostile_sql.SCHEMA[:3]:
@@ -85,9 +74,7 @@ def test_a_hostile_statement_ends_within_the_budget(
         write(database, f"INSERT INTO sink SELECT 1 FROM ({hostile.sql})", hostile.parameters, 0.1)
     if len(hostile.sql) < 4096:
         database.read_inline(
-            lambda session: run_direct_query(
-                session, hostile.sql, hostile.parameters, is_late=bool
-            ),
+            lambda session: run_direct_query(session, hostile.sql, hostile.parameters, is_late=bool),
             is_one_statement=True,
         )
     assert apsw.memory_high_water(False) <= STATEMENT_SUPERVISOR.budget_bytes * 3 // 2
@@ -160,9 +147,7 @@ def test_a_view_that_is_redefined_gets_new_limits(database: Database) -> None:
     assert query().rows == [(1,)]
 
 
-def test_the_servers_statements_succeed_while_users_fill_the_heap(
-    database: Database, tmp_path: Path
-) -> None:
+def test_the_servers_statements_succeed_while_users_fill_the_heap(database: Database, tmp_path: Path) -> None:
     keys = create(tmp_path, "keys")
     execute(keys, statement("CREATE TABLE kv(value)"))
     sizes = BUDGET_BYTES * 2 // 5, BUDGET_BYTES  # the second exceeds the reserve

@@ -10,9 +10,7 @@ from dqlite_py.errors import StatementFailed
 from tests.kit.replicated import assert_equal, create, execute, replicate, statement
 
 
-def test_a_rolled_back_column_is_not_found_under_the_same_schema_cookie(
-    tmp_path: Path,
-) -> None:
+def test_a_rolled_back_column_is_not_found_under_the_same_schema_cookie(tmp_path: Path) -> None:
     leader, follower = create(tmp_path, "leader"), create(tmp_path, "follower")
     replicate(leader, [follower], statement("CREATE TABLE t(a)"))
     execute(leader, statement("CREATE TABLE z(a, b)"), statement("INSERT INTO z VALUES(1, 2)"))

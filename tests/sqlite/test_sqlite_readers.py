@@ -11,13 +11,7 @@ from threading import Event, Thread
 import apsw
 import pytest
 
-from dqlite_py.errors import (
-    InvariantBroken,
-    ReadersBusy,
-    ReadInterrupted,
-    StatementFailed,
-    TooManyRequests,
-)
+from dqlite_py.errors import InvariantBroken, ReadersBusy, ReadInterrupted, StatementFailed, TooManyRequests
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.readers import ReadCancellation
 from dqlite_py.sqlite.user.integrity import database_problems
@@ -223,9 +217,7 @@ def test_sizes_and_integrity(database: Database) -> None:
     assert database.read(database_problems) == []
 
 
-ENDLESS = statement(
-    "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c"
-)
+ENDLESS = statement("WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c")
 
 
 def test_a_running_query_ends_when_it_is_cancelled(database: Database) -> None:

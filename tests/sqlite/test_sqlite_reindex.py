@@ -100,9 +100,7 @@ def test_an_index_built_by_a_newer_version_is_malformed_until_it_is_rebuilt(tmp_
     assert run_on_older(DELETE, str(path)) == "malformed ok\n"
 
 
-def test_an_index_that_cannot_be_rebuilt_is_dropped(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_index_that_cannot_be_rebuilt_is_dropped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     session = made_by_older(tmp_path / "file", "ON t(r || '')", "ON t(kept)", "ON t(lower(name))")
     monkeypatch.setattr(reindex, "MAX_REINDEX_BYTES", 0)
     dropped = reindex.rebuild_stale_indexes(session)

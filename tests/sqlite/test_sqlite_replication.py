@@ -94,9 +94,7 @@ def test_the_wal_index_grows_past_two_regions(tmp_path: Path) -> None:
             missing = frames_wanted - leader.position().max_frame
             if missing <= 0:
                 break
-            insert = statement(
-                "INSERT INTO t(b) VALUES(randomblob(?))", (400 * min(200, max(1, missing - 4)),)
-            )
+            insert = statement("INSERT INTO t(b) VALUES(randomblob(?))", (400 * min(200, max(1, missing - 4)),))
             replicate(leader, [follower], insert)
         assert follower.position().max_frame == leader.position().max_frame
         assert image(leader) == image(follower)

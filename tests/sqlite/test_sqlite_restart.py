@@ -56,18 +56,14 @@ def test_a_reader_that_began_late_also_blocks_the_restart(pair: tuple[Database, 
     late.end()
 
 
-def test_a_protected_read_is_interrupted_only_when_all_reads_are(
-    pair: tuple[Database, Database],
-) -> None:
+def test_a_protected_read_is_interrupted_only_when_all_reads_are(pair: tuple[Database, Database]) -> None:
     database, _ = pair
     stop = ReadCancellation()
     stop.is_protected = True
     count = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n LIMIT 9)"
 
     def look(session: apsw.Connection, older_than_s: float) -> list[Any]:
-        session.create_scalar_function(
-            "interrupted", lambda: database.interrupt_readers(older_than_s)
-        )
+        session.create_scalar_function("interrupted", lambda: database.interrupt_readers(older_than_s))
         return session.execute(f"{count} SELECT sum(interrupted()) FROM n").fetchall()
 
     assert database.read(lambda session: look(session, 5.0), stop=stop) == [(0,)]

@@ -19,10 +19,7 @@ SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30
 
 @pytest.fixture
 def pair() -> Iterator[Pair]:
-    with (
-        closing(apsw.Connection(":memory:")) as ours,
-        closing(apsw.Connection(":memory:")) as model,
-    ):
+    with closing(apsw.Connection(":memory:")) as ours, closing(apsw.Connection(":memory:")) as model:
         ours.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
         yield ours, model
 
@@ -106,10 +103,7 @@ def test_columns_and_tables_may_be_named_like_the_functions(pair: Pair) -> None:
         "INSERT INTO match(id, match, big) VALUES(1, 'a', zeroblob(5000000))",
         "UPDATE match SET match = 'b' WHERE match IS NOT NULL",
         "SELECT length(big || ''), match FROM match m WHERE m.match IN ('b') ORDER BY match DESC",
-        (
-            "WITH snippet(a, b) AS (SELECT 1, 2), highlight(c, d) AS (SELECT 3, 4) "
-            "SELECT * FROM snippet, highlight"
-        ),
+        ("WITH snippet(a, b) AS (SELECT 1, 2), highlight(c, d) AS (SELECT 3, 4) SELECT * FROM snippet, highlight"),
     ):
         assert_same(pair, sql)
 
@@ -136,9 +130,7 @@ def test_many_named_parameters_give_the_same_rows_and_names(pair: Pair, seed: in
         uses = random.sample(names, 500) + random.choices(names, k=random.choice((0, 700)))
         shapes = ("{}", "{} /* :no */", "({}||':no')", '{}+1 AS "a:no"', "-{}--:no\n")
         columns = ", ".join(random.choice(shapes).format(name) for name in uses)
-        sql = random.choice(("SELECT {}", "SELECT 1, {} UNION ALL SELECT 1, {}")).replace(
-            "{}", columns
-        )
+        sql = random.choice(("SELECT {}", "SELECT 1, {} UNION ALL SELECT 1, {}")).replace("{}", columns)
         by_name = {name[1:]: value(random) for name in names}
         assert_same(pair, sql, by_name)
         assert_same(pair, sql, list(by_name.values()))

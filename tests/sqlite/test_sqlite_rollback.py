@@ -11,16 +11,7 @@ import pytest
 from dqlite_py.errors import InvariantBroken, ReadersBusy, ReadInterrupted
 from dqlite_py.sqlite.database import Database
 from dqlite_py.vfs.wal import _CHANGE
-from tests.kit.replicated import (
-    Job,
-    assert_equal,
-    create,
-    execute,
-    image,
-    replicate,
-    round_tripped,
-    statement,
-)
+from tests.kit.replicated import Job, assert_equal, create, execute, image, replicate, round_tripped, statement
 from tests.kit.slow_reader import SlowReader
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
@@ -81,9 +72,7 @@ def test_positions_are_committed_in_order(pair: tuple[Database, Database]) -> No
         leader.set_committed(first.position)
 
 
-def test_a_rollback_interrupts_readers_and_waits_for_them(
-    pair: tuple[Database, Database],
-) -> None:
+def test_a_rollback_interrupts_readers_and_waits_for_them(pair: tuple[Database, Database]) -> None:
     leader, follower = pair
     execute(leader, INSERT)
     reader = SlowReader(leader)
@@ -95,9 +84,7 @@ def test_a_rollback_interrupts_readers_and_waits_for_them(
     assert_equal(leader, follower)
 
 
-def test_a_reader_that_cannot_be_interrupted_blocks_the_rollback(
-    pair: tuple[Database, Database],
-) -> None:
+def test_a_reader_that_cannot_be_interrupted_blocks_the_rollback(pair: tuple[Database, Database]) -> None:
     leader, follower = pair
     execute(leader, INSERT)
     reader = SlowReader(leader, stubborn=True)
@@ -130,9 +117,7 @@ def test_a_rollback_waits_for_a_checkpoint(pair: tuple[Database, Database]) -> N
     assert_equal(leader, follower)
 
 
-def test_a_statement_prepared_on_lost_schema_is_never_used(
-    pair: tuple[Database, Database],
-) -> None:
+def test_a_statement_prepared_on_lost_schema_is_never_used(pair: tuple[Database, Database]) -> None:
     """The same schema cookie recurs with another schema, so it cannot distinguish them."""
     leader, follower = pair
     execute(leader, statement("CREATE TABLE z(a, b)"), statement("INSERT INTO z VALUES(1, 2)"))
@@ -142,12 +127,7 @@ def test_a_statement_prepared_on_lost_schema_is_never_used(
         assert leader.read(query) == [(1, 2)]
     assert leader.read_inline(query) == [(1, 2)]
     leader.rollback_to_committed()
-    replicate(
-        leader,
-        [follower],
-        statement("CREATE TABLE z(b, c)"),
-        statement("INSERT INTO z VALUES('B', 'C')"),
-    )
+    replicate(leader, [follower], statement("CREATE TABLE z(b, c)"), statement("INSERT INTO z VALUES('B', 'C')"))
     for _ in range(2):
         assert leader.read(query) == [("B", "C")]
     assert leader.read_inline(query) == [("B", "C")]
@@ -193,9 +173,7 @@ def test_a_page_cache_never_returns_rolled_back_data(pair: tuple[Database, Datab
     assert readers == [[("new",)], [("new",)]]
 
 
-def test_a_pinned_checkpoint_followed_by_a_rollback_loses_nothing(
-    pair: tuple[Database, Database],
-) -> None:
+def test_a_pinned_checkpoint_followed_by_a_rollback_loses_nothing(pair: tuple[Database, Database]) -> None:
     """The newer frames of a checkpointed page may be exactly those that are rolled back."""
     leader, follower = pair
     reader = SlowReader(leader, stubborn=True)
@@ -211,9 +189,7 @@ def test_a_pinned_checkpoint_followed_by_a_rollback_loses_nothing(
     assert_equal(leader, follower)
 
 
-def test_a_commit_that_restarted_the_wal_can_be_rolled_back(
-    pair: tuple[Database, Database],
-) -> None:
+def test_a_commit_that_restarted_the_wal_can_be_rolled_back(pair: tuple[Database, Database]) -> None:
     leader, follower = pair
     assert leader.checkpoint().complete
     before = leader.position()

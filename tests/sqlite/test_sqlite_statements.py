@@ -17,18 +17,9 @@ import pytest
 from dqlite_py.errors import CopyRefused, ReadInterrupted
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
-from dqlite_py.sqlite.user.authorizer import (
-    SERVER_TABLE_PREFIX,
-    hide_server_tables,
-    rewrite_for_replication,
-)
+from dqlite_py.sqlite.user.authorizer import SERVER_TABLE_PREFIX, hide_server_tables, rewrite_for_replication
 from dqlite_py.sqlite.user.connection_state import ConnectionState
-from dqlite_py.sqlite.user.statements import (
-    ExecutionResult,
-    StatementError,
-    StatementRunner,
-    run_direct_query,
-)
+from dqlite_py.sqlite.user.statements import ExecutionResult, StatementError, StatementRunner, run_direct_query
 from dqlite_py.vfs import wal
 from tests.kit.replicated import create, execute, image
 
@@ -44,20 +35,13 @@ KEYS_HOLD = ConnectionState(foreign_keys=True)
 
 
 def attempt(
-    database: Database,
-    *statements: Any,
-    late: bool = False,
-    room: int = 1 << 20,
-    state: ConnectionState = KEYS_HOLD,
+    database: Database, *statements: Any, late: bool = False, room: int = 1 << 20, state: ConnectionState = KEYS_HOLD
 ) -> list[ExecutionResult]:
     """Run statements as one request; each is a text or a tuple of text and parameters."""
 
     def job(session: Any) -> list[ExecutionResult]:
         running = StatementRunner(session, is_late=lambda: late, max_result_bytes=room, state=state)
-        found = [
-            running.run(one) if isinstance(one, str) else running.run(one[0], one[1:])
-            for one in statements
-        ]
+        found = [running.run(one) if isinstance(one, str) else running.run(one[0], one[1:]) for one in statements]
         running.end()
         return found
 
@@ -109,15 +93,8 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("sql", REFUSED)
-def test_statements_that_would_affect_only_one_member_are_denied_with_a_reason(
-    database: Database, sql: str
-) -> None:
-    execute(
-        database,
-        lambda session: session.execute(
-            f"CREATE TABLE {SERVER_TABLE_PREFIX}requests(a)"
-        ).fetchall(),
-    )
+def test_statements_that_would_affect_only_one_member_are_denied_with_a_reason(database: Database, sql: str) -> None:
+    execute(database, lambda session: session.execute(f"CREATE TABLE {SERVER_TABLE_PREFIX}requests(a)").fetchall())
     attempt(database, "CREATE TABLE t(a)")
     before = image(database)
     for _ in range(2):  # a cached statement must not slip through the second time
@@ -184,8 +161,7 @@ def test_users_cannot_write_to_the_schema_table(database: Database) -> None:
 
 
 @pytest.mark.parametrize(
-    "table",
-    ["sqlite_schema", "SQLITE_master", "sqlite_sequence", f"{SERVER_TABLE_PREFIX}x", "F_data"],
+    "table", ["sqlite_schema", "SQLITE_master", "sqlite_sequence", f"{SERVER_TABLE_PREFIX}x", "F_data"]
 )
 def test_blob_writes_to_sqlite_and_server_tables_are_denied(database: Database, table: str) -> None:
     attempt(database, "CREATE TABLE t(a INTEGER PRIMARY KEY AUTOINCREMENT)")
@@ -267,9 +243,7 @@ def test_a_refused_write_is_undone_alone_within_a_transaction(database: Database
 
     def step(sql: str) -> ExecutionResult:
         options = {"is_late": bool, "max_result_bytes": 1000, "savepoints": True}
-        return database.run_in_transaction(
-            lambda session: StatementRunner(session, **options).run(sql)
-        )
+        return database.run_in_transaction(lambda session: StatementRunner(session, **options).run(sql))
 
     database.begin()
     step("INSERT INTO t VALUES (0)")
@@ -288,9 +262,7 @@ def test_a_retained_error_does_not_retain_its_snapshot(database: Database) -> No
         raise CopyRefused
 
     def look(session: Any) -> None:
-        StatementRunner(session, is_late=bool, max_result_bytes=1000).run(
-            "SELECT a FROM t", consume=fail
-        )
+        StatementRunner(session, is_late=bool, max_result_bytes=1000).run("SELECT a FROM t", consume=fail)
 
     kept = []
     for _ in range(2):  # as many as there are readers
@@ -336,9 +308,7 @@ def test_an_inline_query_is_stopped_early_and_sees_the_connection_state(database
     assert database.read(lambda session: looked(session, "SELECT 1")) == [(1,)]
 
 
-MANY_ROWS = (
-    "(WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {}) SELECT * FROM r)"
-)
+MANY_ROWS = "(WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT {}) SELECT * FROM r)"
 
 
 @pytest.mark.parametrize(
@@ -349,11 +319,7 @@ MANY_ROWS = (
             "SQLITE_FULL",
             "too much room on the disk",
         ),
-        (
-            "SELECT length(json_group_array(hex(randomblob(200)))) > 0 FROM {}",
-            "SQLITE_NOMEM",
-            "too much memory",
-        ),
+        ("SELECT length(json_group_array(hex(randomblob(200)))) > 0 FROM {}", "SQLITE_NOMEM", "too much memory"),
     ],
 )
 def test_a_statement_that_exceeds_the_members_resources_is_stopped(
@@ -370,12 +336,7 @@ def test_a_statement_that_exceeds_the_members_resources_is_stopped(
 
 def test_a_deferred_foreign_key_fails_the_request_that_violated_it(database: Database) -> None:
     attempt(database, "CREATE TABLE p(a PRIMARY KEY)", "CREATE TABLE c(a REFERENCES p)")
-    attempt(
-        database,
-        "PRAGMA defer_foreign_keys = ON",
-        "INSERT INTO c VALUES(1)",
-        "INSERT INTO p VALUES(1)",
-    )
+    attempt(database, "PRAGMA defer_foreign_keys = ON", "INSERT INTO c VALUES(1)", "INSERT INTO p VALUES(1)")
     with pytest.raises(StatementError) as refused:
         attempt(database, "PRAGMA defer_foreign_keys = ON", "INSERT INTO c VALUES(2)")
     assert refused.value.name == "SQLITE_CONSTRAINT_FOREIGNKEY"
@@ -482,9 +443,7 @@ def test_queries_do_not_find_the_servers_tables(query: str, found: list[str]) ->
     assert [name for (name,) in connection.execute(hide_server_tables(query))] == found
 
 
-def test_the_error_offset_is_correct_when_the_servers_tables_are_hidden(
-    database: Database,
-) -> None:
+def test_the_error_offset_is_correct_when_the_servers_tables_are_hidden(database: Database) -> None:
     query = "SELECT naïve, absent FROM (SELECT name AS naïve FROM sqlite_master)"
     with pytest.raises(StatementError, match="no such column: absent") as refused:
         attempt(database, query)
@@ -492,9 +451,7 @@ def test_the_error_offset_is_correct_when_the_servers_tables_are_hidden(
 
 
 @pytest.mark.parametrize("text", ["SAVEPOINT request", "ROLLBACK TO request", "RELEASE request"])
-def test_a_savepoint_that_a_transaction_has_compiled_is_refused_in_a_request(
-    database: Database, text: str
-) -> None:
+def test_a_savepoint_that_a_transaction_has_compiled_is_refused_in_a_request(database: Database, text: str) -> None:
     def step(session: Any) -> None:
         StatementRunner(session, is_late=bool, max_result_bytes=0, savepoints=True).run(text)
 
@@ -526,9 +483,7 @@ def test_a_missing_parameter_is_named_in_the_error(database: Database) -> None:
         attempt(database, ("SELECT ?", (1, 2)))
 
 
-def test_column_names_match_the_rows_even_for_a_cached_statement(
-    database: Database,
-) -> None:
+def test_column_names_match_the_rows_even_for_a_cached_statement(database: Database) -> None:
     def looked(session: Any) -> list[str]:
         found = run_direct_query(session, "SELECT * FROM t", ())
         assert found is not None
@@ -550,9 +505,7 @@ def test_column_names_match_the_rows_even_for_a_cached_statement(
         attempt(database, change)
 
 
-def test_column_names_follow_a_table_that_was_replaced(
-    database: Database,
-) -> None:
+def test_column_names_follow_a_table_that_was_replaced(database: Database) -> None:
     def looked(session: Any) -> list[str]:
         found = run_direct_query(session, "SELECT * FROM t", ())
         return [] if found is None else [one[0] for one in found.columns]
@@ -578,6 +531,4 @@ def test_pragmas_see_tables_that_another_connection_created(database: Database) 
         (1, ["CREATE TABLE t(a UNIQUE)"]),
     ):
         attempt(database, *change)
-        assert [database.read_inline(indexes, is_one_statement=True) for _ in range(2)] == [
-            count
-        ] * 2
+        assert [database.read_inline(indexes, is_one_statement=True) for _ in range(2)] == [count] * 2

@@ -33,9 +33,7 @@ class RecordingDisk(OsDisk):
 def test_a_damaged_page_of_a_large_transaction_is_neither_read_nor_saved(tmp_path: Path) -> None:
     disk = RecordingDisk()
     overflow = WalOverflow(disk, str(tmp_path / "overflow"))
-    with closing(
-        create(tmp_path, "one", overflow=overflow, large_commit_bytes=PAGE_BYTES)
-    ) as database:
+    with closing(create(tmp_path, "one", overflow=overflow, large_commit_bytes=PAGE_BYTES)) as database:
         fill = statement("CREATE TABLE t AS SELECT zeroblob(100000) AS b")
         database.set_committed(execute(database, fill).position)
         disk.file.pwrite(b"damage", 10 * PAGE_BYTES + 100)

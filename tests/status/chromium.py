@@ -51,9 +51,7 @@ class Chromium:
     def __init__(self) -> None:
         self.requests: list[str] = []  # the URLs that pages have requested
         self.errors: list[str] = []  # script errors and policy violations
-        self._profile = tempfile.TemporaryDirectory(
-            prefix="dqlite-chromium-", ignore_cleanup_errors=True
-        )
+        self._profile = tempfile.TemporaryDirectory(prefix="dqlite-chromium-", ignore_cleanup_errors=True)
         theirs, self._out = os.pipe()
         self._in, replies = os.pipe()
         flags = [*FLAGS, f"--user-data-dir={self._profile.name}"]
@@ -81,10 +79,7 @@ class Chromium:
         return self
 
     def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._process.kill()
         self._process.wait(TIMEOUT_S)
@@ -130,11 +125,7 @@ class Chromium:
     def set_viewport(self, *, width: int = 1200, height: int = 900, dark: bool = False) -> None:
         """Set the viewport size and the preferred color scheme."""
         self.call(
-            "Emulation.setDeviceMetricsOverride",
-            width=width,
-            height=height,
-            deviceScaleFactor=1,
-            mobile=width < 600,
+            "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 600
         )
         taste = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.call("Emulation.setEmulatedMedia", features=[taste])
@@ -145,9 +136,7 @@ class Chromium:
 
     def run(self, script: str) -> Any:
         """Return the value of an expression in the page."""
-        answer = self.call(
-            "Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True
-        )
+        answer = self.call("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
         assert "exceptionDetails" not in answer, answer["exceptionDetails"]
         return answer["result"].get("value")
 

@@ -23,8 +23,7 @@ Line = list[float | None]
 def members(names: Sequence[str]) -> list[rpc_pb2.Member]:
     """Return a member list; ids count from 1."""
     return [
-        rpc_pb2.Member(ID=at, name=name, clientURLs=[f"https://10.0.0.{at}:2379"])
-        for at, name in enumerate(names, 1)
+        rpc_pb2.Member(ID=at, name=name, clientURLs=[f"https://10.0.0.{at}:2379"]) for at, name in enumerate(names, 1)
     ]
 
 
@@ -42,8 +41,7 @@ def report(
     answer = ServerReport(
         f"10.0.0.{member_id}:2379",
         rpc_pb2.StatusResponse(
-            header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=member_id, revision=48_213),
-            **fields,
+            header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=member_id, revision=48_213), **fields
         ),
         tuple(members(names)),
         lacks_describe=False,
@@ -84,31 +82,21 @@ def busy_hour(member_id: int, seed: int = 7) -> dict[str, Line]:
     return {
         "applied": [value - late.get(at, 0) for at, value in enumerate(lines)],
         "sql_bytes": [(86 + at // 40) * MIB for at in range(RETAINED_SAMPLES)],
-        "watchers": [
-            float(310 + 12 * (at // 50) + own.randrange(4)) for at in range(RETAINED_SAMPLES)
-        ],
-        "leases": [
-            float(96 + own.randrange(5)) if leads else None for _ in range(RETAINED_SAMPLES)
-        ],
+        "watchers": [float(310 + 12 * (at // 50) + own.randrange(4)) for at in range(RETAINED_SAMPLES)],
+        "leases": [float(96 + own.randrange(5)) if leads else None for _ in range(RETAINED_SAMPLES)],
         "clients": [float(14 + 3 * member_id + own.randrange(3)) for _ in range(RETAINED_SAMPLES)],
         "slow_calls": slow,
         "alarms": [0.0] * RETAINED_SAMPLES,
         "syncing_s": syncing,
         "syncs": syncs,
-        "snapshot_s": [
-            float(NOW_S - 9000 + (7200 if at > 120 else 0)) for at in range(RETAINED_SAMPLES)
-        ],
+        "snapshot_s": [float(NOW_S - 9000 + (7200 if at > 120 else 0)) for at in range(RETAINED_SAMPLES)],
     }
 
 
 def cluster_overview(*, trouble: bool = False) -> dict[str, Any]:
     """Return the overview of three busy members; with ``trouble``, one of them is down."""
     names = ["shop-1", "shop-2", "shop-3"]
-    status: dict[str, Any] = {
-        "raftIndex": 52_213,
-        "raftAppliedIndex": 52_213,
-        "dbSizeQuota": 2048 * MIB,
-    }
+    status: dict[str, Any] = {"raftIndex": 52_213, "raftAppliedIndex": 52_213, "dbSizeQuota": 2048 * MIB}
     status["dbSize"] = 2040 * MIB if trouble else 440 * MIB
     if trouble:
         status["errors"] = ["memberID:1 alarm:NOSPACE "]
@@ -116,9 +104,7 @@ def cluster_overview(*, trouble: bool = False) -> dict[str, Any]:
     there = (1, 2) if trouble else (1, 2, 3)
     hours = {one: busy_hour(one) for one in there}
     for hour in hours.values():
-        hour["size_bytes"] = [
-            status["dbSize"] - (RETAINED_SAMPLES - at) * MIB / 9 for at in range(RETAINED_SAMPLES)
-        ]
+        hour["size_bytes"] = [status["dbSize"] - (RETAINED_SAMPLES - at) * MIB / 9 for at in range(RETAINED_SAMPLES)]
     reports = {one: report(names, one, hours[one], more, **status) for one in there}
     gone = (UnreachableServer("10.0.0.3:2379", PEER_UNREACHABLE_REASON),) if trouble else ()
     sight = ClusterView(0.0, tuple(one.server for one in reports.values()), gone)

@@ -64,10 +64,7 @@ def test_each_kind_of_failure_is_one_finding(changes: dict[str, Any], expected: 
         {"archived_unix_s": NOW_S - 45},  # an election, then a takeover
         {"archived_unix_s": NOW_S + 3600, "snapshot_due_unix_s": NOW_S + 3600},  # clock set back
         {"archive_interval_s": 0, "archived_unix_s": 0},
-        {
-            "snapshot_due_unix_s": NOW_S - 600,
-            "snapshot_duration_s": 280,
-        },  # slow link, 2 attempts
+        {"snapshot_due_unix_s": NOW_S - 600, "snapshot_duration_s": 280},  # slow link, 2 attempts
     ],
 )
 def test_a_healthy_cluster_has_no_finding(changes: dict[str, Any]) -> None:
@@ -82,13 +79,10 @@ def test_the_first_snapshot_of_a_large_cluster_may_take_minutes() -> None:
 def test_members_that_share_a_problem_share_a_line() -> None:
     members = [health(archived_unix_s=NOW_S - lag_s) for lag_s in (70, 90)]
     assert [
-        all(part in text for part in ("n1, n2", "/backups", "90 s"))
-        for text in problems(*members, BackupHealth())
+        all(part in text for part in ("n1, n2", "/backups", "90 s")) for text in problems(*members, BackupHealth())
     ] == [True]
     members = [health(snapshot_error=f"cannot write {name}.zip") for name in ("a", "b")]
-    assert problems(*members) == [
-        "n1, n2: snapshots to /backups are failing: cannot write a.zip (on n1)"
-    ]
+    assert problems(*members) == ["n1, n2: snapshots to /backups are failing: cannot write a.zip (on n1)"]
 
 
 def test_an_unreliable_commit_time_is_a_finding() -> None:
@@ -108,9 +102,7 @@ def test_a_failing_mirror_marks_the_tiles_and_is_anonymous_when_redacted() -> No
 
 
 def test_status_and_top_show_paths_and_errors_as_text(capsys: pytest.CaptureFixture[str]) -> None:
-    failing = health(
-        location="/mnt/\udcff\x1b[2J", archive_error="one\ntwo\x1b]0;x\x07" + "!" * 5000
-    )
+    failing = health(location="/mnt/\udcff\x1b[2J", archive_error="one\ntwo\x1b]0;x\x07" + "!" * 5000)
     pose = FakeStatus(1, "n1", backups=assess_backups_at(failing, MIB, NOW_S))
     with fake_status_servers(pose, FakeStatus(2, "n2")) as endpoints:
         assert main(["status", "--endpoints", endpoints, "-o", "json"]) == 1

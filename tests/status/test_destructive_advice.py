@@ -20,26 +20,18 @@ DEAD = (CONNECTION_REFUSED_REASON, "no connection (No route to host)", "no such 
 NOT_PROVEN_DEAD = (NO_RESPONSE_TEXT, "its certificate has expired", PEER_UNREACHABLE_REASON)
 
 
-def server_report(
-    member_id: int, members: list[rpc_pb2.Member], up: set[int], leader: int
-) -> ServerReport:
+def server_report(member_id: int, members: list[rpc_pb2.Member], up: set[int], leader: int) -> ServerReport:
     """Return the response of a server that is connected to the members in ``up``."""
-    status = rpc_pb2.StatusResponse(
-        header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=member_id), leader=leader
-    )
+    status = rpc_pb2.StatusResponse(header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=member_id), leader=leader)
     others = [
-        admin_pb2.SeenMember(id=member.ID, connected=member.ID in up)
-        for member in members
-        if member_id != member.ID
+        admin_pb2.SeenMember(id=member.ID, connected=member.ID in up) for member in members if member_id != member.ID
     ]
     described = admin_pb2.DescribeResponse(others=others, last_log_index=100)
     return ServerReport(f"10.0.0.{member_id}:2379", status, tuple(members), False, described, None)
 
 
 def advice(reports: list[ServerReport], failures: dict[int, str]) -> str:
-    failed = tuple(
-        UnreachableServer(f"10.0.0.{number}:2379", reason) for number, reason in failures.items()
-    )
+    failed = tuple(UnreachableServer(f"10.0.0.{number}:2379", reason) for number, reason in failures.items())
     view = ClusterView(0.0, tuple(reports), failed)
     return "\n".join(finding.text for finding in diagnose_cluster(view, view, fake_reports.NOW_S))
 
@@ -48,9 +40,7 @@ def advice(reports: list[ServerReport], failures: dict[int, str]) -> str:
 def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
     random, recommended = Random(seed), set()
     for _ in range(300):
-        members = fake_reports.members(
-            [f"n{number}" for number in range(1, random.randint(2, 6) + 1)]
-        )
+        members = fake_reports.members([f"n{number}" for number in range(1, random.randint(2, 6) + 1)])
         up = {1} | {member.ID for member in members if random.random() < 0.55}
         last = members[-1]
         kind = random.choice(["server", "server", "witness", "learner", "never started"])
@@ -65,9 +55,7 @@ def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
         leader = random.choice([0, *voters])
         queried = servers if random.random() < 0.7 else {1}
         failures = {number: random.choice(DEAD * 2 + NOT_PROVEN_DEAD) for number in queried - up}
-        text = advice(
-            [server_report(number, members, up, leader) for number in queried & up], failures
-        )
+        text = advice([server_report(number, members, up, leader) for number in queried & up], failures)
 
         has_quorum = len(voters & up) > len(voters) / 2
         can_remove = has_quorum and leader in up & servers and len(up) < len(members)
@@ -82,9 +70,7 @@ def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
 
 def test_an_expired_peer_certificate_is_named_instead_of_a_reset() -> None:
     survivor = server_report(1, fake_reports.members(["n1", "n2", "n3"]), {1}, leader=0)
-    survivor.description.files.add(
-        port="peer", kind="server", name="n1", ends_s=fake_reports.NOW_S - 1
-    )
+    survivor.description.files.add(port="peer", kind="server", name="n1", ends_s=fake_reports.NOW_S - 1)
     text = advice([survivor], {2: CONNECTION_REFUSED_REASON, 3: CONNECTION_REFUSED_REASON})
     assert "renew" in text
     assert "peer certificate" in text

@@ -34,9 +34,7 @@ def shown(available_mib: int, *errors: str) -> dict[str, Any]:
         (-3, "(0 B available) is full, so SQL writes and puts are refused"),
     ],
 )
-def test_the_fullest_disk_has_a_tile_and_a_finding_when_it_is_low(
-    available_mib: int, state: str | None
-) -> None:
+def test_the_fullest_disk_has_a_tile_and_a_finding_when_it_is_low(available_mib: int, state: str | None) -> None:
     page = shown(available_mib)
     expected = [] if state is None else [f"the disk of n2 {state}"]
     assert [finding["what"] for finding in page["findings"]] == expected
@@ -45,8 +43,6 @@ def test_the_fullest_disk_has_a_tile_and_a_finding_when_it_is_low(
 
 
 @pytest.mark.parametrize(("available_mib", "advises_disarming"), [(10, False), (500, True)])
-def test_disarming_is_advised_only_for_a_quota_alarm(
-    available_mib: int, advises_disarming: bool
-) -> None:
+def test_disarming_is_advised_only_for_a_quota_alarm(available_mib: int, advises_disarming: bool) -> None:
     (finding,) = shown(available_mib, "memberID:2 alarm:NOSPACE ")["findings"]
     assert ("alarm disarm" in finding["remedy"]) == advises_disarming

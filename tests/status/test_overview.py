@@ -14,9 +14,7 @@ from dqlite_py.status.samples import RETAINED_SAMPLES
 from tests.status import fake_reports
 
 
-def of_one(
-    hour: dict[str, fake_reports.Line], now: dict[str, float], **status: int
-) -> dict[str, str]:
+def of_one(hour: dict[str, fake_reports.Line], now: dict[str, float], **status: int) -> dict[str, str]:
     """Return the findings of a single-member cluster, as a map from problem to remedy."""
     one = fake_reports.report(["n1"], 1, hour, now, **status)
     sight = ClusterView(0.0, (one.server,), ())
@@ -29,11 +27,7 @@ def test_a_lost_witness_is_reported_with_its_consequence() -> None:
     witness = rpc_pb2.Member(ID=3, name="w", peerURLs=["http://10.0.0.3:2380"], isWitness=True)
     one.description.others.append(admin_pb2.SeenMember(id=3, connected=False))
     sight = ClusterView(0.0, (replace(one, members=(*one.members, witness)),), ())
-    (text,) = [
-        each.text
-        for each in diagnose_cluster(sight, sight, fake_reports.NOW_S)
-        if "w (" in each.text
-    ]
+    (text,) = [each.text for each in diagnose_cluster(sight, sight, fake_reports.NOW_S) if "w (" in each.text]
     what, _, remedy = text.rpartition(": ")
     assert what.endswith("the witness, is gone: no server may be lost until it is back")
     assert "dqlite-py member remove 3" in remedy
@@ -62,16 +56,12 @@ def test_the_slow_call_tile_names_the_period_that_it_covers() -> None:
         """Return the tile's value and note, given each member's number of samples."""
         reports = {}
         for member_id, (name, count) in enumerate(counted.items(), 1):
-            line: fake_reports.Line = [None] * (RETAINED_SAMPLES - count) + [
-                float(at) for at in range(count)
-            ]
+            line: fake_reports.Line = [None] * (RETAINED_SAMPLES - count) + [float(at) for at in range(count)]
             reports[member_id] = fake_reports.report([*counted], member_id, {"slow_calls": line})
             assert reports[member_id].server.member_id == member_id, name
         sight = ClusterView(0.0, tuple(one.server for one in reports.values()), ())
         figures = build_overview(sight, sight, reports, 1, fake_reports.NOW_S)["figures"]
-        ((value, note),) = [
-            (one["value"], one["note"]) for one in figures if one["name"] == "Slow calls"
-        ]
+        ((value, note),) = [(one["value"], one["note"]) for one in figures if one["name"] == "Slow calls"]
         return value, note
 
     assert told(n1=RETAINED_SAMPLES, n2=RETAINED_SAMPLES) == ("478", "in the last hour")
@@ -81,10 +71,7 @@ def test_the_slow_call_tile_names_the_period_that_it_covers() -> None:
 
 
 def test_each_plot_ends_at_the_current_value() -> None:
-    hour: dict[str, fake_reports.Line] = {
-        "sql_bytes": [348.0] * RETAINED_SAMPLES,
-        "watchers": [1.0] * RETAINED_SAMPLES,
-    }
+    hour: dict[str, fake_reports.Line] = {"sql_bytes": [348.0] * RETAINED_SAMPLES, "watchers": [1.0] * RETAINED_SAMPLES}
     one = fake_reports.report(["n1"], 1, hour, {"sql_bytes": 356, "watchers": 3, "databases": 1})
     sight = ClusterView(0.0, (one.server,), ())
     figures = build_overview(sight, sight, {1: one}, 1, fake_reports.NOW_S)["figures"]
@@ -94,9 +81,7 @@ def test_each_plot_ends_at_the_current_value() -> None:
 
 
 def test_lag_appears_only_in_the_history_of_the_lagging_member() -> None:
-    lag = {
-        one["name"]: one["figures"][0]["hour"] for one in fake_reports.cluster_overview()["members"]
-    }
+    lag = {one["name"]: one["figures"][0]["hour"] for one in fake_reports.cluster_overview()["members"]}
     assert {name for name, hour in lag.items() if any(hour)} == {"shop-3"}
     assert [at for at, value in enumerate(lag["shop-3"]) if value] == list(range(120, 135))
 
@@ -110,11 +95,7 @@ def test_lag_appears_only_in_the_history_of_the_lagging_member() -> None:
     ],
 )
 def test_warnings_come_with_a_remedy(
-    hour: dict[str, fake_reports.Line],
-    now: dict[str, float],
-    status: dict[str, int],
-    what: str,
-    remedy: str,
+    hour: dict[str, fake_reports.Line], now: dict[str, float], status: dict[str, int], what: str, remedy: str
 ) -> None:
     whole = {name: [None] * (RETAINED_SAMPLES - len(line)) + line for name, line in hour.items()}
     ((said, advice),) = of_one(whole, now, **status).items()

@@ -42,18 +42,14 @@ def test_the_history_covers_one_hour_and_ends_with_the_newest_sample() -> None:
     assert server.take_at(1000) == [None] * (RETAINED_SAMPLES - 1) + [1000]
     for number in range(1001, 1000 + 2 * RETAINED_SAMPLES):
         server.take_at(number)
-    assert server.samples.last_hour()["watchers"] == list(
-        range(1000 + RETAINED_SAMPLES, 1000 + 2 * RETAINED_SAMPLES)
-    )
+    assert server.samples.last_hour()["watchers"] == list(range(1000 + RETAINED_SAMPLES, 1000 + 2 * RETAINED_SAMPLES))
 
 
 def test_skipped_intervals_are_unknown() -> None:
     server = Server()
     server.take_at(1000)
     assert server.take_at(1003)[-5:] == [None, 1000, None, None, 1003]
-    assert server.take_at(1003 + RETAINED_SAMPLES) == [None] * (RETAINED_SAMPLES - 1) + [
-        1003 + RETAINED_SAMPLES
-    ]
+    assert server.take_at(1003 + RETAINED_SAMPLES) == [None] * (RETAINED_SAMPLES - 1) + [1003 + RETAINED_SAMPLES]
 
 
 def test_the_history_restarts_when_the_clock_is_set_back() -> None:

@@ -26,9 +26,7 @@ from tests.status.fake_reports import cluster_overview
 
 pytestmark = pytest.mark.process
 
-SCREENSHOTS = Requirement(
-    "screenshots", lambda: "" if "DOCS_PICTURES" in os.environ else "set DOCS_PICTURES=1"
-)
+SCREENSHOTS = Requirement("screenshots", lambda: "" if "DOCS_PICTURES" in os.environ else "set DOCS_PICTURES=1")
 
 PICTURES = REPOSITORY / "docs/pictures"
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -172,9 +170,7 @@ def test_regenerate_the_screenshots_of_the_manual(server: ServerProcess) -> None
 def test_top_runs_until_q_is_pressed(server: ServerProcess) -> None:
     ours, theirs = os.openpty()
     command = [sys.executable, "-m", "dqlite_py", "top", "--endpoints", server.address.client]
-    with subprocess.Popen(
-        command, stdin=theirs, stdout=theirs, stderr=theirs, cwd=REPOSITORY
-    ) as top:
+    with subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, cwd=REPOSITORY) as top:
         os.close(theirs)
         shown = b""
         while b"Last snapshot" not in shown:
@@ -198,25 +194,19 @@ def test_the_data_browser_requires_a_login_with_the_cluster_token(server: Server
     for bad in ([], b"[" * 60_000, b"\xff", {"name": "\ud800", "password": "x"}):
         assert request_json(server, "login", body=bad)[0] == 400
     led_here = {"origin": "http://elsewhere.example", "host": "elsewhere.example"}
-    assert (
-        request_json(server, "login", body={"name": "", "password": TOKEN}, more=led_here)[0] == 403
-    )
+    assert request_json(server, "login", body={"name": "", "password": TOKEN}, more=led_here)[0] == 403
     browser = {"accept-language": "en"}
     assert request_json(server, "now", more=browser | {"host": "elsewhere.example"})[0] == 403
     assert request_json(server, "now", more=led_here)[0] == 403
     assert request_json(server, "now", more=browser)[0] == 200
-    assert (
-        request_json(server, "now", more={"host": "elsewhere.example"})[0] == 200
-    )  # not a browser
+    assert request_json(server, "now", more={"host": "elsewhere.example"})[0] == 200  # not a browser
     _, session = request_json(server, "login", body={"name": "", "password": TOKEN})
     login = session["login"]
 
     _, shown = request_json(server, "data/keys", login, prefix="many/")
     assert [one["key"] for one in shown["keys"]][-1] == ["text", "many/49", 0]
     assert shown["more"]
-    _, shown = request_json(
-        server, "data/keys", login, prefix="many/", after=shown["keys"][-1]["id"]
-    )
+    _, shown = request_json(server, "data/keys", login, prefix="many/", after=shown["keys"][-1]["id"])
     assert (len(shown["keys"]), shown["more"]) == (10, False)
     _, shown = request_json(server, "data/keys", login, after="tmany/57")
     assert [one["id"] for one in shown["keys"]] == ["tmany/58", "tmany/59", "xff00"]
@@ -240,9 +230,7 @@ def test_the_columns_of_a_very_wide_table_are_truncated(server: ServerProcess) -
         connection.execute(f"CREATE TABLE wide ({columns})")
         connection.execute("INSERT INTO wide (c0, c599) VALUES (1, 'last')")
     _, session = request_json(server, "login", body={"name": "", "password": TOKEN})
-    status, shown = request_json(
-        server, "data/rows", session["login"], database="wide", table="wide"
-    )
+    status, shown = request_json(server, "data/rows", session["login"], database="wide", table="wide")
     assert (status, len(shown["columns"]), shown["of"]) == (200, 600, 700)
     assert [shown["rows"][0][at] for at in (0, 599)] == [["integer", "1", 0], ["text", "last", 0]]
 

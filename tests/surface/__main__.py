@@ -59,9 +59,7 @@ TESTS: Final = (
 def record(tests: Sequence[str], folder: Path) -> Path:
     """Run the tests and return the recording; raises CalledProcessError if one fails."""
     command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.surface.plugin", *tests]
-    subprocess.run(
-        command, cwd=ROOT, env={**os.environ, DIRECTORY_VARIABLE: str(folder)}, check=True
-    )
+    subprocess.run(command, cwd=ROOT, env={**os.environ, DIRECTORY_VARIABLE: str(folder)}, check=True)
     return folder / LOG_FILE
 
 

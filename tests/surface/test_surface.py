@@ -14,14 +14,7 @@ from tests.kit.products import Dqlite
 from tests.kit.users import UserClient
 from tests.surface.calls import EMPTY, CallField, fields, set_field_names
 from tests.surface.reasons import Exemptions
-from tests.surface.recorder import (
-    DIRECTORY_VARIABLE,
-    IN_PROCESS,
-    LOG_FILE,
-    SERVER,
-    Recorder,
-    with_recorder,
-)
+from tests.surface.recorder import DIRECTORY_VARIABLE, IN_PROCESS, LOG_FILE, SERVER, Recorder, with_recorder
 from tests.surface.recording import Recording, read_recording, stale_exemptions, uncovered
 from tests.surface.texts import ErrorText, texts, texts_from_table, texts_in_source
 
@@ -33,9 +26,7 @@ NO_REASONS = Exemptions({}, {}, {})
 
 def test_a_field_is_named_by_its_dotted_path() -> None:
     inner = rpc.TxnRequest(success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"k"))])
-    request = rpc.TxnRequest(
-        compare=[rpc.Compare(key=b"k", version=1)], failure=[rpc.RequestOp(request_txn=inner)]
-    )
+    request = rpc.TxnRequest(compare=[rpc.Compare(key=b"k", version=1)], failure=[rpc.RequestOp(request_txn=inner)])
     assert set_field_names(request) == {"compare.key", "compare.version", "failure.request_txn"}
     assert set_field_names(rpc.StatusRequest()) == {EMPTY}
 
@@ -64,9 +55,7 @@ class RecordedDqlite(Dqlite):
 
 
 @pytest.mark.process
-def test_servers_record_their_requests_and_responses(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_servers_record_their_requests_and_responses(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(DIRECTORY_VARIABLE, str(tmp_path))
     inside = Recorder(tmp_path, IN_PROCESS)
     with Cluster(RecordedDqlite(), 1) as cluster:
@@ -113,14 +102,7 @@ def test_a_text_from_the_error_table_must_come_from_a_real_server() -> None:
     assert list(uncovered(seen, NO_REASONS)) == [f"{text.code} {text.text}"]
     assert list(uncovered(seen, Exemptions({}, {text.text: "why"}, {}))) == []
     assert list(stale_exemptions(seen, Exemptions({}, {text.text: "why"}, {}))) == []
-    assert (
-        list(
-            stale_exemptions(
-                Recording(seen.fields, everything), Exemptions({}, {text.text: "why"}, {})
-            )
-        )
-        != []
-    )
+    assert list(stale_exemptions(Recording(seen.fields, everything), Exemptions({}, {text.text: "why"}, {}))) != []
 
 
 def test_texts_are_found_where_they_are_written(tmp_path: Path) -> None:

@@ -39,22 +39,14 @@ class ErrorText:
 
 
 _ELSEWHERE: Final = (
-    ErrorText(
-        Code.RESOURCE_EXHAUSTED.name, "the body is larger than … bytes"
-    ),  # http.web.BodyTooLarge
+    ErrorText(Code.RESOURCE_EXHAUSTED.name, "the body is larger than … bytes"),  # http.web.BodyTooLarge
     ErrorText(IN_RESPONSE, stream.EMPTY_RANGE_CANCEL_REASON),
     ErrorText(IN_RESPONSE, stream.DUPLICATE_ID_CANCEL_REASON),
     ErrorText(IN_RESPONSE, stream.COMPACTED_CANCEL_REASON),
     ErrorText(IN_RESPONSE, stream.TOO_MANY_WATCHERS_CANCEL_REASON),
-    ErrorText(
-        IN_RESPONSE, "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
-    ),
-    ErrorText(
-        IN_RESPONSE, "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
-    ),
-    ErrorText(
-        IN_RESPONSE, "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
-    ),
+    ErrorText(IN_RESPONSE, "rpc error: code = PermissionDenied desc = etcdserver: permission denied"),
+    ErrorText(IN_RESPONSE, "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"),
+    ErrorText(IN_RESPONSE, "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"),
     ErrorText(IN_RESPONSE, "memberID:… alarm:… "),
     ErrorText(IN_RESPONSE, "etcdserver: no leader"),
 )
@@ -64,10 +56,7 @@ _CONTINUED: Final = {NotKept: f", then follow from {WILDCARD}"}
 
 def texts_from_table() -> list[ErrorText]:
     """Return the distinct texts in the table of error codes."""
-    table = [
-        ErrorText(code.name, text + _CONTINUED.get(error, ""))
-        for error, (code, text) in STATUS_BY_ERROR.items()
-    ]
+    table = [ErrorText(code.name, text + _CONTINUED.get(error, "")) for error, (code, text) in STATUS_BY_ERROR.items()]
     return list(dict.fromkeys([*table, ErrorText(INTERNAL_STATUS[0].name, INTERNAL_STATUS[1])]))
 
 
@@ -91,13 +80,9 @@ def texts_in_source(path: Path) -> Iterator[ErrorText]:
     }
     for node in ast.walk(tree):
         match node:
-            case ast.Call(
-                func=ast.Name(id="GrpcError"), args=[ast.Attribute(attr=code), text], lineno=line
-            ):
+            case ast.Call(func=ast.Name(id="GrpcError"), args=[ast.Attribute(attr=code), text], lineno=line):
                 found = ErrorText(code, _wording(text, values, line))
-            case ast.Call(
-                func=ast.Name(id="MalformedJson"), keywords=[ast.keyword(value=text)], lineno=line
-            ):
+            case ast.Call(func=ast.Name(id="MalformedJson"), keywords=[ast.keyword(value=text)], lineno=line):
                 found = ErrorText(Code.INVALID_ARGUMENT.name, _wording(text, values, line))
             case _:
                 continue
@@ -115,7 +100,5 @@ def _wording(node: ast.expr, values: dict[tuple[int, str], ast.expr], line: int)
             return _wording(value, values, line)
         case ast.Name(id=name):
             before = [at for at, named in values if named == name and at <= line]
-            return (
-                _wording(values[max(before), name], values, max(before) - 1) if before else WILDCARD
-            )
+            return _wording(values[max(before), name], values, max(before) - 1) if before else WILDCARD
     return WILDCARD

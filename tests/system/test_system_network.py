@@ -55,9 +55,7 @@ def test_addresses_are_host_and_port(address: str, parsed: tuple[str, int]) -> N
     assert parse_address(address) == parsed
 
 
-@pytest.mark.parametrize(
-    "address", ["", "host", "host:", "host:x", "host:70000", "::1:2380", "h:٣"]
-)
+@pytest.mark.parametrize("address", ["", "host", "host:", "host:x", "host:70000", "::1:2380", "h:٣"])
 def test_an_invalid_address_is_named_in_the_error(address: str) -> None:
     with pytest.raises(ValueError, match="address"):
         parse_address(address)

@@ -31,8 +31,7 @@ def _unthrottled_afterwards() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("is_late", "has_priority_work", "share"),
-    [(True, True, MIN_SHARE), (True, False, 1.0), (False, True, 1.0)],
+    ("is_late", "has_priority_work", "share"), [(True, True, MIN_SHARE), (True, False, 1.0), (False, True, 1.0)]
 )
 def test_the_share_follows_loop_lag_and_recovers(
     is_late: bool, has_priority_work: bool, share: float, monkeypatch: pytest.MonkeyPatch
@@ -66,11 +65,7 @@ def test_the_share_follows_loop_lag_and_recovers(
 @pytest.mark.parametrize(("share", "paused_s"), [(1.0, 0.0), (0.1, 0.18)])
 def test_work_on_the_loop_pauses_in_proportion_to_its_cost(share: float, paused_s: float) -> None:
     async def main() -> None:
-        TENANT_THROTTLE.share, turns, now_s = (
-            share,
-            LoopShare(0.001),
-            asyncio.get_running_loop().time,
-        )
+        TENANT_THROTTLE.share, turns, now_s = (share, LoopShare(0.001), asyncio.get_running_loop().time)
         began_s = now_s()
         for _ in range(11):
             await turns.admit("tenant", 0.001)
@@ -103,12 +98,7 @@ def test_busy_tenants_share_the_throttled_time_and_a_light_one_does_not_wait() -
 def test_a_cancelled_job_does_not_wait_for_its_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time_slices, "SLOT_LEASE_S", 3600.0)
     monkeypatch.setattr(time_slices, "_MAX_POLL_S", 0.001)
-    scheduler, holder, cancelled, later = (
-        TimeSliceScheduler(1, 1),
-        SliceJob("a"),
-        SliceJob("a"),
-        SliceJob("a"),
-    )
+    scheduler, holder, cancelled, later = (TimeSliceScheduler(1, 1), SliceJob("a"), SliceJob("a"), SliceJob("a"))
     scheduler.wait_for_slot(holder)
     cancelled.is_cancelled = lambda: True
     waiting = threading.Thread(target=scheduler.wait_for_slot, args=(cancelled,), daemon=True)
@@ -136,13 +126,8 @@ def test_every_waiting_connection_is_accepted(share: float) -> None:
 
     async def main() -> None:
         TENANT_THROTTLE.share, failures = share, []
-        listener, clients = (
-            socket.create_server(("127.0.0.1", 0), backlog=256),
-            3 * acceptor.ACCEPT_BATCH_SIZE,
-        )
-        accepting = acceptor.Acceptor(
-            listener, Greeting, TaskOwner(failures.append), failures.append
-        )
+        listener, clients = (socket.create_server(("127.0.0.1", 0), backlog=256), 3 * acceptor.ACCEPT_BATCH_SIZE)
+        accepting = acceptor.Acceptor(listener, Greeting, TaskOwner(failures.append), failures.append)
         greetings = await asyncio.gather(*(greeted(listener.getsockname()) for _ in range(clients)))
         accepting.close()
         assert (greetings, failures) == ([b"hello"] * clients, [])

@@ -9,12 +9,7 @@ from collections import Counter
 import pytest
 
 from dqlite_py.system import time_slices
-from dqlite_py.system.time_slices import (
-    SLOT_LEASE_S,
-    SliceJob,
-    TenantRoundRobin,
-    TimeSliceScheduler,
-)
+from dqlite_py.system.time_slices import SLOT_LEASE_S, SliceJob, TenantRoundRobin, TimeSliceScheduler
 
 
 class Model:
@@ -55,9 +50,7 @@ class Model:
         return started
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(10), *(pytest.param(n, marks=pytest.mark.long) for n in range(10, 300))]
-)
+@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(n, marks=pytest.mark.long) for n in range(10, 300))])
 def test_slots_are_assigned_as_in_the_model(seed: int) -> None:
     rng = random.Random(seed)
     places = rng.randint(1, 4)
@@ -119,11 +112,7 @@ def test_threads_run_one_at_a_time_and_all_finish(monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_job_that_stops_reporting_loses_its_slot() -> None:
-    scheduler, stuck, other = (
-        TimeSliceScheduler(long_slots=1, short_slots=1),
-        SliceJob("a"),
-        SliceJob("b"),
-    )
+    scheduler, stuck, other = (TimeSliceScheduler(long_slots=1, short_slots=1), SliceJob("a"), SliceJob("b"))
     scheduler.wait_for_slot(stuck)
     scheduler.wait_for_slot(other)
     assert other.slice_started_s is not None

@@ -50,9 +50,7 @@ CERTIFICATE: dict[str, Any] = {
         (SubjectAllowlist(hosts=("10.0.0.2", "spiffe://x")), False),
     ],
 )
-def test_one_name_of_the_certificate_must_be_allowed(
-    allowed: SubjectAllowlist, admitted: bool
-) -> None:
+def test_one_name_of_the_certificate_must_be_allowed(allowed: SubjectAllowlist, admitted: bool) -> None:
     assert allowed.allows(CERTIFICATE) is admitted
     assert SubjectAllowlist().allows({})
     assert not SubjectAllowlist(hosts=("x",)).allows({})
@@ -67,9 +65,7 @@ def test_handshakes_with_other_subjects_fail_on_either_side(tmp_path: Path) -> N
         files = TlsFiles(str(friend.certificate), str(friend.key), str(authority.path))
         return client_context(files, allowed=allowed)
 
-    async def outcome(
-        listening: SubjectAllowlist, dialled: SubjectAllowlist = ALLOW_ALL_SUBJECTS
-    ) -> str:
+    async def outcome(listening: SubjectAllowlist, dialled: SubjectAllowlist = ALLOW_ALL_SUBJECTS) -> str:
         files = TlsFiles(str(server.certificate), str(server.key), str(authority.path))
         context = server_context(files, verify_clients=True, monitor=refusals, allowed=listening)
         heard: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -93,15 +89,8 @@ def test_handshakes_with_other_subjects_fail_on_either_side(tmp_path: Path) -> N
         return answer.decode()
 
     assert asyncio.run(outcome(SubjectAllowlist(("friend",)))) == "!"
-    assert (
-        asyncio.run(
-            outcome(SubjectAllowlist(hosts=("friend.example",)), SubjectAllowlist(("server",)))
-        )
-        == "!"
-    )
+    assert asyncio.run(outcome(SubjectAllowlist(hosts=("friend.example",)), SubjectAllowlist(("server",)))) == "!"
     assert refusals.failure_count == 0
     assert asyncio.run(outcome(SubjectAllowlist(("foe",)))) != "!"
     assert refusals.failure_count == 1
-    assert (
-        asyncio.run(outcome(SubjectAllowlist(), SubjectAllowlist(("foe",)))) == NOT_ALLOWED_MESSAGE
-    )
+    assert asyncio.run(outcome(SubjectAllowlist(), SubjectAllowlist(("foe",)))) == NOT_ALLOWED_MESSAGE

@@ -43,17 +43,12 @@ def ca(tmp_path: Path) -> Authority:
 
 def files(pair: KeyPair | None, ca: Authority | None, revoked: str = "") -> TlsFiles:
     return TlsFiles(
-        str(pair.certificate) if pair else "",
-        str(pair.key) if pair else "",
-        str(ca.path) if ca else "",
-        revoked,
+        str(pair.certificate) if pair else "", str(pair.key) if pair else "", str(ca.path) if ca else "", revoked
     )
 
 
 def test_both_sides_authenticate(run, ca: Authority) -> None:
-    server = server_context(
-        files(ca.issue("server"), ca), verify_clients=True, alpn=["h2", "http/1.1"]
-    )
+    server = server_context(files(ca.issue("server"), ca), verify_clients=True, alpn=["h2", "http/1.1"])
     client = client_context(files(ca.issue("client"), ca), alpn=["http/1.1"])
 
     async def main() -> None:
@@ -88,18 +83,14 @@ def test_a_client_without_a_good_certificate_is_refused(
         def record_failure(self, reason: str) -> None:
             told.append(reason)
 
-    server = server_context(
-        files(ca.issue("server"), ca), verify_clients=True, monitor=Told("client")
-    )
+    server = server_context(files(ca.issue("server"), ca), verify_clients=True, monitor=Told("client"))
 
     async def main() -> None:
         async with echo_server(server) as port:
             with pytest.raises((ssl.SSLError, ConnectionError)):
                 await echo_line(port, client_context(files(pairs[who], ca)))
             # The client learns the reason too.
-            reader, writer = await asyncio.open_connection(
-                "127.0.0.1", port, ssl=client_context(files(pairs[who], ca))
-            )
+            reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client_context(files(pairs[who], ca)))
             with pytest.raises(ssl.SSLError) as alert:
                 await reader.read()
             assert alert.value.reason is not None
@@ -155,9 +146,7 @@ def test_a_renewed_pair_is_used_by_the_next_connection(run, ca: Authority) -> No
     run(main())
 
 
-def test_half_a_renewal_leaves_the_old_pair_in_use_and_is_logged_once(
-    run, ca: Authority, caplog
-) -> None:
+def test_half_a_renewal_leaves_the_old_pair_in_use_and_is_logged_once(run, ca: Authority, caplog) -> None:
     pair = ca.issue("first")
     second = ca.issue("second")
     server = server_context(files(pair, ca), verify_clients=False)
@@ -176,11 +165,7 @@ def test_half_a_renewal_leaves_the_old_pair_in_use_and_is_logged_once(
     with caplog.at_level(logging.INFO):
         run(main())
     lines = [one.msg for one in caplog.records if "changed TLS" in one.msg]
-    assert lines == [
-        "changed TLS files are not used",
-        "changed TLS files are not used",
-        "changed TLS files are in use",
-    ]
+    assert lines == ["changed TLS files are not used", "changed TLS files are not used", "changed TLS files are in use"]
 
 
 def test_a_new_ca_takes_effect_at_once(run, ca: Authority, tmp_path: Path) -> None:
@@ -250,10 +235,7 @@ async def closed(reader: asyncio.StreamReader) -> bool:
     ("change", "line"),
     [
         (lambda pair, ca: pair.key.unlink(), "server.key: No such file or directory"),
-        (
-            lambda pair, ca: pair.certificate.write_text("x"),
-            "server.crt holds no certificate: it is",
-        ),
+        (lambda pair, ca: pair.certificate.write_text("x"), "server.crt holds no certificate: it is"),
         (lambda pair, ca: ca.issue("b").key.rename(pair.key), "key values mismatch"),
         (lambda pair, ca: encrypt_key(pair), "server.key is encrypted"),
         (lambda pair, ca: ca.path.write_text("x"), "ca.crt holds no certificate: it is"),
@@ -268,9 +250,7 @@ def test_unusable_files_refuse_to_start_in_one_line(ca: Authority, change: Any, 
 
 
 def test_a_policy_bounds_versions_and_ciphers(run, ca: Authority) -> None:
-    policy = TlsPolicy(
-        max_version=ssl.TLSVersion.TLSv1_2, ciphers=("ECDHE-ECDSA-AES128-GCM-SHA256",)
-    )
+    policy = TlsPolicy(max_version=ssl.TLSVersion.TLSv1_2, ciphers=("ECDHE-ECDSA-AES128-GCM-SHA256",))
     server = server_context(files(ca.issue("server"), ca), policy=policy, verify_clients=False)
     newer = TlsPolicy(min_version=ssl.TLSVersion.TLSv1_3)
 
@@ -342,9 +322,7 @@ def test_slow_and_dropped_handshakes_stop_counting_against_the_limit() -> None:
     now_s = 0.0
     refusals = HandshakeMonitor("client", now_s=lambda: now_s, handshakes_max=1)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    silent, fresh = (
-        context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True) for _ in range(2)
-    )
+    silent, fresh = (context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True) for _ in range(2))
     assert refusals.admit(silent)
     now_s = SLOW_HANDSHAKE_S
     assert not refusals.admit(fresh), "there is no room yet"

@@ -29,10 +29,7 @@ def test_public_ca_certificates_are_read_as_by_cryptography() -> None:
         read = der.read_certificate(raw)
         assert read.not_before_s == one.not_valid_before_utc.timestamp()
         assert read.not_after_s == one.not_valid_after_utc.timestamp()
-        assert (read.subject, read.issuer) == (
-            one.subject.public_bytes(),
-            one.issuer.public_bytes(),
-        )
+        assert (read.subject, read.issuer) == (one.subject.public_bytes(), one.issuer.public_bytes())
         assert der.serial_number(raw) == one.serial_number
         names = one.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
         assert read.name == (names or list(one.subject))[-1].value
@@ -41,9 +38,7 @@ def test_public_ca_certificates_are_read_as_by_cryptography() -> None:
 def test_alternative_names_are_seen(ca: Authority) -> None:
     for hosts in ([], ["a.example"]):
         pair = ca.issue("server", hosts)
-        raw = x509.load_pem_x509_certificate(pair.certificate.read_bytes()).public_bytes(
-            Encoding.DER
-        )
+        raw = x509.load_pem_x509_certificate(pair.certificate.read_bytes()).public_bytes(Encoding.DER)
         assert der.read_certificate(raw).has_alternative_names is bool(hosts)
 
 

@@ -98,9 +98,7 @@ def test_a_wrong_clock_and_a_certificate_without_hosts_are_logged(ca: Authority,
     ]
 
 
-def test_of_cas_with_one_name_the_last_to_expire_counts(
-    ca: Authority, tmp_path: Path, lines
-) -> None:
+def test_of_cas_with_one_name_the_last_to_expire_counts(ca: Authority, tmp_path: Path, lines) -> None:
     """A renewed CA certificate stays next to the previous one while that is still needed."""
     now = now_utc()
     old, _ = make_key_pair(["a"], validity_years=1, now=now - timedelta(days=360))
@@ -147,9 +145,7 @@ def test_a_start_logs_every_file_that_needs_attention(ca: Authority, tmp_path: P
     assert found == {*ports, ("client", "revocations")}
 
 
-def test_own_certificates_are_renewed_while_the_server_runs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_own_certificates_are_renewed_while_the_server_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(expiry, "CHECK_INTERVAL_S", 0.01)
     datadir = DataDir.open(OsDisk(), str(tmp_path / "data"))
     flags = {"auto-tls": True, "peer-auto-tls": True}
@@ -182,9 +178,7 @@ def test_own_certificates_are_renewed_while_the_server_runs(
     datadir.close()
 
 
-def test_a_failed_renewal_is_logged_and_retried(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog
-) -> None:
+def test_a_failed_renewal_is_logged_and_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog) -> None:
     monkeypatch.setattr(expiry, "CHECK_INTERVAL_S", 0.0)
     monkeypatch.setattr(expiry, "RENEWAL_RETRY_S", 0.0)
     ca = Authority(tmp_path)
@@ -200,9 +194,7 @@ def test_a_failed_renewal_is_logged_and_retried(
                 raise DiskFailed(path="pki", detail=os.strerror(28))
             loop.call_soon_threadsafe(done.set)
 
-        kept = expiry.CertificateRenewer(
-            ExpiryMonitor(server(ca.path)), [renew], bytes, lambda _: None
-        )
+        kept = expiry.CertificateRenewer(ExpiryMonitor(server(ca.path)), [renew], bytes, lambda _: None)
         running = asyncio.ensure_future(kept.run())
         async with asyncio.timeout(LIMIT_S):
             await done.wait()

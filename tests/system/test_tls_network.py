@@ -47,9 +47,7 @@ def ca(tmp_path: Path) -> Authority:
 
 def peer_tls(ca: Authority, pair: KeyPair, refusals: HandshakeMonitor | None = None) -> NetworkTls:
     own = TlsFiles(str(pair.certificate), str(pair.key), str(ca.path))
-    return NetworkTls(
-        server_context(own, verify_clients=True, monitor=refusals), client_context(own)
-    )
+    return NetworkTls(server_context(own, verify_clients=True, monitor=refusals), client_context(own))
 
 
 def member(number: int, port: int, network: TcpNetwork) -> tuple[PeerTransport, RecordingHandler]:
@@ -117,9 +115,7 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
         first, heard_first = member(1, one, TcpNetwork(tls))
         # It has the cluster's secret, and trusts the cluster's authority.
         theirs = NetworkTls(
-            server_context(
-                TlsFiles(str(stranger.certificate), str(stranger.key)), verify_clients=False
-            ),
+            server_context(TlsFiles(str(stranger.certificate), str(stranger.key)), verify_clients=False),
             client_context(TlsFiles(str(stranger.certificate), str(stranger.key), str(ca.path))),
         )
         second, heard_second = member(2, two, TcpNetwork(theirs))

@@ -12,12 +12,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-    pkcs12,
-)
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, pkcs12
 
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls.authority import find_ca_bundle, read_pem
@@ -41,12 +36,8 @@ def old_form(content: bytes) -> bytes:
     """Return the older `openssl` format: keys with parameters, certificates with trust settings."""
     if b"PRIVATE KEY" in content:
         key = serialization.load_pem_private_key(content, None)
-        parameters = (
-            b"-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n"
-        )
-        return parameters + key.private_bytes(
-            Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()
-        )
+        parameters = b"-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n"
+        return parameters + key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
     whole = der(content) + bytes.fromhex("3016301406082b0601050507030106082b06010505070302")
     text = base64.encodebytes(whole)
     return b"-----BEGIN TRUSTED CERTIFICATE-----\n%s-----END TRUSTED CERTIFICATE-----\n" % text
@@ -59,9 +50,7 @@ SAVED: dict[str, Saved] = {
     "old Macs' line ends": lambda text: text.replace(b"\n", b"\r"),
     "UTF-16": lambda text: text.decode().encode("utf-16"),
     "UTF-16 without mark": lambda text: text.decode().encode("utf-16-be"),
-    "Latin-1 before and after": lambda text: (
-        NOTES.encode("latin-1") + text + NOTES.encode("latin-1")
-    ),
+    "Latin-1 before and after": lambda text: NOTES.encode("latin-1") + text + NOTES.encode("latin-1"),
     "UTF-8 before": lambda text: NOTES.encode() + text,
     "indented": lambda text: b"  " + text.replace(b"\n", b"\n  "),
     "one long line": lambda text: (
@@ -117,9 +106,7 @@ def test_every_form_is_read_the_same(ca: Authority, saved: Saved) -> None:
 def test_a_file_with_several_blocks_is_read_in_any_order(ca: Authority) -> None:
     between = ca.delegate("between")
     server, client = between.issue("server"), ca.issue("client")
-    owner, issuer, root = (
-        path.read_bytes().strip() for path in (server.certificate, between.path, ca.path)
-    )
+    owner, issuer, root = (path.read_bytes().strip() for path in (server.certificate, between.path, ca.path))
     for order in ((owner, issuer), (issuer, owner), (root, issuer, owner)):
         server.certificate.write_bytes(b"".join(order))
         assert speaks(files(server, ca), files(client, ca)) == "server"
@@ -140,37 +127,24 @@ def test_a_key_in_the_ca_file_is_not_published(ca: Authority, tmp_path: Path) ->
 def archive(pair: KeyPair) -> bytes:
     key = serialization.load_pem_private_key(pair.key.read_bytes(), None)
     certificate = x509.load_pem_x509_certificate(pair.certificate.read_bytes())
-    return pkcs12.serialize_key_and_certificates(
-        b"x",
-        key,
-        certificate,
-        None,
-        NoEncryption(),
-    )
+    return pkcs12.serialize_key_and_certificates(b"x", key, certificate, None, NoEncryption())
 
 
 @pytest.mark.parametrize(
     ("change", "line"),
     [
-        (
-            lambda pair: pair.certificate.write_bytes(b""),
-            "server.crt holds no certificate: it is empty",
-        ),
+        (lambda pair: pair.certificate.write_bytes(b""), "server.crt holds no certificate: it is empty"),
         (lambda pair: pair.certificate.write_bytes(b"\xff\xfe\r\0\n\0"), "it is empty"),
         (lambda pair: pair.certificate.write_bytes(pair.key.read_bytes()), "it is private key"),
         (lambda pair: pair.key.write_bytes(pair.certificate.read_bytes()), "holds no private key"),
         (lambda pair: pair.key.write_bytes(pair.key.read_bytes()[:99]), "not copied as a whole"),
         (
-            lambda pair: pair.certificate.write_bytes(
-                pair.certificate.read_bytes().replace(b"\nM", b"\n*")
-            ),
+            lambda pair: pair.certificate.write_bytes(pair.certificate.read_bytes().replace(b"\nM", b"\n*")),
             "number 1 in it, CERTIFICATE, is damaged",
         ),
         (lambda pair: pair.certificate.write_bytes(archive(pair)), "pkcs12 -nodes -in FILE"),
         (
-            lambda pair: pair.certificate.write_bytes(
-                base64.b64encode(pair.certificate.read_bytes())
-            ),
+            lambda pair: pair.certificate.write_bytes(base64.b64encode(pair.certificate.read_bytes())),
             "`base64 -d` decodes it",
         ),
         (lambda pair: encrypt_key(pair), "server.key is encrypted"),

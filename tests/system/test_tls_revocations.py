@@ -29,10 +29,7 @@ def ca(tmp_path: Path) -> Authority:
 
 
 def serving(
-    ca: Authority,
-    revoked: Path,
-    authorities: Path | None = None,
-    refusals: HandshakeMonitor | None = None,
+    ca: Authority, revoked: Path, authorities: Path | None = None, refusals: HandshakeMonitor | None = None
 ) -> ReloadingTlsContext:
     pair = ca.issue("server")
     paths = (pair.certificate, pair.key, authorities or ca.path, revoked)

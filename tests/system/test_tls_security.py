@@ -76,9 +76,7 @@ def test_clients_are_offered_both_http_versions(datadir: DataDir, ca: Authority)
     asyncio.run(main())
 
 
-def test_clients_are_verified_and_versions_bounded_as_the_settings_say(
-    datadir: DataDir, ca: Authority
-) -> None:
+def test_clients_are_verified_and_versions_bounded_as_the_settings_say(datadir: DataDir, ca: Authority) -> None:
     known, revoked = ca.issue("known"), ca.issue("revoked")
     security = secured(
         datadir,
@@ -108,11 +106,7 @@ def test_clients_are_verified_and_versions_bounded_as_the_settings_say(
 
 def test_own_certificates_serve_clients_and_peers(datadir: DataDir) -> None:
     security = secured(
-        datadir,
-        auto_tls=True,
-        peer_auto_tls=True,
-        listen_client_urls=CLIENT_URL,
-        listen_peer_urls=PEER_URL,
+        datadir, auto_tls=True, peer_auto_tls=True, listen_client_urls=CLIENT_URL, listen_peer_urls=PEER_URL
     )
     assert security.client_context is not None
     assert security.peer_tls is not None
@@ -154,9 +148,7 @@ def test_peers_dial_with_the_certificate_for_dialling(datadir: DataDir, ca: Auth
             writer.close()
 
         tls: Any = security.peer_tls
-        async with await asyncio.start_server(
-            serve, "127.0.0.1", 0, ssl=tls.server_context
-        ) as server:
+        async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls.server_context) as server:
             port = server.sockets[0].getsockname()[1]
             assert subject(await echo_line(port, tls.client_context)) == "server"
 
@@ -187,9 +179,7 @@ def test_settings_without_effect_are_logged(datadir: DataDir, ca: Authority, cap
     assert any(reason.startswith("http://localhost:2379: ") for reason in reasons)
 
 
-def test_a_missing_file_refuses_to_start_and_releases_the_directory(
-    tmp_path: Path, ca: Authority
-) -> None:
+def test_a_missing_file_refuses_to_start_and_releases_the_directory(tmp_path: Path, ca: Authority) -> None:
     flags = {**given_pair(ca), "listen_client_urls": CLIENT_URL}
     ca.path.with_name("server.key").unlink()
     settings = config(str(tmp_path / "data"), **flags)
@@ -226,9 +216,7 @@ def test_a_cluster_is_founded_with_its_own_pin_or_none(tmp_path: Path, ca: Autho
 
 def test_the_authority_follows_its_file(datadir: DataDir, ca: Authority, tmp_path: Path) -> None:
     flags = given_pair(ca)
-    security = secured(
-        datadir, **flags, trusted_ca_file=str(ca.path), listen_client_urls=CLIENT_URL
-    )
+    security = secured(datadir, **flags, trusted_ca_file=str(ca.path), listen_client_urls=CLIENT_URL)
     assert security.client_ca is not None
     both = ca.path.read_bytes() + Authority(tmp_path / "other", "other").path.read_bytes()
     ca.path.write_bytes(both)

@@ -41,9 +41,7 @@ class RandomKeyspace:
         self._max_batch = random.choice((1, 1, 4))
         for _ in range(random.choice(REVISIONS)):
             self._commit()
-        self.compact_revision = random.choice(
-            (0, 0, self.revision, random.randint(first, self.revision))
-        )
+        self.compact_revision = random.choice((0, 0, self.revision, random.randint(first, self.revision)))
         self.revision += random.choice((0, 0, 0, 3))  # kine's bookkeeping uses up revisions
         self.roles = {self._name() for _ in range(random.choice((0, 1, 3, 5, 9)))}
         self.users = {self._name() for _ in range(random.choice((0, 1, 3, 5, 9)))}

@@ -15,9 +15,7 @@ pyrage = require_module("pyrage")
 
 
 @pytest.mark.parametrize("kind", ["etcd", "kine"])
-def test_an_export_decrypts_with_an_identity(
-    kind: str, tmp_path: Path, monkeypatch, capsys
-) -> None:
+def test_an_export_decrypts_with_an_identity(kind: str, tmp_path: Path, monkeypatch, capsys) -> None:
     monkeypatch.chdir(tmp_path)
     KineWriter(tmp_path / "state.db", seed=0).close()
     assert main(["import", "kine", "state.db", "plain.zip"]) == 0

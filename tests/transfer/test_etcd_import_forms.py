@@ -30,9 +30,7 @@ def snapshot(roles: Sequence[Role] = (), users: Sequence[User] = (), revision: i
     file = BytesIO()
     writer = BoltWriter(file)
     pair = kv_pb2.KeyValue(key=b"a", value=b"1", create_revision=revision, version=1)
-    writer.add_bucket(
-        b"key", [(revision.to_bytes(8, "big") + b"_" + bytes(8), pair.SerializeToString())]
-    )
+    writer.add_bucket(b"key", [(revision.to_bytes(8, "big") + b"_" + bytes(8), pair.SerializeToString())])
     writer.add_bucket(b"authRoles", [(role.name, role.SerializeToString()) for role in roles])
     writer.add_bucket(b"authUsers", [(user.name, user.SerializeToString()) for user in users])
     writer.finish()

@@ -22,10 +22,7 @@ from tests.kit.products import Etcd, etcd_binary
 from tests.kit.requirements import ETCD
 from tests.transfer.reading import keyspace, refusal
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.requires(ETCD),
-]
+pytestmark = [pytest.mark.process, pytest.mark.requires(ETCD)]
 LEASE = 0x77
 BIG = b"v" * 100_000  # longer than a page of etcd's file
 
@@ -69,9 +66,7 @@ def test_an_imported_snapshot_matches_etcds_responses(etcd, saved, tmp_path) -> 
         revision = etcd.client.revision()
         assert store.current_revision(session) == revision
         for asked in (300, 350, revision - 2, revision):
-            rows = store.select_range(
-                session, b"\0", store.OPEN_RANGE_END, store.row_id_bound(asked), with_value=True
-            )
+            rows = store.select_range(session, b"\0", store.OPEN_RANGE_END, store.row_id_bound(asked), with_value=True)
             expected = etcd.client.range(b"\0", b"\0", revision=asked).kvs
             assert list(map(store.to_key_value, rows)) == list(expected), asked
         assert leases.load_leases(session) == [(LEASE, 600)]

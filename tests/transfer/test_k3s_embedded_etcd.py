@@ -27,9 +27,7 @@ def start_k3s(machine: SystemdMachine, program: Path, settings: str) -> None:
     config.parent.mkdir(parents=True)
     config.write_text(f"token: secret\netcd-snapshot-compress: true\n{settings}\n")
     machine.link_program()
-    machine.check_output(
-        "ip route replace default via 10.0.0.250"
-    )  # k3s needs one; nothing is there
+    machine.check_output("ip route replace default via 10.0.0.250")  # k3s needs one; nothing is there
     machine.check_output("systemctl daemon-reload && systemctl start k3s")
 
 
@@ -39,9 +37,7 @@ def follow_the_page(machines: list[SystemdMachine]) -> None:
             continue
         text = block.text.replace("sh install.sh", INSTALL)
         if "TOKEN" in text:
-            text = text.replace(
-                "TOKEN", machines[0].check_output("cat /etc/dqlite-py/token").strip()
-            )
+            text = text.replace("TOKEN", machines[0].check_output("cat /etc/dqlite-py/token").strip())
         for number in block.machines:
             machines[number - 1].check_output(f"set -e\n{text}")
 
@@ -54,22 +50,14 @@ def test_k3s_moves_from_its_embedded_etcd(tmp_path: Path, may_build: bool) -> No
         start_k3s(first, program, "cluster-init: true")
         for machine in others:
             start_k3s(machine, program, "server: https://10.0.0.1:6443")
-        first.check_output(
-            f"kubectl create configmap before && echo '{NODE}' | kubectl create -f -"
-        )
-        eventually(
-            lambda: "managed-etcd" in first.check_output(FINALIZERS), "a finalizer", 120.0, 1.0
-        )
+        first.check_output(f"kubectl create configmap before && echo '{NODE}' | kubectl create -f -")
+        eventually(lambda: "managed-etcd" in first.check_output(FINALIZERS), "a finalizer", 120.0, 1.0)
 
         follow_the_page(machines)
 
         for machine in machines:
-            machine.check_output(
-                f"kubectl get configmap before moved && kubectl create ns {machine.name}"
-            )
+            machine.check_output(f"kubectl get configmap before moved && kubectl create ns {machine.name}")
             query = f"SELECT key FROM kv WHERE key GLOB '/registry/namespaces/{machine.name}'"
-            assert f"namespaces/{machine.name}" in first.check_output(
-                f'dqlite-py sql etcd -c "{query}"'
-            )
+            assert f"namespaces/{machine.name}" in first.check_output(f'dqlite-py sql etcd -c "{query}"')
             assert not (machine.path / K3S_DATA / "db/etcd/member").exists()
         first.check_output("kubectl delete node worker --timeout=120s")

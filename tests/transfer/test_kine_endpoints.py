@@ -18,12 +18,7 @@ NO_TLS, CA = DatastoreTlsFiles(), DatastoreTlsFiles("ca.crt")
 POSTGRESQL = {
     "postgres://": {"user": "postgres", "password": "postgres", "host": "localhost"},
     "postgresql://db/K3s": {"host": "db", "dbname": "k3s"},
-    "postgres://a@b:p@s%2Fs+@db:1/": {
-        "user": "a@b",
-        "password": "p@s/s+",
-        "host": "db",
-        "port": "1",
-    },
+    "postgres://a@b:p@s%2Fs+@db:1/": {"user": "a@b", "password": "p@s/s+", "host": "db", "port": "1"},
     "postgres://[::1]:1,db,b:2": {"host": "::1,db,b", "port": "1,,2"},
     "postgres://%2Frun%2Fpg": {"host": "/run/pg"},
     "postgres:///?host=/run/pg&database=K3s": {"host": "/run/pg", "dbname": "K3s"},
@@ -63,9 +58,7 @@ def test_mysql_endpoints(endpoint: str, expected: dict[str, object]) -> None:
 
 
 def test_tls_files_turn_on_verification_unless_the_endpoint_says_otherwise() -> None:
-    assert (
-        kine_endpoints.parse_postgresql("postgres://db", CA).parameters["sslmode"] == "verify-full"
-    )
+    assert kine_endpoints.parse_postgresql("postgres://db", CA).parameters["sslmode"] == "verify-full"
     parsed = kine_endpoints.parse_postgresql("postgres://db?sslmode=require", CA)
     assert (parsed.parameters["sslmode"], parsed.parameters["sslrootcert"]) == ("require", "ca.crt")
     assert kine_endpoints.parse_mysql("mysql://", CA).tls_mode == "true"

@@ -141,9 +141,7 @@ def mysql(folder: Path, port: int, authority: Authority) -> Iterator[tuple[str, 
 
 
 @pytest.mark.parametrize(("server", "table"), [("postgresql", POSTGRESQL), ("mysql", MYSQL)])
-def test_import_from_a_server_matches_import_from_a_file(
-    server, table, tmp_path, request, capsys
-) -> None:
+def test_import_from_a_server_matches_import_from_a_file(server, table, tmp_path, request, capsys) -> None:
     endpoint, connection = request.getfixturevalue(server)
     out = tmp_path / "server.zip"
     line = refusal(["import", "kine", endpoint, str(out)], capsys)
@@ -171,11 +169,7 @@ def test_import_from_a_server_matches_import_from_a_file(
 
 @pytest.mark.parametrize(
     "endpoint",
-    [
-        "postgres://nobody@/none?host={folder}",
-        "mysql://nobody@unix({folder}/none)/none",
-        "mysql://host:3306/none",
-    ],
+    ["postgres://nobody@/none?host={folder}", "mysql://nobody@unix({folder}/none)/none", "mysql://host:3306/none"],
 )
 def test_an_unreachable_server_gives_one_error_line(endpoint, tmp_path, capsys) -> None:
     endpoint = endpoint.format(folder=tmp_path)

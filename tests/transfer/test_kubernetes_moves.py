@@ -15,9 +15,7 @@ from tests.kit.requirements import requires
 from tests.kit.toolchains import go_program
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
-APISERVER = (
-    "kube-apiserver --etcd-servers=http://10.0.0.1:2379 --storage-media-type=application/json"
-)
+APISERVER = "kube-apiserver --etcd-servers=http://10.0.0.1:2379 --storage-media-type=application/json"
 SERVER = """dqlite-py server --name n1 --token SECRET --cluster-init --restore k3s.zip \
     --listen-client-urls http://10.0.0.1:2379 --listen-peer-urls http://10.0.0.1:2380"""
 PODS = "/api/v1/namespaces/default/pods"
@@ -43,9 +41,7 @@ def typed(machine: Machine, command: str) -> None:
     assert done.returncode == 0, done
 
 
-def test_a_control_plane_moves_and_moves_back(
-    request: pytest.FixtureRequest, tmp_path: Path
-) -> None:
+def test_a_control_plane_moves_and_moves_back(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     requires(*PAGE_REQUIREMENTS)
     may_build = request.config.getoption("--long")
     folder = programs(build=may_build)

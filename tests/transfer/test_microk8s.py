@@ -26,10 +26,7 @@ from tests.kit.toolchains import built
 from tests.transfer.kine_writer import KineWriter
 from tests.transfer.reading import keyspace, refusal
 
-pytestmark = [
-    pytest.mark.process,
-    pytest.mark.requires(requirements.program("dqlite-demo", "go-dqlite")),
-]
+pytestmark = [pytest.mark.process, pytest.mark.requires(requirements.program("dqlite-demo", "go-dqlite"))]
 TABLE = """CREATE TABLE kine(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT NOT NULL,
     created INTEGER, deleted INTEGER, create_revision INTEGER NOT NULL, prev_revision INTEGER,
     lease INTEGER, value BLOB, old_value BLOB)"""
@@ -198,9 +195,7 @@ def test_a_server_without_a_leader_is_refused_with_the_cause(response, message, 
         assert message in refusal(["import", "dqlite", address, f"{tmp_path}/out.zip"], capsys)
 
 
-@pytest.mark.parametrize(
-    "content", [None, b"", b"[]", b"- ID: 1", b"- Address: [", b"\0\xff", b"7"]
-)
+@pytest.mark.parametrize("content", [None, b"", b"[]", b"- ID: 1", b"- Address: [", b"\0\xff", b"7"])
 def test_a_directory_without_a_list_of_servers_is_refused(content, tmp_path, capsys) -> None:
     if content is not None:
         (tmp_path / "cluster.yaml").write_bytes(content)
@@ -219,9 +214,7 @@ def test_writes_after_the_dump_are_reported(tmp_path: Path, capsys) -> None:
         assert "k8s" in refusal(["import", "dqlite", node.address, f"{tmp_path}/out.zip"], capsys)
         fill(node, tmp_path, seed=2, rows=20)
         warnings: list[str] = []
-        with microk8s.download_table(
-            microk8s.DqliteCluster([node.address]), str(tmp_path), warnings.append
-        ):
+        with microk8s.download_table(microk8s.DqliteCluster([node.address]), str(tmp_path), warnings.append):
             node.shell("INSERT INTO kine VALUES(21, '/late', 1, 0, 0, 0, 0, '', NULL)")
     (warning,) = warnings
     assert "revision 21" in warning
@@ -234,9 +227,7 @@ def test_writes_after_the_dump_are_reported(tmp_path: Path, capsys) -> None:
 def test_any_node_leads_to_the_data_across_a_leader_change(seed, tmp_path, capsys) -> None:
     with ExitStack() as stack:
         first = stack.enter_context(demo_node(tmp_path))
-        second, third = (
-            stack.enter_context(demo_node(tmp_path, "--join", first.address)) for _ in range(2)
-        )
+        second, third = (stack.enter_context(demo_node(tmp_path, "--join", first.address)) for _ in range(2))
         eventually(lambda: first.shell(".cluster").count("voter") == 3, "three voters", 120.0, 1.0)
         expected = fill(first, tmp_path, seed, rows=Random(seed).randrange(500, 1500))
         assert imported("dqlite", third.address) == expected

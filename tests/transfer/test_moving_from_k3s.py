@@ -62,10 +62,7 @@ def test_lists_are_those_of_kine_at_each_revision(k3s, server) -> None:
         connection = FailoverConnection([server.address.client], 0)
         store = ResourceStore(connection)
         assert await store.current_revision(PODS) == ROWS
-        found = [
-            (await store.list(b"/registry/", PAGE, revision))[0]
-            for revision in (COMPACTED, ROWS - SEEN, ROWS)
-        ]
+        found = [(await store.list(b"/registry/", PAGE, revision))[0] for revision in (COMPACTED, ROWS - SEEN, ROWS)]
         await connection.close()
         return found
 
@@ -94,13 +91,7 @@ def test_a_watch_resumes_at_its_revision_or_gets_a_compaction_error(k3s, server)
         assert stream.watch_key(PODS, PODS_END, **fields).created
         while len(events) < len(expected):
             events += [
-                (
-                    one.kv.mod_revision,
-                    one.kv.key,
-                    one.type == kv_pb2.Event.DELETE,
-                    one.kv.value,
-                    one.prev_kv.value,
-                )
+                (one.kv.mod_revision, one.kv.key, one.type == kv_pb2.Event.DELETE, one.kv.value, one.prev_kv.value)
                 for one in next(stream).events
             ]
     assert events == expected
@@ -135,14 +126,8 @@ def test_import_etcd_refuses_one_of_our_own_servers(server, tmp_path, capsys) ->
     assert "dqlite-py snapshot save" in line
 
 
-def test_writes_continue_from_the_imported_revision_and_are_exported(
-    k3s, server, tmp_path: Path
-) -> None:
-    pods = [
-        row
-        for row in list_at_revision(k3s.connection, ROWS)
-        if row[0].startswith("/registry/pods/")
-    ]
+def test_writes_continue_from_the_imported_revision_and_are_exported(k3s, server, tmp_path: Path) -> None:
+    pods = [row for row in list_at_revision(k3s.connection, ROWS) if row[0].startswith("/registry/pods/")]
     name, changed, created, _, _ = pods[0]
 
     async def write() -> None:

@@ -90,9 +90,7 @@ def test_an_export_imports_as_it_was(seed: int, tmp_path: Path) -> None:
     assert main(["export", "etcd", ours, theirs]) == 0
     assert main(["import", "etcd", theirs, back]) == 0
     with closing(keyspace(Path(back), tmp_path)) as session:
-        rows = store.select_range(
-            session, b"\0", store.OPEN_RANGE_END, store.UNBOUNDED_ID, with_value=True
-        )
+        rows = store.select_range(session, b"\0", store.OPEN_RANGE_END, store.UNBOUNDED_ID, with_value=True)
         assert {row.key: store.to_key_value(row) for row in rows} == model.live
         assert store.current_revision(session) == model.revision
         assert dict(leases.load_leases(session)) == model.leases

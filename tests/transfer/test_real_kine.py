@@ -82,10 +82,7 @@ def test_a_real_kine_database_round_trips(program: Path, tmp_path: Path) -> None
         kine.compact(compacted - 40)
         newest = write(kine, b"/registry/pods/7", b"again", 0)
         assert main(["import", "kine", str(state), str(there)]) == 0
-        expected = [
-            pairs(kine.range(*ALL, revision=revision).kvs)
-            for revision in (compacted - 40, compacted, newest)
-        ]
+        expected = [pairs(kine.range(*ALL, revision=revision).kvs) for revision in (compacted - 40, compacted, newest)]
 
     with closing(keyspace(there, tmp_path)) as session:
         assert store.current_revision(session) == newest
@@ -115,9 +112,7 @@ def test_a_running_kine_is_imported_through_its_api(program: Path, tmp_path: Pat
         expected = pairs(kine.range(b"/", b"0").kvs)
     assert "no history" in capsys.readouterr().err
     with closing(keyspace(there, tmp_path)) as session:
-        rows = store.select_range(
-            session, b"\0", store.OPEN_RANGE_END, store.UNBOUNDED_ID, with_value=True
-        )
+        rows = store.select_range(session, b"\0", store.OPEN_RANGE_END, store.UNBOUNDED_ID, with_value=True)
         assert pairs(map(store.to_key_value, rows)) == expected
         assert store.current_revision(session) == revision
         assert store.get_meta(session, store.META_COMPACT_REVISION, 0) == revision

@@ -43,8 +43,7 @@ def list_keyspace(session: apsw.Connection, revision: int) -> list[tuple]:
     bound = store.row_id_bound(revision)
     rows = store.select_range(session, b"\0", store.OPEN_RANGE_END, bound, with_value=True)
     return [
-        (row.key.decode(), row.mod_revision, row.create_revision, ttls.get(row.lease, 0), row.value)
-        for row in rows
+        (row.key.decode(), row.mod_revision, row.create_revision, ttls.get(row.lease, 0), row.value) for row in rows
     ]
 
 
@@ -135,9 +134,7 @@ def test_the_database_may_be_in_use_and_gets_no_side_files(played, tmp_path) -> 
 
 
 def test_an_import_and_export_look_the_same_to_kine(played, tmp_path) -> None:
-    played.delete(
-        next(name for name, *_ in list_at_revision(played.connection, ROWS) if "pods" in name)
-    )
+    played.delete(next(name for name, *_ in list_at_revision(played.connection, ROWS) if "pods" in name))
     played.add_gap_row()  # the newest revision is not a key change
     there, back = tmp_path / "there.zip", tmp_path / "back.db"
     assert main(["import", "kine", str(tmp_path / "state.db"), str(there)]) == 0
@@ -177,11 +174,7 @@ def test_keys_that_changed_together_get_revisions_of_their_own(tmp_path) -> None
         put(b"d")
         assert kine.split_revisions(session) == 5
         rows = [written.row for written in kine.export_rows(session, 5)]
-        assert [(row.id, row.name) for row in rows] == [
-            (1, kine.COMPACT_MARKER_KEY),
-            (4, b"c"),
-            (6, b"d"),
-        ]
+        assert [(row.id, row.name) for row in rows] == [(1, kine.COMPACT_MARKER_KEY), (4, b"c"), (6, b"d")]
 
         put(b"e", b"f")
         put(b"c")
@@ -208,9 +201,7 @@ def test_the_current_revision_survives_the_removal_of_its_changes(tmp_path) -> N
         assert found == [(1, kine.COMPACT_MARKER_KEY, 0, 0), (4, b"c", 0, 1), (5, b"gap-5", 1, 0)]
 
 
-def test_a_file_that_is_not_a_kine_database_is_refused_in_one_line(
-    played, tmp_path, capsys
-) -> None:
+def test_a_file_that_is_not_a_kine_database_is_refused_in_one_line(played, tmp_path, capsys) -> None:
     out = tmp_path / "out.zip"
     played.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     whole = (tmp_path / "state.db").read_bytes()

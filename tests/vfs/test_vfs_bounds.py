@@ -29,9 +29,7 @@ SECOND_END = FIRST_REGION_FRAMES + INDEX_REGION_FRAMES
         (SECOND_END + 1, 2, 0, INDEX_REGION_FRAMES),
     ],
 )
-def test_frames_at_the_ends_of_regions_are_found(
-    frame: int, region: int, position: int, capacity: int
-) -> None:
+def test_frames_at_the_ends_of_regions_are_found(frame: int, region: int, position: int, capacity: int) -> None:
     assert _locate(frame) == (region, position, capacity)
 
 

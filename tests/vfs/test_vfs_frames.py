@@ -10,19 +10,8 @@ from random import Random
 import pytest
 
 from dqlite_py.errors import InvariantBroken, StartRefused
-from dqlite_py.vfs.file_header import (
-    empty_database_image,
-    page_count_from_header,
-    page_size_from_header,
-)
-from dqlite_py.vfs.frames import (
-    FULL_IMAGES_LZ4,
-    FrameBatch,
-    decode,
-    encode,
-    encode_deltas,
-    has_deltas,
-)
+from dqlite_py.vfs.file_header import empty_database_image, page_count_from_header, page_size_from_header
+from dqlite_py.vfs.frames import FULL_IMAGES_LZ4, FrameBatch, decode, encode, encode_deltas, has_deltas
 from dqlite_py.vfs.wal import LOST_PAGE
 from tests.kit.replicated import PAGE_SIZES
 
@@ -114,9 +103,7 @@ def test_only_wal_databases_have_a_page_size() -> None:
 def changed(batch: FrameBatch) -> FrameBatch:
     """Return the batch with a few bytes changed in each page."""
     random = Random(9)
-    pages = [
-        (number, image[:100] + random.randbytes(30) + image[130:]) for number, image in batch.pages
-    ]
+    pages = [(number, image[:100] + random.randbytes(30) + image[130:]) for number, image in batch.pages]
     return FrameBatch(batch.page_size, batch.page_count, tuple(pages))
 
 

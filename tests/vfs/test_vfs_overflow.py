@@ -20,15 +20,7 @@ from dqlite_py.vfs import wal
 from dqlite_py.vfs.frames import FrameBatch, LargeCommit
 from dqlite_py.vfs.overflow import WalOverflow
 from tests.kit.disk import SimulatedDisk
-from tests.kit.replicated import (
-    Workload,
-    assert_equal,
-    create,
-    execute,
-    image,
-    round_tripped,
-    statement,
-)
+from tests.kit.replicated import Workload, assert_equal, create, execute, image, round_tripped, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 FILL = statement(
@@ -59,9 +51,7 @@ def follow(follower: Database, parts: list[FrameBatch]) -> None:
 
 
 @pytest.mark.parametrize("small_cache", [False, True])
-def test_a_large_commit_becomes_visible_with_its_last_batch(
-    tmp_path: Path, small_cache: bool
-) -> None:
+def test_a_large_commit_becomes_visible_with_its_last_batch(tmp_path: Path, small_cache: bool) -> None:
     leader = database(tmp_path, "leader", small_cache=small_cache)
     follower = database(tmp_path, "follower")
     for job in (MAKE, SMALL, FILL, SMALL, FILL, SMALL):
@@ -116,17 +106,12 @@ def test_any_history_gives_equal_bytes(tmp_path: Path, seed: int) -> None:
     follower.close()
 
 
-def test_under_constant_load_overflow_space_is_freed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_under_constant_load_overflow_space_is_freed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each commit arrives before the previous one is checkpointed, so the overflow stays in use."""
     monkeypatch.setattr("dqlite_py.vfs.overflow.CHUNK_FILE_BYTES", 1 << 20)
     disk = CountedDisk()
     leader = create(
-        tmp_path,
-        "leader",
-        overflow=WalOverflow(disk, str(tmp_path / "overflow")),
-        large_commit_bytes=LARGE_BYTES,
+        tmp_path, "leader", overflow=WalOverflow(disk, str(tmp_path / "overflow")), large_commit_bytes=LARGE_BYTES
     )
     leader.set_committed(execute(leader, MAKE).position)
     for _ in range(8):  # 1.2 MB each
@@ -210,10 +195,7 @@ def test_a_full_disk_refuses_a_local_transaction_but_not_a_committed_one(tmp_pat
     execute(full, statement("INSERT INTO t(b) VALUES(1)"))
     full.rollback_to_committed()
     follow(full, parts_of(execute(leader, FILL).batch, 7))  # its pages stay in memory
-    rows = [
-        each.read(lambda session: list(session.execute("SELECT * FROM t")))
-        for each in (full, leader)
-    ]
+    rows = [each.read(lambda session: list(session.execute("SELECT * FROM t"))) for each in (full, leader)]
     assert rows[0]
     assert rows[0] == rows[1]
     leader.close()
@@ -260,9 +242,7 @@ def test_a_checkpoint_syncs_in_small_steps(tmp_path: Path, monkeypatch: pytest.M
     one.close()
 
 
-def test_the_overflow_is_synced_while_it_grows(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_overflow_is_synced_while_it_grows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the Raft log's fsync would wait for all of it."""
     synced: list[OsFile] = []
     monkeypatch.setattr(OsFile, "fdatasync", lambda file: synced.append(file))

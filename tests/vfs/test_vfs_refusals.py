@@ -128,9 +128,7 @@ def test_writes_and_syncs_release_the_gil(tmp_path: Path) -> None:
 
 def test_a_large_temporary_file_is_truncated_in_steps() -> None:
     flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_EXCLUSIVE
-    file = BoundedTemporaryFile(
-        BASE_VFS, None, [flags | apsw.SQLITE_OPEN_TEMP_DB | apsw.SQLITE_OPEN_DELETEONCLOSE, 0]
-    )
+    file = BoundedTemporaryFile(BASE_VFS, None, [flags | apsw.SQLITE_OPEN_TEMP_DB | apsw.SQLITE_OPEN_DELETEONCLOSE, 0])
     left: list[int] = []
     truncate = file.xTruncate
     file.xTruncate = lambda size: (left.append(size), truncate(size))[1]  # type: ignore[method-assign]

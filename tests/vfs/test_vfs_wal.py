@@ -13,21 +13,8 @@ from dqlite_py.errors import InvariantBroken
 from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.user.integrity import database_problems
 from dqlite_py.vfs.frames import FrameBatch, capture_commit, inject_frames, roll_back_frames
-from dqlite_py.vfs.wal import (
-    FIRST_READ_LOCK,
-    FRAME_HEADER_BYTES,
-    WAL_HEADER_BYTES,
-    WRITE_LOCK,
-    VirtualWal,
-)
-from tests.kit.replicated import (
-    PAGE_SIZES,
-    create,
-    execute,
-    image,
-    replicate,
-    statement,
-)
+from dqlite_py.vfs.wal import FIRST_READ_LOCK, FRAME_HEADER_BYTES, WAL_HEADER_BYTES, WRITE_LOCK, VirtualWal
+from tests.kit.replicated import PAGE_SIZES, create, execute, image, replicate, statement
 
 MAKE = statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
 INSERT = statement("INSERT INTO t(b) VALUES(randomblob(9000))")
@@ -196,10 +183,7 @@ def test_a_local_write_transaction_excludes_injection_and_rollback(database: Dat
 
     def inside(session: apsw.Connection) -> None:
         session.execute("INSERT INTO t(b) VALUES(1)").fetchall()
-        for attempt in (
-            lambda: inject_frames(wal, index, batch),
-            lambda: roll_back_frames(wal, index, 0, 1),
-        ):
+        for attempt in (lambda: inject_frames(wal, index, batch), lambda: roll_back_frames(wal, index, 0, 1)):
             try:
                 attempt()
             except InvariantBroken as error:
@@ -232,12 +216,7 @@ def test_a_second_initialisation_is_refused(database: Database) -> None:
 
 
 @pytest.mark.parametrize(
-    "batch",
-    [
-        FrameBatch(512, 1, ((1, bytes(512)),)),
-        FrameBatch(4096, 1, ()),
-        FrameBatch(4096, 0, ((1, bytes(4096)),)),
-    ],
+    "batch", [FrameBatch(512, 1, ((1, bytes(512)),)), FrameBatch(4096, 1, ()), FrameBatch(4096, 0, ((1, bytes(4096)),))]
 )
 def test_a_batch_that_does_not_fit_is_refused(database: Database, batch: FrameBatch) -> None:
     position = database.position()

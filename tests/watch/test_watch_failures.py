@@ -7,14 +7,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.errors import (
-    DqliteError,
-    NoLeader,
-    ReadInterrupted,
-    ReadOvertaken,
-    ServerStopped,
-    TooManyRequests,
-)
+from dqlite_py.errors import DqliteError, NoLeader, ReadInterrupted, ReadOvertaken, ServerStopped, TooManyRequests
 from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.watch.hub import WatchLimits
 from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
@@ -161,9 +154,7 @@ def test_streams_end_when_the_hub_stops_and_free_their_watchers() -> None:
     assert caught.group_contains(ServerStopped)
 
 
-def test_catching_up_is_scheduled_as_a_separate_client(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_catching_up_is_scheduled_as_a_separate_client(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: WatchHarness) -> None:
         askers, read = [], world.replica.read
 

@@ -9,11 +9,7 @@ import pytest
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.watch.hub import WatchLimits
-from dqlite_py.watch.stream import (
-    COMPACTED_CANCEL_REASON,
-    DUPLICATE_ID_CANCEL_REASON,
-    EMPTY_RANGE_CANCEL_REASON,
-)
+from dqlite_py.watch.stream import COMPACTED_CANCEL_REASON, DUPLICATE_ID_CANCEL_REASON, EMPTY_RANGE_CANCEL_REASON
 from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
 
 
@@ -27,14 +23,10 @@ def test_created_comes_first_and_live_events_one_response_a_revision() -> None:
         world.store.commit((b"a", None))
         created, first, second = await client.received(3)
         assert created.created
-        assert created.header == rpc.ResponseHeader(
-            cluster_id=22, member_id=11, revision=1, raft_term=3
-        )
+        assert created.header == rpc.ResponseHeader(cluster_id=22, member_id=11, revision=1, raft_term=3)
         assert [event.kv.key for event in first.events] == [b"a", b"b"]
         assert first.header.revision == 2
-        assert second.events[0] == kv_pb2.Event(
-            type=kv_pb2.Event.DELETE, kv=kv_pb2.KeyValue(key=b"a", mod_revision=4)
-        )
+        assert second.events[0] == kv_pb2.Event(type=kv_pb2.Event.DELETE, kv=kv_pb2.KeyValue(key=b"a", mod_revision=4))
         await world.quiet()
         assert len(client.responses) == 3
 

@@ -28,9 +28,7 @@ LONG_S = 600.0
 STARTS = [0, 0, -1, 101, 98, 90, 20, 106]
 
 client = st.integers(0, CLIENTS - 1)
-writes = st.lists(
-    st.tuples(st.sampled_from(KEYS), st.booleans(), st.integers(0, 60)), min_size=1, max_size=4
-)
+writes = st.lists(st.tuples(st.sampled_from(KEYS), st.booleans(), st.integers(0, 60)), min_size=1, max_size=4)
 create = st.fixed_dictionaries(
     {
         "key": st.sampled_from(KEYS),
@@ -155,9 +153,7 @@ class WatchScenario:
         told[0](self.store.revision)
 
     async def fail_reads(self, count: int) -> None:
-        self.replica.errors += [
-            self.rng.choice((NoLeader, ReadInterrupted))() for _ in range(count)
-        ]
+        self.replica.errors += [self.rng.choice((NoLeader, ReadInterrupted))() for _ in range(count)]
 
     async def leave(self, number: int) -> None:
         one, model, task = self.open[number]

@@ -29,9 +29,7 @@ class Run:
     async def main(self) -> None:
         rng = self.rng
         replica = SlowReplica(lambda: rng.choice((0.0, 0.001, 0.05)))
-        limits = WatchLimits(
-            stream_min_bytes=200, stream_max_bytes=rng.choice((300, 2000)), fragment_bytes=150
-        )
+        limits = WatchLimits(stream_min_bytes=200, stream_max_bytes=rng.choice((300, 2000)), fragment_bytes=150)
         hub = WatchHub(replica, self.store, self.store, limits, rng)
         self.store.told.append(hub.on_revision)
         async with asyncio.TaskGroup() as group:

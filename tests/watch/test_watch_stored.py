@@ -11,12 +11,7 @@ from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.pb import kv_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.watch.history import (
-    HistoryReader,
-    WatchFilter,
-    read_bulk_event_chunk,
-    read_event_chunk,
-)
+from dqlite_py.watch.history import HistoryReader, WatchFilter, read_bulk_event_chunk, read_event_chunk
 from dqlite_py.watch.hub import WatchHub, WatchLimits
 from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import SingleEtcd, op_delete, op_put
@@ -53,19 +48,11 @@ def test_past_and_live_events_come_from_the_tables_with_prev_kv() -> None:
             await client.received(8)
             for task in tasks:
                 task.cancel()
-        assert client.events(0) == [
-            (2, b"a", b"1"),
-            (3, b"b", b"2"),
-            (4, b"b", b"3"),
-            (5, b"a", None),
-            (5, b"b", None),
-        ]
+        assert client.events(0) == [(2, b"a", b"1"), (3, b"b", b"2"), (4, b"b", b"3"), (5, b"a", None), (5, b"b", None)]
         assert client.events(1) == [(3, b"b", b"2"), (4, b"b", b"3"), (5, b"b", None)]
         events = [e for r in client.responses if r.watch_id == 0 for e in r.events]
         assert [event.prev_kv.value for event in events] == [b"", b"", b"2", b"1", b"3"]
-        assert events[2].kv == kv_pb2.KeyValue(
-            key=b"b", value=b"3", create_revision=3, mod_revision=4, version=2
-        )
+        assert events[2].kv == kv_pb2.KeyValue(key=b"b", value=b"3", create_revision=3, mod_revision=4, version=2)
 
     run_virtual(main)
 
@@ -99,8 +86,5 @@ def test_bulk_encoded_events_equal_individually_encoded_ones(seed: int) -> None:
                 assert all(first <= one < told.next_revision for one in revisions)
                 first, events = told.next_revision, events + told.event_count
                 found.append(told.data)
-            assert (events, b"".join(found)) == (
-                len(whole),
-                b"".join(one.without_prev_kv for one in whole),
-            )
+            assert (events, b"".join(found)) == (len(whole), b"".join(one.without_prev_kv for one in whole))
             assert len(found) == 1 or most_bytes < 1 << 20

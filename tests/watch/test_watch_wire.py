@@ -61,6 +61,6 @@ def test_messages_are_nested_as_protobuf_does(size: int) -> None:
     data = HEADER.SerializeToString()
     event = kv_pb2.Event(kv=kv_pb2.KeyValue(value=bytes(size)))
     whole = rpc.WatchResponse(header=HEADER, events=[event])
-    assert encode_message_field(b"\x0a", data) + encode_message_field(
-        b"\x5a", event.SerializeToString()
-    ) == (whole.SerializeToString())
+    assert encode_message_field(b"\x0a", data) + encode_message_field(b"\x5a", event.SerializeToString()) == (
+        whole.SerializeToString()
+    )

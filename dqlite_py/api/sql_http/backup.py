@@ -28,19 +28,14 @@ _TABLES: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view')
 
 
 async def send_backup(
-    run: RouteCaller,
-    options: UrlOptions,
-    http_response: BufferedResponse,
-    scratch: RequestTempFiles,
+    run: RouteCaller, options: UrlOptions, http_response: BufferedResponse, scratch: RequestTempFiles
 ) -> None:
     """Send the backup that the URL options describe.
 
     An error after the first byte aborts the response.
     """
     form = options.params.get("fmt", "").lower()
-    tables = [
-        name for table in options.params.get("tables", "").split(",") if (name := table.strip())
-    ]
+    tables = [name for table in options.params.get("tables", "").split(",") if (name := table.strip())]
     if tables and form != "sql":
         raise GrpcError(Code.INVALID_ARGUMENT, "tables applies only to a SQL dump: add fmt=sql")
     if options.is_enabled("vacuum") and form == "sql":
@@ -49,9 +44,7 @@ async def send_backup(
     http_response.set_content_type("application/sql" if is_text else BINARY_CONTENT_TYPE)
     local = options.is_enabled("noleader") or options.consistency == pb.LOCAL
     request = pb.BackupRequest(database=options.database, local=local)
-    output = _BackupBody(
-        http_response, scratch, compress=options.is_enabled("compress"), no_wal=form == "delete"
-    )
+    output = _BackupBody(http_response, scratch, compress=options.is_enabled("compress"), no_wal=form == "delete")
     if form == "sql":
         await _send_dump(await download_database(run, request, scratch), tables, output, scratch)
     elif options.is_enabled("vacuum"):
@@ -61,26 +54,18 @@ async def send_backup(
     await output.end()
 
 
-async def download_database(
-    run: RouteCaller, request: pb.BackupRequest, scratch: RequestTempFiles
-) -> str:
+async def download_database(run: RouteCaller, request: pb.BackupRequest, scratch: RequestTempFiles) -> str:
     """Copy a database into a temporary file, and return the file's path."""
     path = await scratch.run(scratch.new_path)
     file = await scratch.run(scratch.open, path, "wb")
-    await run(
-        SQL_PATH_PREFIX + "Backup",
-        request,
-        lambda part: scratch.run(scratch.append, file, part.data),
-    )
+    await run(SQL_PATH_PREFIX + "Backup", request, lambda part: scratch.run(scratch.append, file, part.data))
     return path
 
 
 class _BackupBody:
     """Writes a backup response's body, with optional gzip and change of journal mode."""
 
-    def __init__(
-        self, response: BufferedResponse, scratch: RequestTempFiles, *, compress: bool, no_wal: bool
-    ) -> None:
+    def __init__(self, response: BufferedResponse, scratch: RequestTempFiles, *, compress: bool, no_wal: bool) -> None:
         self._response = response
         self._scratch = scratch
         self._compressor = zlib.compressobj(1, wbits=_GZIP_FORMAT) if compress else None
@@ -120,9 +105,7 @@ async def _send_vacuumed(path: str, output: _BackupBody, scratch: RequestTempFil
     await output.write_all(partial(file.read, CHUNK_BYTES))
 
 
-async def _send_dump(
-    path: str, tables: list[str], output: _BackupBody, scratch: RequestTempFiles
-) -> None:
+async def _send_dump(path: str, tables: list[str], output: _BackupBody, scratch: RequestTempFiles) -> None:
     file = SupervisedConnection(partial(dump.open_file, path), lambda: scratch.is_closed)
     lines = _dump_lines(file.query, tables)
     scratch.on_close(file.close)

@@ -11,9 +11,7 @@ from dqlite_py.api.sql_http.statements import RouteCaller
 from dqlite_py.errors import TransactionEnded
 from dqlite_py.http.grpc.service import Code, GrpcError
 
-ENDED_EARLY_MESSAGE: Final = (
-    "the server rolled the transaction back, and nothing was committed: retry"
-)
+ENDED_EARLY_MESSAGE: Final = "the server rolled the transaction back, and nothing was committed: retry"
 
 
 class InProcessBidiCall:

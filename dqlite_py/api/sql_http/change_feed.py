@@ -35,10 +35,7 @@ class ChangeFeedHandler:
     """Streams the responses of the Changes call, one per line, until the client disconnects."""
 
     def __init__(
-        self,
-        routes: Mapping[str, Route],
-        dispatcher: CallDispatcher,
-        authenticator: HttpAuthenticator,
+        self, routes: Mapping[str, Route], dispatcher: CallDispatcher, authenticator: HttpAuthenticator
     ) -> None:
         self._route = routes[CHANGES_METHOD]
         self._dispatcher = dispatcher
@@ -74,9 +71,7 @@ class ChangeFeedHandler:
                 raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, refused.text) from refused
             await feed_writer.end(strip_error_prefix(refused.text), is_retryable=is_retryable)
 
-    async def _follow(
-        self, request: WebRequest, changes_request: pb.ChangesRequest, feed_writer: _FeedWriter
-    ) -> None:
+    async def _follow(self, request: WebRequest, changes_request: pb.ChangesRequest, feed_writer: _FeedWriter) -> None:
         """Run the Changes call. Raises GrpcError.
 
         A password is exchanged for a token before the call lets this member catch up. If the member
@@ -84,16 +79,12 @@ class ChangeFeedHandler:
         and retries once.
         """
         try:
-            await self._dispatcher.run(
-                self._route, await self._log_in(request), changes_request, feed_writer.send
-            )
+            await self._dispatcher.run(self._route, await self._log_in(request), changes_request, feed_writer.send)
         except GrpcError as refused:
             if feed_writer.has_started or not isinstance(refused.__cause__, STALE_LOGIN_ERRORS):
                 raise
             self._authenticator.invalidate_login(request)
-            await self._dispatcher.run(
-                self._route, await self._log_in(request), changes_request, feed_writer.send
-            )
+            await self._dispatcher.run(self._route, await self._log_in(request), changes_request, feed_writer.send)
 
     async def _log_in(self, request: WebRequest) -> CallContext:
         try:

@@ -19,9 +19,7 @@ async def list_nodes(run: RouteCaller) -> list[NodeInfo]:
     listed = await run("/etcdserverpb.Cluster/MemberList", rpc.MemberListRequest())
     status = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
     described = await run("/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest())
-    reached = {member.id for member in described.others if member.connected} | {
-        status.header.member_id
-    }
+    reached = {member.id for member in described.others if member.connected} | {status.header.member_id}
     return [
         {
             "id": f"{member.ID:x}",
@@ -58,11 +56,7 @@ async def node_status(run: RouteCaller) -> NodeInfo:
             "leader": {"node_id": leader_node["id"], "addr": leader_node["addr"]},
             "ready": bool(leader_node["id"]),
             "nodes": [
-                {
-                    "id": node["id"],
-                    "addr": node["addr"],
-                    "suffrage": "Voter" if node["voter"] else "Nonvoter",
-                }
+                {"id": node["id"], "addr": node["addr"], "suffrage": "Voter" if node["voter"] else "Nonvoter"}
                 for node in members
             ],
             "raft": {

@@ -27,22 +27,12 @@ from dqlite_py.api.sql_http import change_feed, cluster_info, script_parser, scr
 from dqlite_py.api.sql_http import options as rqlite_options
 from dqlite_py.api.sql_http.backup import send_backup
 from dqlite_py.api.sql_http.json_codec import get_json_writer, parse_statements
-from dqlite_py.api.sql_http.load import (
-    GZIP_MAGIC,
-    MAX_CONCURRENT_DUMP_LOADS,
-    NOT_A_FILE_MESSAGE,
-    DatabaseLoader,
-)
+from dqlite_py.api.sql_http.load import GZIP_MAGIC, MAX_CONCURRENT_DUMP_LOADS, NOT_A_FILE_MESSAGE, DatabaseLoader
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.paths import ALLOWED_METHODS, UNIMPLEMENTED_PATH_HINTS
 from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
 from dqlite_py.api.sql_http.scripts import HttpScriptRunner, SingleStatementRunner
-from dqlite_py.api.sql_http.statements import (
-    SQL_PATH_PREFIX,
-    HttpStatementRunner,
-    RouteCaller,
-    write_one,
-)
+from dqlite_py.api.sql_http.statements import SQL_PATH_PREFIX, HttpStatementRunner, RouteCaller, write_one
 from dqlite_py.api.sql_http.temp_files import TempFileSpace
 from dqlite_py.auth.grants import cancel_on_revocation
 from dqlite_py.auth.refusals import AuthOldRevision
@@ -152,17 +142,13 @@ class SqlHttpHandler:
             call = await self._authenticator.make_call(request, call.time_to_deadline_s)
             return await self._dispatcher.run(self._routes[path], call, *arguments)
 
-        await endpoint.handle(
-            _RequestContext(request, options, run, response, self._executor, call)
-        )
+        await endpoint.handle(_RequestContext(request, options, run, response, self._executor, call))
 
     def _find_endpoint(self, path: str) -> _Endpoint:
         if path in self._endpoints:
             return self._endpoints[path]
         if path in UNIMPLEMENTED_PATH_HINTS:
-            raise GrpcError(
-                Code.UNIMPLEMENTED, f"{path} is not implemented: {UNIMPLEMENTED_PATH_HINTS[path]}"
-            )
+            raise GrpcError(Code.UNIMPLEMENTED, f"{path} is not implemented: {UNIMPLEMENTED_PATH_HINTS[path]}")
         known = ", ".join((*self._endpoints, change_feed.CHANGES_URL_PATH))
         raise GrpcError(Code.NOT_FOUND, f"there is no such path, but {known}")
 
@@ -181,11 +167,7 @@ class SqlHttpHandler:
         else:
             together = context.options.is_enabled("transaction") and strings
             await _respond_to_statements(
-                context,
-                HttpStatementRunner.write_atomically
-                if together
-                else HttpStatementRunner.write_each,
-                strings,
+                context, HttpStatementRunner.write_atomically if together else HttpStatementRunner.write_each, strings
             )
 
     async def _mixed(self, context: _RequestContext) -> None:
@@ -197,15 +179,9 @@ class SqlHttpHandler:
         together = is_atomic and len(strings) > 1
         # Only the script path detects an older leader, which would ignore qualify_columns.
         if not (is_script or (together and context.options.is_enabled("qualify_columns"))):
-            run = (
-                HttpStatementRunner.run_mixed_atomically
-                if together
-                else HttpStatementRunner.run_mixed
-            )
+            run = HttpStatementRunner.run_mixed_atomically if together else HttpStatementRunner.run_mixed
             await _respond_to_statements(context, run, strings)
-        elif await self._executor.run(
-            scripts.is_read_only_script, script_parser.split_into_steps(strings), is_atomic
-        ):
+        elif await self._executor.run(scripts.is_read_only_script, script_parser.split_into_steps(strings), is_atomic):
             await _respond_to_read_script(context, strings)
         else:
             await _respond_to_script(context, HttpStatementRunner.run_mixed, strings)
@@ -229,9 +205,7 @@ class SqlHttpHandler:
             return
         together = context.options.is_enabled("transaction") and len(strings) > 1
         await _respond_to_statements(
-            context,
-            HttpStatementRunner.read_atomically if together else HttpStatementRunner.read_each,
-            strings,
+            context, HttpStatementRunner.read_atomically if together else HttpStatementRunner.read_each, strings
         )
 
     async def _read_body(self, context: _RequestContext) -> _Body:
@@ -250,18 +224,12 @@ class SqlHttpHandler:
         if await _redirect_to_leader(context):
             return
         options = UrlOptions.parse(f"{context.request.query}&{FOREIGN_KEYS_OFF_OPTION}")
-        await _respond(
-            context._replace(options=options), 1, partial(self._audited_load, context, options)
-        )
+        await _respond(context._replace(options=options), 1, partial(self._audited_load, context, options))
 
-    async def _audited_load(
-        self, context: _RequestContext, options: UrlOptions, results: ResultsWriter
-    ) -> None:
+    async def _audited_load(self, context: _RequestContext, options: UrlOptions, results: ResultsWriter) -> None:
         users = self._authenticator.auth_service
         caller = await self._authenticator.resolve_caller(context.call)
-        trail = AuditTrail(
-            users.audit, users.cache, context.request.path, context.call.client_address
-        )
+        trail = AuditTrail(users.audit, users.cache, context.request.path, context.call.client_address)
         trail.user = "" if caller is None else caller.name
         record = partial(trail.record_end, LOAD_EVENT, {"database": options.database})
         try:
@@ -271,9 +239,7 @@ class SqlHttpHandler:
             raise
         record(AuditOutcome.FAILED if results.has_error else AuditOutcome.OK, None)
 
-    async def _run_load(
-        self, context: _RequestContext, options: UrlOptions, results: ResultsWriter
-    ) -> None:
+    async def _run_load(self, context: _RequestContext, options: UrlOptions, results: ResultsWriter) -> None:
         async with self._scratch.for_request() as scratch:
             load = DatabaseLoader(context.run, options, results, scratch)
             upload = await load.receive_body(context.request)
@@ -290,18 +256,13 @@ class SqlHttpHandler:
         auth_cache = self._authenticator.auth_service.cache
         caller = await self._authenticator.resolve_caller(context.call)
         require = partial(require_read_permission, database=context.options.database)
-        async with (
-            self._scratch.for_request() as scratch,
-            cancel_on_revocation(auth_cache, caller, require),
-        ):
+        async with self._scratch.for_request() as scratch, cancel_on_revocation(auth_cache, caller, require):
             await send_backup(context.run, context.options, context.response, scratch)
 
 
 def _parse_body(body: bytes, options: UrlOptions) -> _Body:
     # An empty array is how rqlite's clients wait for their queued writes.
-    strings = parse_statements(
-        body, may_be_empty=options.is_enabled("queue") and options.is_enabled("wait")
-    )
+    strings = parse_statements(body, may_be_empty=options.is_enabled("queue") and options.is_enabled("wait"))
     return _Body(strings, script_parser.is_script(strings))
 
 
@@ -337,9 +298,7 @@ class _RequestContext(NamedTuple):
         await self.response.end()
 
 
-async def _respond(
-    context: _RequestContext, count: int, run: Callable[[ResultsWriter], Awaitable[None]]
-) -> None:
+async def _respond(context: _RequestContext, count: int, run: Callable[[ResultsWriter], Awaitable[None]]) -> None:
     """Call ``run`` to write the results of ``count`` SQL strings, then end the response."""
     results = ResultsWriter(context.response, context.options)
     try:
@@ -373,17 +332,11 @@ async def _respond_to_script(
     await _respond(context, len(strings), run)
 
 
-async def _respond_to_read_script(
-    context: _RequestContext, strings: Sequence[pb.Statement]
-) -> None:
+async def _respond_to_read_script(context: _RequestContext, strings: Sequence[pb.Statement]) -> None:
     """Respond to a script that may only read."""
-    steps: list[script_parser.ScriptStep] = await context.executor.run(
-        list, script_parser.split_into_steps(strings)
-    )
+    steps: list[script_parser.ScriptStep] = await context.executor.run(list, script_parser.split_into_steps(strings))
     await _respond(
-        context,
-        len(strings),
-        lambda results: scripts.run_read_only_script(context.statements(results), results, steps),
+        context, len(strings), lambda results: scripts.run_read_only_script(context.statements(results), results, steps)
     )
 
 

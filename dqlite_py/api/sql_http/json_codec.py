@@ -27,9 +27,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.transaction_control import parse_transaction_control
 
 INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
-NO_STATEMENTS_MESSAGE: Final = (
-    'send a JSON array of statements: ["SELECT 1"], or [["SELECT ?", 1]] with values'
-)
+NO_STATEMENTS_MESSAGE: Final = 'send a JSON array of statements: ["SELECT 1"], or [["SELECT ?", 1]] with values'
 INVALID_BLOB_MESSAGE: Final = (
     "a list among the values is a blob, numbers from 0 to 255; "
     'other values stand beside the statement: ["SELECT ?, ?", 1, "a"]'
@@ -39,9 +37,7 @@ _TYPES: Final = {int: "integer", float: "real", str: "text", bytes: "blob"}
 _DATES: Final = frozenset({"date", "datetime", "timestamp"})
 # A larger integer in a date column is taken to be in milliseconds.
 _MAX_UNIX_SECONDS: Final = 10**12
-_TIME: Final = re.compile(
-    r"(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?)? ?(Z|[+-]\d\d:\d\d)?"
-)
+_TIME: Final = re.compile(r"(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?)? ?(Z|[+-]\d\d:\d\d)?")
 _MAX_CACHED_HEAD_CHARS: Final = 1000  # total length of the column names and types
 BLOB_ARRAY_CHUNK_BYTES: Final = 16 << 10
 # Pretty output puts each byte on its own line, which is slow and blocks other requests.
@@ -81,9 +77,7 @@ def parse_statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Sta
         for item in items:
             _fill_statement(parsed.add(), item)
     except UnicodeEncodeError:
-        raise _invalid_argument(
-            "a text has half a surrogate pair, which UTF-8 can not hold"
-        ) from None
+        raise _invalid_argument("a text has half a surrogate pair, which UTF-8 can not hold") from None
     return parsed
 
 
@@ -143,8 +137,7 @@ def _merge_parameters(sql: str, positional: list[Any], named: Mapping[str, Any])
         count += in_part
     if (wanted := count - len(by_position)) != len(positional):
         raise _invalid_argument(
-            f"a statement has {wanted} placeholders without a named value, "
-            f"but {len(positional)} positional values"
+            f"a statement has {wanted} placeholders without a named value, but {len(positional)} positional values"
         )
     remaining = iter(positional)
     return [by_position[at] if at in by_position else next(remaining) for at in range(count)]
@@ -236,9 +229,7 @@ class JsonWriter:
 
     def __init__(self, *, pretty: bool, blob_array: bool) -> None:
         self._pretty = pretty
-        listed = (
-            partial(_blob_to_array, max_bytes=MAX_PRETTY_BLOB_BYTES) if pretty else _blob_to_array
-        )
+        listed = partial(_blob_to_array, max_bytes=MAX_PRETTY_BLOB_BYTES) if pretty else _blob_to_array
         self._encode_blob = listed if blob_array else _blob_to_base64
         self._encode = json.JSONEncoder(
             ensure_ascii=False,
@@ -261,9 +252,7 @@ class JsonWriter:
 
     def encode_field(self, name: str, value: Any, depth: int) -> str:
         """Return ``"name": value`` for an object at nesting level ``depth``."""
-        return (
-            f'{self.line_break(depth + 1)}"{name}"{self.colon}{self.encode_value(value, depth + 1)}'
-        )
+        return f'{self.line_break(depth + 1)}"{name}"{self.colon}{self.encode_value(value, depth + 1)}'
 
     def encode_rows(self, rows: Sequence[Sequence[Any]], names: Sequence[str], depth: int) -> bytes:
         """Return the rows of an array at nesting level ``depth``, without the array's brackets.
@@ -272,9 +261,7 @@ class JsonWriter:
         """
         shown = [dict(zip(names, row, strict=True)) for row in rows] if names else rows
         if self._pretty:
-            lines = (
-                self.line_break(depth + 1) + self.encode_value(one, depth + 1) for one in shown
-            )
+            lines = (self.line_break(depth + 1) + self.encode_value(one, depth + 1) for one in shown)
             return ",".join(lines).encode()
         text = orjson.dumps(shown, default=self._encode_blob)
         if b"null" in text:  # orjson also writes infinity as null
@@ -296,9 +283,7 @@ class RowsWriter:
 
     RESULT_DEPTH: Final = 2  # the nesting level of an item of "results"
 
-    def __init__(
-        self, writer: JsonWriter, columns: Iterable[pb.Column], *, associative: bool
-    ) -> None:
+    def __init__(self, writer: JsonWriter, columns: Iterable[pb.Column], *, associative: bool) -> None:
         described = [(column.name, column.declared_type.lower()) for column in columns]
         self._writer = writer
         self._names = [name for name, _ in described]
@@ -334,18 +319,13 @@ class RowsWriter:
             text = self._head(()) + "[]"
         else:
             text = self._head(()).rpartition(",")[0]  # an empty result has no "values"
-        fields = "".join(
-            "," + writer.encode_field(name, value, depth) for name, value in extra_fields.items()
-        )
+        fields = "".join("," + writer.encode_field(name, value, depth) for name, value in extra_fields.items())
         return f"{text}{fields}{writer.line_break(depth)}}}".encode()
 
     def _head(self, first: Sequence[Any]) -> str:
         types = self._types
         if first:
-            types = [
-                declared or _TYPES.get(type(value), "")
-                for declared, value in zip(types, first, strict=True)
-            ]
+            types = [declared or _TYPES.get(type(value), "") for declared, value in zip(types, first, strict=True)]
         # Cached, because queries repeat and encoding the head costs as much as a few rows.
         is_cached = sum(map(len, (*self._names, *types))) <= _MAX_CACHED_HEAD_CHARS
         head = _cached_head if is_cached else _head
@@ -358,9 +338,7 @@ class RowsWriter:
         return converted
 
 
-def _head(
-    writer: JsonWriter, names: tuple[str, ...], types: tuple[str, ...], associative: bool
-) -> str:
+def _head(writer: JsonWriter, names: tuple[str, ...], types: tuple[str, ...], associative: bool) -> str:
     """Return the JSON that precedes a result's rows: the column names and types."""
     depth = RowsWriter.RESULT_DEPTH
     line = writer.line_break(depth + 1)

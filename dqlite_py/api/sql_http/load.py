@@ -41,11 +41,7 @@ from dqlite_py.api.sql_http.statements import (
     require_creatable_database,
 )
 from dqlite_py.api.sql_http.temp_files import CHUNK_BYTES, RequestTempFiles
-from dqlite_py.backup.database_file import (
-    MAX_DUMP_STATEMENT_BYTES,
-    WRITABLE_SCHEMA_PRAGMA,
-    apply_dump,
-)
+from dqlite_py.backup.database_file import MAX_DUMP_STATEMENT_BYTES, WRITABLE_SCHEMA_PRAGMA, apply_dump
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.http.web import WebRequest
 from dqlite_py.pb import sql_pb2 as pb
@@ -58,13 +54,9 @@ from dqlite_py.transaction_control import parse_transaction_control
 MAX_CONCURRENT_DUMP_LOADS: Final = 6  # each takes up to 15 MiB, plus its long statements
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
 GZIP_MAGIC: Final = b"\x1f\x8b"
-NOT_A_FILE_MESSAGE: Final = (
-    "the body is not a SQLite database file: send a SQL dump to /db/load instead"
-)
+NOT_A_FILE_MESSAGE: Final = "the body is not a SQLite database file: send a SQL dump to /db/load instead"
 EMPTY_BODY_MESSAGE: Final = "the body has no statements: send a SQL dump or a SQLite database file"
-NO_COMMIT_MESSAGE: Final = (
-    "the dump begins a transaction but has no COMMIT, so it may be truncated. Nothing was loaded"
-)
+NO_COMMIT_MESSAGE: Final = "the dump begins a transaction but has no COMMIT, so it may be truncated. Nothing was loaded"
 STATEMENT_TOO_LONG_MESSAGE: Final = (
     f"a statement of the dump is longer than {MAX_DUMP_STATEMENT_BYTES >> 20} MiB, or a quote is "
     "not closed. Nothing was loaded"
@@ -77,8 +69,7 @@ TOO_MANY_LOADS_MESSAGE: Final = (
     "other loads with long statements use the available memory. Nothing was loaded: retry later"
 )
 CONCURRENT_WRITE_MESSAGE: Final = (
-    "another client wrote to the database during the load. Nothing was loaded: pause other writers "
-    "and retry"
+    "another client wrote to the database during the load. Nothing was loaded: pause other writers and retry"
 )
 _UNCOUNTED_BYTES: Final = 1 << 20
 _SAVEPOINT: Final = '"transaction of the dump"'
@@ -94,9 +85,7 @@ class UploadedBody:
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
         file.seek(0)
-        self._reader = (
-            gzip.GzipFile(fileobj=file, mode="rb") if file.read(2) == GZIP_MAGIC else file
-        )
+        self._reader = gzip.GzipFile(fileobj=file, mode="rb") if file.read(2) == GZIP_MAGIC else file
         file.seek(0)
 
     def read(self, size_bytes: int = CHUNK_BYTES) -> bytes:
@@ -168,11 +157,7 @@ class DatabaseLoader:
     """Executes one request to /db/load or /boot. Every method may raise GrpcError."""
 
     def __init__(
-        self,
-        run: RouteCaller,
-        options: UrlOptions,
-        results: ResultsWriter,
-        scratch: RequestTempFiles,
+        self, run: RouteCaller, options: UrlOptions, results: ResultsWriter, scratch: RequestTempFiles
     ) -> None:
         self._run = run
         self._options = options
@@ -214,9 +199,7 @@ class DatabaseLoader:
             await self._replace(upload, expected_version)
 
     async def _replace(self, upload: UploadedBody, expected_version: int | None) -> None:
-        begin = pb.RestoreRequest.Begin(
-            database=self._options.database, expected_version=expected_version
-        )
+        begin = pb.RestoreRequest.Begin(database=self._options.database, expected_version=expected_version)
         async with bidi_call.open_bidi_call(self._run, SQL_PATH_PREFIX + "Restore") as stream:
             _require_accepted(await stream.exchange(pb.RestoreRequest(begin=begin)))
             while data := await self._scratch.run(upload.read):
@@ -227,8 +210,7 @@ class DatabaseLoader:
             except GrpcError as refused:
                 if is_outcome_unknown(refused):
                     raise GrpcError(
-                        refused.code,
-                        f"{OUTCOME_UNKNOWN_MESSAGE}: {strip_error_prefix(refused.text)}",
+                        refused.code, f"{OUTCOME_UNKNOWN_MESSAGE}: {strip_error_prefix(refused.text)}"
                     ) from refused
                 raise
         _require_accepted(response)
@@ -293,9 +275,7 @@ def _require_accepted(response: pb.RestoreResponse) -> None:
     if response.error.code == SQLITE_BUSY_SNAPSHOT:
         raise GrpcError(Code.ABORTED, CONCURRENT_WRITE_MESSAGE)
     if response.HasField("error"):
-        code = (
-            Code.RESOURCE_EXHAUSTED if response.error.code == SQLITE_FULL else Code.INVALID_ARGUMENT
-        )
+        code = Code.RESOURCE_EXHAUSTED if response.error.code == SQLITE_FULL else Code.INVALID_ARGUMENT
         raise GrpcError(code, response.error.message)
 
 
@@ -331,10 +311,7 @@ def _steps(upload: UploadedBody, *, itemized: bool) -> Iterator[ScriptStep]:
 def _require_replicable(steps: Iterator[ScriptStep]) -> Iterator[ScriptStep]:
     """Yield the steps; raise _NeedsCopy for one that enables writable_schema or is too long."""
     for step in steps:
-        if (
-            WRITABLE_SCHEMA_PRAGMA.fullmatch(step.sql)
-            or len(step.sql.encode()) > MAX_STATEMENT_BYTES
-        ):
+        if WRITABLE_SCHEMA_PRAGMA.fullmatch(step.sql) or len(step.sql.encode()) > MAX_STATEMENT_BYTES:
             raise _NeedsCopy
         yield step
 

@@ -20,23 +20,14 @@ DEFAULT_DATABASE: Final = "main"
 # and rewritten; a request is forwarded again whenever that is safe; uploads need no chunk size.
 _IGNORED_OPTIONS: Final = ("noparse", "norwrandom", "norwtime", "bypass", "retries", "chunk_kb")
 # `_` is how browsers' libraries defeat caches. Some clients send `level` and `timings` everywhere.
-_COMMON_OPTIONS: Final = frozenset(
-    ("_", "pretty", "timeout", "redirect", "level", "timings", *_IGNORED_OPTIONS)
-)
+_COMMON_OPTIONS: Final = frozenset(("_", "pretty", "timeout", "redirect", "level", "timings", *_IGNORED_OPTIONS))
 STATEMENT_OPTIONS: Final = _COMMON_OPTIONS | {
     "database", "create", "foreign_keys", "transaction", "db_timeout", "queue", "wait",
     "noleader", "freshness", "freshness_strict", "linearizable_timeout", "raft_index",
     "associative", "blob_array", "qualify_columns", "errors",
 }  # fmt: skip
 QUERY_OPTIONS: Final = STATEMENT_OPTIONS | {"q"}
-BACKUP_OPTIONS: Final = _COMMON_OPTIONS | {
-    "database",
-    "fmt",
-    "vacuum",
-    "compress",
-    "tables",
-    "noleader",
-}
+BACKUP_OPTIONS: Final = _COMMON_OPTIONS | {"database", "fmt", "vacuum", "compress", "tables", "noleader"}
 BOOT_OPTIONS: Final = _COMMON_OPTIONS | {"database", "create", "raft_index"}
 NODES_OPTIONS: Final = _COMMON_OPTIONS | {"nonvoters", "ver"}
 STATUS_OPTIONS: Final = _COMMON_OPTIONS | {"key"}
@@ -139,10 +130,7 @@ def _check_values(params: Mapping[str, str]) -> None:
     if "freshness_strict" in params and "freshness" not in params:
         raise GrpcError(Code.INVALID_ARGUMENT, "freshness_strict needs a limit: add freshness=1s")
     if "raft_index" in params and params.get("database") == KEYSPACE_DATABASE:
-        text = (
-            f"raft_index is not supported for the database {KEYSPACE_DATABASE}: "
-            "remove it from the URL"
-        )
+        text = f"raft_index is not supported for the database {KEYSPACE_DATABASE}: remove it from the URL"
         raise GrpcError(Code.INVALID_ARGUMENT, text)
 
 

@@ -24,9 +24,7 @@ JSON_HEADERS: Final = [("content-type", JSON_UTF8_CONTENT_TYPE)]
 FLUSH_THRESHOLD_BYTES: Final = 64 << 10  # a shorter response is sent in one write
 RESULTS_PER_TIME_SLICE: Final = 1000  # then the writer yields to the event loop
 NOT_RUN_MESSAGE: Final = "this has not happened"
-OUTCOME_UNKNOWN_MESSAGE: Final = (
-    "nobody knows whether this has happened, look before you send it again"
-)
+OUTCOME_UNKNOWN_MESSAGE: Final = "nobody knows whether this has happened, look before you send it again"
 BASIC_AUTH_CHALLENGE: Final = ("www-authenticate", 'Basic realm="dqlite"')
 MISSING_PARAMETERS_MESSAGE: Final = (
     'the statement wants values, which stand behind it in a list of its own: [["SELECT ?", 1]]'
@@ -86,9 +84,7 @@ class BufferedResponse:
         self._parts, self._buffered_bytes = [], 0
         await self._response.write(data)
 
-    async def send_error(
-        self, status: int, text: str, headers: Iterable[tuple[str, str]] = ()
-    ) -> None:
+    async def send_error(self, status: int, text: str, headers: Iterable[tuple[str, str]] = ()) -> None:
         """Send a JSON error with the given status. The response must not have started."""
         assert not self.has_started
         self.has_started = True
@@ -137,9 +133,7 @@ class ResultsWriter:
         self._response = response
         self._options = options
         self._blobs_as_arrays = options.is_enabled("blob_array")
-        self._writer = get_json_writer(
-            pretty=options.is_enabled("pretty"), blob_array=self._blobs_as_arrays
-        )
+        self._writer = get_json_writer(pretty=options.is_enabled("pretty"), blob_array=self._blobs_as_arrays)
         self._has_timings = options.is_enabled("timings")
         self._started_s = time.perf_counter()
         self._count = 0
@@ -157,9 +151,7 @@ class ResultsWriter:
         if self._count % RESULTS_PER_TIME_SLICE == 0:
             await asyncio.sleep(0)
 
-    async def add_error(
-        self, error: pb.StatementError, fields: Mapping[str, Any] | None = None
-    ) -> None:
+    async def add_error(self, error: pb.StatementError, fields: Mapping[str, Any] | None = None) -> None:
         """Add the result of a statement that SQLite rejected."""
         self.has_error = True
         described = sqlite_error_fields(error)
@@ -167,14 +159,10 @@ class ResultsWriter:
             del described["error_v2" if self._options.error_format == "v1" else "error"]
         await self.add_result({**described, **(fields or {})})
 
-    async def add_rows(
-        self, columns: Iterable[pb.Column], rows: Sequence[Any], fields: Mapping[str, Any]
-    ) -> None:
+    async def add_rows(self, columns: Iterable[pb.Column], rows: Sequence[Any], fields: Mapping[str, Any]) -> None:
         """Add a result whose rows are all in memory."""
         writer = self.new_rows_writer(columns)
-        await self.write(
-            self._begin_result().encode() + writer.encode_rows(rows) + writer.encode_end(fields)
-        )
+        await self.write(self._begin_result().encode() + writer.encode_rows(rows) + writer.encode_end(fields))
 
     async def begin_rows(self, columns: Iterable[pb.Column]) -> RowsWriter:
         """Start a result whose rows are streamed.
@@ -186,9 +174,7 @@ class ResultsWriter:
 
     def new_rows_writer(self, columns: Iterable[pb.Column]) -> RowsWriter:
         """Return an encoder for a result with these columns."""
-        return RowsWriter(
-            self._writer, columns, associative=self._options.is_enabled("associative")
-        )
+        return RowsWriter(self._writer, columns, associative=self._options.is_enabled("associative"))
 
     async def write(self, text: bytes) -> None:
         """Write encoded JSON to the response, expanding long blobs if `blob_array` is set."""
@@ -235,11 +221,7 @@ class ResultsWriter:
 
     def error_fields(self, text: str) -> dict[str, Any]:
         """Return the fields of an error that has no SQLite result code."""
-        return (
-            {"error_v2": {"message": text}}
-            if self._options.error_format == "v2"
-            else {"error": text}
-        )
+        return {"error_v2": {"message": text}} if self._options.error_format == "v2" else {"error": text}
 
     def _begin_result(self) -> str:
         self._count += 1
@@ -253,11 +235,7 @@ class ResultsWriter:
 def sqlite_error_fields(error: pb.StatementError) -> dict[str, Any]:
     """Return a SQLite error in both of rqlite's formats, "error" and "error_v2"."""
     codes = {"code": error.code & _PRIMARY_CODE_MASK, "extended_code": error.code}
-    message = (
-        MISSING_PARAMETERS_MESSAGE
-        if error.message.endswith(_APSW_NO_BINDINGS_SUFFIX)
-        else error.message
-    )
+    message = MISSING_PARAMETERS_MESSAGE if error.message.endswith(_APSW_NO_BINDINGS_SUFFIX) else error.message
     return {"error": message, "error_v2": {"message": message, "sqlite": codes}}
 
 

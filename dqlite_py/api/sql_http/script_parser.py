@@ -26,9 +26,7 @@ SQLITE_RANGE: Final = 25
 NESTED_BEGIN_MESSAGE: Final = "cannot start a transaction within a transaction"  # SQLite's text
 _MAX_VARIABLES: Final = 32766  # SQLite's limit
 BEGIN_PATTERN: Final = statement_pattern(r"(?:begin|savepoint)\b")
-FOREIGN_KEYS_PRAGMA_PATTERN: Final = statement_pattern(
-    r"pragma\s+(?:main\s*\.\s*)?foreign_keys\s*[=(]"
-)
+FOREIGN_KEYS_PRAGMA_PATTERN: Final = statement_pattern(r"pragma\s+(?:main\s*\.\s*)?foreign_keys\s*[=(]")
 
 
 class ScriptStep(NamedTuple):

@@ -18,10 +18,7 @@ from dqlite_py import sqltext
 from dqlite_py.api.sql_http import bidi_call, script_parser
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE, ResultsWriter
-from dqlite_py.api.sql_http.script_parser import (
-    ScriptStep,
-    TransactionNesting,
-)
+from dqlite_py.api.sql_http.script_parser import ScriptStep, TransactionNesting
 from dqlite_py.api.sql_http.statements import (
     READ_ONLY_KEYWORDS,
     SQL_PATH_PREFIX,
@@ -34,12 +31,7 @@ from dqlite_py.api.sql_http.statements import (
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.user.statements import (
-    SQLITE_ABORT_ROLLBACK,
-    SQLITE_INTERRUPT,
-    SQLITE_MISUSE,
-    SQLITE_TOOBIG,
-)
+from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK, SQLITE_INTERRUPT, SQLITE_MISUSE, SQLITE_TOOBIG
 from dqlite_py.transaction_control import parse_transaction_control
 
 SingleStatementRunner = Callable[[HttpStatementRunner, Sequence[pb.Statement]], Awaitable[None]]
@@ -56,8 +48,7 @@ LEFT_OPEN_MESSAGE: Final = (
 ROLLED_BACK_MESSAGE: Final = "rolled back, because the transaction failed: {0}"
 URL_TRANSACTION_MESSAGE: Final = "{0}: remove {1} from the request, or `transaction` from its URL"
 RESULTS_TOO_LARGE_MESSAGE: Final = (
-    f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: "
-    "ask for fewer rows"
+    f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: ask for fewer rows"
 )
 DB_TIMEOUT_MESSAGE: Final = "interrupted: the transaction took longer than db_timeout"
 CANNOT_QUALIFY_MESSAGE: Final = (
@@ -88,8 +79,7 @@ class StepQueue:
     def leading_steps_before_pragma(self) -> Iterator[ScriptStep]:
         """Like ``leading_plain_steps``, but also stop at PRAGMA foreign_keys."""
         return takewhile(
-            lambda step: not script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql),
-            self.leading_plain_steps(),
+            lambda step: not script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql), self.leading_plain_steps()
         )
 
     def pop_statements(self, steps: Iterable[ScriptStep]) -> list[pb.Statement]:
@@ -177,17 +167,11 @@ class HttpScriptRunner:
                 self._buffer_result(pb.Result())
                 await self._flush_buffered()
             elif step.ends_string:
-                singles = takewhile(
-                    lambda step: step.ends_string, self._steps.leading_steps_before_pragma()
-                )
+                singles = takewhile(lambda step: step.ends_string, self._steps.leading_steps_before_pragma())
                 await run_singles(self._statements, self._steps.pop_statements(singles))
             else:
-                leading = takewhile(
-                    lambda step: not step.ends_string, self._steps.leading_steps_before_pragma()
-                )
-                error = await self._statements.write_without_results(
-                    self._steps.pop_statements(leading)
-                )
+                leading = takewhile(lambda step: not step.ends_string, self._steps.leading_steps_before_pragma())
+                error = await self._statements.write_without_results(self._steps.pop_statements(leading))
                 if error is not None:
                     await self._steps.skip_rest_of_string()
                     await self._results.add_error(error, self._timing())
@@ -206,9 +190,7 @@ class HttpScriptRunner:
             await self._flush_buffered()
 
     async def _fail_the_rest(self) -> None:
-        not_run = script_parser.statement_error(
-            f"{NOT_RUN_MESSAGE}: an earlier transaction failed", SQLITE_ABORT
-        )
+        not_run = script_parser.statement_error(f"{NOT_RUN_MESSAGE}: an earlier transaction failed", SQLITE_ABORT)
         while await self._steps.peek() is not None:
             await self._steps.skip_rest_of_string()
             await self._results.add_error(not_run)
@@ -259,17 +241,13 @@ class HttpScriptRunner:
 
     async def _run_until_error(self, stream: bidi_call.InProcessBidiCall) -> None:
         while (step := await self._steps.peek()) is not None:
-            error = (
-                step.error or (await self._execute(stream, self._steps.leading_plain_steps()))[0]
-            )
+            error = step.error or (await self._execute(stream, self._steps.leading_plain_steps()))[0]
             if error is not None:
                 raise _Aborted(error)
         await self._commit(stream, len(self._buffered))
 
     # --- one Transact call ------------------------------------------------------------------
-    async def _in_transaction(
-        self, body: Callable[[bidi_call.InProcessBidiCall], Awaitable[None]]
-    ) -> None:
+    async def _in_transaction(self, body: Callable[[bidi_call.InProcessBidiCall], Awaitable[None]]) -> None:
         """Run ``body`` in a transaction, which is rolled back unless ``body`` commits it."""
         begin = pb.TransactRequest.Begin(
             database=self._options.database, connection=self._statements.connection, packs_rows=True
@@ -315,9 +293,7 @@ class HttpScriptRunner:
         """
         # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
         statements = [
-            pb.Statement()
-            if script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql)
-            else step.to_statement()
+            pb.Statement() if script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql) else step.to_statement()
             for step in islice(steps, self._batch_steps if self._sends_batches else 1)
         ]
         response = await self._send(stream, statements)
@@ -333,9 +309,7 @@ class HttpScriptRunner:
             _require_success(response)
         return response.error, response.open
 
-    async def _send(
-        self, stream: bidi_call.InProcessBidiCall, statements: list[pb.Statement]
-    ) -> pb.TransactResponse:
+    async def _send(self, stream: bidi_call.InProcessBidiCall, statements: list[pb.Statement]) -> pb.TransactResponse:
         """Send a batch. An older leader runs only its first statement."""
         if self._sends_batches:
             batch = pb.TransactRequest.Batch(statements=statements)
@@ -358,9 +332,7 @@ class HttpScriptRunner:
             async with asyncio.timeout(self._remaining_s):
                 response: pb.TransactResponse = await stream.exchange(request)
         except TimeoutError:
-            raise _Aborted(
-                script_parser.statement_error(DB_TIMEOUT_MESSAGE, SQLITE_INTERRUPT)
-            ) from None
+            raise _Aborted(script_parser.statement_error(DB_TIMEOUT_MESSAGE, SQLITE_INTERRUPT)) from None
         if self._remaining_s is not None:
             self._remaining_s -= time.perf_counter() - self._started_s
         return response
@@ -387,9 +359,7 @@ class HttpScriptRunner:
             self._string_changes = 0
             self._buffered_bytes += result.ByteSize()
             if self._buffered_bytes > MAX_BUFFERED_RESULT_BYTES and result.columns:
-                raise _Aborted(
-                    script_parser.statement_error(RESULTS_TOO_LARGE_MESSAGE, SQLITE_TOOBIG)
-                )
+                raise _Aborted(script_parser.statement_error(RESULTS_TOO_LARGE_MESSAGE, SQLITE_TOOBIG))
             self._buffered.append(_BufferedResult(result, self._timing()))
         self._steps.parsed.popleft()
 
@@ -407,9 +377,7 @@ class HttpScriptRunner:
 
     def _replace_successes(self, outcome: pb.Result | pb.StatementError) -> None:
         self._buffered = [
-            buffered._replace(outcome=outcome)
-            if isinstance(buffered.outcome, pb.Result)
-            else buffered
+            buffered._replace(outcome=outcome) if isinstance(buffered.outcome, pb.Result) else buffered
             for buffered in self._buffered
         ]
 
@@ -443,11 +411,7 @@ def adapt_to_url_transaction(steps: Iterable[ScriptStep]) -> Iterator[ScriptStep
     for step in steps:
         verb = None if step.control is None else step.control.verb
         if verb in {"BEGIN", "COMMIT", "ROLLBACK"}:
-            reason = (
-                script_parser.NESTED_BEGIN_MESSAGE
-                if verb == "BEGIN"
-                else "cannot end the transaction early"
-            )
+            reason = script_parser.NESTED_BEGIN_MESSAGE if verb == "BEGIN" else "cannot end the transaction early"
             error = script_parser.statement_error(URL_TRANSACTION_MESSAGE.format(reason, verb))
             yield ScriptStep(step.sql, step.ends_string, error=error)
         else:
@@ -459,10 +423,7 @@ def is_read_only_script(steps: Iterable[ScriptStep], is_atomic: bool) -> bool:
 
     Transaction control counts as reading unless ``is_atomic``.
     """
-    return all(
-        not is_atomic if step.control else sqltext.first_word(step.sql) in READ_ONLY_KEYWORDS
-        for step in steps
-    )
+    return all(not is_atomic if step.control else sqltext.first_word(step.sql) in READ_ONLY_KEYWORDS for step in steps)
 
 
 async def run_read_only_script(

@@ -43,9 +43,7 @@ DRY_RUN_TIMEOUT_S: Final = 0.3  # see ``dry_run_request``
 NO_TRANSACTION_MESSAGE: Final = "queries of this database have no transaction: ask without it"
 READ_ONLY_ENDPOINT_MESSAGE: Final = "this writes, and /db/query only reads: send it to /db/execute"
 NO_DATABASE_MESSAGE: Final = "there is no such database; with `create` in the URL it is made"
-CREATE_DENIED_MESSAGE: Final = (
-    "there is no database {0}, and only root makes one: `dqlite-py sql {0} --create`"
-)
+CREATE_DENIED_MESSAGE: Final = "there is no database {0}, and only root makes one: `dqlite-py sql {0} --create`"
 
 
 class RouteCaller(Protocol):
@@ -56,10 +54,7 @@ class RouteCaller(Protocol):
 
 
 async def write_one(
-    run: RouteCaller,
-    options: UrlOptions,
-    answer: BufferedResponse,
-    statements: Sequence[pb.Statement],
+    run: RouteCaller, options: UrlOptions, answer: BufferedResponse, statements: Sequence[pb.Statement]
 ) -> RouteCaller | None:
     """Fast path for the most common request, a single write: run it and send the response.
 
@@ -96,11 +91,7 @@ async def write_one(
 
 
 def _request(
-    statements: Sequence[pb.Statement],
-    options: UrlOptions,
-    connection: pb.Connection,
-    *,
-    each: bool = False,
+    statements: Sequence[pb.Statement], options: UrlOptions, connection: pb.Connection, *, each: bool = False
 ) -> pb.ExecuteRequest:
     return pb.ExecuteRequest(
         database=options.database,
@@ -115,11 +106,7 @@ class HttpStatementRunner:
     """Runs the single statements of one request in order, and writes their results."""
 
     def __init__(
-        self,
-        run: RouteCaller,
-        options: UrlOptions,
-        results: ResultsWriter,
-        executor: BoundedExecutor,
+        self, run: RouteCaller, options: UrlOptions, results: ResultsWriter, executor: BoundedExecutor
     ) -> None:
         self._run = run
         self._executor = executor
@@ -169,9 +156,7 @@ class HttpStatementRunner:
             else:
                 batch_size = failed
 
-    async def write_without_results(
-        self, leading: Sequence[pb.Statement]
-    ) -> pb.StatementError | None:
+    async def write_without_results(self, leading: Sequence[pb.Statement]) -> pb.StatementError | None:
         """Run statements that are not the last of their SQL string, and so produce no result.
 
         Returns the first error. As in SQLite, the statements before the error stay committed.
@@ -183,9 +168,7 @@ class HttpStatementRunner:
             error = response.error
             if not response.HasField("error"):
                 at += len(part)
-            elif len(part) == 1 or (
-                error.statement == 0 and error.code not in WHOLE_REQUEST_ERROR_CODES
-            ):
+            elif len(part) == 1 or (error.statement == 0 and error.code not in WHOLE_REQUEST_ERROR_CODES):
                 return error
             else:
                 batch_size = min(error.statement or len(part), len(part) // 2)
@@ -265,9 +248,7 @@ class HttpStatementRunner:
         for at, statement in enumerate(statements):
             if at % STATEMENTS_PER_TIME_SLICE == 0:
                 await asyncio.sleep(0)
-            if sqltext.first_word(
-                statement.sql
-            ) in MAYBE_READ_KEYWORDS and not is_change_log_pragma(statement.sql):
+            if sqltext.first_word(statement.sql) in MAYBE_READ_KEYWORDS and not is_change_log_pragma(statement.sql):
                 await self.write_each(writes)
                 writes = []
                 if await self.read_one(statement, may_write=True):
@@ -310,9 +291,7 @@ class HttpStatementRunner:
             return True
         return await self._add_read_error(error, started_s, may_write=may_write)
 
-    async def _add_read_error(
-        self, error: pb.StatementError, started_s: float, *, may_write: bool
-    ) -> bool:
+    async def _add_read_error(self, error: pb.StatementError, started_s: float, *, may_write: bool) -> bool:
         if error.code & 0xFF == SQLITE_READONLY:
             if may_write:
                 return False
@@ -360,9 +339,7 @@ class HttpStatementRunner:
     async def _add_rows(self, response: pb.QueryResponse, started_s: float) -> None:
         rows = _unpack_rows(response.packed_rows) if response.packed_rows else ()
         if len(rows) <= ROWS_PER_TIME_SLICE:
-            await self._results.add_rows(
-                response.columns, rows, self._results.timing_fields(started_s)
-            )
+            await self._results.add_rows(response.columns, rows, self._results.timing_fields(started_s))
             return
         stream = _RowStream(self._results)
         await stream.write_chunk(response)
@@ -407,17 +384,11 @@ async def create_database(run: RouteCaller, name: str) -> bool:
 
 def _leading_batch(statements: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
     """Return the leading statements that can share one call; at least the first."""
-    alone = (
-        number
-        for number, statement in enumerate(statements)
-        if UNBATCHABLE_PATTERN.match(statement.sql)
-    )
+    alone = (number for number, statement in enumerate(statements) if UNBATCHABLE_PATTERN.match(statement.sql))
     return statements[: max(1, next(alone, len(statements)))]
 
 
-def dry_run_request(
-    request: pb.ExecuteRequest | pb.QueryRequest,
-) -> pb.ExecuteResponse | pb.QueryResponse | None:
+def dry_run_request(request: pb.ExecuteRequest | pb.QueryRequest) -> pb.ExecuteResponse | pb.QueryResponse | None:
     """Return the error response of an empty database to ``request``, or None. Blocks."""
     statements: Sequence[pb.Statement]
     if isinstance(request, pb.QueryRequest):
@@ -463,9 +434,7 @@ class _RowStream:
         if chunk.packed_rows:
             rows = _unpack_rows(chunk.packed_rows)
             for at in range(0, len(rows), ROWS_PER_TIME_SLICE):
-                await self._results.write(
-                    self._writer.encode_rows(rows[at : at + ROWS_PER_TIME_SLICE])
-                )
+                await self._results.write(self._writer.encode_rows(rows[at : at + ROWS_PER_TIME_SLICE]))
                 await asyncio.sleep(0)
         if chunk.HasField("error"):
             self.stream_error = chunk.error.message

@@ -49,9 +49,7 @@ class DemoClient:
         """Make the unary call that ``request`` belongs to, and return the response."""
         return bind_method(self._channel.unary_unary, request)(request, timeout=timeout_s)
 
-    def put(
-        self, key: str, value: str, lease: int = 0, timeout_s: float = CALL_TIMEOUT_S
-    ) -> rpc_pb2.PutResponse:
+    def put(self, key: str, value: str, lease: int = 0, timeout_s: float = CALL_TIMEOUT_S) -> rpc_pb2.PutResponse:
         """Put one key."""
         request = rpc_pb2.PutRequest(key=key.encode(), value=value.encode(), lease=lease)
         return cast(rpc_pb2.PutResponse, self.call(request, timeout_s))
@@ -79,10 +77,7 @@ class DemoClient:
     def compare_and_swap(self, key: str, expected: str, value: str) -> bool:
         """Put ``value`` if the key's value is ``expected``, and return whether it was."""
         compare = rpc_pb2.Compare(
-            result=rpc_pb2.Compare.EQUAL,
-            target=rpc_pb2.Compare.VALUE,
-            key=key.encode(),
-            value=expected.encode(),
+            result=rpc_pb2.Compare.EQUAL, target=rpc_pb2.Compare.VALUE, key=key.encode(), value=expected.encode()
         )
         put = rpc_pb2.PutRequest(key=key.encode(), value=value.encode())
         success = rpc_pb2.RequestOp(request_put=put)
@@ -191,10 +186,7 @@ def server_command(token: str, layout: ServerLayout, layouts: Sequence[ServerLay
 def allocate_layouts(directory: Path, names: Sequence[str]) -> list[ServerLayout]:
     """Return a layout for each server name, with free ports and its data below ``directory``."""
     ports = free_ports(3 * len(names))
-    return [
-        ServerLayout(name, directory, *ports[3 * number : 3 * number + 3])
-        for number, name in enumerate(names)
-    ]
+    return [ServerLayout(name, directory, *ports[3 * number : 3 * number + 3]) for number, name in enumerate(names)]
 
 
 def free_ports(count: int) -> list[int]:
@@ -232,9 +224,7 @@ class DemoServer:
 
     def start(self) -> None:
         """Start the process. Use ``wait_ready`` to wait until it serves clients."""
-        self._log_start = (
-            self.layout.log_path.stat().st_size if self.layout.log_path.exists() else 0
-        )
+        self._log_start = self.layout.log_path.stat().st_size if self.layout.log_path.exists() else 0
         with self.layout.log_path.open("ab") as log:
             self._running = subprocess.Popen(  # noqa: S603 - our own interpreter and arguments
                 self._command,

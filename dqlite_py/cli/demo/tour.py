@@ -51,9 +51,7 @@ def command(keep: bool) -> None:
     console = Console()
     directory = Path(tempfile.mkdtemp(prefix="dqlite-py-demo-"))
     token = ClusterToken.generate(secrets.token_bytes)
-    cluster = DemoCluster(
-        allocate_layouts(directory, SERVER_NAMES), partial(server_command, token.text)
-    )
+    cluster = DemoCluster(allocate_layouts(directory, SERVER_NAMES), partial(server_command, token.text))
     began_s = time.monotonic()
     try:
         DemoTour(cluster, console).run()
@@ -101,9 +99,7 @@ STEP_INDENT = 3  # columns before a step's output
 class DemoTour:
     """Runs the demo's steps against one cluster, and prints them to ``console``."""
 
-    def __init__(
-        self, cluster: DemoCluster, console: Console, *, checks_files: bool = True
-    ) -> None:
+    def __init__(self, cluster: DemoCluster, console: Console, *, checks_files: bool = True) -> None:
         self._cluster = cluster
         self._console = console
         self._checks_files = checks_files  # whether the servers support Admin.Check
@@ -205,9 +201,7 @@ class DemoTour:
             won: dict[str, bool] = {}
 
             def contend(process: DemoServer) -> None:
-                won[process.name] = process.client.compare_and_swap(
-                    "demo/lock", "free", process.name
-                )
+                won[process.name] = process.client.compare_and_swap("demo/lock", "free", process.name)
 
             threads = [threading.Thread(target=contend, args=[one]) for one in contenders]
             for thread in threads:
@@ -224,9 +218,7 @@ class DemoTour:
 
     def kill_the_leader_while_writing(self) -> tuple[DemoServer, LoadResult]:
         """Kill the leader during a write load. Return the killed server and the load's result."""
-        with self._step_section(
-            f"{WRITER_COUNT} writers through all servers; SIGKILL to the leader amid it"
-        ):
+        with self._step_section(f"{WRITER_COUNT} writers through all servers; SIGKILL to the leader amid it"):
             leader = wait_until("a leader is known", self._cluster.leader, bool)
             assert leader is not None
             with progress_bar(self._console) as advance:
@@ -253,9 +245,7 @@ class DemoTour:
 
     def restart_killed_server(self, dead: DemoServer, outcome: LoadResult) -> None:
         """Restart the killed server with the same command line and watch it catch up."""
-        with self._step_section(
-            f"Restart {dead.name} with the same command line; it must catch up"
-        ):
+        with self._step_section(f"Restart {dead.name} with the same command line; it must catch up"):
             leader = self._cluster.leader()
             assert leader is not None
             goal = leader.client.status().raftAppliedIndex
@@ -263,13 +253,10 @@ class DemoTour:
             dead.start()
             dead.wait_ready()
             applied = wait_until(
-                f"{dead.name} has caught up",
-                lambda: dead.client.status().raftAppliedIndex,
-                lambda index: index >= goal,
+                f"{dead.name} has caught up", lambda: dead.client.status().raftAppliedIndex, lambda index: index >= goal
             )
             self._print(
-                f"{dead.name}: applied index {applied} (leader had {goal}) "
-                f"after {time.monotonic() - began_s:.2f} s"
+                f"{dead.name}: applied index {applied} (leader had {goal}) after {time.monotonic() - began_s:.2f} s"
             )
             self._verify(dead, outcome, local=True)
 
@@ -322,9 +309,7 @@ class DemoTour:
             raise DemoFailed(f"a call failed: {format_rpc_error(error)}") from None
 
     def _print(self, text: str) -> None:
-        self._console.print(
-            f"{' ' * STEP_INDENT}{text}", highlight=False, markup=False, soft_wrap=True
-        )
+        self._console.print(f"{' ' * STEP_INDENT}{text}", highlight=False, markup=False, soft_wrap=True)
 
 
 @contextmanager

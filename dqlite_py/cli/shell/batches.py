@@ -60,11 +60,7 @@ def batch_writes(texts: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str | 
     for number, text in texts:
         joins = _only_writes(text)
         characters += len(text)
-        if (
-            not joins
-            or characters > MAX_BATCH_CHARACTERS
-            or len(batch.statements) == MAX_BATCH_STATEMENTS
-        ):
+        if not joins or characters > MAX_BATCH_CHARACTERS or len(batch.statements) == MAX_BATCH_STATEMENTS:
             yield from _finished(batch)
             batch, characters = WriteBatch(), len(text) if joins else 0
         if joins:
@@ -83,6 +79,4 @@ def _finished(batch: WriteBatch) -> Iterator[tuple[int, str | WriteBatch]]:
 def _only_writes(text: str) -> bool:
     if not isinstance(text, SingleStatement) or sqltext.statement_verb(text) not in DML_VERBS:
         return False
-    return not (
-        _RETURNING.search(text) and any(map(_RETURNING.fullmatch, sqltext.token_texts(text)))
-    )
+    return not (_RETURNING.search(text) and any(map(_RETURNING.fullmatch, sqltext.token_texts(text))))

@@ -10,13 +10,7 @@ from typing import Any
 import click
 
 from dqlite_py.cli.diagnosis import explain_driver_error
-from dqlite_py.cli.endpoints import (
-    ClientTlsOptions,
-    ServerTarget,
-    connection_options,
-    driver_settings,
-    parse_endpoints,
-)
+from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, driver_settings, parse_endpoints
 from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_location
 from dqlite_py.cli.shell.dot_commands import DOT_COMMANDS, run_dot_command
 from dqlite_py.cli.shell.formats import OUTPUT_MODES, SQLITE3_MODES, OutputStyle
@@ -52,22 +46,9 @@ def _sqlite3_options(function: Callable[..., None]) -> Any:
 @click.command("sql", cls=SuggestingCommand)
 @click.argument("database", default="")
 @click.argument("further", nargs=-1, metavar="[SQL]...")
-@click.option(
-    "-c",
-    "--command",
-    "commands",
-    multiple=True,
-    metavar="SQL",
-    help="Run this and leave; repeatable.",
-)
+@click.option("-c", "--command", "commands", multiple=True, metavar="SQL", help="Run this and leave; repeatable.")
 @click.option("--create", is_flag=True, help="Make the database if there is none of this name.")
-@click.option(
-    "-m",
-    "--mode",
-    type=click.Choice(list(OUTPUT_MODES)),
-    default="table",
-    help="How to print rows.",
-)
+@click.option("-m", "--mode", type=click.Choice(list(OUTPUT_MODES)), default="table", help="How to print rows.")
 @_sqlite3_options
 @click.option(
     "--consistency",
@@ -123,18 +104,12 @@ def command(
 
 
 def _open_shell(
-    settings: dict[str, Any],
-    targets: Sequence[ServerTarget],
-    style: OutputStyle,
-    *,
-    interactive: bool,
+    settings: dict[str, Any], targets: Sequence[ServerTarget], style: OutputStyle, *, interactive: bool
 ) -> SqlShell:
     """Return a shell that is connected to the named database, if any. Raises ClickException."""
     database = settings["database"]
     if "://" in database:
-        raise click.ClickException(
-            f"name the database alone, and servers by --endpoints: {database}"
-        )
+        raise click.ClickException(f"name the database alone, and servers by --endpoints: {database}")
     kind = "file" if os.path.isfile(database) else "path"
     is_elsewhere = click.ClickException(
         f"{database} is a {kind}, and a database here has a name alone: "
@@ -163,9 +138,7 @@ def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -
         except (Error, OSError, click.ClickException) as error:
             is_file = isinstance(text, str) and not text.startswith(".") and os.path.isfile(text)
             remedy = f": it is a file, which `.read {text}` runs" if is_file else ""
-            raise ScriptAborted(
-                f"{format_error_location(number, text)}: {_reason(error)}{remedy}"
-            ) from None
+            raise ScriptAborted(f"{format_error_location(number, text)}: {_reason(error)}{remedy}") from None
 
 
 def run_interactive(shell: SqlShell) -> None:
@@ -203,9 +176,6 @@ def _names(shell: SqlShell) -> list[str]:
         with shell.monitor_servers():
             if not shell.database:
                 return [one.name for one in run_blocking(admin.list_databases(shell.servers))]
-            return [
-                name
-                for (name,) in shell.connection.execute(COMPLETION_NAMES_QUERY, consistency="local")
-            ]
+            return [name for (name,) in shell.connection.execute(COMPLETION_NAMES_QUERY, consistency="local")]
     except (Error, click.ClickException):
         return []

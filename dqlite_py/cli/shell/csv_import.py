@@ -99,9 +99,7 @@ def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
     if first is None:
         raise click.ClickException(f"{path}: there is no line in it")
     first = [unescape_formula(cell) for cell in first]
-    has_heading = _is_heading(
-        path, [normalize_decimal_comma(cell, separator) for cell in first], columns
-    )
+    has_heading = _is_heading(path, [normalize_decimal_comma(cell, separator) for cell in first], columns)
     first = [cell.strip() for cell in first]
     names = first if has_heading else list(columns) or [f"column{n + 1}" for n in range(len(first))]
     while has_heading and names and not names[-1]:  # separators at the end of each line
@@ -130,9 +128,7 @@ def normalize_decimal_comma(cell: str, separator: str) -> str:
     return cell.replace(".", "").replace(",", ".") if is_number else cell
 
 
-def coerce_rows(
-    rows: Iterator[list[str]], types: Sequence[str], separator: str
-) -> Iterator[list[str | None]]:
+def coerce_rows(rows: Iterator[list[str]], types: Sequence[str], separator: str) -> Iterator[list[str | None]]:
     """Yield rows padded or cut to the table's columns. An empty numeric cell becomes NULL."""
     numeric = [NUMERIC_TYPE_PATTERN.search(one) is not None for one in types]
     for row in rows:
@@ -251,7 +247,4 @@ def _infer_types(sheet: CsvFile) -> list[str]:
                     and not marks[at] >= {",", "."}
                 )
     kinds = zip(seen, integers, reals, strict=True)
-    return [
-        "TEXT" if not (some and real) else "INTEGER" if integer else "REAL"
-        for some, integer, real in kinds
-    ]
+    return ["TEXT" if not (some and real) else "INTEGER" if integer else "REAL" for some, integer, real in kinds]

@@ -105,8 +105,7 @@ def format_query_plan(connection: Connection, sql: str) -> Iterator[str]:
 
 def _databases(shell: SqlShell) -> None:
     rows = [
-        (one.name, one.size_bytes, one.quota_bytes or None)
-        for one in run_blocking(admin.list_databases(shell.servers))
+        (one.name, one.size_bytes, one.quota_bytes or None) for one in run_blocking(admin.list_databases(shell.servers))
     ]
     shell.print_result(["name", "size_bytes", "quota_bytes"], iter(rows))
 
@@ -136,10 +135,7 @@ def _quota(shell: SqlShell, name: str, size: str) -> None:
 
 def _help(shell: SqlShell) -> None:
     width = max(len(f"{name} {dot.arguments}") for name, dot in DOT_COMMANDS.items())
-    shell.print_lines(
-        f"{f'{name} {dot.arguments}':{width}}  {dot.help_text}"
-        for name, dot in DOT_COMMANDS.items()
-    )
+    shell.print_lines(f"{f'{name} {dot.arguments}':{width}}  {dot.help_text}" for name, dot in DOT_COMMANDS.items())
 
 
 def _quit(_: SqlShell) -> None:
@@ -147,9 +143,7 @@ def _quit(_: SqlShell) -> None:
 
 
 DOT_COMMANDS: Final = {
-    ".backup": DotCommand(
-        "FILE", "Write the database, as it is at one moment, to a file.", back_up_database
-    ),
+    ".backup": DotCommand("FILE", "Write the database, as it is at one moment, to a file.", back_up_database),
     ".consistency": DotCommand("[LEVEL]", "linearizable, bounded(SECONDS) or local.", _consistency),
     ".create": DotCommand("NAME", "Make a database and open it.", _create),
     ".databases": DotCommand("", "List the databases.", _databases),
@@ -159,17 +153,13 @@ DOT_COMMANDS: Final = {
     ".explain": DotCommand("SQL", "Show how SQLite would run a statement.", _explain),
     ".headers": DotCommand("on|off", "Whether to print the names of columns.", _headers),
     ".help": DotCommand("", "Show this.", _help),
-    ".import": DotCommand(
-        "FILE TABLE", "Insert a CSV file, with or without a line of names.", import_csv
-    ),
+    ".import": DotCommand("FILE TABLE", "Insert a CSV file, with or without a line of names.", import_csv),
     ".mode": DotCommand("MODE", f"How to print rows: {', '.join(OUTPUT_MODES)}.", _mode),
     ".open": DotCommand("NAME", "Open another database.", SqlShell.open),
     ".quit": DotCommand("", "Leave.", _quit),
     ".quota": DotCommand("NAME BYTES", "Limit the size of a database; 0 for no limit.", _quota),
     ".read": DotCommand("FILE", "Run the statements of a file, all of them or none.", run_sql_file),
-    ".restore": DotCommand(
-        "FILE", "Replace the database by a file of SQLite, or leave it.", restore_database
-    ),
+    ".restore": DotCommand("FILE", "Replace the database by a file of SQLite, or leave it.", restore_database),
     ".schema": DotCommand("[PATTERN]", "Show how tables were made.", _schema),
     ".tables": DotCommand("[PATTERN]", "List tables and views.", _tables),
     ".timer": DotCommand("on|off", "Say how long statements take.", _timer),

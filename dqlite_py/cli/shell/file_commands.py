@@ -12,13 +12,7 @@ import click
 
 from dqlite_py.backup import scratch
 from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_location
-from dqlite_py.cli.shell.csv_import import (
-    SQLITE_MAGIC,
-    coerce_rows,
-    detect_file_encoding,
-    inspect_csv,
-    require_text,
-)
+from dqlite_py.cli.shell.csv_import import SQLITE_MAGIC, coerce_rows, detect_file_encoding, inspect_csv, require_text
 from dqlite_py.cli.shell.splitter import TRANSACTION_VERBS, leading_statements, split_input
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
 from dqlite_py.client import Connection, Error, admin, backup
@@ -53,10 +47,7 @@ def back_up_database(shell: SqlShell, path: str) -> None:
     """Download the database to ``path``, which is replaced only once the copy is complete."""
     name, partial = shell.connection.session.settings.database, f"{path}.partial"
     try:
-        with (
-            atomic_write(path, partial, 0o666) as file,
-            _progress(shell, _size_bytes(shell), "copied") as bar,
-        ):
+        with atomic_write(path, partial, 0o666) as file, _progress(shell, _size_bytes(shell), "copied") as bar:
 
             def write(chunk: bytes) -> None:
                 file.write(chunk)
@@ -117,11 +108,7 @@ def run_sql_file(shell: SqlShell, path: str) -> None:
         require_text(path, raw.read(len(SQLITE_MAGIC)))
     encoding = detect_file_encoding(path)
     with open(path, encoding=encoding) as file:
-        begins = (
-            leading_statements(split_input(file), MAX_SINGLE_REQUEST_BYTES)
-            if shell.has_pending_database
-            else ""
-        )
+        begins = leading_statements(split_input(file), MAX_SINGLE_REQUEST_BYTES) if shell.has_pending_database else ""
     try:
         shell.dry_run_if_pending(begins)
     except Error as error:
@@ -134,18 +121,14 @@ def run_sql_file(shell: SqlShell, path: str) -> None:
             except Error as error:
                 raise click.ClickException(f"{path}: {error}") from None
             return
-        has_own_transactions = any(
-            statement_verb(text) in TRANSACTION_VERBS for _, text in split_input(file)
-        )
+        has_own_transactions = any(statement_verb(text) in TRANSACTION_VERBS for _, text in split_input(file))
     if connection.in_transaction:
         connection.commit()
     with open(path, encoding=encoding) as file:
         try:
             for number, text in batch_writes(split_input(file)):
                 what = statement_verb(text.statements[0] if isinstance(text, WriteBatch) else text)
-                if not (
-                    has_own_transactions or connection.in_transaction or what in {"", "PRAGMA"}
-                ):
+                if not (has_own_transactions or connection.in_transaction or what in {"", "PRAGMA"}):
                     connection.execute("BEGIN")
                 if what:
                     _run_from_file(path, number, text, connection)
@@ -163,9 +146,7 @@ def _run_from_file(path: str, number: int, work: str | WriteBatch, connection: C
         else:
             connection.execute(work).close()
     except Error as error:
-        raise click.ClickException(
-            f"{path}, {format_error_location(number, work)}: {error}"
-        ) from None
+        raise click.ClickException(f"{path}, {format_error_location(number, work)}: {error}") from None
 
 
 def import_csv(shell: SqlShell, path: str, table: str) -> None:
@@ -176,27 +157,21 @@ def import_csv(shell: SqlShell, path: str, table: str) -> None:
     """
     known: dict[str, str] = {}
     if not shell.has_pending_database:
-        column_info = shell.connection.execute(
-            "SELECT name, type FROM pragma_table_info(?)", (table,)
-        )
+        column_info = shell.connection.execute("SELECT name, type FROM pragma_table_info(?)", (table,))
         known = dict(column_info)
     csv_file = inspect_csv(path, list(known))
     connection, done = shell.connection, 0
     types = {name.lower(): kind for name, kind in known.items()}
     if not known:
         types = dict(zip(map(str.lower, csv_file.column_names), csv_file.column_types, strict=True))
-        made = ", ".join(
-            f"{quote_identifier(name)} {types[name.lower()]}" for name in csv_file.column_names
-        )
+        made = ", ".join(f"{quote_identifier(name)} {types[name.lower()]}" for name in csv_file.column_names)
         connection.execute(f"CREATE TABLE {quote_identifier(table)} ({made})")
     columns = ", ".join(map(quote_identifier, csv_file.column_names))
     marks = ", ".join("?" * len(csv_file.column_names))
     insert = f"INSERT INTO {quote_identifier(table)} ({columns}) VALUES ({marks})"  # noqa: S608
     with _progress(shell, os.path.getsize(path), "imported") as bar:
         read = csv_file.rows(lambda position: bar.update(position - bar.pos))
-        rows = coerce_rows(
-            read, [types[name.lower()] for name in csv_file.column_names], csv_file.separator
-        )
+        rows = coerce_rows(read, [types[name.lower()] for name in csv_file.column_names], csv_file.separator)
         try:
             for batch in iter(lambda: list(islice(rows, IMPORT_BATCH_ROWS)), []):
                 connection.executemany(insert, batch)

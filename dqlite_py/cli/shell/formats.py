@@ -46,9 +46,7 @@ def format_table(names: Sequence[str], rows: Iterator[ResultRow], heading: bool)
         yield format_line(cells, widths)
 
 
-def format_markdown(
-    names: Sequence[str], rows: Iterator[ResultRow], _heading: bool
-) -> Iterator[str]:
+def format_markdown(names: Sequence[str], rows: Iterator[ResultRow], _heading: bool) -> Iterator[str]:
     """Yield a Markdown table, which always has a heading."""
     yield _markdown_row(names)
     yield _markdown_row(["---"] * len(names))
@@ -61,10 +59,7 @@ def format_csv(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -
 
     A column name or text that begins like a formula is escaped, so that no spreadsheet runs it.
     """
-    texts = (
-        [escape_formula(one) if isinstance(one, str) else format_value(one) for one in row]
-        for row in rows
-    )
+    texts = ([escape_formula(one) if isinstance(one, str) else format_value(one) for one in row] for row in rows)
     for cells in chain([list(map(escape_formula, names))] if heading else (), texts):
         line = io.StringIO()
         # Older Pythons quote a line break only if it is part of the line terminator.
@@ -72,9 +67,7 @@ def format_csv(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -
         yield line.getvalue().removesuffix("\r\n")
 
 
-def format_sqlite3_csv(
-    names: Sequence[str], rows: Iterator[ResultRow], heading: bool
-) -> Iterator[str]:
+def format_sqlite3_csv(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -> Iterator[str]:
     """Yield comma-separated values with unchanged texts, quoted as sqlite3 quotes them.
 
     A column name that begins like a formula is escaped.
@@ -106,9 +99,7 @@ def _object(values: dict[str, Any]) -> str:
         return f"{{{', '.join(re.sub('Infinity$', '9e999', pair[1:-1]) for pair in pairs)}}}"
 
 
-def format_name_value_lines(
-    names: Sequence[str], rows: Iterator[ResultRow], _heading: bool
-) -> Iterator[str]:
+def format_name_value_lines(names: Sequence[str], rows: Iterator[ResultRow], _heading: bool) -> Iterator[str]:
     """Yield a line for each value, ``name = value``, and an empty one between rows."""
     width = max(map(display_width, names))
     for number, row in enumerate(rows):
@@ -118,9 +109,7 @@ def format_name_value_lines(
             yield f"{' ' * (width - display_width(name))}{name} = {format_value(value)}"
 
 
-def format_pipe_separated(
-    names: Sequence[str], rows: Iterator[ResultRow], heading: bool
-) -> Iterator[str]:
+def format_pipe_separated(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -> Iterator[str]:
     """Yield one line per row, with the values separated by ``|``."""
     for cells in chain([names] if heading else (), rows):
         yield "|".join(map(format_value, cells))

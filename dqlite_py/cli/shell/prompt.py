@@ -41,9 +41,7 @@ class SqlCompleter(Completer):
         self._commands = sorted(commands)
         self._names = names
 
-    def get_completions(
-        self, document: Document, complete_event: CompleteEvent
-    ) -> Iterable[Completion]:
+    def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterable[Completion]:
         """Yield the completions of the word before the cursor."""
         del complete_event
         begun = document.get_word_before_cursor(pattern=WORD_PATTERN)

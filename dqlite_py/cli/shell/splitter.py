@@ -85,11 +85,7 @@ class _Splitter:
             self._add(number, line[start : len(line) if _SPACE.match(line, end) else end])
             start += len(self._parts[-1])
             part, self._parts = "".join(self._parts), []
-            ends = (
-                sqltext.TRIGGER_END.match(part)
-                if self._trigger
-                else not sqltext.CREATE_TRIGGER.match(part)
-            )
+            ends = sqltext.TRIGGER_END.match(part) if self._trigger else not sqltext.CREATE_TRIGGER.match(part)
             self._trigger.append(part)
             if ends:
                 yield from self.take()

@@ -63,12 +63,7 @@ class SqlShell:
     """
 
     def __init__(
-        self,
-        settings: Settings,
-        targets: Sequence[ServerTarget],
-        style: OutputStyle,
-        *,
-        interactive: bool,
+        self, settings: Settings, targets: Sequence[ServerTarget], style: OutputStyle, *, interactive: bool
     ) -> None:
         self.style = style
         self.interactive = interactive

@@ -24,9 +24,7 @@ from dqlite_py.client.transport import run_blocking
 class BufferedCursor(Cursor):
     """A cursor that buffers all rows in ``execute``, for fetching outside the greenlet."""
 
-    def execute(
-        self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None
-    ) -> Self:
+    def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:
         """Run a statement and wait until all its rows have arrived."""
         super().execute(sql, parameters, consistency=consistency)
         self.connection.run(self._require_rows().prefetch())

@@ -96,11 +96,7 @@ class DqliteDialect(SQLiteDialect):
         return tuple(map(int, version.split(".")))
 
     def get_table_names(
-        self,
-        connection: Any,
-        schema: str | None = None,
-        sqlite_include_internal: bool = False,
-        **options: Any,
+        self, connection: Any, schema: str | None = None, sqlite_include_internal: bool = False, **options: Any
     ) -> list[str]:
         """Return the names of all tables except the servers' internal ones."""
         names = super().get_table_names(  # type: ignore[no-untyped-call]

@@ -26,14 +26,7 @@ from dqlite_py.http.grpc.messages import (
     frame_message,
     percent_encode,
 )
-from dqlite_py.http.grpc.service import (
-    CallContext,
-    Code,
-    GrpcError,
-    GrpcMethod,
-    GrpcService,
-    MethodKind,
-)
+from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcMethod, GrpcService, MethodKind
 from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.hpack import HeaderEncoder
 from dqlite_py.http.h2.request_head import RequestHead
@@ -45,14 +38,7 @@ from dqlite_py.loop.promise import Promise
 CONTENT_TYPE = b"application/grpc"
 # Headers of the gRPC protocol itself, which handlers do not see as metadata.
 _RESERVED = frozenset(
-    {
-        b"te",
-        b"content-type",
-        b"grpc-timeout",
-        b"grpc-encoding",
-        b"grpc-accept-encoding",
-        b"user-agent",
-    }
+    {b"te", b"content-type", b"grpc-timeout", b"grpc-encoding", b"grpc-accept-encoding", b"user-agent"}
 )
 
 RESPONSE_HEADERS = ((b":status", b"200"), (b"content-type", CONTENT_TYPE))
@@ -97,10 +83,7 @@ def is_grpc(head: RequestHead) -> bool:
 
 
 def parse_call_headers(
-    head: RequestHead,
-    methods: Mapping[bytes, GrpcMethod],
-    certificate_name: str | None = None,
-    client: str = "",
+    head: RequestHead, methods: Mapping[bytes, GrpcMethod], certificate_name: str | None = None, client: str = ""
 ) -> ParsedCallHeaders:
     """Parse the request headers of a call (gRPC over HTTP2, "Requests").
 
@@ -113,10 +96,7 @@ def parse_call_headers(
 
 
 def _parse_call_headers(
-    head: RequestHead,
-    methods: Mapping[bytes, GrpcMethod],
-    certificate_name: str | None,
-    client: str,
+    head: RequestHead, methods: Mapping[bytes, GrpcMethod], certificate_name: str | None, client: str
 ) -> ParsedCallHeaders:
     metadata: dict[str, str | bytes] = {}
     remaining_s: float | None = None
@@ -132,18 +112,13 @@ def _parse_call_headers(
     call = CallContext(metadata, remaining_s, certificate_name, client, accepts_lazy_message=True)
     if head.method != b"POST":
         text = head.method.decode("latin-1")
-        raise GrpcError(
-            Code.INTERNAL, f'Received a HEADERS frame with :method "{text}" which should be POST'
-        )
+        raise GrpcError(Code.INTERNAL, f'Received a HEADERS frame with :method "{text}" which should be POST')
     method = methods.get(head.path)
     if method is None:
         return ParsedCallHeaders(call, error=_unknown_method_error(head.path, methods))
     if encoding not in {b"identity", b"gzip"}:
         text = encoding.decode("ascii", "replace")
-        rpc_error = GrpcError(
-            Code.UNIMPLEMENTED,
-            f'grpc: Decompressor is not installed for grpc-encoding "{text}"',
-        )
+        rpc_error = GrpcError(Code.UNIMPLEMENTED, f'grpc: Decompressor is not installed for grpc-encoding "{text}"')
         return ParsedCallHeaders(call, error=rpc_error, has_unknown_encoding=True)
     return ParsedCallHeaders(call, method, gzip=encoding == b"gzip")
 
@@ -161,9 +136,7 @@ def _metadata_value(name: bytes, value: bytes) -> str | bytes:
             raise binascii.Error("padded, but not enough")
         return base64.b64decode(first + b"=" * missing, validate=True)
     except binascii.Error:
-        raise GrpcError(
-            Code.INTERNAL, f"malformed binary metadata in header {name.decode('ascii')}"
-        ) from None
+        raise GrpcError(Code.INTERNAL, f"malformed binary metadata in header {name.decode('ascii')}") from None
 
 
 def _unknown_method_error(path: bytes, methods: Mapping[bytes, GrpcMethod]) -> GrpcError:
@@ -219,9 +192,7 @@ class GrpcCall(ABC):
         "ended",
     )
 
-    def __init__(
-        self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders
-    ) -> None:
+    def __init__(self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders) -> None:
         stream.handler = self
         self._host = host
         self._service = service
@@ -242,9 +213,7 @@ class GrpcCall(ABC):
         self.ended = False  # the status is sent, or the client is gone
         self._deadline: asyncio.TimerHandle | None = None
         if head.context.time_to_deadline_s is not None:
-            self._deadline = host.loop.call_later(
-                head.context.time_to_deadline_s, self._on_deadline
-            )
+            self._deadline = host.loop.call_later(head.context.time_to_deadline_s, self._on_deadline)
 
     @property
     def path(self) -> str:
@@ -414,9 +383,7 @@ class GrpcCall(ABC):
     def _start_headers(self) -> None:
         self._headers_sent = True
         connection = self._host.connection
-        block = connection.encoder.encode(
-            GZIP_RESPONSE_HEADERS if self._head.gzip else RESPONSE_HEADERS
-        )
+        block = connection.encoder.encode(GZIP_RESPONSE_HEADERS if self._head.gzip else RESPONSE_HEADERS)
         connection.send_headers(self._stream, block, end=False)
 
     def _send_response(self, response: Any) -> None:
@@ -473,9 +440,7 @@ class GrpcCall(ABC):
             self._budgeted_bytes = 0
         if self._method is not UNKNOWN_METHOD:
             taken_s = self._host.loop.time() - self._started_s
-            service.observer.on_call_finished(
-                self._method.path, code, taken_s, self._head.context.client_address
-            )
+            service.observer.on_call_finished(self._method.path, code, taken_s, self._head.context.client_address)
 
 
 def _prefix(size_bytes: int) -> bytes:
@@ -491,9 +456,7 @@ class RejectedCall(GrpcCall):
 
     __slots__ = ()
 
-    def __init__(
-        self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders
-    ) -> None:
+    def __init__(self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders) -> None:
         super().__init__(host, service, stream, head)
         assert head.error is not None
         self.fail(head.error)
@@ -516,11 +479,7 @@ class SingleRequestCall(GrpcCall):
             if self._assembler is None and len(data) >= MESSAGE_PREFIX.size:  # the common case
                 compressed, length = MESSAGE_PREFIX.unpack_from(data)
                 max_bytes = self._service.limits.max_message_bytes
-                if (
-                    not compressed
-                    and length == len(data) - MESSAGE_PREFIX.size
-                    and length <= max_bytes
-                ):
+                if not compressed and length == len(data) - MESSAGE_PREFIX.size and length <= max_bytes:
                     self._begin(data[MESSAGE_PREFIX.size :])
                     return
         messages = self._assemble_messages(data)
@@ -645,18 +604,9 @@ class BidiCall(GrpcCall):
     waits for its first request starts when that request arrives, so unused streams cost little.
     """
 
-    __slots__ = (
-        "_client_done",
-        "_message_waiter",
-        "_queue",
-        "_queued_bytes",
-        "_withheld_window_bytes",
-        "started",
-    )
+    __slots__ = ("_client_done", "_message_waiter", "_queue", "_queued_bytes", "_withheld_window_bytes", "started")
 
-    def __init__(
-        self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders
-    ) -> None:
+    def __init__(self, host: GrpcCallHost, service: GrpcService, stream: H2Stream, head: ParsedCallHeaders) -> None:
         super().__init__(host, service, stream, head)
         self._queue: deque[bytes] = deque()
         self._queued_bytes = 0

@@ -20,12 +20,7 @@ from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.http.h2 import frames, settings
 from dqlite_py.http.h2.framer import FrameParser
 from dqlite_py.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
-from dqlite_py.http.h2.hpack import (
-    HeaderBlockError,
-    HeaderDecoder,
-    HeaderEncoder,
-    HeaderListTooLarge,
-)
+from dqlite_py.http.h2.hpack import HeaderBlockError, HeaderDecoder, HeaderEncoder, HeaderListTooLarge
 
 Metadata = Sequence[tuple[str, str]]
 
@@ -37,9 +32,7 @@ _READ_BYTES = 1 << 16
 RECEIVE_WINDOW_BYTES = 1 << 20  # the most data in flight to a slow reader
 CLIENT_PREFACE = (
     frames.PREFACE
-    + frames.encode_settings(
-        [(settings.ENABLE_PUSH, 0), (settings.INITIAL_WINDOW_SIZE, RECEIVE_WINDOW_BYTES)]
-    )
+    + frames.encode_settings([(settings.ENABLE_PUSH, 0), (settings.INITIAL_WINDOW_SIZE, RECEIVE_WINDOW_BYTES)])
     + frames.encode_window_update(0, RECEIVE_WINDOW_BYTES - frames.DEFAULT_WINDOW_BYTES)
 )
 # See gRPC over HTTP2, "Errors". Every other reset code maps to INTERNAL.
@@ -166,11 +159,7 @@ class GrpcClientConnection:
         Pass the received bytes to ``decode_repeated_response``, and to ``feed`` if that returns
         None.
         """
-        block, opening, flow_bytes = (
-            self._block,
-            self._prefix_struct,
-            len(message) + MESSAGE_PREFIX.size,
-        )
+        block, opening, flow_bytes = (self._block, self._prefix_struct, len(message) + MESSAGE_PREFIX.size)
         if (
             self._template is None
             or (path, metadata) != self._last_call
@@ -284,9 +273,7 @@ class GrpcClientConnection:
             self.messages += self._assembler.feed(data)
             self.call_ended = ended
 
-    def on_headers(
-        self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool
-    ) -> None:
+    def on_headers(self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool) -> None:
         """Process the headers or trailers of a response."""
         del depends_on
         fields = self._decoder.decode(block)  # even for an old call, to keep HPACK in sync
@@ -303,11 +290,7 @@ class GrpcClientConnection:
         if stream_id == self._stream_id and not self.call_ended:
             is_known = code in ErrorCode.__members__.values()
             self.was_reset = True
-            status = (
-                STATUS_BY_RESET_CODE.get(ErrorCode(code), Code.INTERNAL)
-                if is_known
-                else Code.INTERNAL
-            )
+            status = STATUS_BY_RESET_CODE.get(ErrorCode(code), Code.INTERNAL) if is_known else Code.INTERNAL
             self._end(status, f"the server gave the call up ({code})")
 
     def on_settings(self, payload: bytes) -> None:
@@ -369,9 +352,7 @@ class GrpcClientConnection:
         if self._consumed_bytes >= RECEIVE_WINDOW_BYTES // 2:
             self.pending_frames.append(frames.encode_window_update(0, self._consumed_bytes))
             if not self.call_ended:
-                self.pending_frames.append(
-                    frames.encode_window_update(self._stream_id, self._consumed_bytes)
-                )
+                self.pending_frames.append(frames.encode_window_update(self._stream_id, self._consumed_bytes))
             self._consumed_bytes = 0
 
     def _fail(self, code: Code, detail: str) -> None:
@@ -384,9 +365,7 @@ class GrpcClientConnection:
         self._failure, self.call_ended = (code, detail), True
 
 
-async def call_unary(
-    host: str, port: int, path: str, request: bytes, tls: ssl.SSLContext | None = None
-) -> bytes:
+async def call_unary(host: str, port: int, path: str, request: bytes, tls: ssl.SSLContext | None = None) -> bytes:
     """Make one unary call on a new connection and return the response; cancel it to give up.
 
     Servers use this for the few calls they make themselves, such as joining, because grpcio would
@@ -394,9 +373,7 @@ async def call_unary(
     server hangs up, resets the call or does not speak gRPC. Raises OSError if it is unreachable.
     """
     name = None if tls is None else host
-    exchange = GrpcClientConnection(
-        f"{host}:{port}", secure=bool(tls), max_bytes=MAX_UNARY_RESPONSE_BYTES
-    )
+    exchange = GrpcClientConnection(f"{host}:{port}", secure=bool(tls), max_bytes=MAX_UNARY_RESPONSE_BYTES)
     exchange.start_call(path, ())
     exchange.send(request, last=True)
     reader, writer = await asyncio.open_connection(host, port, ssl=tls, server_hostname=name)

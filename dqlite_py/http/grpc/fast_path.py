@@ -12,13 +12,7 @@ from collections.abc import Callable
 from struct import Struct
 from typing import Final
 
-from dqlite_py.http.grpc.call import (
-    OK_TRAILER_BLOCK,
-    RESPONSE_HEADER_BLOCK,
-    GrpcCallHost,
-    ParsedCallHeaders,
-    UnaryCall,
-)
+from dqlite_py.http.grpc.call import OK_TRAILER_BLOCK, RESPONSE_HEADER_BLOCK, GrpcCallHost, ParsedCallHeaders, UnaryCall
 from dqlite_py.http.grpc.messages import MESSAGE_PREFIX
 from dqlite_py.http.grpc.service import Code, GrpcService
 from dqlite_py.http.h2 import frames
@@ -29,11 +23,7 @@ _TRAILER_FLAGS: Final = frames.END_HEADERS | frames.END_STREAM
 
 
 def try_fast_path(
-    host: GrpcCallHost,
-    service: GrpcService,
-    data: bytes,
-    now_s: float,
-    write: Callable[[bytes], object],
+    host: GrpcCallHost, service: GrpcService, data: bytes, now_s: float, write: Callable[[bytes], object]
 ) -> bool:
     """Serve ``data`` if it is a fast-path call; return False if it needs the general path.
 
@@ -66,9 +56,7 @@ def try_fast_path(
         UnaryCall(host, service, stream, call_head).respond_when_done(response)
         return True
     size = len(response)
-    if not connection.reserve_fast_path_response(
-        stream_id, len(data) - body_at, size + MESSAGE_PREFIX.size, now_s
-    ):
+    if not connection.reserve_fast_path_response(stream_id, len(data) - body_at, size + MESSAGE_PREFIX.size, now_s):
         return False  # the method has no side effects, so the general path can repeat it
     prefix = _RESPONSE_PREFIX.pack(
         0, len(RESPONSE_HEADER_BLOCK), frames.HEADERS, frames.END_HEADERS, stream_id,
@@ -82,7 +70,5 @@ def try_fast_path(
     write(b"".join((prefix, response, trailers)))
     observer = service.observer
     observer.calls_started[method.path] += 1
-    observer.on_call_finished(
-        method.path, Code.OK, host.loop.time() - now_s, call_head.context.client_address
-    )
+    observer.on_call_finished(method.path, Code.OK, host.loop.time() - now_s, call_head.context.client_address)
     return True

@@ -85,13 +85,10 @@ class MessageAssembler:
         if compressed > 1:
             raise GrpcError(Code.INTERNAL, f"grpc: received unexpected payload format {compressed}")
         if compressed and not self._gzip:
-            raise GrpcError(
-                Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding"
-            )
+            raise GrpcError(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
         if length > self._max_bytes:
             raise GrpcError(
-                Code.RESOURCE_EXHAUSTED,
-                f"grpc: received message larger than max ({length} vs. {self._max_bytes})",
+                Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({length} vs. {self._max_bytes})"
             )
 
     def _decompress(self, data: bytes) -> bytes:
@@ -99,23 +96,16 @@ class MessageAssembler:
         try:
             message = inflater.decompress(data, self._max_bytes + 1)
         except zlib.error as error:
-            raise GrpcError(
-                Code.INTERNAL, f"grpc: failed to decompress the received message: {error}"
-            ) from None
+            raise GrpcError(Code.INTERNAL, f"grpc: failed to decompress the received message: {error}") from None
         if len(message) > self._max_bytes:
             raise GrpcError(
                 Code.RESOURCE_EXHAUSTED,
-                "grpc: message after decompression larger than max "
-                f"({len(message)} vs. {self._max_bytes})",
+                f"grpc: message after decompression larger than max ({len(message)} vs. {self._max_bytes})",
             )
         if not inflater.eof:
-            raise GrpcError(
-                Code.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF"
-            )
+            raise GrpcError(Code.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF")
         if inflater.unused_data:  # decoding only the first gzip member would change the message
-            raise GrpcError(
-                Code.INTERNAL, "grpc: failed to decompress the received message: more than one"
-            )
+            raise GrpcError(Code.INTERNAL, "grpc: failed to decompress the received message: more than one")
         return message
 
 
@@ -139,7 +129,4 @@ def percent_encode(text: str) -> bytes:
     if bare and raw.isascii() and raw.decode("ascii").isprintable() and b"%" not in raw:
         return raw
     first = 0x20 if bare else 0x21
-    return b"".join(
-        bytes((byte,)) if first <= byte <= 0x7E and byte != 0x25 else b"%%%02X" % byte
-        for byte in raw
-    )
+    return b"".join(bytes((byte,)) if first <= byte <= 0x7E and byte != 0x25 else b"%%%02X" % byte for byte in raw)

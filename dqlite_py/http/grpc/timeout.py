@@ -6,14 +6,7 @@ from dqlite_py.http.grpc.service import Code, GrpcError
 
 MAX_DIGITS = 8
 
-_UNIT_S = {
-    ord("H"): 3600.0,
-    ord("M"): 60.0,
-    ord("S"): 1.0,
-    ord("m"): 1e-3,
-    ord("u"): 1e-6,
-    ord("n"): 1e-9,
-}
+_UNIT_S = {ord("H"): 3600.0, ord("M"): 60.0, ord("S"): 1.0, ord("m"): 1e-3, ord("u"): 1e-6, ord("n"): 1e-9}
 
 
 def parse_timeout(value: bytes) -> float:

@@ -14,26 +14,10 @@ from typing import Protocol
 from dqlite_py.http.h2 import frames, settings
 from dqlite_py.http.h2.framer import FrameParser
 from dqlite_py.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
-from dqlite_py.http.h2.hpack import (
-    HeaderBlockError,
-    HeaderDecoder,
-    HeaderEncoder,
-    HeaderListTooLarge,
-)
-from dqlite_py.http.h2.request_head import (
-    HeaderFields,
-    MalformedHeaders,
-    RequestHead,
-    RequestHeadParser,
-)
+from dqlite_py.http.h2.hpack import HeaderBlockError, HeaderDecoder, HeaderEncoder, HeaderListTooLarge
+from dqlite_py.http.h2.request_head import HeaderFields, MalformedHeaders, RequestHead, RequestHeadParser
 from dqlite_py.http.h2.sender import FrameSender, H2Stream
-from dqlite_py.http.h2.settings import (
-    SMALL_HEAD_BYTES,
-    FrameRateLimiter,
-    H2Limits,
-    LargeHeadBudget,
-    PingPolicy,
-)
+from dqlite_py.http.h2.settings import SMALL_HEAD_BYTES, FrameRateLimiter, H2Limits, LargeHeadBudget, PingPolicy
 
 MAX_GOAWAY_REASON_BYTES = 200
 HEADER_BOMB_FACTOR = 4  # a header list this many times over the limit is treated as an attack
@@ -95,16 +79,10 @@ class H2Connection:
         # A subset of the limiters below; see ``is_throttled``.
         self.depleted_limiters: set[FrameRateLimiter] = set()
         shared = (self.depleted_limiters, now_s)
-        self._empty_frames = FrameRateLimiter(
-            limits.empty_frame_rate, "frames that carry nothing", *shared
-        )
+        self._empty_frames = FrameRateLimiter(limits.empty_frame_rate, "frames that carry nothing", *shared)
         self._resets = FrameRateLimiter(limits.reset_rate, "reset streams", *shared)
-        self._settings_frames = FrameRateLimiter(
-            limits.settings_frame_rate, "SETTINGS frames", *shared
-        )
-        self._pings = PingPolicy(
-            limits.min_ping_interval_s, limits.min_idle_ping_interval_s, limits.max_ping_strikes
-        )
+        self._settings_frames = FrameRateLimiter(limits.settings_frame_rate, "SETTINGS frames", *shared)
+        self._pings = PingPolicy(limits.min_ping_interval_s, limits.min_idle_ping_interval_s, limits.max_ping_strikes)
         self.sender = FrameSender(limits.max_output_bytes, self._empty_frames, self._pings)
         self.data_to_send = self.sender.data_to_send
         self.streams: dict[int, H2Stream] = {}
@@ -144,9 +122,7 @@ class H2Connection:
 
     def is_throttled(self, now_s: float) -> bool:
         """Return whether the peer is using up a flood limit and gets less processing time."""
-        self.depleted_limiters -= {
-            one for one in self.depleted_limiters if not one.is_depleted(now_s)
-        }
+        self.depleted_limiters -= {one for one in self.depleted_limiters if not one.is_depleted(now_s)}
         return bool(self.depleted_limiters)
 
     @property
@@ -161,9 +137,7 @@ class H2Connection:
         stream.unacknowledged_bytes += size_bytes
         if stream.unacknowledged_bytes * 2 >= self._limits.stream_window_bytes:
             stream.receive_window += stream.unacknowledged_bytes
-            self.sender.send_control_frame(
-                frames.encode_window_update(stream.id, stream.unacknowledged_bytes)
-            )
+            self.sender.send_control_frame(frames.encode_window_update(stream.id, stream.unacknowledged_bytes))
             stream.unacknowledged_bytes = 0
 
     def send_headers(self, stream: H2Stream, block: bytes, *, end: bool) -> None:
@@ -199,9 +173,7 @@ class H2Connection:
         else:
             self._close_stream(stream)
 
-    def send_chunked_response(
-        self, stream: H2Stream, head: bytes, chunks: Sequence[bytes], trailers: bytes
-    ) -> None:
+    def send_chunked_response(self, stream: H2Stream, head: bytes, chunks: Sequence[bytes], trailers: bytes) -> None:
         """Send a complete response whose body is too large to copy into one buffer."""
         if self.encoder.is_size_update_due:
             head = self.encoder.add_pending_size_update(head)
@@ -245,18 +217,14 @@ class H2Connection:
         """
         if self.is_refusing_streams:
             return
-        self.sender.send_control_frame(
-            frames.encode_goaway(frames.STREAM_ID_MASK, ErrorCode.NO_ERROR, b"")
-        )
+        self.sender.send_control_frame(frames.encode_goaway(frames.STREAM_ID_MASK, ErrorCode.NO_ERROR, b""))
 
     def refuse_new_streams(self) -> None:
         """Send the final GOAWAY: open streams are served, later ones are refused. Idempotent."""
         if self.is_refusing_streams:
             return  # the last stream id of GOAWAY must not grow (RFC 9113 section 6.8)
         self._refuse_after = self.last_stream_id
-        self.sender.send_control_frame(
-            frames.encode_goaway(self.last_stream_id, ErrorCode.NO_ERROR, b"")
-        )
+        self.sender.send_control_frame(frames.encode_goaway(self.last_stream_id, ErrorCode.NO_ERROR, b""))
 
     def fail(self, code: ErrorCode, reason: str) -> None:
         """End the connection now: send GOAWAY, reset every stream and notify the event handler."""
@@ -288,12 +256,7 @@ class H2Connection:
         continue with ``open_fast_path_stream`` or ``reserve_fast_path_response``.
         """
         framer, size, unpack = self._framer, len(data), frames.FRAME_HEADER.unpack_from
-        if (
-            size < 2 * frames.FRAME_HEADER_BYTES
-            or self.is_closed
-            or self.is_refusing_streams
-            or self.depleted_limiters
-        ):
+        if size < 2 * frames.FRAME_HEADER_BYTES or self.is_closed or self.is_refusing_streams or self.depleted_limiters:
             return None
         _, length, *kind, stream_id = unpack(data)
         data_at = frames.FRAME_HEADER_BYTES + length
@@ -307,16 +270,12 @@ class H2Connection:
         if len(self.streams) >= self._limits.max_concurrent_streams:
             return None
         high, length, *kind, second_id = unpack(data, data_at)
-        fits = (
-            not high and length == size - body_at and length <= min(self._window, MAX_FRAME_BYTES)
-        )
+        fits = not high and length == size - body_at and length <= min(self._window, MAX_FRAME_BYTES)
         if kind != _FINAL_DATA or second_id != stream_id or not fits:
             return None
         return head, stream_id, body_at
 
-    def open_fast_path_stream(
-        self, head: RequestHead, stream_id: int, flow_bytes: int, now_s: float
-    ) -> H2Stream:
+    def open_fast_path_stream(self, head: RequestHead, stream_id: int, flow_bytes: int, now_s: float) -> H2Stream:
         """Open the stream for a complete request that ``match_fast_path_request`` recognized."""
         self._account_fast_path_request(stream_id, flow_bytes, now_s)
         stream = H2Stream(stream_id, head, now_s, 0, self.sender.initial_stream_window)
@@ -324,16 +283,12 @@ class H2Connection:
         self.streams[stream_id] = stream
         return stream
 
-    def reserve_fast_path_response(
-        self, stream_id: int, flow_bytes: int, response_bytes: int, now_s: float
-    ) -> bool:
+    def reserve_fast_path_response(self, stream_id: int, flow_bytes: int, response_bytes: int, now_s: float) -> bool:
         """Account for a fast-path request and its one-frame response, which the caller writes.
 
         Returns False, and changes nothing, if the response cannot be sent immediately.
         """
-        fits = (
-            self.sender.reserve_single_frame(response_bytes) and not self.encoder.is_size_update_due
-        )
+        fits = self.sender.reserve_single_frame(response_bytes) and not self.encoder.is_size_update_due
         if fits:
             self._account_fast_path_request(stream_id, flow_bytes, now_s)
         return fits
@@ -376,9 +331,7 @@ class H2Connection:
         call: StreamHandler = stream.handler
         call.on_body(data, ended=ended)
 
-    def on_headers(
-        self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool
-    ) -> None:
+    def on_headers(self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool) -> None:
         """Open a stream for a header block, or treat the block as the trailers of an open stream.
 
         The block is always decoded, even for a closed stream, because the HPACK table belongs to
@@ -437,10 +390,7 @@ class H2Connection:
 
     def _is_old(self, stream: H2Stream | None) -> bool:
         """Return whether a stream is too old for its reset to be a rapid-reset attack."""
-        return (
-            stream is not None
-            and self.last_received_s - stream.started_s >= self._limits.free_reset_age_s
-        )
+        return stream is not None and self.last_received_s - stream.started_s >= self._limits.free_reset_age_s
 
     def on_settings(self, payload: bytes) -> None:
         """Apply the peer's settings and acknowledge them."""
@@ -512,9 +462,7 @@ class H2Connection:
             self.streams.pop(stream.id, None)
             self._handler.on_stream_reset(stream, violation.code)
         self._history.record_reset(violation.stream_id)
-        self.sender.send_control_frame(
-            frames.encode_rst_stream(violation.stream_id, violation.code)
-        )
+        self.sender.send_control_frame(frames.encode_rst_stream(violation.stream_id, violation.code))
 
     # --- streams ---
 
@@ -530,9 +478,7 @@ class H2Connection:
         if head.size_bytes > SMALL_HEAD_BYTES:
             self._large_heads.admit(stream_id, head.size_bytes, self.streams)
         window_bytes = self._limits.stream_window_bytes
-        stream = H2Stream(
-            stream_id, head, self.last_received_s, window_bytes, self.sender.initial_stream_window
-        )
+        stream = H2Stream(stream_id, head, self.last_received_s, window_bytes, self.sender.initial_stream_window)
         if ended:
             stream.check_content_length(ended=True)
             stream.remote_ended = True

@@ -22,9 +22,7 @@ class FrameReceiver(Protocol):
         ``data`` excludes padding; ``flow_bytes`` is its size for flow control.
         """
 
-    def on_headers(
-        self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool
-    ) -> None:
+    def on_headers(self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool) -> None:
         """Process a complete header block: a HEADERS frame joined with its CONTINUATION frames."""
 
     def on_priority(self, stream_id: int, depends_on: int) -> None:
@@ -199,10 +197,7 @@ class FrameParser:
         if flags & frames.END_HEADERS:
             self._block = None
             self._receiver.on_headers(
-                block.stream_id,
-                b"".join(block.parts),
-                depends_on=block.depends_on,
-                ended=block.ended,
+                block.stream_id, b"".join(block.parts), depends_on=block.depends_on, ended=block.ended
             )
 
     def _check_block(self, block: _PartialHeaderBlock) -> None:

@@ -84,9 +84,7 @@ def encode_frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") ->
     return _pack(length >> 16, length & 0xFFFF, kind, flags, stream_id) + payload
 
 
-def encode_header_frames(
-    block: bytes, stream_id: int, max_frame_bytes: int, *, end_stream: bool
-) -> Iterator[bytes]:
+def encode_header_frames(block: bytes, stream_id: int, max_frame_bytes: int, *, end_stream: bool) -> Iterator[bytes]:
     """Yield a header block as one HEADERS frame and as many CONTINUATION frames as it needs.
 
     No other frame may be sent between them (RFC 9113 section 6.10).

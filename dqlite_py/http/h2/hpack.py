@@ -45,10 +45,7 @@ _NAMES_ALONE = (
 ).split()
 
 # Index i of the specification is STATIC_TABLE[i - 1].
-STATIC_TABLE: Final[tuple[tuple[bytes, bytes], ...]] = (
-    *_WITH_VALUES,
-    *((name, b"") for name in _NAMES_ALONE),
-)
+STATIC_TABLE: Final[tuple[tuple[bytes, bytes], ...]] = (*_WITH_VALUES, *((name, b"") for name in _NAMES_ALONE))
 
 # The size of an entry besides its name and value (RFC 7541 section 4.1). RFC 9113 section 6.5.2
 # uses the same overhead for the size of a header list.
@@ -62,9 +59,7 @@ DEFAULT_HEADER_LIST_BYTES: Final = 65_536
 _FIRST_DYNAMIC: Final = len(STATIC_TABLE) + 1
 # Index 0 is invalid (RFC 7541 section 6.1) and is never looked up.
 _STATIC_ENTRIES: Final[tuple[HeaderField, ...]] = ((b"", b""), *STATIC_TABLE)
-_STATIC_SIZES: Final = tuple(
-    len(name) + len(value) + ENTRY_OVERHEAD_BYTES for name, value in _STATIC_ENTRIES
-)
+_STATIC_SIZES: Final = tuple(len(name) + len(value) + ENTRY_OVERHEAD_BYTES for name, value in _STATIC_ENTRIES)
 
 # 28 bits exceed any valid size or index.
 _CONTINUATION_MAX_OCTETS: Final = 4
@@ -88,9 +83,7 @@ _LIST_MAX_BYTES: Final = 512
 
 _INDEXED: Final = {field: bytes([0x80 | index]) for index, field in enumerate(STATIC_TABLE, 1)}
 # A name with several entries maps to the index of the first.
-_NAME_INDICES: Final = {
-    name: index for index, (name, _) in reversed(list(enumerate(STATIC_TABLE, 1)))
-}
+_NAME_INDICES: Final = {name: index for index, (name, _) in reversed(list(enumerate(STATIC_TABLE, 1)))}
 
 
 class HeaderBlockError(Exception):
@@ -140,9 +133,7 @@ class HeaderDecoder:
     )
 
     def __init__(
-        self,
-        max_table_bytes: int = DEFAULT_TABLE_BYTES,
-        max_list_bytes: int = DEFAULT_HEADER_LIST_BYTES,
+        self, max_table_bytes: int = DEFAULT_TABLE_BYTES, max_list_bytes: int = DEFAULT_HEADER_LIST_BYTES
     ) -> None:
         """Start with an empty dynamic table.
 

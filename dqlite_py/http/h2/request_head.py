@@ -11,9 +11,7 @@ from dqlite_py.http.h2.settings import SMALL_HEAD_BYTES
 HeaderFields = tuple[tuple[bytes, bytes], ...]
 
 _PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path"})
-_CONNECTION_SPECIFIC = frozenset(
-    {b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"}
-)
+_CONNECTION_SPECIFIC = frozenset({b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade"})
 # Names are lower-case tokens. Values have no NUL, CR or LF, and no surrounding whitespace.
 _NAME = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+")
 _BAD_VALUE = re.compile(rb"[\x00\r\n]|^[ \t]|[ \t]$")
@@ -132,13 +130,7 @@ def _head(pseudo: dict[bytes, bytes], regular: HeaderFields, size_bytes: int) ->
     elif not (path.startswith(b"/") or (path == b"*" and method == b"OPTIONS")):
         raise MalformedHeaders(":path does not begin with a slash")
     return RequestHead(
-        method,
-        path,
-        scheme,
-        pseudo.get(b":authority", b""),
-        regular,
-        _content_length(regular),
-        size_bytes,
+        method, path, scheme, pseudo.get(b":authority", b""), regular, _content_length(regular), size_bytes
     )
 
 

@@ -41,9 +41,7 @@ class H2Stream:
         "unacknowledged_bytes",
     )
 
-    def __init__(
-        self, stream_id: int, head: RequestHead, now_s: float, receive: int, send: int
-    ) -> None:
+    def __init__(self, stream_id: int, head: RequestHead, now_s: float, receive: int, send: int) -> None:
         self.id = stream_id
         self.head = head
         self.started_s = now_s  # by the clock passed to ``H2Connection.receive``
@@ -71,9 +69,7 @@ class H2Stream:
         if promised is None:
             return
         if self.received_bytes > promised or (ended and self.received_bytes < promised):
-            raise H2StreamError(
-                self.id, ErrorCode.PROTOCOL_ERROR, "the body differs from content-length"
-            )
+            raise H2StreamError(self.id, ErrorCode.PROTOCOL_ERROR, "the body differs from content-length")
 
 
 class QueuedChunk:
@@ -209,8 +205,7 @@ class FrameSender:
         admits = (
             self.is_writable
             and not self._out
-            and length
-            <= min(self.connection_window, self.initial_stream_window, self.max_frame_bytes)
+            and length <= min(self.connection_window, self.initial_stream_window, self.max_frame_bytes)
         )
         if admits:
             self.connection_window -= length
@@ -219,9 +214,7 @@ class FrameSender:
             idle.tokens = min(idle.max_tokens, idle.tokens + WINDOW_UPDATES_PER_DATA_FRAME)
         return admits
 
-    def send_chunked_response(
-        self, stream: H2Stream, head: bytes, chunks: Iterable[bytes], trailers: bytes
-    ) -> None:
+    def send_chunked_response(self, stream: H2Stream, head: bytes, chunks: Iterable[bytes], trailers: bytes) -> None:
         """Send a complete response whose body is a sequence of chunks, as flow control allows."""
         self.send_headers(stream, head, end=False)
         length = 0
@@ -346,17 +339,13 @@ class FrameSender:
         return sent
 
     def _emit_block(self, stream: H2Stream, block: bytes, *, end: bool) -> None:
-        for encoded in frames.encode_header_frames(
-            block, stream.id, self.max_frame_bytes, end_stream=end
-        ):
+        for encoded in frames.encode_header_frames(block, stream.id, self.max_frame_bytes, end_stream=end):
             self.send_control_frame(encoded)
         self._pings.has_sent_data = True
 
     def _emit_data(self, stream: H2Stream, payload: bytes, *, end: bool) -> None:
         length, flags = len(payload), frames.END_STREAM if end else 0
-        head = frames.FRAME_HEADER.pack(
-            length >> 16, length & 0xFFFF, frames.DATA, flags, stream.id
-        )
+        head = frames.FRAME_HEADER.pack(length >> 16, length & 0xFFFF, frames.DATA, flags, stream.id)
         self._out += (head, payload)
         self.encoded_bytes += frames.FRAME_HEADER_BYTES + length
         stream.send_window -= length

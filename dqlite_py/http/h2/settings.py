@@ -48,9 +48,7 @@ class H2Limits:
     # reach the same deadline.
     reset_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=1_000, per_s=100.0))
     free_reset_age_s: float = 1.0
-    empty_frame_rate: RateLimit = field(
-        default_factory=lambda: RateLimit(burst=10_000, per_s=2_000.0)
-    )
+    empty_frame_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=10_000, per_s=2_000.0))
     settings_frame_rate: RateLimit = field(default_factory=lambda: RateLimit(burst=50, per_s=1.0))
     min_ping_interval_s: float = 5.0  # as in etcd, clients that ping more often are disconnected
     min_idle_ping_interval_s: float = 7_200.0
@@ -81,9 +79,7 @@ def parse_settings(payload: bytes) -> Iterator[tuple[int, int]]:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "ENABLE_PUSH is neither 0 nor 1")
         if identifier == INITIAL_WINDOW_SIZE and value > frames.MAX_WINDOW_BYTES:
             raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE too large")
-        if identifier == MAX_FRAME_SIZE and not (
-            frames.DEFAULT_FRAME_BYTES <= value <= frames.MAX_FRAME_SIZE_LIMIT
-        ):
+        if identifier == MAX_FRAME_SIZE and not (frames.DEFAULT_FRAME_BYTES <= value <= frames.MAX_FRAME_SIZE_LIMIT):
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "MAX_FRAME_SIZE out of range")
         yield identifier, value
 
@@ -94,19 +90,9 @@ class FrameRateLimiter:
     Tokens are refilled only when the bucket is low, so well-behaved peers cause almost no work.
     """
 
-    __slots__ = (
-        "_depleted",
-        "_description",
-        "_rate",
-        "_since_s",
-        "depleted_below",
-        "max_tokens",
-        "tokens",
-    )
+    __slots__ = ("_depleted", "_description", "_rate", "_since_s", "depleted_below", "max_tokens", "tokens")
 
-    def __init__(
-        self, rate: RateLimit, description: str, depleted: set[FrameRateLimiter], now_s: float
-    ) -> None:
+    def __init__(self, rate: RateLimit, description: str, depleted: set[FrameRateLimiter], now_s: float) -> None:
         self._rate = rate
         self._description = description
         self._depleted = depleted
@@ -125,9 +111,7 @@ class FrameRateLimiter:
         if self.is_depleted(now_s):
             self._depleted.add(self)
             if self.tokens < 0.0:
-                raise H2ConnectionError(
-                    ErrorCode.ENHANCE_YOUR_CALM, f"too many {self._description}"
-                )
+                raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"too many {self._description}")
 
     def is_depleted(self, now_s: float) -> bool:
         """Refill the bucket for the elapsed time, and return whether it is still low."""
@@ -145,14 +129,7 @@ class PingPolicy:
     strikes, so clients that measure the link during a transfer are not penalized.
     """
 
-    __slots__ = (
-        "_interval_s",
-        "_last_s",
-        "_max_strikes",
-        "_strikes",
-        "_without_streams_s",
-        "has_sent_data",
-    )
+    __slots__ = ("_interval_s", "_last_s", "_max_strikes", "_strikes", "_without_streams_s", "has_sent_data")
 
     def __init__(self, interval_s: float, without_streams_s: float, max_strikes: int) -> None:
         self._interval_s = interval_s

@@ -44,12 +44,7 @@ class EntryApplier:
     """Applies the entries that the Raft core reports as committed. Event loop only."""
 
     def __init__(
-        self,
-        env: ReplicaEnv,
-        databases: DatabaseSet,
-        changes: StateChanges,
-        raft: RawNode,
-        storage: RaftStorage,
+        self, env: ReplicaEnv, databases: DatabaseSet, changes: StateChanges, raft: RawNode, storage: RaftStorage
     ) -> None:
         self._databases = databases
         self._applied = env.applied
@@ -70,9 +65,7 @@ class EntryApplier:
         self._idle = asyncio.Event()
         self._idle.set()
 
-    def connect(
-        self, driver: RaftDriver, leadership: Leadership, checkpointer: Checkpointer
-    ) -> None:
+    def connect(self, driver: RaftDriver, leadership: Leadership, checkpointer: Checkpointer) -> None:
         """Set the components that are notified after entries have been applied."""
         self._driver = driver
         self._leadership = leadership
@@ -178,18 +171,14 @@ class EntryApplier:
             async with self._applied.lock:
                 began_s, first = self._clock.now_s(), position
                 position = await self._apply_run(entries, position)
-                self._record_duration(
-                    self._clock.now_s() - began_s, entries[first].index, position - first
-                )
+                self._record_duration(self._clock.now_s() - began_s, entries[first].index, position - first)
             await self.after_apply()
 
     async def _wait_for_memory(self, entry: Entry) -> None:
         """Delay a follower's entry while the disk is full and its pages do not fit in memory."""
         content = codec.decode(entry.data) if entry.kind is EntryKind.NORMAL else None
         while isinstance(content, FramesEntry) and self._raft.role is not Role.LEADER:
-            if self._checkpointer.has_memory_for(
-                self._databases.find_by_creation_index(content.database_id)
-            ):
+            if self._checkpointer.has_memory_for(self._databases.find_by_creation_index(content.database_id)):
                 return
             await asyncio.sleep(SPACE_RETRY_S)
 
@@ -216,11 +205,7 @@ class EntryApplier:
             self._applied.advance(entry.index)
             return position + 1
         hosted = self._databases.find_by_creation_index(codec.database_id_of(entry.data))
-        if (
-            hosted is not None
-            and hosted.speculation
-            and self._commit_own_batch(hosted, entry.term, entry.index)
-        ):
+        if hosted is not None and hosted.speculation and self._commit_own_batch(hosted, entry.term, entry.index):
             return position + 1
         content = codec.decode(entry.data)
         if isinstance(content, TransactionPartEntry):
@@ -242,9 +227,7 @@ class EntryApplier:
         self._applied.advance(entry.index)
         return position + 1
 
-    async def replace_database(
-        self, hosted: HostedDatabase, path: str, base: BaseIndex, checksums: array[int]
-    ) -> None:
+    async def replace_database(self, hosted: HostedDatabase, path: str, base: BaseIndex, checksums: array[int]) -> None:
         """Replace a damaged database by the file at ``path``, replay the log into it and open it.
 
         The caller holds the checkpointer's lock and the apply lock, and has made a commit index
@@ -314,15 +297,11 @@ class EntryApplier:
         if unfinished is not None:  # otherwise the first part is trimmed, and the file has them all
             unfinished.append(index)
             # Skip pages that this member executed itself or is about to roll back.
-            if index > hosted.base_index and not (
-                hosted.db.has_speculation or hosted.is_rolling_back
-            ):
+            if index > hosted.base_index and not (hosted.db.has_speculation or hosted.is_rolling_back):
                 await self._inject_parts(hosted, unfinished)
         self._advance(index)
 
-    async def _apply_last_part(
-        self, hosted: HostedDatabase, entry: Entry, part: TransactionPartEntry
-    ) -> None:
+    async def _apply_last_part(self, hosted: HostedDatabase, entry: Entry, part: TransactionPartEntry) -> None:
         if hosted.partial_indexes is None:  # pragma: no cover - inconsistent log
             raise CorruptFile(
                 path=hosted.db.path,
@@ -341,17 +320,11 @@ class EntryApplier:
             assert isinstance(part, TransactionPartEntry)
             await hosted.inject_part(part.content.frames)
 
-    async def _inject(
-        self,
-        entries: Sequence[Entry],
-        position: int,
-        first: FramesEntry,
-    ) -> int:
+    async def _inject(self, entries: Sequence[Entry], position: int, first: FramesEntry) -> int:
         hosted = self._databases.find_by_creation_index(first.database_id)
         if hosted is None:  # pragma: no cover - inconsistent log
             raise InvariantBroken(
-                detail=f"entry {entries[position].index} is for database {first.database_id}, "
-                "which does not exist here"
+                detail=f"entry {entries[position].index} is for database {first.database_id}, which does not exist here"
             )
         self._leadership.stop_speculation(hosted)
         self.own_proposals.clear()  # these are from an earlier term and keep databases in memory
@@ -360,9 +333,7 @@ class EntryApplier:
         if has_deltas(first.frames):
             self._leadership.deltas_format_gate.is_format_in_use = True
         run = self._collect_run(entries, position, hosted, first)
-        needed = [
-            (entry.index, content) for entry, content in run if entry.index > hosted.base_index
-        ]
+        needed = [(entry.index, content) for entry, content in run if entry.index > hosted.base_index]
         if hosted.is_sql_open:
             for _, content in needed:
                 hosted.machine.before_apply(content.metadata)
@@ -379,11 +350,7 @@ class EntryApplier:
         return position + len(run)
 
     def _collect_run(
-        self,
-        entries: Sequence[Entry],
-        position: int,
-        hosted: HostedDatabase,
-        first: FramesEntry,
+        self, entries: Sequence[Entry], position: int, hosted: HostedDatabase, first: FramesEntry
     ) -> list[tuple[Entry, FramesEntry]]:
         """Return the consecutive frames entries of one database, starting at ``position``.
 

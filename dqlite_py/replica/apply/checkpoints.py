@@ -46,12 +46,7 @@ class Checkpointer:
     """Decides when checkpoints are due, and runs them one at a time. Event loop only."""
 
     def __init__(
-        self,
-        env: ReplicaEnv,
-        databases: DatabaseSet,
-        changes: StateChanges,
-        leadership: Leadership,
-        driver: RaftDriver,
+        self, env: ReplicaEnv, databases: DatabaseSet, changes: StateChanges, leadership: Leadership, driver: RaftDriver
     ) -> None:
         self._databases = databases
         self._applied = env.applied
@@ -148,9 +143,7 @@ class Checkpointer:
         hard_bytes = self._limits.wal_hard_limit_bytes
         if not self.lacks_space or self._databases.wal_bytes < 2 * hard_bytes:
             return True
-        return hosted is None or (
-            hosted.machine.has_derived_state and hosted.db.wal_bytes < hard_bytes
-        )
+        return hosted is None or (hosted.machine.has_derived_state and hosted.db.wal_bytes < hard_bytes)
 
     async def run(self) -> None:
         """Run a round of checkpoints whenever one is requested, until cancelled."""
@@ -203,9 +196,7 @@ class Checkpointer:
             index, complete = self._last_index, True
             self._repeat_primary_if_due(done)
             for hosted in list(self._databases.hosted):
-                if hosted in done or not (
-                    hosted.needs_checkpoint or hosted.machine.has_derived_state
-                ):
+                if hosted in done or not (hosted.needs_checkpoint or hosted.machine.has_derived_state):
                     await hosted.close_idle_connections()
                     continue
                 try:
@@ -234,12 +225,7 @@ class Checkpointer:
                 # Dropped databases count too: a replay needs their entries until their base moves.
                 try:
                     await self._changes.trim_log(
-                        min(
-                            [
-                                index,
-                                *map(_max_trim_index, self._databases.databases_with_open_files),
-                            ]
-                        )
+                        min([index, *map(_max_trim_index, self._databases.databases_with_open_files)])
                     )
                 except DiskFull as error:
                     shortages.append(error)
@@ -321,13 +307,10 @@ class Checkpointer:
         at_hard_limit = self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes
         for run in runs:
             await run.hosted.free_wal(
-                interrupt_after_s=0.0 if at_hard_limit else self._limits.max_reader_age_s,
-                insist=at_hard_limit,
+                interrupt_after_s=0.0 if at_hard_limit else self._limits.max_reader_age_s, insist=at_hard_limit
             )
 
-    async def _sample(
-        self, chosen: Sequence[HostedDatabase] | None
-    ) -> tuple[int, list[_DatabaseCheckpoint]]:
+    async def _sample(self, chosen: Sequence[HostedDatabase] | None) -> tuple[int, list[_DatabaseCheckpoint]]:
         """Sample the new base, and each database's state, between two entries.
 
         See invariant "durable base".
@@ -337,9 +320,7 @@ class Checkpointer:
             runs = [_DatabaseCheckpoint(hosted, index) for hosted in self._select(chosen)]
         return index, [run for run in runs if run.hosted.needs_checkpoint]
 
-    async def _drained_sample(
-        self, chosen: Sequence[HostedDatabase] | None
-    ) -> tuple[int, list[_DatabaseCheckpoint]]:
+    async def _drained_sample(self, chosen: Sequence[HostedDatabase] | None) -> tuple[int, list[_DatabaseCheckpoint]]:
         """Like ``_sample``, but at a moment when no batch is executing or uncommitted.
 
         A database that is created meanwhile executes nothing before the sample, and one that is

@@ -60,9 +60,7 @@ class SpaceMonitor:
         if has_changed:
             self._ledger.clear_charges()
         # A follower measures when it is polled, which saves it a second measurement.
-        is_due = now_s - self._measured_s >= (
-            SPACE_POLL_INTERVAL_S if leads else 2 * SPACE_POLL_INTERVAL_S
-        )
+        is_due = now_s - self._measured_s >= (SPACE_POLL_INTERVAL_S if leads else 2 * SPACE_POLL_INTERVAL_S)
         if not (is_due or has_changed or self._ledger.needs_fresh_reports):
             return
         self._measure_local()
@@ -87,8 +85,7 @@ class SpaceMonitor:
         if term >= self._raft.term and self._raft.role is not Role.LEADER:
             now_s = self._alarms_heard_s = self._env.clock.now_s()
             self._reports = {
-                member_id: (now_s - age_s, SpaceReport.unpack(fields))
-                for member_id, age_s, fields in rows
+                member_id: (now_s - age_s, SpaceReport.unpack(fields)) for member_id, age_s, fields in rows
             }
             self._ledger.set_alarms(frozenset(full_members))
         return self._measure_local().encode()
@@ -96,9 +93,7 @@ class SpaceMonitor:
     def _peers(self) -> set[int]:
         """Return the connected members whose version reports free space."""
         transport, version = self._transport, FeatureVersion.FREE_SPACE
-        return {
-            peer for peer in transport.connected_peers() if transport.peer_supports(peer, version)
-        }
+        return {peer for peer in transport.connected_peers() if transport.peer_supports(peer, version)}
 
     def _poll(self, member_ids: set[int]) -> None:
         for member_id in sorted(member_ids):
@@ -111,9 +106,7 @@ class SpaceMonitor:
         payload = msgpack.packb([self._raft.term, sorted(self._ledger.full_members), rows])
         try:
             with suppress(RequestRefused, OutcomeUnknown):  # its last report then expires
-                data = await self._transport.call(
-                    member_id, SPACE_REPORT_CALL, payload, MAX_REPORT_AGE_S
-                )
+                data = await self._transport.call(member_id, SPACE_REPORT_CALL, payload, MAX_REPORT_AGE_S)
                 self._store(member_id, SpaceReport.unpack(msgpack.unpackb(data)))
         finally:
             self._polling.discard(member_id)
@@ -135,9 +128,7 @@ class SpaceMonitor:
         applied = {key: each.applied_index for key, (_, each) in self._reports.items()}
         if self._raft.role is Role.LEADER:  # members of older versions do not report
             connected = self._transport.connected_peers() - applied.keys()
-            applied |= {
-                key: at.match for key, at in self._raft.progress.items() if key in connected
-            }
+            applied |= {key: at.match for key, at in self._raft.progress.items() if key in connected}
         floor_bytes = report.floors.sql_bytes
         all_present = all(each.id in applied for each in self._env.history.latest.catalog.members)
         margin_bytes = self._env.limits.catch_up_bytes if all_present else floor_bytes // 4
@@ -150,9 +141,7 @@ class SpaceMonitor:
         recent = self.recent_reports()
         self._reports = {key: self._reports[key] for key in recent}
         voters = [each for each in self._env.history.latest.catalog.members if not each.is_learner]
-        self._ledger.update_from_reports(
-            (each, recent[each.id]) for each in voters if each.id in recent
-        )
+        self._ledger.update_from_reports((each, recent[each.id]) for each in voters if each.id in recent)
         if self._raft.role is Role.LEADER:
             self._alarms_heard_s = self._env.clock.now_s()
             self._ledger.update_alarms()

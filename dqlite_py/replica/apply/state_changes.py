@@ -86,9 +86,7 @@ class StateChanges:
             raise InvariantBroken(detail=f"entry {index} creates {entry.name} a second time")
         hosted = await self._databases.create(index, entry)
         if not self.has_replayed:
-            require_base_committed(
-                self._datadir, entry.name, hosted.base_index, self._replay_target
-            )
+            require_base_committed(self._datadir, entry.name, hosted.base_index, self._replay_target)
         catalog = self._env.history.latest.catalog.with_database(hosted.record)
         self._env.history.push(index, conf_state=None, catalog=catalog)
         if self.has_replayed:
@@ -98,9 +96,7 @@ class StateChanges:
         """Remove a database from the catalog. Its files are deleted later."""
         hosted = self._databases.find_by_creation_index(entry.database_id)
         if hosted is None:  # pragma: no cover - inconsistent log
-            raise InvariantBroken(
-                detail=f"entry {index} drops {entry.database_id}, which is no more"
-            )
+            raise InvariantBroken(detail=f"entry {index} drops {entry.database_id}, which is no more")
         self._databases.mark_dropped(hosted)
         catalog = self._env.history.latest.catalog.without_database(entry.database_id)
         self._env.history.push(index, conf_state=None, catalog=catalog)
@@ -111,9 +107,7 @@ class StateChanges:
         """Apply a change of a database's size quota."""
         hosted = self._databases.find_by_creation_index(entry.database_id)
         if hosted is None:  # pragma: no cover - inconsistent log
-            raise InvariantBroken(
-                detail=f"entry {index} is for {entry.database_id}, which is no more"
-            )
+            raise InvariantBroken(detail=f"entry {index} is for {entry.database_id}, which is no more")
         hosted.set_quota(entry.quota_bytes)
         catalog = self._env.history.latest.catalog.with_quota(entry.database_id, entry.quota_bytes)
         self._env.history.push(index, conf_state=None, catalog=catalog)
@@ -196,9 +190,7 @@ class StateChanges:
         """
         await self._discard_snapshot(self._env.applied.index)
         limits = self._env.limits
-        index = self._storage.retained_tail_start(
-            base, limits.catch_up_entries, limits.catch_up_bytes
-        )
+        index = self._storage.retained_tail_start(base, limits.catch_up_entries, limits.catch_up_bytes)
         index = max(index, min(base, self.low_space_trim_index))
         index = min(index, self._raft.applied)  # a leader applies its own batches ahead of the core
         floor = self._snapshot_floor()

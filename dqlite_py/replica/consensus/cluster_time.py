@@ -66,9 +66,7 @@ def majority_clock_offset_s(offsets: Sequence[ClockOffset], voters: int) -> floa
             if offset.seconds + offset.error_s >= edge_s
             and offset.seconds - offset.error_s <= edge_s + CLOCK_TOLERANCE_S
         )
-        if len(group) > len(best) or (
-            len(group) == len(best) and group[-1] - group[0] < best[-1] - best[0]
-        ):
+        if len(group) > len(best) or (len(group) == len(best) and group[-1] - group[0] < best[-1] - best[0]):
             best = group
     if 2 * len(best) <= voters:
         return None
@@ -99,10 +97,7 @@ class ClusterTime:
     def read(self) -> ClusterTimeReading:
         """Return the cluster time now."""
         now_s = self._clock.now_s()
-        if (
-            now_s < self._valid_until_s
-            and abs(self._clock.wall_s() - now_s - self._own_s) <= _OWN_JUMP_S
-        ):
+        if now_s < self._valid_until_s and abs(self._clock.wall_s() - now_s - self._own_s) <= _OWN_JUMP_S:
             assert self._agreed_s is not None
             return ClusterTimeReading(now_s + self._agreed_s, True, self._steps, "")
         return self._vote()
@@ -156,9 +151,7 @@ class ClusterTime:
         """Return the voters, except those whose version is known to send no clock readings."""
         peer_infos = self._transport.peer_infos()
         older = {
-            peer
-            for peer, peer_info in peer_infos.items()
-            if peer_info.protocol_version < FeatureVersion.WALL_CLOCKS
+            peer for peer, peer_info in peer_infos.items() if peer_info.protocol_version < FeatureVersion.WALL_CLOCKS
         }
         members = self._history.latest.catalog.members
         return [member for member in members if not member.is_learner and member.id not in older]

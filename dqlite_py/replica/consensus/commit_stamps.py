@@ -19,9 +19,7 @@ class CommitStamper:
     only.
     """
 
-    def __init__(
-        self, read_time: Callable[[], ClusterTimeReading], window_s: float, start: CatalogVersion
-    ) -> None:
+    def __init__(self, read_time: Callable[[], ClusterTimeReading], window_s: float, start: CatalogVersion) -> None:
         """``start`` is the catalog at the log's start; ``window_s`` is the downgrade window."""
         self.format_gate = LogFormatGate(window_s)
         self._read_time = read_time

@@ -42,11 +42,7 @@ from dqlite_py.replica.consensus.driver_ports import (
     SnapshotSenderPort,
 )
 from dqlite_py.replica.consensus.log_dispatcher import LogWriteDispatcher
-from dqlite_py.replica.consensus.member_changes import (
-    has_member_change,
-    may_remove_member,
-    uncommitted_removal_indexes,
-)
+from dqlite_py.replica.consensus.member_changes import has_member_change, may_remove_member, uncommitted_removal_indexes
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import SPACE_RETRY_S, retry_while_disk_full
 
@@ -58,9 +54,7 @@ if TYPE_CHECKING:
 
 _HEARTBEAT: Final = MessageKind.HEARTBEAT
 # Ignored while the log is full: each would queue a write, or make this member the leader.
-_NEED_THE_LOG: Final = frozenset(
-    MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW")
-)
+_NEED_THE_LOG: Final = frozenset(MessageKind[name] for name in ("APP", "SNAP", "VOTE", "PRE_VOTE", "TIMEOUT_NOW"))
 _MAX_ROUNDS_PER_ITERATION: Final = 4
 # In entries; beyond this, an append also writes the commit index.
 _MAX_DURABLE_COMMIT_LAG: Final = 32
@@ -78,9 +72,7 @@ class RaftDriver:
         self._log_dispatcher = LogWriteDispatcher(storage, env.log_worker, env.clock, env.limits)
         self._tasks = env.tasks
         self._tick_interval_s = env.limits.tick_interval_s
-        self._commit_notifier = CommitNotifier(
-            self.broadcast_commit, env.limits.commit_notify_delay_s
-        )
+        self._commit_notifier = CommitNotifier(self.broadcast_commit, env.limits.commit_notify_delay_s)
         self._apply_batcher = ApplyBatcher(env.applied, env.limits.apply_delay_s)
         self.on_heartbeat: Callable[[], None] | None = None  # called before the core sees it
         self.stamper: CommitStamper  # set only on a server; a witness proposes nothing
@@ -287,9 +279,7 @@ class RaftDriver:
     def _handle_ready(self, ready: Ready) -> None:
         """Carry out one Ready: send its messages, write its entries and apply what is committed."""
         hard_state = ready.hard_state
-        if ready.soft_state is not None or (
-            hard_state is not None and hard_state.term != self._hard_state.term
-        ):
+        if ready.soft_state is not None or (hard_state is not None and hard_state.term != self._hard_state.term):
             self._role_may_have_changed = True
         applies: list[Message] = []
         confirms_read = False
@@ -414,10 +404,7 @@ class RaftDriver:
         return AppendBatch(entries=message.entries) if message.entries else None
 
     def _on_write_done(
-        self,
-        messages: list[Message],
-        batches: list[AppendBatch],
-        done: asyncio.Future[LogWriteResult],
+        self, messages: list[Message], batches: list[AppendBatch], done: asyncio.Future[LogWriteResult]
     ) -> None:
         self.is_log_full = _lacks_space(done)
         if self.is_log_full:  # ``_writing`` stays set, so that nothing overtakes these batches
@@ -559,9 +546,7 @@ def _lacks_space(done: asyncio.Future[LogWriteResult]) -> bool:
     return not done.cancelled() and isinstance(done.exception(), DiskFull)
 
 
-def divergence_error(
-    member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict
-) -> DataOutOfStep:
+def divergence_error(member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict) -> DataOutOfStep:
     """Return the error that explains how this member's data diverged, and how to recover."""
     if isinstance(error, AcknowledgedEntriesLost):
         finding = (

@@ -23,9 +23,7 @@ class LogWriteDispatcher:
     decision, but a very slow one does.
     """
 
-    def __init__(
-        self, storage: RaftStorage, worker: Worker, clock: Clock, limits: ReplicaLimits
-    ) -> None:
+    def __init__(self, storage: RaftStorage, worker: Worker, clock: Clock, limits: ReplicaLimits) -> None:
         self._storage = storage
         self._worker = worker
         self._clock = clock
@@ -33,9 +31,7 @@ class LogWriteDispatcher:
         # The moving average of the write latency, updated by whichever thread writes.
         self._mean_s = _INITIAL_LATENCY_FACTOR * limits.max_inline_log_write_s
 
-    def write(
-        self, batches: Sequence[AppendBatch], *, force_thread: bool = False
-    ) -> asyncio.Future[LogWriteResult]:
+    def write(self, batches: Sequence[AppendBatch], *, force_thread: bool = False) -> asyncio.Future[LogWriteResult]:
         """Write ``batches`` to the log. They are durable when the returned future completes.
 
         With ``force_thread`` the write never runs inline. See ``RaftStorage.write``.

@@ -25,16 +25,12 @@ class LogPreallocator:
 
     def allocate_if_needed(self) -> None:
         """Start allocating if the spare segment or the reserve is missing. Call this every tick."""
-        if not self._is_allocating and not (
-            self._storage.has_spare() and self._storage.reserve.is_fully_allocated
-        ):
+        if not self._is_allocating and not (self._storage.has_spare() and self._storage.reserve.is_fully_allocated):
             self._is_allocating = True
             self._env.tasks.spawn(self._allocate())
 
     async def _allocate(self) -> None:
-        refilled = self._storage.reserve.is_fully_allocated or await self._try_allocate(
-            self._refill
-        )
+        refilled = self._storage.reserve.is_fully_allocated or await self._try_allocate(self._refill)
         prepared = await self._try_allocate(self._prepare)
         if not (refilled and prepared):
             await asyncio.sleep(SPACE_RETRY_S)

@@ -51,9 +51,7 @@ def decode_change_context(data: bytes) -> MemberChangeContext:
     return MemberChangeContext(request_id, unpack_member(member) if member else None, token_id)
 
 
-def apply_member_change(
-    catalog: Catalog, change: ConfChange, context: MemberChangeContext
-) -> Catalog:
+def apply_member_change(catalog: Catalog, change: ConfChange, context: MemberChangeContext) -> Catalog:
     """Return the catalog after ``change``. The result is identical on every member."""
     if change.kind is ConfChangeKind.REMOVE_NODE:
         return catalog.without_member(change.node_id)
@@ -65,10 +63,7 @@ def apply_member_change(
             return catalog
         # An update never changes these fields, and a leader of an older release omits them.
         member = replace(
-            member,
-            stays_learner=known.stays_learner,
-            is_self_joined=known.is_self_joined,
-            is_witness=known.is_witness,
+            member, stays_learner=known.stays_learner, is_self_joined=known.is_self_joined, is_witness=known.is_witness
         )
     return catalog.with_member(member)
 
@@ -123,11 +118,7 @@ def validate_remove(catalog: Catalog, member_id: int, reachable: Callable[[int],
     if member.is_learner:
         return
     rest = [m for m in catalog.members if not m.is_learner and m.id != member_id]
-    _check_majority(
-        len(rest),
-        started=sum(_has_started(m) for m in rest),
-        reachable=sum(reachable(m.id) for m in rest),
-    )
+    _check_majority(len(rest), started=sum(_has_started(m) for m in rest), reachable=sum(reachable(m.id) for m in rest))
 
 
 def _check_majority(voters: int, *, started: int, reachable: int) -> None:

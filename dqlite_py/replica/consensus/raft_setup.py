@@ -9,9 +9,7 @@ from dqlite_py.raft import ConfState, Entry, HardState, RawNodeConfig, Snapshot
 from dqlite_py.replica.core.env import ReplicaEnv
 
 
-def raft_config(
-    env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = False
-) -> RawNodeConfig:
+def raft_config(env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = False) -> RawNodeConfig:
     """Return the Raft configuration of a server or a witness."""
     limits = env.limits
     return RawNodeConfig(

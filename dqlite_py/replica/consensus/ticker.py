@@ -20,12 +20,7 @@ class RaftTicker:
     """
 
     def __init__(
-        self,
-        driver: RaftDriver,
-        clock: Clock,
-        interval_s: float,
-        tasks: OwnedTasks,
-        on_tick: Callable[[bool], None],
+        self, driver: RaftDriver, clock: Clock, interval_s: float, tasks: OwnedTasks, on_tick: Callable[[bool], None]
     ) -> None:
         """``on_tick`` is called on each tick, with whether the tick is an interval or more late."""
         self._driver = driver

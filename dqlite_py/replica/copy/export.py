@@ -95,11 +95,7 @@ class DatabaseExporter:
     """Makes point-in-time copies of database files. Event loop only."""
 
     def __init__(
-        self,
-        env: ReplicaEnv,
-        databases: DatabaseSet,
-        storage: RaftStorage,
-        checkpointer: Checkpointer,
+        self, env: ReplicaEnv, databases: DatabaseSet, storage: RaftStorage, checkpointer: Checkpointer
     ) -> None:
         self._env = env
         self._databases = databases
@@ -130,9 +126,7 @@ class DatabaseExporter:
                 except RequestTimeout:
                     raise error from None
 
-    async def copy(
-        self, find: Callable[[], HostedDatabase | None], *, for_member: bool = False
-    ) -> DatabaseCopy:
+    async def copy(self, find: Callable[[], HostedDatabase | None], *, for_member: bool = False) -> DatabaseCopy:
         """Return a copy of one database at the current applied index or a later one.
 
         ``find`` returns the database. It is called once copying can start, and its errors
@@ -151,9 +145,7 @@ class DatabaseExporter:
                     raise DatabaseNotFound  # dropped meanwhile, so its file was not checkpointed
                 last_write_index = hosted.base_write_index
                 worker = hosted.checkpoint_worker
-                size_bytes, digest = await worker.run(
-                    partial(self._write, hosted, path, may_continue)
-                )
+                size_bytes, digest = await worker.run(partial(self._write, hosted, path, may_continue))
         except BaseException:
             # The job outlives a cancelled caller, so remove the file on the same worker, after it.
             self._env.tasks.spawn(self._close(path, worker, free_slot))
@@ -213,10 +205,7 @@ class DatabaseExporter:
                 if self._databases.primary is None:  # pragma: no cover - no database yet
                     raise NoLeader
                 index = await self._checkpointer.checkpoint_until_complete()
-                term, catalog = (
-                    self._storage.term(index),
-                    self._env.history.version_at(index).catalog,
-                )
+                term, catalog = (self._storage.term(index), self._env.history.version_at(index).catalog)
                 present = self._databases.databases_in_catalog(catalog)
                 begun = [one.part_indexes_at_base[0] for one in present if one.part_indexes_at_base]
                 size_bytes = sum(one.db.size_bytes for one in present)
@@ -231,9 +220,7 @@ class DatabaseExporter:
             raise
         close = partial(self._close, directory, self._env.file_worker, free_slot)
         first = min(begun, default=0)
-        return ClusterCopy(
-            index, term, first, tuple(files), lambda: self._env.tasks.spawn(close()), digests
-        )
+        return ClusterCopy(index, term, first, tuple(files), lambda: self._env.tasks.spawn(close()), digests)
 
     def new_temporary_path(self) -> str:
         """Return an unused path in the data directory. The next start deletes any leftovers."""

@@ -24,8 +24,7 @@ def page_digests(image: bytes, page_size: int) -> bytes:
     """Return the concatenated digests of the pages in ``image``."""
     view = memoryview(image)
     return b"".join(
-        blake2b(view[at : at + page_size], digest_size=DIGEST_BYTES).digest()
-        for at in range(0, len(image), page_size)
+        blake2b(view[at : at + page_size], digest_size=DIGEST_BYTES).digest() for at in range(0, len(image), page_size)
     )
 
 
@@ -43,17 +42,12 @@ def find_matching_pages(database: Database, offset: int, wanted_digests: bytes) 
         for start in range(0, len(data), page_size):
             page = data[start : start + page_size]
             digest_offset = (first + start // page_size) * DIGEST_BYTES
-            if (
-                page_digests(page, page_size)
-                == wanted_digests[digest_offset : digest_offset + DIGEST_BYTES]
-            ):
+            if page_digests(page, page_size) == wanted_digests[digest_offset : digest_offset + DIGEST_BYTES]:
                 pages[at + start] = page
     return pages
 
 
-def missing_ranges(
-    reusable: bytes, offset: int, page_size: int, end: int
-) -> Iterator[tuple[int, int]]:
+def missing_ranges(reusable: bytes, offset: int, page_size: int, end: int) -> Iterator[tuple[int, int]]:
     """Yield the start and end offsets of the byte ranges that must be sent.
 
     ``reusable`` has one byte for each page from ``offset`` on, which is 1 if the receiver has the

@@ -161,11 +161,7 @@ class FileRepairer:
             return True
         number = hosted.record.creation_index
         repaired_s = self._repaired_s.get(number)
-        if (
-            not page
-            and repaired_s is not None
-            and self._env.clock.now_s() - repaired_s < _RECURRENCE_WINDOW_S
-        ):
+        if not page and repaired_s is not None and self._env.clock.now_s() - repaired_s < _RECURRENCE_WINDOW_S:
             return False  # pragma: no cover - rare corruption
         first = not hosted.damage.page_numbers
         hosted.damage.page_numbers.add(page)
@@ -247,16 +243,12 @@ class FileRepairer:
     def _needs_our_snapshot(self, member_id: int) -> bool:
         """Return whether a member needs a snapshot that this damaged leader cannot make."""
         progress = self._driver.raft.progress.get(member_id)
-        if (
-            progress is None or self._driver.raft.role is not Role.LEADER
-        ):  # only a leader tracks progress
+        if progress is None or self._driver.raft.role is not Role.LEADER:  # only a leader tracks progress
             return False
         return progress.match + 1 < self._driver.storage.first_index()
 
     # --- fetching the copy ------------------------------------------------------------------------
-    async def _fetch(
-        self, member_id: int, hosted: HostedDatabase, about_bytes: int
-    ) -> FetchedDatabaseFile:
+    async def _fetch(self, member_id: int, hosted: HostedDatabase, about_bytes: int) -> FetchedDatabaseFile:
         """Download a database file from a member and verify its SHA-256."""
         record, call = hosted.record, self._transport.call
         path = f"{self._directory}/{record.file_name}"
@@ -266,9 +258,7 @@ class FileRepairer:
         response = await call(member_id, "copy.begin", request, _COPY_TIMEOUT_S)
         number, index, last_write_index, size_bytes, digest = msgpack.unpackb(response)
         received = FetchedDatabaseFile(
-            path,
-            BaseIndex(index=index, last_write_index=last_write_index),
-            StreamingChecksums(record.page_size),
+            path, BaseIndex(index=index, last_write_index=last_write_index), StreamingChecksums(record.page_size)
         )
         await self._env.file_worker.run(partial(self._prepare, path, size_bytes))
         offset, hasher = 0, sha256()
@@ -298,9 +288,7 @@ class FileRepairer:
     def _free_space_for(self, size_bytes: int) -> None:
         """Delete retained damaged files, oldest first, until a copy of this size fits."""
         directory = self._databases.damaged_directory
-        kept = (
-            self._env.file_disk.listdir(directory) if self._env.file_disk.exists(directory) else []
-        )
+        kept = self._env.file_disk.listdir(directory) if self._env.file_disk.exists(directory) else []
         while True:
             try:
                 require_temporary_space(self._env.file_disk, self._directory, size_bytes)
@@ -342,9 +330,7 @@ class FileRepairer:
             if hosted not in self._databases.hosted:  # pragma: no cover - concurrent drop
                 return  # the database was dropped, or a snapshot has replaced it
             await self._driver.make_commit_durable(self._env.applied.index)
-            await self._applier.replace_database(
-                hosted, received.path, received.base, received.checksums.checksums
-            )
+            await self._applier.replace_database(hosted, received.path, received.base, received.checksums.checksums)
             self._repaired_s[hosted.record.creation_index] = self._env.clock.now_s()
         self._env.counters.repaired_databases += 1
         self._env.log_warning("database file replaced", {"database": hosted.record.name})

@@ -9,14 +9,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from dqlite_py.errors import (
-    CorruptFile,
-    DiskFull,
-    ReadInterrupted,
-    ReadOvertaken,
-    RequestTimeout,
-    StatementFailed,
-)
+from dqlite_py.errors import CorruptFile, DiskFull, ReadInterrupted, ReadOvertaken, RequestTimeout, StatementFailed
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.state_changes import StateChanges
 from dqlite_py.replica.contract import SqlConnection

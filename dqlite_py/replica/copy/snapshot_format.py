@@ -72,9 +72,7 @@ def decode_header(data: bytes) -> SnapshotHeader:
     """Parse the payload of a ``snapshot.begin`` call. Raises SnapshotDamaged or NewerFormat."""
     index, term, conf, catalog, files = _unseal(data)
     voters, outgoing, learners, learners_next, auto_leave = conf
-    conf_state = ConfState(
-        tuple(voters), tuple(outgoing), tuple(learners), tuple(learners_next), auto_leave
-    )
+    conf_state = ConfState(tuple(voters), tuple(outgoing), tuple(learners), tuple(learners_next), auto_leave)
     return SnapshotHeader(index, term, conf_state, catalog, tuple(SnapshotFile(*f) for f in files))
 
 

@@ -88,14 +88,10 @@ class SnapshotReceiver:
                 generation = self._databases.generation + 1
                 self._incoming = None
                 try:
-                    await self._env.file_worker.run(
-                        lambda: self._start(generation, incoming, header)
-                    )
+                    await self._env.file_worker.run(lambda: self._start(generation, incoming, header))
                 except DiskFull as error:
                     raise CopyRefused from error
-                incoming = self._incoming = IncomingSnapshot(
-                    header, generation, self._env.clock.now_s()
-                )
+                incoming = self._incoming = IncomingSnapshot(header, generation, self._env.clock.now_s())
             incoming.reused_pages.clear()  # the sender sends digests again if it wants page reuse
             return encode_int_pair(incoming.file_number, incoming.offset)
 
@@ -132,17 +128,13 @@ class SnapshotReceiver:
                     await retry_while_disk_full(lambda: self._env.file_worker.run(remove))
             raise
 
-    def _start(
-        self, generation: int, abandoned: IncomingSnapshot | None, header: SnapshotHeader
-    ) -> None:
+    def _start(self, generation: int, abandoned: IncomingSnapshot | None, header: SnapshotHeader) -> None:
         self._remove(generation, abandoned)
         directory = self._databases.generation_directory(generation)
         for disk in self._disks():
             disk.mkdir(directory)
             disk.sync_dir(directory.rpartition("/")[0])
-        if self._env.file_disk.free_bytes(directory) < sum(
-            file.size_bytes for file in header.files
-        ):
+        if self._env.file_disk.free_bytes(directory) < sum(file.size_bytes for file in header.files):
             raise CopyRefused
 
     def _remove(self, generation: int, abandoned: IncomingSnapshot | None) -> None:
@@ -185,17 +177,13 @@ class SnapshotReceiver:
             return b""
         search = partial(page_reuse.find_matching_pages, hosted.db, request.offset, request.data)
         reused = await hosted.writer.run(search)
-        ends = range(
-            0, len(request.data) // page_reuse.DIGEST_BYTES * file.page_size, file.page_size
-        )
+        ends = range(0, len(request.data) // page_reuse.DIGEST_BYTES * file.page_size, file.page_size)
         response = bytes(request.offset + at in reused for at in ends)
         if not await self._store(incoming, lambda: self._adopt(incoming, position, reused)):
             raise PeerFailed(detail="the snapshot has gone on meanwhile")
         return response
 
-    def _adopt(
-        self, incoming: IncomingSnapshot, position: tuple[int, int], reused: dict[int, bytes]
-    ) -> bool:
+    def _adopt(self, incoming: IncomingSnapshot, position: tuple[int, int], reused: dict[int, bytes]) -> bool:
         """Accept matching local pages, and return False if the transfer has moved on meanwhile.
 
         A sender that lost its connection may repeat the call while the first search is still
@@ -207,9 +195,7 @@ class SnapshotReceiver:
         self._write_with_reused(incoming, position, b"")
         return True
 
-    def _write_with_reused(
-        self, incoming: IncomingSnapshot, position: tuple[int, int], data: bytes
-    ) -> None:
+    def _write_with_reused(self, incoming: IncomingSnapshot, position: tuple[int, int], data: bytes) -> None:
         """Write a chunk, followed by any reused pages that come directly after it."""
         if data:
             self._write(incoming, position, data)
@@ -348,9 +334,7 @@ class SnapshotInstaller:
                 await self._databases.load_snapshot_parts(hosted, header.index)
                 await hosted.open_sql()
                 self._leadership.attach_database(hosted)
-            self._changes.reset_to_snapshot(
-                CatalogVersion(header.index, header.conf_state, catalog)
-            )
+            self._changes.reset_to_snapshot(CatalogVersion(header.index, header.conf_state, catalog))
             self._env.applied.advance(header.index)
         await self._databases.remove_generation(old_generation)
         self._receiver.is_installing = False

@@ -49,12 +49,7 @@ from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.file_copy import copy_database_file, copy_error_from
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.replica.storage.partial_transactions import (
-    PARTS_FILE_SUFFIX,
-    pack_part,
-    parts_file_record,
-    read_part,
-)
+from dqlite_py.replica.storage.partial_transactions import PARTS_FILE_SUFFIX, pack_part, parts_file_record, read_part
 
 _NO_SPACE_BACKOFF_S = 30.0  # before a snapshot is retried after a disk was full
 _KEEP_STAGE_S = 60.0
@@ -132,9 +127,7 @@ class SnapshotSender:
             raise SnapshotTemporarilyUnavailable
         stage.used_s = self._env.clock.now_s()
         header = stage.header
-        return Snapshot(
-            index=header.index, term=header.term, conf_state=header.conf_state, data=b""
-        )
+        return Snapshot(index=header.index, term=header.term, conf_state=header.conf_state, data=b"")
 
     def _is_witness(self, member_id: int) -> bool:
         member = self._env.history.latest.catalog.member(member_id)
@@ -164,9 +157,7 @@ class SnapshotSender:
             await self._remove(stage.directory)
 
     async def _remove(self, directory: str) -> None:
-        await retry_while_disk_full(
-            lambda: self._env.file_worker.run(partial(self._env.disk.rmtree, directory))
-        )
+        await retry_while_disk_full(lambda: self._env.file_worker.run(partial(self._env.disk.rmtree, directory)))
 
     async def _make_stage(self) -> None:
         old = self._stage
@@ -226,13 +217,7 @@ class SnapshotSender:
         copy = partial(copy_database_file, hosted.db, self._env.disk, path, chunk_bytes)
         size_bytes, digest = await hosted.checkpoint_worker.run(copy)
         return SnapshotFile(
-            record.name,
-            record.creation_index,
-            record.page_size,
-            last_write_index,
-            size_bytes,
-            digest,
-            metadata,
+            record.name, record.creation_index, record.page_size, last_write_index, size_bytes, digest, metadata
         )
 
     async def _copy_parts(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
@@ -250,9 +235,7 @@ class SnapshotSender:
             data = pack_part(index, read_part(index, hosted.snapshot_parts, self._storage))
             await self._env.file_worker.run(partial(write, data))
             size_bytes += len(data)
-        return SnapshotFile(
-            record.name, record.creation_index, record.page_size, 0, size_bytes, digest.digest()
-        )
+        return SnapshotFile(record.name, record.creation_index, record.page_size, 0, size_bytes, digest.digest())
 
     # --- streaming --------------------------------------------------------------------------
     def send(self, message: Message) -> None:
@@ -318,9 +301,7 @@ class SnapshotSender:
             while offset < size_bytes:
                 reusable = await self._query_reusable_pages(to, stage, file_number, offset)
                 page_size = header.files[file_number].page_size
-                asked_end = (
-                    min(size_bytes, offset + len(reusable) * page_size) if reusable else size_bytes
-                )
+                asked_end = min(size_bytes, offset + len(reusable) * page_size) if reusable else size_bytes
                 lacking = page_reuse.missing_ranges(reusable, offset, page_size, asked_end)
                 for start, end in lacking if reusable else [(offset, size_bytes)]:
                     await self._send(to, stage, file_number, start, end)
@@ -328,9 +309,7 @@ class SnapshotSender:
             file_number, offset = file_number + 1, 0
         await call(to, "snapshot.finish", encode_int_pair(header.index, header.term), timeout_s)
 
-    async def _query_reusable_pages(
-        self, to: int, stage: _Stage, file_number: int, offset: int
-    ) -> bytes:
+    async def _query_reusable_pages(self, to: int, stage: _Stage, file_number: int, offset: int) -> bytes:
         """Query which of the next pages a member already has. The result is empty if unknown."""
         header, file = stage.header, stage.header.files[file_number]
         if file.name.endswith(PARTS_FILE_SUFFIX) or offset % file.page_size:
@@ -345,9 +324,7 @@ class SnapshotSender:
         request = SnapshotChunk(header.index, header.term, file_number, offset, digests)
         timeout_s = self._env.limits.snapshot_call_timeout_s
         try:
-            return await self._transport.call(
-                to, page_reuse.PAGE_DIGESTS_CALL, encode_chunk(request), timeout_s
-            )
+            return await self._transport.call(to, page_reuse.PAGE_DIGESTS_CALL, encode_chunk(request), timeout_s)
         except PeerFailed:
             return b""  # its release does not support the call
 

@@ -124,13 +124,7 @@ def pack_member(member: Member) -> list[object]:
     """Return a member record as a list that msgpack can serialize."""
     learner: int = member.is_learner
     if learner:
-        learner = (
-            _STAYS_LEARNER
-            if member.stays_learner
-            else _SELF_JOINED
-            if member.is_self_joined
-            else True
-        )
+        learner = _STAYS_LEARNER if member.stays_learner else _SELF_JOINED if member.is_self_joined else True
     return [
         member.id,
         member.name,

@@ -122,9 +122,7 @@ class QuotaEntry:
     quota_bytes: int  # 0 means no quota
 
 
-EntryContent = (
-    FramesEntry | TransactionPartEntry | CreateDatabaseEntry | DropDatabaseEntry | QuotaEntry
-)
+EntryContent = FramesEntry | TransactionPartEntry | CreateDatabaseEntry | DropDatabaseEntry | QuotaEntry
 
 
 def encode_frames(
@@ -232,9 +230,7 @@ def _decode(data: bytes, at: int) -> EntryContent:
         body = start + name_length
         end = body + page_size
         (quota_bytes,) = _QUOTA.unpack(data[end:]) if data[end:] else (0,)
-        return CreateDatabaseEntry(
-            data[start:body].decode(), page_size, data[body:end], quota_bytes
-        )
+        return CreateDatabaseEntry(data[start:body].decode(), page_size, data[body:end], quota_bytes)
     if kind == _DROP_KIND:
         return DropDatabaseEntry(_DROP.unpack(data[at:])[2])
     if kind == _QUOTA_KIND:

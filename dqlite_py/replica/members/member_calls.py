@@ -26,11 +26,7 @@ class MembershipCalls:
     """
 
     def __init__(
-        self,
-        env: ReplicaEnv,
-        router: LeaderRouter,
-        membership: MembershipChanger,
-        make_member_id: MemberIdFactory,
+        self, env: ReplicaEnv, router: LeaderRouter, membership: MembershipChanger, make_member_id: MemberIdFactory
     ) -> None:
         self._env = env
         self._router = router
@@ -123,9 +119,7 @@ class MembershipCalls:
 
     async def transfer_leadership(self, target_id: int) -> None:
         """Transfer leadership to ``target_id`` (0: the most up-to-date voter) and wait for it."""
-        await self._router.call_leader(
-            "leader.transfer", msgpack.packb(target_id), self._env.limits.request_timeout_s
-        )
+        await self._router.call_leader("leader.transfer", msgpack.packb(target_id), self._env.limits.request_timeout_s)
 
     async def _serve_transfer(self, payload: bytes) -> bytes:
         await self._membership.transfer_leadership(msgpack.unpackb(payload))

@@ -54,12 +54,7 @@ class MembershipChanger:
     """Performs membership changes and leadership transfers on the leader. Event loop only."""
 
     def __init__(
-        self,
-        env: ReplicaEnv,
-        raft: RawNode,
-        driver: RaftDriver,
-        leadership: Leadership,
-        transport: PeerTransport,
+        self, env: ReplicaEnv, raft: RawNode, driver: RaftDriver, leadership: Leadership, transport: PeerTransport
     ) -> None:
         self._env = env
         self._raft = raft
@@ -166,9 +161,7 @@ class MembershipChanger:
 
         def is_decided() -> bool:
             # The core periodically clears ``recent_active`` until the next heartbeat response.
-            active.update(
-                each for each, known in self._raft.progress.items() if known.recent_active
-            )
+            active.update(each for each, known in self._raft.progress.items() if known.recent_active)
             connected = {each for each in rest if self._is_reachable(each)}
             majority = len(rest) // 2 + 1
             return len(connected & active) >= majority or len(connected) < majority
@@ -194,14 +187,10 @@ class MembershipChanger:
         """
         if self._raft.role is not Role.LEADER:
             raise NotLeader
-        self.witness_covers_servers = (
-            None if payload == COVERAGE_UNKNOWN else payload != COVERAGE_INCOMPLETE
-        )
+        self.witness_covers_servers = None if payload == COVERAGE_UNKNOWN else payload != COVERAGE_INCOMPLETE
         servers = self.other_server_ids() | {self._env.member_id}
         progress, commit = self._raft.progress, self._raft.commit
-        return bytes(
-            msgpack.packb([[i, min(progress[i].match, commit)] for i in servers if i in progress])
-        )
+        return bytes(msgpack.packb([[i, min(progress[i].match, commit)] for i in servers if i in progress]))
 
     def other_server_ids(self) -> set[int]:
         """Return the ids of the other members that are not witnesses."""
@@ -210,15 +199,11 @@ class MembershipChanger:
 
     def _begin_transfer(self, is_available: Callable[[int], bool]) -> None:
         """Start a leadership transfer to the available server with the longest log."""
-        others = [
-            each for each in self._catalog().voting_server_ids() if each != self._env.member_id
-        ]
+        others = [each for each in self._catalog().voting_server_ids() if each != self._env.member_id]
         candidates = [each for each in others if is_available(each) and each in self._raft.progress]
         if not candidates:  # pragma: no cover - no reachable voter
             raise UnhealthyCluster
-        self._raft.transfer_leader(
-            max(candidates, key=lambda candidate: self._raft.progress[candidate].match)
-        )
+        self._raft.transfer_leader(max(candidates, key=lambda candidate: self._raft.progress[candidate].match))
         self._driver.schedule_outputs()
 
     def _check_healthy(self) -> None:
@@ -230,11 +215,7 @@ class MembershipChanger:
         return member_id == self._env.member_id or member_id in self._transport.connected_peers()
 
     async def _change(
-        self,
-        kind: ConfChangeKind,
-        node_id: int,
-        check: Callable[[], Member | None],
-        token_id: str,
+        self, kind: ConfChangeKind, node_id: int, check: Callable[[], Member | None], token_id: str
     ) -> None:
         """Validate a change, propose it and wait until it is applied. Changes run one at a time."""
         async with self._change_lock:
@@ -312,11 +293,7 @@ class MembershipChanger:
         while raft.leader_id != target_id:
             if clock.now_s() > deadline_s:
                 raise RequestTimeout
-            if (
-                raft.role is Role.LEADER
-                and not raft.lead_transferee
-                and self._is_responsive(target_id)
-            ):
+            if raft.role is Role.LEADER and not raft.lead_transferee and self._is_responsive(target_id):
                 # The core aborted the transfer after an election timeout. As in etcd, a member that
                 # has not yet applied its own promotion ignores the request to campaign, so retry.
                 # Writes are blocked meanwhile, so retry only if the member responds.
@@ -328,9 +305,7 @@ class MembershipChanger:
         progress = self._raft.progress.get(member_id)
         return progress is not None and progress.recent_active
 
-    async def try_transfer_leadership(
-        self, first_index: int, *, avoid: Collection[int] = ()
-    ) -> bool:
+    async def try_transfer_leadership(self, first_index: int, *, avoid: Collection[int] = ()) -> bool:
         """Try to transfer leadership if an active server has the log up to ``first_index``.
 
         Returns whether there is such a server. This member remains the leader if there is none or

@@ -12,14 +12,7 @@ import msgpack
 
 from dqlite_py.config import DEFAULT_PEER_URLS
 from dqlite_py.config.data_directory import PEER_URLS_FILE
-from dqlite_py.errors import (
-    DiskFull,
-    DqliteError,
-    NoLeader,
-    NotLeader,
-    PeerUnreachable,
-    PeerUrlExists,
-)
+from dqlite_py.errors import DiskFull, DqliteError, NoLeader, NotLeader, PeerUnreachable, PeerUrlExists
 from dqlite_py.peers.contract import FeatureVersion
 from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.peers.transport import PeerTransport
@@ -57,9 +50,7 @@ class AddressLookup:
             if not transport.peer_supports(member_id, FeatureVersion.PEER_INFO):
                 continue
             try:
-                response = await transport.call(
-                    member_id, KNOWN_ADDRESSES_CALL, b"", UNREACHABLE_GRACE_S
-                )
+                response = await transport.call(member_id, KNOWN_ADDRESSES_CALL, b"", UNREACHABLE_GRACE_S)
             except DqliteError:  # the next round retries
                 continue
             for missing, urls in msgpack.unpackb(response):
@@ -67,9 +58,7 @@ class AddressLookup:
 
     async def _serve(self, _payload: bytes) -> bytes:
         met = self._transport.peer_infos().items()
-        return bytes(
-            msgpack.packb([[one, list(introduction.peer_urls)] for one, introduction in met])
-        )
+        return bytes(msgpack.packb([[one, list(introduction.peer_urls)] for one, introduction in met]))
 
 
 PEER_URLS_FILE_FORMAT: Final = 1
@@ -84,9 +73,7 @@ class PeerUrlPublisher:
     file records.
     """
 
-    def __init__(
-        self, env: ReplicaEnv, urls: Sequence[str], peer_view: PeerView, router: CallRouter
-    ) -> None:
+    def __init__(self, env: ReplicaEnv, urls: Sequence[str], peer_view: PeerView, router: CallRouter) -> None:
         """``urls`` are the peer URLs that this process was started with."""
         self._env = env
         self._urls = urls
@@ -169,9 +156,7 @@ class PeerUrlPublisher:
         except (FileNotFoundError, ValueError):  # without the file, the member list decides
             return []
         match document:
-            case {"format": int(version), "peer_urls": list(urls)} if (
-                version == PEER_URLS_FILE_FORMAT
-            ):
+            case {"format": int(version), "peer_urls": list(urls)} if version == PEER_URLS_FILE_FORMAT:
                 return [str(url) for url in urls]
             case _:  # pragma: no cover - newer file format
                 return []

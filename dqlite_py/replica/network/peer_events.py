@@ -9,13 +9,7 @@ from typing import Any, Protocol
 
 from dqlite_py.peers.contract import PeerCallResult
 from dqlite_py.peers.transport import PeerTransport
-from dqlite_py.raft import (
-    LocalMessageFromPeer,
-    Message,
-    MessageKind,
-    PeerNotFound,
-    ProposalDropped,
-)
+from dqlite_py.raft import LocalMessageFromPeer, Message, MessageKind, PeerNotFound, ProposalDropped
 from dqlite_py.replica.consensus import log_extent
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.contract import CallRouter

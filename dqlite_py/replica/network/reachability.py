@@ -20,9 +20,7 @@ ADVICE_MAJORITY_LOST: Final = (
     "if a majority is gone for good, stop this server and start it once with --cluster-reset: that "
     "makes a cluster of it alone"
 )
-ADVICE_WITNESS_ALONE: Final = (
-    "if it is gone for good, see docs/recovery.md: a witness cannot be reset"
-)
+ADVICE_WITNESS_ALONE: Final = "if it is gone for good, see docs/recovery.md: a witness cannot be reset"
 ADVICE_WITNESS_OVERFLOWED: Final = (
     "if the witness logs that a server lacks more than it keeps, start the server that is down; "
     "if that one is gone for good, see docs/recovery.md"
@@ -75,12 +73,7 @@ class UnreachablePeers:
                 self._logged[member_id] = reason, remedy
                 self._env.log_warning(
                     "a member can not be reached",
-                    {
-                        "peer": f"{member_id:x}",
-                        "peer_name": member.name,
-                        "reason": reason,
-                        "remedy": remedy,
-                    },
+                    {"peer": f"{member_id:x}", "peer_name": member.name, "reason": reason, "remedy": remedy},
                 )
 
     def _remedy(self, member_id: int) -> str:
@@ -105,9 +98,7 @@ class UnreachablePeers:
         of life, such as a failed handshake or an inbound connection.
         """
         catalog, transport = self._env.history.latest.catalog, self._transport
-        alive = (
-            transport.listening_peers() | transport.inbound_members()
-        ) - transport.connected_peers()
+        alive = (transport.listening_peers() | transport.inbound_members()) - transport.connected_peers()
         if names := [_label(one) for one in catalog.members if one.id in alive]:
             return (
                 f"repair the connection to {', '.join(names)} first, which is running: check the "
@@ -166,17 +157,14 @@ class PeerView:
         return [
             one
             for one in self.catalog.members
-            if one.id != self.member_id
-            and (one.id not in peer_infos or peer_infos[one.id].protocol_version < version)
+            if one.id != self.member_id and (one.id not in peer_infos or peer_infos[one.id].protocol_version < version)
         ]
 
     def has_member_older_than(self, version: int) -> bool:
         """Return whether any member reported a version below ``version`` when it last connected."""
         peer_infos = self.transport.peer_infos()
         return any(
-            peer_infos[one.id].protocol_version < version
-            for one in self.catalog.members
-            if one.id in peer_infos
+            peer_infos[one.id].protocol_version < version for one in self.catalog.members if one.id in peer_infos
         )
 
     def why_not_ready(self) -> NotReadyReason:
@@ -203,8 +191,7 @@ class PeerView:
                 "it does so once this member has its data; `dqlite-py status` shows how far it is",
             )
         return NotReadyReason(
-            f"the leader {_label(leader)} has not answered yet",
-            "`dqlite-py status` shows what keeps it",
+            f"the leader {_label(leader)} has not answered yet", "`dqlite-py status` shows what keeps it"
         )
 
     def _why_no_leader(self, own: Member | None, reached: frozenset[int]) -> NotReadyReason:
@@ -212,9 +199,7 @@ class PeerView:
         voters = [member for member in members if not member.is_learner]
         missing = [member for member in voters if member.id not in reached]
         if len(voters) - len(missing) <= len(voters) // 2:
-            why = "; ".join(
-                f"{_label(one)} at {self._unreachable_peers.failure_reason(one)}" for one in missing
-            )
+            why = "; ".join(f"{_label(one)} at {self._unreachable_peers.failure_reason(one)}" for one in missing)
             urls = ",".join(f"{one.name}=URL" for one in missing)
             return NotReadyReason(
                 f"no leader, for a majority of {len(voters)} voters is needed. Not reached: {why}",

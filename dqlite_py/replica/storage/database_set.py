@@ -21,12 +21,7 @@ from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, classify_disk_er
 from dqlite_py.journal import base_index
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.checksum_file import ChecksumFile
-from dqlite_py.journal.datadir import (
-    DAMAGED_DIRECTORY,
-    REPAIR_DIRECTORY,
-    TEMPORARY_DIRECTORY,
-    DataDir,
-)
+from dqlite_py.journal.datadir import DAMAGED_DIRECTORY, REPAIR_DIRECTORY, TEMPORARY_DIRECTORY, DataDir
 from dqlite_py.journal.reserve import DiskReserve
 from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.replica.contract import StateMachine
@@ -70,12 +65,7 @@ class DatabaseSet:
     """All databases that one replica hosts, and the operations on their files. Event loop only."""
 
     def __init__(
-        self,
-        seams: DatabaseSeams,
-        paths: DataDir,
-        files: Worker,
-        limits: ReplicaLimits,
-        reserve: DiskReserve,
+        self, seams: DatabaseSeams, paths: DataDir, files: Worker, limits: ReplicaLimits, reserve: DiskReserve
     ) -> None:
         """``files`` is the worker thread for small durable file operations."""
         self._overflow_disk = seams.disk  # temporary files must not use the reserve
@@ -83,9 +73,7 @@ class DatabaseSet:
             seams,
             disk=reserve.disk,
             file_disk=reserve.disk if seams.file_disk is seams.disk else seams.file_disk,
-            open_main_file=opener_retrying_on_disk_full(
-                seams.open_main_file, reserve.release_ballast
-            ),
+            open_main_file=opener_retrying_on_disk_full(seams.open_main_file, reserve.release_ballast),
         )
         # Bases that are not yet written for lack of space. Used by the checkpoint threads.
         self._pending_bases: WeakKeyDictionary[HostedDatabase, BaseIndex] = WeakKeyDictionary()
@@ -105,9 +93,7 @@ class DatabaseSet:
         self.primary_wal_capacity.set()
         self.hosted: list[HostedDatabase] = []
         self._nonempty_wals: dict[int, HostedDatabase] = {}  # by creation index
-        self._context = HostingContext(
-            seams.workers, limits, self._nonempty_wals, lambda error: self.try_repair(error)
-        )
+        self._context = HostingContext(seams.workers, limits, self._nonempty_wals, lambda error: self.try_repair(error))
         self._dropped: list[HostedDatabase] = []  # dropped, but not closed yet
         self._truncated: list[tuple[int, DatabaseRecord]] = []  # each with the index of its drop
 
@@ -185,9 +171,7 @@ class DatabaseSet:
         self.checksum_file(self.generation, record).remove()
         self._seams.disk.sync_dir(self.generation_directory(self.generation))
 
-    async def open_existing(
-        self, record: DatabaseRecord, *, has_other_servers: bool = False
-    ) -> HostedDatabase:
+    async def open_existing(self, record: DatabaseRecord, *, has_other_servers: bool = False) -> HostedDatabase:
         """Open an existing database file for replay, and add the database to the set.
 
         Raises CorruptFile if the file or its base file is missing, or if the file is not a
@@ -282,9 +266,7 @@ class DatabaseSet:
         await self._run_when_space_allows(job)
         return await self.open_existing(record, has_other_servers=True)
 
-    async def _host(
-        self, record: DatabaseRecord, base: BaseIndex, path: str = ""
-    ) -> HostedDatabase:
+    async def _host(self, record: DatabaseRecord, base: BaseIndex, path: str = "") -> HostedDatabase:
         own_path = self.file_path(self.generation, record)
         seams = self._seams
         machine = seams.machine_for(record)
@@ -297,13 +279,7 @@ class DatabaseSet:
             checksums = PageChecksums(record.page_size, None if stored is None else stored[:])
             base = replace(base, entry_metadata=checksum_file.entry_metadata)
             if not path:
-                restore_undo_pages(
-                    seams.file_disk,
-                    own_path,
-                    record.page_size,
-                    undo.saved_pages(base.index),
-                    checksums,
-                )
+                restore_undo_pages(seams.file_disk, own_path, record.page_size, undo.saved_pages(base.index), checksums)
                 if checksum_file.is_durable and checksums.checksums == stored:
                     checksums.unsaved_pages.clear()  # a full disk must not lose the checksums
                 self._store_checksums(record, base, checksums, checksum_file)
@@ -311,11 +287,7 @@ class DatabaseSet:
 
         checksums = await self._run_when_space_allows(job)
         if checksum_file.repair_action:
-            fields = {
-                "file": own_path,
-                "database": record.name,
-                "detail": checksum_file.repair_action,
-            }
+            fields = {"file": own_path, "database": record.name, "detail": checksum_file.repair_action}
             seams.warn("checksums of a database file damaged", fields)
         path = path or own_path
         database = Database(
@@ -338,21 +310,11 @@ class DatabaseSet:
         fail.
         """
         disk, directory = self._overflow_disk, f"{self._paths.path}/{TEMPORARY_DIRECTORY}"
-        journals = (
-            None
-            if record.name == PRIMARY_DATABASE
-            else partial(require_journal_space, disk, directory)
-        )
-        return TemporaryFiles(
-            disk, directory, partial(require_temporary_space, disk, directory), journals
-        )
+        journals = None if record.name == PRIMARY_DATABASE else partial(require_journal_space, disk, directory)
+        return TemporaryFiles(disk, directory, partial(require_temporary_space, disk, directory), journals)
 
     def _store_checksums(
-        self,
-        record: DatabaseRecord,
-        base: BaseIndex,
-        checksums: PageChecksums,
-        checksum_file: ChecksumFile,
+        self, record: DatabaseRecord, base: BaseIndex, checksums: PageChecksums, checksum_file: ChecksumFile
     ) -> None:
         """Durably store the checksums of the pages that were restored from the undo file.
 
@@ -366,12 +328,7 @@ class DatabaseSet:
                 self._remove_checksums(record)
 
     async def replace_damaged_file(
-        self,
-        hosted: HostedDatabase,
-        received: str,
-        base: BaseIndex,
-        checksums: array[int],
-        timestamp: str,
+        self, hosted: HostedDatabase, received: str, base: BaseIndex, checksums: array[int], timestamp: str
     ) -> HostedDatabase:
         """Replace a damaged database file by the one at ``received``, and open that for replay.
 
@@ -390,28 +347,18 @@ class DatabaseSet:
         fresh.snapshot_parts = hosted.snapshot_parts
         # Parts from a snapshot matter only if their transaction was still incomplete.
         begun = [] if fresh.snapshot_parts is None else fresh.snapshot_parts.log_indexes
-        fresh.partial_indexes = (
-            begun if begun and begun[0] >= hosted.damage.retain_log_from else None
-        )
+        fresh.partial_indexes = begun if begun and begun[0] >= hosted.damage.retain_log_from else None
         self.hosted[self.hosted.index(hosted)] = fresh
         return fresh
 
     def _replacement_steps(
-        self,
-        record: DatabaseRecord,
-        received: str,
-        base: BaseIndex,
-        checksums: array[int],
-        timestamp: str,
+        self, record: DatabaseRecord, received: str, base: BaseIndex, checksums: array[int], timestamp: str
     ) -> deque[Callable[[], None]]:
         """Return the disk operations of ``replace_damaged_file`` as steps that can be retried."""
         seams = self._seams
         path = self.file_path(self.generation, record)
         base_path = self.base_file_path(self.generation, record)
-        damaged_directory, directory = (
-            self.damaged_directory,
-            self.generation_directory(self.generation),
-        )
+        damaged_directory, directory = (self.damaged_directory, self.generation_directory(self.generation))
         checksum_file = self.checksum_file(self.generation, record)
         disk = seams.file_disk
 
@@ -463,9 +410,7 @@ class DatabaseSet:
         """
         base = self._pending_bases.get(hosted)
         if base is not None:
-            base_index.store(
-                self._seams.disk, self.base_file_path(self.generation, hosted.record), base
-            )
+            base_index.store(self._seams.disk, self.base_file_path(self.generation, hosted.record), base)
             del self._pending_bases[hosted]
             hosted.durable_base_index = base.index
             hosted.undo_file.clear()
@@ -487,11 +432,7 @@ class DatabaseSet:
         The caller must have held the checkpointer's lock since that catalog was current.
         """
         wanted = {record.creation_index for record in catalog.databases}
-        return [
-            hosted
-            for hosted in self.databases_with_open_files
-            if hosted.record.creation_index in wanted
-        ]
+        return [hosted for hosted in self.databases_with_open_files if hosted.record.creation_index in wanted]
 
     async def close_dropped(self, hosted: HostedDatabase, index: int) -> None:
         """Close the database that was dropped at ``index``, and free its disk space.
@@ -596,11 +537,7 @@ def truncate_file(disk: Disk, path: str, length: int) -> None:
 
 
 def restore_undo_pages(
-    disk: Disk,
-    path: str,
-    page_size: int,
-    pages: Iterable[tuple[int, bytes]],
-    checksums: PageChecksums,
+    disk: Disk, path: str, page_size: int, pages: Iterable[tuple[int, bytes]], checksums: PageChecksums
 ) -> None:
     """Durably write undo pages into a closed database file, and update their checksums.
 

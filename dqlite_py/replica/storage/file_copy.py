@@ -31,11 +31,7 @@ def copy_error_from(path: str, error: OSError) -> CopyRefused | DiskFailed:
 
 
 def copy_database_file(
-    database: Database,
-    disk: Disk,
-    path: str,
-    chunk_bytes: int,
-    may_continue: Callable[[], bool] | None = None,
+    database: Database, disk: Disk, path: str, chunk_bytes: int, may_continue: Callable[[], bool] | None = None
 ) -> tuple[int, bytes]:
     """(checkpoint thread) Copy a database's file to ``path``; return the copy's size and SHA-256.
 

@@ -16,14 +16,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple, TypeVar
 
-from dqlite_py.errors import (
-    CorruptFile,
-    InvariantBroken,
-    ReadersBusy,
-    ReadInterrupted,
-    RequestTimeout,
-    TooManyRequests,
-)
+from dqlite_py.errors import CorruptFile, InvariantBroken, ReadersBusy, ReadInterrupted, RequestTimeout, TooManyRequests
 from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.checksum_file import ChecksumFile
 from dqlite_py.journal.undo_file import UndoFile
@@ -150,15 +143,11 @@ class HostedDatabase:
         self._opening: asyncio.Future[None] | None = None
         self._freeing: asyncio.Future[bool] | None = None  # may be queued behind a batch
         self.writer: Worker = workers.create_worker(f"{record.name}-writer")
-        self.checkpoint_worker: Worker = FailStopWorker(
-            workers.create_worker(f"{record.name}-checkpoint")
-        )
+        self.checkpoint_worker: Worker = FailStopWorker(workers.create_worker(f"{record.name}-checkpoint"))
         self._make_readers(workers)
         self._tenants_suspended: asyncio.TimerHandle | None = None
         # One slot for each read on a caller's thread. The primary database allows no such reads.
-        self._caller_thread_slots = (
-            [] if machine.has_derived_state else list(range(limits.max_caller_thread_readers))
-        )
+        self._caller_thread_slots = [] if machine.has_derived_state else list(range(limits.max_caller_thread_readers))
         # Each batch gets a number before it executes. ``read_committed`` waits until the newest
         # batch that it may have seen has finished.
         self.batch_number = self.finished_batch_number = self.rollback_count = 0
@@ -176,10 +165,7 @@ class HostedDatabase:
         if self.machine.has_derived_state:
             own, for_sql = pool("reader", size), pool("sql-reader", size)
             self._readers = own + for_sql
-            self._read_scheduler, self._tenant_read_scheduler = (
-                ReadScheduler(own),
-                ReadScheduler(for_sql),
-            )
+            self._read_scheduler, self._tenant_read_scheduler = (ReadScheduler(own), ReadScheduler(for_sql))
         else:
             self._readers = pool("reader", size + 1)  # one user may occupy all but one
             self._read_scheduler = self._tenant_read_scheduler = ReadScheduler(self._readers)
@@ -187,9 +173,7 @@ class HostedDatabase:
     def status(self) -> DatabaseStatus:
         """Return the database's name, size, quota and last write index."""
         record = self.record
-        return DatabaseStatus(
-            record.name, self.db.size_bytes, record.quota_bytes, self.last_write_index
-        )
+        return DatabaseStatus(record.name, self.db.size_bytes, record.quota_bytes, self.last_write_index)
 
     def set_quota(self, quota_bytes: int) -> None:
         """Set the size quota in the database's record and in its state machine."""
@@ -197,9 +181,7 @@ class HostedDatabase:
         self.machine.set_quota(quota_bytes)
 
     # --- following the log ------------------------------------------------------------------
-    def verify_log_prefix(
-        self, index: int, entry: FramesEntry, entry_term: int, previous: int
-    ) -> None:
+    def verify_log_prefix(self, index: int, entry: FramesEntry, entry_term: int, previous: int) -> None:
         """Verify that ``entry`` was made in ``entry_term``, on top of the write at ``previous``.
 
         Raises InvariantBroken otherwise, because page images on another prefix would corrupt the
@@ -280,9 +262,7 @@ class HostedDatabase:
         )
         self._unsaved_multi_part = [one for one in self._unsaved_multi_part if one[1] > base.index]
         # A multi-part transaction that the file lacks may have begun before the base.
-        self._first_unsaved = min(
-            [base.index + 1, *(first for first, _ in self._unsaved_multi_part)]
-        )
+        self._first_unsaved = min([base.index + 1, *(first for first, _ in self._unsaved_multi_part)])
 
     def skip_checkpointed_entry(self, index: int, entry: FramesEntry) -> None:
         """Skip an entry that the file already contains, but record its metadata if needed."""
@@ -294,11 +274,7 @@ class HostedDatabase:
     @property
     def first_needed_log_index(self) -> int:
         """The first log index that this database still needs for a replay or a repair."""
-        first = (
-            INFINITE_INDEX
-            if self.last_write_index == self.base_write_index
-            else self._first_unsaved
-        )
+        first = INFINITE_INDEX if self.last_write_index == self.base_write_index else self._first_unsaved
         first = min(first, self.damage.retain_log_from)
         return min(first, self.partial_indexes[0]) if self.partial_indexes else first
 
@@ -327,9 +303,7 @@ class HostedDatabase:
     async def open_sql(self) -> None:
         """Allow SQL, now that all frames up to the durable commit index have been replayed."""
         if self.damage.missing_page_error is not None and self.db.has_lost_pages():
-            self.damage.unusable_file_error = (
-                self.damage.unusable_file_error or self.damage.missing_page_error
-            )
+            self.damage.unusable_file_error = self.damage.unusable_file_error or self.damage.missing_page_error
         if self.damage.unusable_file_error is not None:
             raise self.damage.unusable_file_error
         if self.machine.has_derived_state:
@@ -359,9 +333,7 @@ class HostedDatabase:
         """
         wanted, self._recently_used = self._recently_used or bool(self.speculation), False
         # Waiting behind a user's statement would delay the checkpoints of all databases.
-        wanted = (
-            wanted or self.batch_number > self.finished_batch_number or self.db.has_open_transaction
-        )
+        wanted = wanted or self.batch_number > self.finished_batch_number or self.db.has_open_transaction
         if not (wanted or self.machine.has_derived_state or self.db.is_dormant or self._rollback):
             await self.writer.run(self.db.close_idle_connections)
 
@@ -490,9 +462,7 @@ class HostedDatabase:
             seen: list[int] = []
             newest: list[int] = []
 
-            def job(
-                stop: ReadCancellation, seen: list[int] = seen, newest: list[int] = newest
-            ) -> T:
+            def job(stop: ReadCancellation, seen: list[int] = seen, newest: list[int] = newest) -> T:
                 attempts.begin(stop)
                 newest.append(self.visible_write_index)  # the snapshot includes this
                 return self.db.read(query, lambda: seen.append(self.batch_number), stop)
@@ -657,9 +627,7 @@ class HostedDatabase:
             checked = self.db.verify_pages(first, count)
             unsaved = len(self.db.checksums.unsaved_pages)
             if unsaved > (MAX_UNSAVED_CHECKSUMS if checked == count else 0):
-                self.store_checksums(
-                    BaseIndex(self.base_index, self.base_write_index, self.base_metadata)
-                )
+                self.store_checksums(BaseIndex(self.base_index, self.base_write_index, self.base_metadata))
             return checked
 
         return await self.checkpoint_worker.run(job)

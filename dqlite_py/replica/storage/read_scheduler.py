@@ -92,9 +92,7 @@ class _Read(Generic[T]):
 
     __slots__ = ("connection", "done", "job", "stop", "user")
 
-    def __init__(
-        self, user: _UserQueue, job: Callable[[ReadCancellation], T], done: asyncio.Future[T]
-    ) -> None:
+    def __init__(self, user: _UserQueue, job: Callable[[ReadCancellation], T], done: asyncio.Future[T]) -> None:
         self.user = user
         self.connection = user.current_connection()
         self.job = job
@@ -259,9 +257,7 @@ class ReadScheduler:
             largest = max(self._users.values(), key=attrgetter("waiting"))
             if largest.waiting <= user.waiting + 1:
                 largest = user
-            longest = max(
-                largest.queued(), key=lambda each: len(each.waiting), default=read.connection
-            )
+            longest = max(largest.queued(), key=lambda each: len(each.waiting), default=read.connection)
             if largest is user and len(longest.waiting) <= len(read.connection.waiting) + 1:
                 raise TooManyRequests
             self._refuse_last(longest, TooManyRequests())

@@ -29,11 +29,7 @@ class ScratchDirectory:
     """
 
     def __init__(
-        self,
-        disk: Disk,
-        directory: str,
-        worker: Worker,
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        self, disk: Disk, directory: str, worker: Worker, spawn: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
         """``spawn`` runs the cleanup, which outlives the owner's call."""
         self._disk = disk
@@ -92,9 +88,7 @@ class ScratchDirectory:
 class _ScratchFile:
     """A file with a checksum for each block, which checks the free space and syncs as it grows."""
 
-    def __init__(
-        self, file: DiskFile, checksums: array[int], require_space: Callable[[int], None]
-    ) -> None:
+    def __init__(self, file: DiskFile, checksums: array[int], require_space: Callable[[int], None]) -> None:
         self._file = file
         self._checksums = checksums
         self._require_space = require_space

@@ -23,11 +23,7 @@ class ResultSpool:
     """
 
     def __init__(
-        self,
-        disk: Disk,
-        path: str,
-        files: Worker,
-        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        self, disk: Disk, path: str, files: Worker, spawn: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
         """``files`` is the worker that reads the file; ``spawn`` runs its deletion."""
         self._disk = disk

@@ -90,11 +90,7 @@ class Leadership:
         """
         limits, peer_view = self._env.limits, self._peer_view
         version = peer_view.common_protocol_version()
-        max_bytes = (
-            limits.max_transaction_frames_bytes
-            if version >= FeatureVersion.TRANSACTION_PARTS
-            else 0
-        )
+        max_bytes = limits.max_transaction_frames_bytes if version >= FeatureVersion.TRANSACTION_PARTS else 0
         self._transaction_bytes = max(limits.max_entry_frames_bytes, max_bytes)
         now_s = self._env.clock.now_s()
         self.deltas_format_gate.update(
@@ -159,13 +155,9 @@ class Leadership:
         """
         databases, is_primary = self._databases, hosted.machine.has_derived_state
         capacity = databases.primary_wal_capacity if is_primary else databases.wal_capacity
-        pipeline = WritePipeline(
-            self._env, hosted, self._driver, self._barrier, capacity, self, self._ledger
-        )
+        pipeline = WritePipeline(self._env, hosted, self._driver, self._barrier, capacity, self, self._ledger)
         number = hosted.record.creation_index
-        self._slots[number] = self.stopped_pipelines[number] = _PipelineSlot(
-            hosted, pipeline, start_index
-        )
+        self._slots[number] = self.stopped_pipelines[number] = _PipelineSlot(hosted, pipeline, start_index)
         if self._gates is not None:
             self._gates.callback(self.pause_batches(hosted))
         if hosted.record.name == PRIMARY_DATABASE:
@@ -254,9 +246,7 @@ class Leadership:
     def _create_primary(self) -> bool:
         """Propose the creation of the primary database; return whether Raft accepted the entry."""
         page_size = self._env.limits.page_size
-        data = entries.encode_create(
-            PRIMARY_DATABASE, page_size, Database.create_empty_image(page_size)
-        )
+        data = entries.encode_create(PRIMARY_DATABASE, page_size, Database.create_empty_image(page_size))
         self.deltas_format_gate.is_format_in_use = self.stamper.format_gate.is_format_in_use = True
         self.update_format_gates()
         index = self._driver.propose(self.term, data)

@@ -24,13 +24,7 @@ from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.storage.hosted_database import HostedDatabase, SpeculativeBatch, WriteRequest
 from dqlite_py.replica.write.space_ledger import SpaceLedger
 from dqlite_py.replica.write.write_budget import write_budget_for
-from dqlite_py.replica.write.write_queue import (
-    BatchDelay,
-    WriteQueue,
-    WriterScheduler,
-    fail_promise,
-    resolve_promise,
-)
+from dqlite_py.replica.write.write_queue import BatchDelay, WriteQueue, WriterScheduler, fail_promise, resolve_promise
 from dqlite_py.sqlite.database import BatchOutcome
 from dqlite_py.vfs import frames
 
@@ -122,9 +116,7 @@ class WritePipeline:
         self._max_batch_commands = self._limits.max_batch_commands
         # A multi-part transaction of this term was rolled back.
         if self._hosted.partial_indexes is not None:
-            self._driver.propose(
-                term, entries.encode_transaction_abort(self._hosted.record.creation_index, term)
-            )
+            self._driver.propose(term, entries.encode_transaction_abort(self._hosted.record.creation_index, term))
             self._driver.schedule_outputs()
         self.run_next_batch()
 
@@ -137,10 +129,7 @@ class WritePipeline:
         """
         proposed = list(self._hosted.speculation)
         self._hosted.speculation.clear()
-        speculative = (
-            bool(proposed or self.writer_scheduler.current_transaction)
-            or self._executing is not None
-        )
+        speculative = bool(proposed or self.writer_scheduler.current_transaction) or self._executing is not None
         self.term = 0
         self._epoch += 1
         self._on_open = None
@@ -160,12 +149,7 @@ class WritePipeline:
 
     # --- requests ---------------------------------------------------------------------------
     def submit(
-        self,
-        command: Any,
-        size_bytes: int,
-        deadline_s: float | None = None,
-        *,
-        is_maintenance_step: bool = False,
+        self, command: Any, size_bytes: int, deadline_s: float | None = None, *, is_maintenance_step: bool = False
     ) -> Promise[Any]:
         """Queue a command, and return a promise that resolves once its result is committed.
 
@@ -232,18 +216,10 @@ class WritePipeline:
         """Execute the next batch if one may start now. An unexpected error stops the replica."""
         if not self.term or self._executing is not None:
             return
-        queued, scheduler = (
-            len(self._queue.waiting) + len(self._steps.waiting),
-            self.writer_scheduler,
-        )
+        queued, scheduler = (len(self._queue.waiting) + len(self._steps.waiting), self.writer_scheduler)
         if self._budget is not None and scheduler.current_transaction is None:
             self._budget.release()
-        if (
-            self._opened
-            and not queued
-            and scheduler.current_transaction is None
-            and not scheduler.waiting_transactions
-        ):
+        if self._opened and not queued and scheduler.current_transaction is None and not scheduler.waiting_transactions:
             return  # the common case with few clients
         try:
             self._run_next_batch(queued, scheduler)
@@ -266,9 +242,7 @@ class WritePipeline:
             if last is not None:
                 self._execute([last[0]], last[1])
             return
-        if not self._opened and (
-            queued or self._machine.has_derived_state or scheduler.has_waiting_transaction
-        ):
+        if not self._opened and (queued or self._machine.has_derived_state or scheduler.has_waiting_transaction):
             if not hosted.speculation:  # otherwise the opening transaction is in flight
                 self._execute_commands([])
             return
@@ -335,11 +309,7 @@ class WritePipeline:
         self._execute(batch_requests, batch, inline=inline)
 
     def _execute(
-        self,
-        batch_requests: list[WriteRequest],
-        batch: Callable[[], BatchOutcome],
-        *,
-        inline: bool = False,
+        self, batch_requests: list[WriteRequest], batch: Callable[[], BatchOutcome], *, inline: bool = False
     ) -> None:
         hosted, machine, term = self._hosted, self._machine, self.term
         previous, max_entry_bytes = hosted.visible_write_index, self._limits.max_entry_frames_bytes
@@ -363,9 +333,7 @@ class WritePipeline:
             else:
                 encoded = frames.encode(changed)
             as_deltas = frames.has_deltas(encoded)
-            data = entries.encode_frames(
-                number, term, previous, metadata, encoded, deltas=as_deltas
-            )
+            data = entries.encode_frames(number, term, previous, metadata, encoded, deltas=as_deltas)
             return outcome, metadata, data
 
         run = hosted.writer.run_inline_if_idle if inline else hosted.writer.run
@@ -381,11 +349,7 @@ class WritePipeline:
             future.add_done_callback(done)
 
     async def _propose_in_parts(
-        self,
-        number: int,
-        batch_requests: list[WriteRequest],
-        outcome: BatchOutcome,
-        metadata: bytes,
+        self, number: int, batch_requests: list[WriteRequest], outcome: BatchOutcome, metadata: bytes
     ) -> None:
         """Propose a large transaction as several entries (invariant "multi-part transactions").
 
@@ -427,11 +391,7 @@ class WritePipeline:
         self.run_next_batch()
 
     def _on_executed(
-        self,
-        epoch: int,
-        number: int,
-        batch_requests: list[WriteRequest],
-        done: asyncio.Future[ExecutedBatch],
+        self, epoch: int, number: int, batch_requests: list[WriteRequest], done: asyncio.Future[ExecutedBatch]
     ) -> None:
         """Handle a finished batch. Errors stop the replica; the event loop would only log them."""
         if done.cancelled():  # pragma: no cover - shutdown race
@@ -445,9 +405,7 @@ class WritePipeline:
             elif epoch == self._epoch:  # otherwise ``stop`` has failed the requests
                 if error is None and done.result()[0].batch is not None and not done.result()[2]:
                     outcome, metadata, _ = done.result()
-                    self._tasks.spawn(
-                        self._propose_in_parts(number, batch_requests, outcome, metadata)
-                    )
+                    self._tasks.spawn(self._propose_in_parts(number, batch_requests, outcome, metadata))
                     return
                 self._executing = None
                 if error is not None:
@@ -472,16 +430,9 @@ class WritePipeline:
         self._queue.requeue(batch_requests)
 
     def _propose(
-        self,
-        number: int,
-        batch_requests: list[WriteRequest],
-        outcome: BatchOutcome,
-        metadata: bytes,
-        data: bytes,
+        self, number: int, batch_requests: list[WriteRequest], outcome: BatchOutcome, metadata: bytes, data: bytes
     ) -> None:
-        self._max_batch_commands = min(
-            2 * self._max_batch_commands, self._limits.max_batch_commands
-        )
+        self._max_batch_commands = min(2 * self._max_batch_commands, self._limits.max_batch_commands)
         if outcome.batch is None:
             self._resolve_unchanged(number, batch_requests, outcome.results)
             return
@@ -505,30 +456,18 @@ class WritePipeline:
             self._ledger.charge(index, cost_bytes, logged_bytes, keys=keys)
 
     def _on_proposed(
-        self,
-        number: int,
-        batch_requests: list[WriteRequest],
-        outcome: BatchOutcome,
-        metadata: bytes,
-        index: int,
+        self, number: int, batch_requests: list[WriteRequest], outcome: BatchOutcome, metadata: bytes, index: int
     ) -> None:
         """Record a batch as speculative, now that its last entry is proposed."""
         if self._machine.on_results is not None:
             self._machine.on_results(outcome.results, index, True)
         # The opening transaction has no results.
-        at, results = (
-            outcome.position,
-            outcome.results if batch_requests else [],
-        )
+        at, results = (outcome.position, outcome.results if batch_requests else [])
         self._hosted.add_speculative_batch(
-            SpeculativeBatch(
-                self.term, index, at, metadata, number, batch_requests, results, self._on_committed
-            )
+            SpeculativeBatch(self.term, index, at, metadata, number, batch_requests, results, self._on_committed)
         )
 
-    def _resolve_unchanged(
-        self, number: int, batch_requests: list[WriteRequest], results: list[Any]
-    ) -> None:
+    def _resolve_unchanged(self, number: int, batch_requests: list[WriteRequest], results: list[Any]) -> None:
         """Resolve a batch that changed no pages, and therefore needs no log entry.
 
         Its results are valid once earlier batches have committed and a read barrier has confirmed
@@ -568,9 +507,7 @@ class WritePipeline:
     def _count_finished(self, number: int) -> None:
         """Mark the batches up to ``number`` as finished, stopping at the first uncommitted one."""
         speculation = self._hosted.speculation
-        self._hosted.finish_batches_up_to(
-            speculation[0].batch_number - 1 if speculation else number
-        )
+        self._hosted.finish_batches_up_to(speculation[0].batch_number - 1 if speculation else number)
 
     # --- responding -------------------------------------------------------------------------------
     def _on_committed(self, batch: SpeculativeBatch) -> None:

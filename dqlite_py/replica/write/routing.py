@@ -79,10 +79,7 @@ class LeaderRouter:
         limits, now_s = self._limits, self._clock.now_s()
         if now_s >= deadline_s:
             raise RequestTimeout
-        if (
-            self._waiting >= limits.max_queue_commands
-            or self._waiting_bytes + size_bytes > limits.max_queue_bytes
-        ):
+        if self._waiting >= limits.max_queue_commands or self._waiting_bytes + size_bytes > limits.max_queue_bytes:
             raise TooManyRequests
         wait_s = min(limits.tick_interval_s, deadline_s - now_s)
         self._waiting += 1
@@ -123,15 +120,11 @@ class LeaderRouter:
             except _NO_EFFECT:
                 await self._wait_before_retry(deadline_s, command.size_bytes)
 
-    def _submit(
-        self, command: Any, size_bytes: int, deadline_s: float | None = None
-    ) -> Promise[Any]:
+    def _submit(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Promise[Any]:
         pipeline = self._leadership.primary_pipeline
         if pipeline is None:
             raise NotLeader
-        return pipeline.submit(
-            command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step
-        )
+        return pipeline.submit(command, size_bytes, deadline_s, is_maintenance_step=command.is_maintenance_step)
 
     async def _forward(self, leader_id: int, command: Any, deadline_s: float) -> Any:
         payload = self._machine.encode_command(command)
@@ -157,9 +150,7 @@ class LeaderRouter:
         attempt = partial(self._call_leader, method, payload, timeout_s)
         return await self._recheck(attempt, accepted_term=self._leadership.term)
 
-    async def _recheck(
-        self, attempt: Callable[[], Awaitable[bytes]], *, accepted_term: int = 0
-    ) -> bytes:
+    async def _recheck(self, attempt: Callable[[], Awaitable[bytes]], *, accepted_term: int = 0) -> bytes:
         """Run ``attempt``; if its refusal may be stale, run it once more after a read barrier.
 
         The second attempt sees everything that was acknowledged before the request arrived, so its

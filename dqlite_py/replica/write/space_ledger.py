@@ -68,9 +68,7 @@ class SpaceLedger:
     Event loop only, except for ``find_shortage``.
     """
 
-    def __init__(
-        self, alarms_changed: Callable[[frozenset[int]], None], now_s: Callable[[], float]
-    ) -> None:
+    def __init__(self, alarms_changed: Callable[[frozenset[int]], None], now_s: Callable[[], float]) -> None:
         """``alarms_changed`` receives the ids of the members that have no space for keys."""
         self._alarms_changed = alarms_changed
         self._now_s = now_s
@@ -139,11 +137,7 @@ class SpaceLedger:
     def raise_alarms_for_batch(self, cost_bytes: int) -> None:
         """Raise the NOSPACE alarm of each member on which a batch of this cost would not fit."""
         if self._totals.keys_bytes + cost_bytes > self._keys_limit_bytes:
-            full = {
-                each.member.id
-                for each in self._accounts
-                if self._free_bytes_for_keys(each) < cost_bytes
-            }
+            full = {each.member.id for each in self._accounts if self._free_bytes_for_keys(each) < cost_bytes}
             self.set_alarms(self.full_members | full)
 
     def update_alarms(self) -> None:
@@ -182,10 +176,7 @@ class SpaceLedger:
         return self._now_s() < self._paused_until_s
 
     def find_shortage(
-        self,
-        cost: DiskCost,
-        floor_of: Callable[[FreeSpaceFloors], int | None],
-        own: SpaceReservation | None = None,
+        self, cost: DiskCost, floor_of: Callable[[FreeSpaceFloors], int | None], own: SpaceReservation | None = None
     ) -> SpaceShortage | None:
         """(any thread) Return the first member's shortage if a write does not fit; otherwise None.
 

@@ -30,9 +30,7 @@ class WriteBudget:
     writer thread, and the others on the event loop.
     """
 
-    def __init__(
-        self, hosted: HostedDatabase, intent: WriteIntent, ledger: SpaceLedger, large_bytes: int
-    ) -> None:
+    def __init__(self, hosted: HostedDatabase, intent: WriteIntent, ledger: SpaceLedger, large_bytes: int) -> None:
         """A transaction of more than ``large_bytes`` of pages goes through the overflow file."""
         self._hosted = hosted
         self._intent = intent
@@ -76,16 +74,11 @@ class WriteBudget:
         quota_bytes, intent = self._hosted.record.quota_bytes, self._intent
         if not intent.is_subject_to_budget:
             return None
-        if (
-            quota_bytes
-            and size_bytes > max(quota_bytes, self._start_bytes) + intent.quota_exempt_bytes
-        ):
+        if quota_bytes and size_bytes > max(quota_bytes, self._start_bytes) + intent.quota_exempt_bytes:
             return _full(f"the database may have {quota_bytes} bytes")
         return self.check_free_space(written_bytes, size_bytes, deletes=intent.only_deletes)
 
-    def check_free_space(
-        self, written_bytes: int, size_bytes: int, *, deletes: bool = False
-    ) -> StatementError | None:
+    def check_free_space(self, written_bytes: int, size_bytes: int, *, deletes: bool = False) -> StatementError | None:
         """(writer) Like ``check_usage``, but check only the free space and not the quota."""
         # Rolling back a savepoint does not shrink the overflow file.
         written_bytes = max(written_bytes, self.cost.witness_bytes)
@@ -120,9 +113,7 @@ class WriteBudget:
         return None if shortage is None else disk_full_error(shortage, _SMALLER_STEPS)
 
 
-def write_budget_for(
-    hosted: HostedDatabase, ledger: SpaceLedger, limits: ReplicaLimits
-) -> WriteBudget | None:
+def write_budget_for(hosted: HostedDatabase, ledger: SpaceLedger, limits: ReplicaLimits) -> WriteBudget | None:
     """Return the write budget of a database, or None if its state machine has no write intent."""
     intent, large_bytes = hosted.machine.write_intent, limits.multi_part_threshold_bytes
     return None if intent is None else WriteBudget(hosted, intent, ledger, large_bytes)
@@ -139,8 +130,7 @@ def disk_cost_of(written_bytes: int, growth_bytes: int, large_bytes: int) -> Dis
 
 
 def disk_full_error(
-    shortage: SpaceShortage,
-    remedy: str = "Delete data and run VACUUM, or free space on that member",
+    shortage: SpaceShortage, remedy: str = "Delete data and run VACUUM, or free space on that member"
 ) -> StatementError:
     """Return the SQLITE_FULL error for a write that does not fit on a member's disk."""
     available, needed, floor = (f"{max(0, size) / (1 << 20):.1f} MiB" for size in shortage[1:])

@@ -66,10 +66,7 @@ class WriteQueue:
         ``deadline_s`` defaults to the request timeout from now.
         """
         limits = self._limits
-        if (
-            len(self.waiting) >= limits.max_queue_commands
-            or self.size_bytes + size_bytes > limits.max_queue_bytes
-        ):
+        if len(self.waiting) >= limits.max_queue_commands or self.size_bytes + size_bytes > limits.max_queue_bytes:
             raise TooManyRequests
         promise: Promise[Any] = Promise()
         if deadline_s is None:
@@ -158,9 +155,7 @@ class BatchDelay:
         elif self._has_elapsed or self.expected_commands < _MIN_EXPECTED_COMMANDS:
             waits = False
         else:
-            enough = min(
-                self.expected_commands * _ENOUGH_FRACTION, self._limits.min_pipelined_batch_commands
-            )
+            enough = min(self.expected_commands * _ENOUGH_FRACTION, self._limits.min_pipelined_batch_commands)
             waits = commands < enough
             if waits and self._timer is None:
                 loop = asyncio.get_running_loop()
@@ -200,9 +195,7 @@ class WriterScheduler:
         self._barrier = barrier
         self.tasks = tasks
         self._run_next_batch = pump
-        self.waiting_transactions: deque[tuple[InteractiveTransaction, asyncio.Future[None]]] = (
-            deque()
-        )
+        self.waiting_transactions: deque[tuple[InteractiveTransaction, asyncio.Future[None]]] = deque()
         self.batch_ran_last = True  # a batch has run since the last transaction
         self.current_transaction: InteractiveTransaction | None = None
         self._pending_commit: PendingCommit | None = None
@@ -417,14 +410,10 @@ class InteractiveTransaction:
     def reserve_space(self, size_bytes: int) -> None:
         """(writer) Reserve disk space for a replacement of this size; raises RequestRefused."""
         budget = self._hosted.db.budget
-        if isinstance(budget, WriteBudget) and (
-            refusal := budget.check_free_space(size_bytes, size_bytes)
-        ):
+        if isinstance(budget, WriteBudget) and (refusal := budget.check_free_space(size_bytes, size_bytes)):
             raise refusal
 
-    def commit_replacement(
-        self, last: Callable[[SqlConnection], tuple[T, ReplacementSource | None]]
-    ) -> Awaitable[T]:
+    def commit_replacement(self, last: Callable[[SqlConnection], tuple[T, ReplacementSource | None]]) -> Awaitable[T]:
         """Like ``commit``, but commit the pages that ``last`` returns instead of what was written.
 
         If ``last`` returns no pages, nothing is committed. ``last`` enforces

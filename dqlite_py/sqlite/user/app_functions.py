@@ -96,9 +96,7 @@ class AppFunctions:
         """Define a collation from a function that compares two texts. None removes it."""
 
         def install(connection: apsw.Connection, is_installed: bool) -> None:
-            connection.create_collation(
-                name, self._capturing_errors(order) if is_installed else None
-            )
+            connection.create_collation(name, self._capturing_errors(order) if is_installed else None)
 
         self._store(("collation", name.lower(), 0), None if order is None else install)
 
@@ -109,9 +107,7 @@ class AppFunctions:
             self._installers[key] = install
         self.names = {name for _, name, _ in self._installers}
 
-    def _capturing_errors(
-        self, function: Any, *, returns_value: bool = False
-    ) -> Callable[..., Any]:
+    def _capturing_errors(self, function: Any, *, returns_value: bool = False) -> Callable[..., Any]:
         """Wrap an application function so that its exception is saved and fails only the query."""
 
         def called(*values: Any) -> Any:
@@ -141,6 +137,4 @@ class AppFunctions:
                 install(connection, False)
             # They replaced some of the server's functions.
             if not django_functions.FUNCTION_NAMES.isdisjoint(self.names):
-                django_functions.register_functions(
-                    connection, Authorizer.for_connection(connection)
-                )
+                django_functions.register_functions(connection, Authorizer.for_connection(connection))

@@ -18,11 +18,7 @@ from dqlite_py import sqltext
 from dqlite_py.sqlite.user import django_functions
 from dqlite_py.sqlite.user.change_log import RETENTION_QUERY, ChangeLog
 from dqlite_py.sqlite.user.connection_limits import ConnectionLimits
-from dqlite_py.sqlite.user.connection_state import (
-    BOOLEAN_PRAGMAS,
-    DATA_VERSION_TABLE,
-    ConnectionStateEmulator,
-)
+from dqlite_py.sqlite.user.connection_state import BOOLEAN_PRAGMAS, DATA_VERSION_TABLE, ConnectionStateEmulator
 from dqlite_py.sqlite.user.function_costs import MAX_VALUE_BYTES
 from dqlite_py.sqlite.user.inline_limits import NON_INLINE_PRAGMAS, InlineLimits
 from dqlite_py.sqlite.user.nesting import MAX_NESTED_WRITES
@@ -37,9 +33,7 @@ SERVER_TABLE_PREFIX = "_dqlite_"
 SQLITE_TABLE_PREFIX = "sqlite_"
 MAX_STATEMENT_BYTES = 4 << 20
 
-_ALLOWED_MODULES = frozenset(
-    ("fts3", "fts4", "fts5", "fts5vocab", "fts4aux", "rtree", "rtree_i32", "geopoly")
-)
+_ALLOWED_MODULES = frozenset(("fts3", "fts4", "fts5", "fts5vocab", "fts4aux", "rtree", "rtree_i32", "geopoly"))
 _DENIED_FUNCTIONS = frozenset(("load_extension", "fts3_tokenizer"))
 _WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
 _TEMPORARY = frozenset(
@@ -285,12 +279,7 @@ class Authorizer:
         return self._log if self._log.begin() else None
 
     def __call__(
-        self,
-        operation: int,
-        first: str | None,
-        second: str | None,
-        database: str | None,
-        source: str | None,
+        self, operation: int, first: str | None, second: str | None, database: str | None, source: str | None
     ) -> int:
         """Return SQLITE_OK or SQLITE_DENY. See sqlite3_set_authorizer for the arguments."""
         if not self.enabled:
@@ -310,11 +299,7 @@ class Authorizer:
             return ""  # these may apply to all tables, including the server's
         # SQLite does not pass the new name of a renamed table.
         renames = operation == apsw.SQLITE_ALTER_TABLE and SERVER_TABLE_PREFIX in self.sql.lower()
-        if (
-            renames
-            or first.lower().startswith(SERVER_TABLE_PREFIX)
-            or second.lower().startswith(SERVER_TABLE_PREFIX)
-        ):
+        if renames or first.lower().startswith(SERVER_TABLE_PREFIX) or second.lower().startswith(SERVER_TABLE_PREFIX):
             return f"tables whose names begin with {SERVER_TABLE_PREFIX} are the server's"
         if operation == apsw.SQLITE_READ or operation == apsw.SQLITE_SELECT:
             return ""
@@ -357,19 +342,10 @@ def _pragma_denial(name: str, argument: str) -> str:
         return "where the database lies is not for users; its schema is main"
     if name == "change_log":  # when it only reads, it was replaced too
         return "PRAGMA change_log = ... is a request of its own, outside of a transaction"
-    if (
-        not argument
-        or name in _QUERY_PRAGMAS
-        or name in _WRITE_PRAGMAS
-        or (name, argument) == _JOURNAL_MODE_WAL
-    ):
+    if not argument or name in _QUERY_PRAGMAS or name in _WRITE_PRAGMAS or (name, argument) == _JOURNAL_MODE_WAL:
         return ""
     if name in _CONNECTION_PRAGMAS:
-        over_http = (
-            f", or add `{name}={argument}` to the HTTP URL"
-            if name == _CONNECTION_PRAGMAS[0]
-            else ""
-        )
+        over_http = f", or add `{name}={argument}` to the HTTP URL" if name == _CONNECTION_PRAGMAS[0] else ""
         return f"PRAGMA {name} is a connection setting: use the driver{over_http}"
     if name == "writable_schema":
         return f"{name} is set by the server: POST the dump to /db/load, or use `.restore FILE`"

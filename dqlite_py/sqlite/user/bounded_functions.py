@@ -49,9 +49,7 @@ class BoundedFunctions:
                 "unhex": self._unhex,
             }
             function = special.get(name) or partial(self._trim, name)
-            self._connection.create_scalar_function(
-                name, function, _ARGUMENTS[name], flags=FUNCTION_FLAGS
-            )
+            self._connection.create_scalar_function(name, function, _ARGUMENTS[name], flags=FUNCTION_FLAGS)
             self.installed |= {name}
 
     def _instr(self, haystack: Any, needle: Any) -> Any:
@@ -66,9 +64,7 @@ class BoundedFunctions:
     def _replace(self, text: Any, old: Any, new: Any) -> Any:
         # SQLite treats a pattern that starts with NUL as empty.
         is_plain = type(text) is type(old) is type(new) is str and old[:1] > "\0"
-        if is_plain and (
-            len(text) <= _SMALL_CHARACTERS or not self._is_cheap(text, old, _SEARCH_PRODUCT)
-        ):
+        if is_plain and (len(text) <= _SMALL_CHARACTERS or not self._is_cheap(text, old, _SEARCH_PRODUCT)):
             if len(text) * len(new) > _SMALL_CHARACTERS:
                 self._check_stopped()
                 characters = len(text) + text.count(old) * (len(new) - len(old))
@@ -133,9 +129,7 @@ class BoundedFunctions:
             raise apsw.InterruptError("interrupted")
         if self._side_connection is None:
             self._side_connection = apsw.Connection(":memory:")
-        self._side_connection.limit(
-            apsw.SQLITE_LIMIT_LENGTH, self._connection.limit(apsw.SQLITE_LIMIT_LENGTH)
-        )
+        self._side_connection.limit(apsw.SQLITE_LIMIT_LENGTH, self._connection.limit(apsw.SQLITE_LIMIT_LENGTH))
         call = f"SELECT {name}({', '.join('?' * len(values))})"
         return self._side_connection.execute(call, values).fetchall()[0][0]
 

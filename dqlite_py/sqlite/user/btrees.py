@@ -71,12 +71,8 @@ class BTree(NamedTuple):
 
     def create_sql_for_writing(self) -> str:
         """Return a CREATE TABLE that stores values unchanged, in the order of the original."""
-        key = [
-            f"{name} {order}" for name, order in zip(self.columns, self.key_ordering, strict=False)
-        ]
-        return self._create(
-            self.columns, key if self.schema_row.kind == "table" else self.columns[:1]
-        )
+        key = [f"{name} {order}" for name, order in zip(self.columns, self.key_ordering, strict=False)]
+        return self._create(self.columns, key if self.schema_row.kind == "table" else self.columns[:1])
 
     def _create(self, columns: Sequence[str], key: Sequence[str]) -> str:
         start = f"CREATE TABLE {self.placeholder_name}({', '.join(columns)}"
@@ -142,14 +138,10 @@ def placeholder_rows(trees: Iterable[BTree]) -> list[SchemaRow]:
     ]
 
 
-def original_rows(
-    connection: Connection, rows: Iterable[SchemaRow], trees: Iterable[BTree]
-) -> list[SchemaRow]:
+def original_rows(connection: Connection, rows: Iterable[SchemaRow], trees: Iterable[BTree]) -> list[SchemaRow]:
     """Return ``rows`` with the root pages that their placeholders have in a copy of the file."""
     placed = {row.name: row.root_page for row in schema_rows(connection)}
-    root_pages: Mapping[int, int] = {
-        tree.schema_row.rowid: placed[tree.placeholder_name] for tree in trees
-    }
+    root_pages: Mapping[int, int] = {tree.schema_row.rowid: placed[tree.placeholder_name] for tree in trees}
     return [row._replace(root_page=root_pages.get(row.rowid, 0)) for row in rows]
 
 

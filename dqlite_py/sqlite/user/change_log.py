@@ -66,13 +66,7 @@ _PRAGMA: Final = statement_pattern(
     r"change_log\s*(?:=\s*|\(\s*)['\"]?(\w+)['\"]?\s*+\)?[\s;]*"
 )
 _MAX_DIGITS: Final = 16
-_WORDS: Final = {
-    "off": 0,
-    "no": 0,
-    "false": 0,
-    "on": DEFAULT_RETENTION_BYTES,
-    "yes": DEFAULT_RETENTION_BYTES,
-}
+_WORDS: Final = {"off": 0, "no": 0, "false": 0, "on": DEFAULT_RETENTION_BYTES, "yes": DEFAULT_RETENTION_BYTES}
 _ROWIDS: Final = ("rowid", "_rowid_", "oid")
 _COMPUTED, _STORED = 2, 3  # virtual and stored generated columns, as `hidden` in pragma_table_xinfo
 
@@ -80,9 +74,7 @@ _COMPUTED, _STORED = 2, 3  # virtual and stored generated columns, as `hidden` i
 class LoggedTable:
     """A user table, with the columns that the change log records for its rows."""
 
-    def __init__(
-        self, name: str, columns: Sequence[tuple[str, int, int]], *, without_rowid: bool
-    ) -> None:
+    def __init__(self, name: str, columns: Sequence[tuple[str, int, int]], *, without_rowid: bool) -> None:
         """``columns`` has the ``name``, ``hidden`` and ``pk`` values of pragma_table_xinfo."""
         self.name = name
         self.number = -1  # its position in the table list of the pending changes
@@ -138,10 +130,7 @@ class ChangeLog:
     """Records the row changes made through the writer connection. Writer thread only."""
 
     def __init__(
-        self,
-        connection: apsw.Connection,
-        internal_statements: InternalStatementScope,
-        schema_token: Callable[[], int],
+        self, connection: apsw.Connection, internal_statements: InternalStatementScope, schema_token: Callable[[], int]
     ) -> None:
         """The log's own statements run inside the ``internal_statements`` context.
 
@@ -296,9 +285,7 @@ class ChangeLog:
         if created in self._tables:
             self._record_current_rows(self._tables[created])
 
-    def _record_current_rows(
-        self, table: LoggedTable, old: Row | None = None, rowid: int | None = None
-    ) -> None:
+    def _record_current_rows(self, table: LoggedTable, old: Row | None = None, rowid: int | None = None) -> None:
         """Record the current content of one row, or of all rows of a new table."""
         columns = ", ".join(map(quote_identifier, table.columns))
         query = f"SELECT {columns} FROM main.{quote_identifier(table.name)}"  # noqa: S608
@@ -345,9 +332,7 @@ class ChangeLog:
             while data is not None:
                 following = next(chunks, None)
                 position, end_bytes = position + 1, end_bytes + len(data) + _ROW_BYTES
-                execute(
-                    _INSERT, (position, end_bytes, ends_transaction and following is None, data)
-                )
+                execute(_INSERT, (position, end_bytes, ends_transaction and following is None, data))
                 data = following
             if end_bytes // _TRIM_BYTES > before:
                 execute(_TRIM, (end_bytes - self._retention_bytes,))
@@ -382,9 +367,7 @@ class ChangeLog:
         self._token = None  # an error below must not leave a half-built cache valid
         ((retention_bytes,),) = execute(RETENTION_QUERY).fetchall()
         if bool(retention_bytes) != bool(self._retention_bytes):
-            self._connection.preupdate_hook(
-                self._on_preupdate if retention_bytes else None, id=_LOG
-            )
+            self._connection.preupdate_hook(self._on_preupdate if retention_bytes else None, id=_LOG)
             # Setting the authorizer makes SQLite recompile all statements. A DELETE that was
             # compiled without the hook would empty a whole table without reporting its rows.
             self._connection.authorizer = self._connection.authorizer
@@ -408,8 +391,7 @@ class ChangeLog:
             columns.setdefault(table, []).append(tuple(column))
             without_rowid[table] = bool(without)
         self._tables = {
-            name: LoggedTable(name, found, without_rowid=without_rowid[name])
-            for name, found in columns.items()
+            name: LoggedTable(name, found, without_rowid=without_rowid[name]) for name, found in columns.items()
         }
         for name, table in self._tables.items():
             if table.has_virtual_columns and table.has_key:
@@ -434,14 +416,9 @@ def parse_retention_pragma(sql: str) -> int | None:
     if match is None:
         return None
     word = match[1].lower()
-    retention_bytes = (
-        int(word) if word.isdecimal() and len(word) < _MAX_DIGITS else _WORDS.get(word, -1)
-    )
+    retention_bytes = int(word) if word.isdecimal() and len(word) < _MAX_DIGITS else _WORDS.get(word, -1)
     if retention_bytes and retention_bytes < MIN_RETENTION_BYTES:
-        raise ValueError(
-            f"PRAGMA change_log is ON, OFF, or how many bytes to keep, "
-            f"{MIN_RETENTION_BYTES} at least"
-        )
+        raise ValueError(f"PRAGMA change_log is ON, OFF, or how many bytes to keep, {MIN_RETENTION_BYTES} at least")
     if retention_bytes and not HAS_PREUPDATE_HOOK:
         raise ValueError("the leader's apsw can not tell of changes: install its wheel from PyPI")
     return retention_bytes
@@ -454,9 +431,7 @@ def set_retention(session: Any, retention_bytes: int, newest: int) -> None:
     index, so positions keep increasing even if the log is disabled and enabled again.
     """
     execute = session.execute
-    for (name,) in execute(
-        "SELECT name FROM sqlite_schema WHERE name GLOB ?", (f"{_RETENTION_PREFIX}*",)
-    ).fetchall():
+    for (name,) in execute("SELECT name FROM sqlite_schema WHERE name GLOB ?", (f"{_RETENTION_PREFIX}*",)).fetchall():
         execute(f"DROP TABLE {name}")
     if not retention_bytes:
         execute(f"DROP TABLE IF EXISTS {_LOG}")

@@ -70,11 +70,7 @@ class ConnectionLimits:
         return checked
 
     def begin(
-        self,
-        sql: str,
-        runs: Sequence[Any],
-        table_access: TableAccess,
-        deadline: StatementDeadline | None,
+        self, sql: str, runs: Sequence[Any], table_access: TableAccess, deadline: StatementDeadline | None
     ) -> bool:
         """Start supervising a statement, and return whether a cached program may be used for it.
 
@@ -83,10 +79,7 @@ class ConnectionLimits:
         chosen.
         """
         if not table_access.are_costly_calls_known:
-            table_access.costly_calls, table_access.are_costly_calls_known = (
-                CostlyCalls.find_in(sql),
-                True,
-            )
+            table_access.costly_calls, table_access.are_costly_calls_known = (CostlyCalls.find_in(sql), True)
         limits = DEFAULT_LIMITS
         if (calls := table_access.costly_calls) is not None:
             for parameters in runs or [()]:
@@ -113,9 +106,7 @@ class ConnectionLimits:
         if self._schema:
             table_access.schema_token = self._schema_token
             self.statement_limits = self._schema.limits_for(
-                self.statement_limits,
-                table_access.object_names,
-                any_table=table_access.evaluates_any_table,
+                self.statement_limits, table_access.object_names, any_table=table_access.evaluates_any_table
             )
         limits, self._is_restricted = self.statement_limits, True
         self._connection.limit(_PATTERN_LENGTH, limits.max_pattern_bytes)

@@ -115,13 +115,8 @@ class ConnectionStateEmulator:
         self.qualify_columns = False
         self._data_version = _DataVersion()
         module: Any = self._data_version  # apsw's types require methods that are never called here
-        connection.create_module(
-            DATA_VERSION_TABLE, module, eponymous=True, eponymous_only=True, read_only=True
-        )
-        for name, function in (
-            ("changes", self._sql_changes),
-            ("total_changes", self.total_changes),
-        ):
+        connection.create_module(DATA_VERSION_TABLE, module, eponymous=True, eponymous_only=True, read_only=True)
+        for name, function in (("changes", self._sql_changes), ("total_changes", self.total_changes)):
             connection.create_scalar_function(name, function, 0, flags=apsw.SQLITE_INNOCUOUS)
 
     def apply(self, state: ConnectionState) -> None:
@@ -134,9 +129,7 @@ class ConnectionStateEmulator:
         wanted = (keys, *state[1:4])
         if wanted != self._settings:  # changing a setting makes SQLite recompile all statements
             self.set_foreign_keys(keys)
-            for name, value, current in zip(
-                BOOLEAN_PRAGMAS, wanted[1:], self._settings[1:], strict=True
-            ):
+            for name, value, current in zip(BOOLEAN_PRAGMAS, wanted[1:], self._settings[1:], strict=True):
                 if value != current:
                     self._connection.execute(f"PRAGMA {name}={value:d}")
             self._settings = wanted
@@ -181,9 +174,7 @@ class ConnectionStateEmulator:
             return
         if not self._has_counter:
             module: Any = _Counter()  # apsw's types require methods that are never called here
-            self._connection.create_module(
-                _COUNTER, module, eponymous=True, eponymous_only=True, read_only=False
-            )
+            self._connection.create_module(_COUNTER, module, eponymous=True, eponymous_only=True, read_only=False)
             self._has_counter = True
         with self.internal_statements():
             self._connection.execute(_COUNT, (self._seeded_changes,))

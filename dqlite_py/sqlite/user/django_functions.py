@@ -61,9 +61,7 @@ def _zone(name: str) -> tuple[Any, timedelta]:
         return ZoneInfo(fixed[1] or "UTC"), -offset if fixed[2] == "-" else offset
 
 
-def _parse_datetime(
-    text: Any, target_zone: str | None = None, source_zone: str | None = None
-) -> datetime | None:
+def _parse_datetime(text: Any, target_zone: str | None = None, source_zone: str | None = None) -> datetime | None:
     """Parse a timestamp in ``source_zone`` and convert it to ``target_zone``; None if invalid."""
     try:
         parsed = datetime.fromisoformat(text).replace(tzinfo=None)
@@ -209,9 +207,7 @@ def _compile_pattern(pattern: bytes) -> Any:
     try:
         import re2
     except ImportError:
-        raise ValueError(
-            "the server needs the package google-re2 for it: pip install google-re2"
-        ) from None
+        raise ValueError("the server needs the package google-re2 for it: pip install google-re2") from None
     if len(pattern) > _MAX_PATTERN_BYTES:
         raise ValueError(f"a pattern can have {_MAX_PATTERN_BYTES} bytes")
     re2.purge()  # clear re2's own cache
@@ -233,9 +229,7 @@ def _regexp_function(caller: FunctionContext) -> Callable[[Any, Any], bool]:
             raise apsw.InterruptError("interrupted")
         data = text if isinstance(text, bytes) else str(text).encode()
         if len(data) > MAX_REGEXP_TEXT_BYTES:
-            raise ValueError(
-                f"a text of {len(data)} bytes is too long, {MAX_REGEXP_TEXT_BYTES} may be"
-            )
+            raise ValueError(f"a text of {len(data)} bytes is too long, {MAX_REGEXP_TEXT_BYTES} may be")
         compiled = _compile_pattern(_text(pattern).encode())
         if compiled.programsize * len(data) > _MAX_SEARCH_STEPS:
             raise ValueError(f"the pattern is too complex for a text of {len(data)} bytes")
@@ -346,9 +340,7 @@ _STRICT: Final[dict[str, tuple[int, Callable[..., Any]]]] = {
     "django_format_dtdelta": (3, _datetime_arithmetic),
     "bitxor": (2, xor),
     "cot": (1, lambda x: 1 / tan(x)),
-    **{
-        name: (1, _digest(name)) for name in ("md5", "sha1", "sha224", "sha256", "sha384", "sha512")
-    },
+    **{name: (1, _digest(name)) for name in ("md5", "sha1", "sha224", "sha256", "sha384", "sha512")},
 }
 _DATETIME_FUNCTIONS: Final[dict[str, tuple[int, Callable[..., Any]]]] = {  # the zone may be NULL
     "django_date_extract": (2, _extract),
@@ -373,23 +365,11 @@ _RANDOM_FUNCTIONS: Final[dict[str, Callable[[], Any]]] = {
     "uuidv4": _uuid,
 }
 FUNCTION_NAMES: Final = frozenset(
-    (
-        *_STRICT,
-        *_DATETIME_FUNCTIONS,
-        *_RANDOM_FUNCTIONS,
-        *_AGGREGATES,
-        "regexp",
-        "lpad",
-        "rpad",
-        "repeat",
-        "reverse",
-    )
+    (*_STRICT, *_DATETIME_FUNCTIONS, *_RANDOM_FUNCTIONS, *_AGGREGATES, "regexp", "lpad", "rpad", "repeat", "reverse")
 )
 
 
-def _with_sql_errors(
-    name: str, function: Callable[..., Any], *, strict: bool
-) -> Callable[..., Any]:
+def _with_sql_errors(name: str, function: Callable[..., Any], *, strict: bool) -> Callable[..., Any]:
     """Wrap ``function`` so that any exception fails only the statement, not the replica."""
 
     @wraps(function)

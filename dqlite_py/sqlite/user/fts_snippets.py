@@ -22,9 +22,7 @@ _FUNCTIONS: Final = ("snippet", "highlight")
 _MAY_CALL: Final = re.compile(r'(?:snippet|highlight)["`\]]?[\s\ufeff]*+(?:\(|--|/\*)')
 _CHECK: Final = "fts5_check_matches"
 _REWRITABLE: Final = ("select", "with", "values", "insert", "replace", "update", "delete")
-_BEFORE_TABLE: Final = frozenset(
-    ("into", "with", "recursive", "table", "exists", "references", "from", "join", ".")
-)
+_BEFORE_TABLE: Final = frozenset(("into", "with", "recursive", "table", "exists", "references", "from", "join", "."))
 _MARK: Final = "/*\x02*/"
 _END: Final = f" END{_MARK}"
 _M: Final = re.escape(_MARK)  # the first marker is missing at the start of a column name
@@ -56,9 +54,7 @@ def add_match_checks(sql: str, fts3_fts4_tables: Container[str]) -> str:
     if ("snippet" not in lowered and "highlight" not in lowered) or not _MAY_CALL.search(lowered):
         return sql
     tokens = tokenize(sql)
-    words = intern_strings(
-        token.strip('"`[]').lower() if token[0] != "'" else "'" for token in tokens
-    )
+    words = intern_strings(token.strip('"`[]').lower() if token[0] != "'" else "'" for token in tokens)
     if not _is_rewritable(words):
         return sql
     starts = array("I", (found.start() for found in TOKEN_PATTERN.finditer(sql) if found[1]))
@@ -70,9 +66,7 @@ def add_match_checks(sql: str, fts3_fts4_tables: Container[str]) -> str:
             table_end = at + (3 if words[at + 2 : at + 3] == ["."] else 1)
             is_call = at > 1 and words[at - 1] in _FUNCTIONS and words[at - 2] not in _BEFORE_TABLE
             is_call = is_call and words[table_end + 1 : table_end + 2] == [","]
-            open_calls.append(
-                at - 1 if is_call and words[table_end] not in fts3_fts4_tables else None
-            )
+            open_calls.append(at - 1 if is_call and words[table_end] not in fts3_fts4_tables else None)
         elif text == ")" and open_calls and (name := open_calls.pop()) is not None:
             if words[at + 1 : at + 3] == ["as", "("]:
                 continue  # the columns of a CTE

@@ -179,11 +179,7 @@ def _limits_for_call(name: str, size_bytes: int | None) -> StatementLimits:
         if size_bytes is None:
             return StatementLimits(max_full_text_value_bytes=_COMPUTED_QUERY_BYTES)
         is_short = size_bytes <= _FULL_TEXT_QUERY_BYTES
-        return (
-            DEFAULT_LIMITS
-            if is_short
-            else StatementLimits(max_full_text_value_bytes=_FULL_TEXT_QUERY_BYTES)
-        )
+        return DEFAULT_LIMITS if is_short else StatementLimits(max_full_text_value_bytes=_FULL_TEXT_QUERY_BYTES)
     product = _PATCH_PRODUCT if name in _PATCHES else _SHAPE_BYTES**2
     value_bytes = isqrt(product) if size_bytes is None else product // max(1, size_bytes)
     return DEFAULT_LIMITS if value_bytes >= MAX_VALUE_BYTES else StatementLimits(value_bytes)
@@ -240,9 +236,7 @@ def _is_operator(tokens: Sequence[str], at: int) -> bool:
     return tokens[at].isalpha() and before not in _BEFORE_NAME
 
 
-def _operand(
-    tokens: Sequence[str], start: int, numbers: Sequence[int], *, is_operator: bool
-) -> ConstantOperand | None:
+def _operand(tokens: Sequence[str], start: int, numbers: Sequence[int], *, is_operator: bool) -> ConstantOperand | None:
     """Return the expression at ``start`` if it is made of constants, or None if it is not."""
     size_bytes, parameters, depth, expects_term = 0, [], 0, True
     window = [*tokens[start : start + _MAX_OPERAND_TOKENS + 1], ";", ";"]
@@ -277,9 +271,7 @@ def _operand(
 class SchemaCosts:
     """The limits that the expressions in a schema impose on statements."""
 
-    def __init__(
-        self, objects: Iterable[tuple[str, str, str, str]], earlier: SchemaCosts | None = None
-    ) -> None:
+    def __init__(self, objects: Iterable[tuple[str, str, str, str]], earlier: SchemaCosts | None = None) -> None:
         """``objects`` has the type, name, table and SQL of each table, index, view and trigger.
 
         Definitions that were already in the ``earlier`` schema are not analyzed again.
@@ -294,9 +286,7 @@ class SchemaCosts:
         for kind, name, table, sql in objects:
             if kind == "table" and (fts := _FTS_MODULE.search(sql)):
                 (self._fts5_tables if fts[1] == "5" else self.fts3_fts4_tables).add(name.lower())
-            allowance = self.limits_by_text_hash[hash(sql)] = known.get(
-                hash(sql)
-            ) or _limits_for_definition(sql)
+            allowance = self.limits_by_text_hash[hash(sql)] = known.get(hash(sql)) or _limits_for_definition(sql)
             if allowance is DEFAULT_LIMITS:
                 continue
             self.replaced_functions |= allowance.replaced_functions
@@ -308,9 +298,7 @@ class SchemaCosts:
     def __bool__(self) -> bool:
         return bool(self._by_name or self._fts5_tables)
 
-    def limits_for(
-        self, own: StatementLimits, names: Collection[str], *, any_table: bool
-    ) -> StatementLimits:
+    def limits_for(self, own: StatementLimits, names: Collection[str], *, any_table: bool) -> StatementLimits:
         """Return the limits for a statement that uses these tables, views and triggers."""
         allowance = own.merge(self._of_tables) if any_table else own
         for name in names:

@@ -11,11 +11,7 @@ from typing import Final, NoReturn, Protocol
 import apsw
 
 from dqlite_py.sqlite.user import bounded_functions
-from dqlite_py.sqlite.user.connection_state import (
-    DATA_VERSION_TABLE,
-    ConnectionState,
-    ConnectionStateEmulator,
-)
+from dqlite_py.sqlite.user.connection_state import DATA_VERSION_TABLE, ConnectionState, ConnectionStateEmulator
 
 PROGRESS_CHECK_STEPS: Final = 1000  # SQLite VM steps between two checks of the clock
 MAX_PROGRESS_CHECKS: Final = 11  # half a millisecond, unless a step is slow
@@ -30,9 +26,7 @@ _REFUSED_FUNCTIONS: Final = ("json_patch", "jsonb_patch")
 # One step of a full-text or geometric query can take any time.
 _ALLOWED_MODULES: Final = (DATA_VERSION_TABLE, "json_each", "json_tree")
 # These would return different results without views and modules, or with replaced functions.
-NON_INLINE_PRAGMAS: Final = frozenset(
-    ("function_list", "integrity_check", "module_list", "quick_check", "table_list")
-)
+NON_INLINE_PRAGMAS: Final = frozenset(("function_list", "integrity_check", "module_list", "quick_check", "table_list"))
 
 
 class AuthorizerState(Protocol):
@@ -50,10 +44,7 @@ class InlineLimits:
     """
 
     def __init__(
-        self,
-        connection: apsw.Connection,
-        authorizer: AuthorizerState,
-        functions: bounded_functions.BoundedFunctions,
+        self, connection: apsw.Connection, authorizer: AuthorizerState, functions: bounded_functions.BoundedFunctions
     ) -> None:
         self._authorizer = authorizer
         self._progress_checks = self._watchdog_checks = 0
@@ -67,12 +58,8 @@ class InlineLimits:
         connection.drop_modules(_ALLOWED_MODULES)
         functions.install(bounded_functions.FUNCTION_NAMES)
         for name in _REFUSED_FUNCTIONS:
-            connection.create_scalar_function(
-                name, _refuse, 2, flags=bounded_functions.FUNCTION_FLAGS
-            )
-        connection.set_progress_handler(
-            self._should_interrupt, PROGRESS_CHECK_STEPS, id=InlineLimits
-        )
+            connection.create_scalar_function(name, _refuse, 2, flags=bounded_functions.FUNCTION_FLAGS)
+        connection.set_progress_handler(self._should_interrupt, PROGRESS_CHECK_STEPS, id=InlineLimits)
 
     def begin(self, state: ConnectionState, is_late: Callable[[], bool]) -> None:
         """Start a statement with the client's ``state``.
@@ -87,9 +74,7 @@ class InlineLimits:
     def _should_interrupt(self) -> bool:
         """Return whether to interrupt the statement. This is SQLite's progress handler."""
         self._progress_checks += 1
-        return self._authorizer.enabled and (
-            self._progress_checks > MAX_PROGRESS_CHECKS or self._is_late()
-        )
+        return self._authorizer.enabled and (self._progress_checks > MAX_PROGRESS_CHECKS or self._is_late())
 
     def is_overdue(self) -> bool:
         """Count a watchdog check, and return whether the statement has run for a whole period."""

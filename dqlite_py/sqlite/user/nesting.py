@@ -167,11 +167,7 @@ def _chain_depths(objects: Mapping[str, _Object]) -> dict[str, int]:
     References can seem to form cycles, for example when a column is named like a view. A chain may
     then pass through all objects that are in or between cycles, so their depths add up.
     """
-    graph = {
-        name: (objects.keys() & found.names) - {name}
-        for name, found in objects.items()
-        if found.names
-    }
+    graph = {name: (objects.keys() & found.names) - {name} for name, found in objects.items() if found.names}
     depths = {name: found.depth for name, found in objects.items()}
 
     def extend_chains(names: Iterable[str]) -> None:

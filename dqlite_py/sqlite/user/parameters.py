@@ -36,9 +36,7 @@ _UP_TO_VARIABLE: Final = re.compile(
 )
 _NUMBERED: Final = re.compile(r"\?[0-9]")
 # CREATE TABLE AS would store the rewritten text in the names of its columns.
-_REWRITABLE: Final = statement_pattern(
-    r"(?:select|values|with|insert|replace|update|delete|explain)\b"
-)
+_REWRITABLE: Final = statement_pattern(r"(?:select|values|with|insert|replace|update|delete|explain)\b")
 # SQLite names a result column after the text of its expression, including a trailing comment. The
 # comment holds the parameter's number, so that the original text can be restored.
 _MARKED: Final = re.compile(r"\?[0-9]*+/\*\x01([0-9]+)\*/")
@@ -87,9 +85,7 @@ class ParameterNumbering:
 class PositionalStatement:
     """A statement with many named parameters, rewritten so that its values bind by position."""
 
-    def __init__(
-        self, sql: str, texts: list[str], tokens: list[str], pause: Callable[[], object]
-    ) -> None:
+    def __init__(self, sql: str, texts: list[str], tokens: list[str], pause: Callable[[], object]) -> None:
         """``sql`` consists of ``texts`` alternating with the parameter ``tokens``."""
         self._numbering = ParameterNumbering()
         self._tokens = tokens

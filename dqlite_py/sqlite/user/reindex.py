@@ -281,13 +281,7 @@ def _recompute_stored_columns(
 class SchemaCache:
     """Facts about a connection's schema, cached until the schema changes."""
 
-    __slots__ = (
-        "_schema_token",
-        "_token",
-        "_unverified_root_pages",
-        "has_virtual_tables",
-        "may_call_changes",
-    )
+    __slots__ = ("_schema_token", "_token", "_unverified_root_pages", "has_virtual_tables", "may_call_changes")
 
     def __init__(self, schema_token: Callable[[], int]) -> None:
         """The cache is rebuilt whenever ``schema_token`` changes; see ``schema_identity``."""

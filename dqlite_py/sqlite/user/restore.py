@@ -57,9 +57,7 @@ _FTS5_INDEX_TABLES: Final = {
     "_idx": "(segid, term, pgno, PRIMARY KEY(segid, term)) WITHOUT ROWID",
 }
 _MISSING_FEATURES: Final = ("no such collation sequence", "no such function", "unknown function")
-_SERVER_TABLES: Final = re.compile(
-    rf"{SERVER_TABLE_PREFIX}(?:requests|changes|changes_kept_\d+|sqlite_[\d.]+)"
-)
+_SERVER_TABLES: Final = re.compile(rf"{SERVER_TABLE_PREFIX}(?:requests|changes|changes_kept_\d+|sqlite_[\d.]+)")
 _TOO_EXPENSIVE: Final = "checking it took too much time or memory"
 _SALVAGE: Final = "Use another backup, or salvage the file with `.recover` in sqlite3"
 _REMOVE: Final = "Drop the affected index or constraint from a copy of the file"
@@ -122,10 +120,7 @@ class RestoreImage:
     """
 
     def __init__(
-        self,
-        files: ScratchFiles,
-        is_over: Callable[[], bool],
-        deadline: StatementDeadline | None = None,
+        self, files: ScratchFiles, is_over: Callable[[], bool], deadline: StatementDeadline | None = None
     ) -> None:
         """The work is interrupted when ``is_over`` returns True or ``deadline`` passes."""
         self._deadline = deadline
@@ -237,8 +232,7 @@ class RestoreImage:
                     target.execute(sql)  # only now: it must not fire for the copied rows
                 if (
                     old_log is not None
-                    and (log := Authorizer.for_connection(target).begin_change_log(target))
-                    is not None
+                    and (log := Authorizer.for_connection(target).begin_change_log(target)) is not None
                 ):
                     log.record_restore(old_log)
                 target.execute("COMMIT")
@@ -266,9 +260,7 @@ class RestoreImage:
                 connection.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
                 limits = Authorizer.for_connection(connection).limits
                 execution = limits.supervise_internal_work(self._deadline)
-                connection.set_progress_handler(
-                    partial(self._should_stop, execution), _PROGRESS_STEPS
-                )
+                connection.set_progress_handler(partial(self._should_stop, execution), _PROGRESS_STEPS)
                 for setting in ("journal_mode=OFF", "ignore_check_constraints=1", "temp_store=1"):
                     connection.execute(f"PRAGMA {setting}").fetchall()
             yield connection
@@ -380,11 +372,7 @@ def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str
     ((problem,),) = source.execute("PRAGMA quick_check(1)").fetchall()
     if problem.startswith(_STRUCTURAL):
         raise _damaged(problem)
-    tables = {
-        sqltext.fold_case(tree.schema_row.name): tree
-        for tree in trees
-        if tree.schema_row.kind == "table"
-    }
+    tables = {sqltext.fold_case(tree.schema_row.name): tree for tree in trees if tree.schema_row.kind == "table"}
     for tree in trees:
         table = tables.get(sqltext.fold_case(tree.schema_row.table))
         if table is None:
@@ -407,9 +395,7 @@ def _indexes(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
     return [row for row in rows if row.kind == "index"]
 
 
-def _rebuild_unchecked_indexes(
-    target: Connection, rows: Sequence[SchemaRow], unchecked: set[str]
-) -> None:
+def _rebuild_unchecked_indexes(target: Connection, rows: Sequence[SchemaRow], unchecked: set[str]) -> None:
     """Rebuild the indexes that SQLite could not compare with their tables.
 
     An index that needs an unknown collation or function stays as it is: no query can use it.

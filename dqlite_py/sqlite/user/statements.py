@@ -37,11 +37,7 @@ from dqlite_py.sqlite.user.columns import (
 )
 from dqlite_py.sqlite.user.connection_state import ConnectionState
 from dqlite_py.sqlite.user.fts_snippets import remove_match_checks
-from dqlite_py.sqlite.user.inline_limits import (
-    INLINE_FETCH_VALUES,
-    MAX_INLINE_RESULT_BYTES,
-    InlineLimits,
-)
+from dqlite_py.sqlite.user.inline_limits import INLINE_FETCH_VALUES, MAX_INLINE_RESULT_BYTES, InlineLimits
 from dqlite_py.sqlite.user.integrity import is_structure_sound
 from dqlite_py.sqlite.user.nesting import has_compound_select, is_too_deep, mentions_any_name
 from dqlite_py.sqlite.user.parameters import PositionalStatement
@@ -77,9 +73,7 @@ _REFUSALS: Final = (apsw.Error, ValueError, KeyError, MemoryError, OverflowError
 _DROPS: Final = statement_pattern(r"drop\s+table\b")
 _DROPS_ANY: Final = statement_pattern(r"drop\b")
 _STATEMENT_TOO_DEEP: Final = "the subqueries of the statement are nested too deeply: split it"
-_SCHEMA_TOO_DEEP: Final = (
-    "the views, triggers or generated columns of the schema are nested too deeply: drop some"
-)
+_SCHEMA_TOO_DEEP: Final = "the views, triggers or generated columns of the schema are nested too deeply: drop some"
 _DEFERS: Final = "defer_foreign_keys"
 _SHADOW: Final = """SELECT 1 FROM pragma_table_list
     WHERE schema = 'main' AND type = 'shadow' AND name = ? COLLATE NOCASE"""
@@ -109,9 +103,7 @@ class StatementError(RequestRefused):
     def name(self) -> str:
         """The name of the result code, such as SQLITE_CONSTRAINT_UNIQUE."""
         names = apsw.mapping_extended_result_codes, apsw.mapping_result_codes
-        return str(
-            next((known[self.code] for known in names if self.code in known), "SQLITE_ERROR")
-        )
+        return str(next((known[self.code] for known in names if self.code in known), "SQLITE_ERROR"))
 
 
 @dataclass(slots=True)
@@ -163,10 +155,7 @@ class StatementRunner:
             self._authorizer.state.apply(state)
         self._log = self._authorizer.begin_change_log(connection) if may_write else None
         self._kept_change_count = 0  # pending changes that a failure does not roll back
-        self._continues_on_error, self._undoes_each = (
-            continue_on_error,
-            continue_on_error or savepoints,
-        )
+        self._continues_on_error, self._undoes_each = (continue_on_error, continue_on_error or savepoints)
         self._may_return_rows = may_return_rows
         self._is_late = is_late
         self.remaining_result_bytes = max_result_bytes
@@ -186,12 +175,7 @@ class StatementRunner:
         self._rejected_sql = ""  # the text that SQLite saw, if it failed with SQLITE_ERROR
         self.failed_halfway = False  # the last statement failed, but its changed rows remain
 
-    def run(
-        self,
-        sql: str,
-        runs: Sequence[Parameters] = (),
-        consume: RowConsumer | None = None,
-    ) -> ExecutionResult:
+    def run(self, sql: str, runs: Sequence[Parameters] = (), consume: RowConsumer | None = None) -> ExecutionResult:
         """Run one statement once for each parameter set in ``runs``, or once without parameters.
 
         If ``consume`` is given, it receives the rows of each run and must limit their total size,
@@ -212,9 +196,7 @@ class StatementRunner:
                 self._kept_change_count = self._log.pending_count
         return result
 
-    def _rewrite_and_run(
-        self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None
-    ) -> ExecutionResult:
+    def _rewrite_and_run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None) -> ExecutionResult:
         """Rewrite the statement for a replicated database, and run it."""
         if (
             self._authorizer.state.drops_without_cascade
@@ -232,9 +214,7 @@ class StatementRunner:
         self._prefix_chars = len(rewritten) - len(sql)
         return self._run(rewritten, runs, consume)
 
-    def _run(
-        self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None
-    ) -> ExecutionResult:
+    def _run(self, sql: str, runs: Sequence[Parameters], consume: RowConsumer | None) -> ExecutionResult:
         connection, authorizer, result = self._connection, self._authorizer, ExecutionResult()
         counts = _COUNTED.match(sql) is not None
         start, calls_before = authorizer.state.total_changes(), authorizer.call_count
@@ -270,9 +250,7 @@ class StatementRunner:
             authorizer.end()
             connection.set_progress_handler(None, id=self)
             authorizer.limits.end()
-            authorizer.limits.trim_caches(
-                start_bytes if authorizer.call_count != calls_before else None
-            )
+            authorizer.limits.trim_caches(start_bytes if authorizer.call_count != calls_before else None)
         if result.may_have_written:
             result.written_tables = self.table_access().written_tables
             self._wrote_only_ordinary_tables = (
@@ -283,9 +261,7 @@ class StatementRunner:
         self._number += 1
         return result
 
-    def _by_position(
-        self, positional: PositionalStatement, runs: Sequence[Parameters]
-    ) -> list[Parameters]:
+    def _by_position(self, positional: PositionalStatement, runs: Sequence[Parameters]) -> list[Parameters]:
         try:
             return [positional.positional_values(parameters) for parameters in runs or [()]]
         except ValueError as error:
@@ -309,9 +285,7 @@ class StatementRunner:
         cursor.exec_trace = self._make_tracer(result, runs)
         for parameters in runs or [()]:
             authorizer.reset_write_count()
-            rows = cursor.execute(
-                sql, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache
-            )
+            rows = cursor.execute(sql, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
             if result.columns and authorizer.call_count != self._authorizer_calls:
                 result.columns = self._columns_now(sql, parameters)
                 self._authorizer_calls = authorizer.call_count
@@ -371,9 +345,7 @@ class StatementRunner:
         )
         return self._error(apsw.SQLITE_TOOBIG, message)
 
-    def _require_narrow_rows(
-        self, sql: str, runs: Sequence[Parameters], cursor: apsw.Cursor
-    ) -> None:
+    def _require_narrow_rows(self, sql: str, runs: Sequence[Parameters], cursor: apsw.Cursor) -> None:
         """Refuse a query that could return one large constant in each of many columns."""
         columns = len(cursor.description)
         column_bytes = STATEMENT_SUPERVISOR.max_row_bytes // columns
@@ -405,9 +377,7 @@ class StatementRunner:
     def _columns_now(self, sql: str, parameters: Parameters) -> list[tuple[str, str]]:
         qualified = self._authorizer.state.qualify_columns
         return self._user_columns(
-            describe_statement(
-                self._connection, sql, parameters, USER_STATEMENT_FLAG, qualified=qualified
-            )
+            describe_statement(self._connection, sql, parameters, USER_STATEMENT_FLAG, qualified=qualified)
         )
 
     def _user_columns(self, description: Any) -> list[tuple[str, str]]:
@@ -415,9 +385,7 @@ class StatementRunner:
 
     def _original(self, text: str) -> str:
         """Undo the rewrites in a part of the statement, to show it as the user wrote it."""
-        return remove_match_checks(
-            text if self._positional is None else self._positional.restore_parameter_names(text)
-        )
+        return remove_match_checks(text if self._positional is None else self._positional.restore_parameter_names(text))
 
     def _count(self, result: ExecutionResult) -> None:
         result.changes = self._connection.changes()
@@ -544,10 +512,7 @@ class StatementRunner:
             self._authorizer.reset_write_count()
             # The statement may be cached from an interactive transaction, so SQLite skips the
             # authorizer.
-            if (
-                self._authorizer.table_access.is_savepoint
-                and not self._authorizer.allows_savepoints
-            ):
+            if self._authorizer.table_access.is_savepoint and not self._authorizer.allows_savepoints:
                 raise self._error(apsw.SQLITE_AUTH, NO_SAVEPOINTS_MESSAGE)
             if cursor.description and not self._may_return_rows:
                 raise self._error(apsw.SQLITE_AUTH, "rows are for users who may read the database")
@@ -603,9 +568,7 @@ class StatementRunner:
         if self._in_savepoint:
             is_undone = isinstance(error, apsw.ConstraintError) and self._log is None
             if self._connection.in_transaction and not is_undone:
-                STATEMENT_SUPERVISOR.retry_on_oom(
-                    partial(self._run_internal, "ROLLBACK TO statement")
-                )
+                STATEMENT_SUPERVISOR.retry_on_oom(partial(self._run_internal, "ROLLBACK TO statement"))
             self._release_savepoint()
 
     def _account_row(self, row: Row) -> None:
@@ -619,9 +582,7 @@ class StatementRunner:
 
     def _should_stop(self) -> bool:
         self._late = self._late or self._is_late()
-        return self._late or (
-            self._execution is not None and STATEMENT_SUPERVISOR.must_stop(self._execution)
-        )
+        return self._late or (self._execution is not None and STATEMENT_SUPERVISOR.must_stop(self._execution))
 
     def _out_of_memory(self) -> StatementError:
         message = (
@@ -681,22 +642,15 @@ class StatementRunner:
         at: int = getattr(error, "error_offset", -1)
         original = self._original
         if at > 0:  # SQLite counts bytes
-            at = max(
-                -1, len(original(sql.encode()[:at].decode(errors="ignore"))) - self._prefix_chars
-            )
+            at = max(-1, len(original(sql.encode()[:at].decode(errors="ignore"))) - self._prefix_chars)
         if isinstance(error, apsw.TooBigError):
-            return self._error(
-                apsw.SQLITE_TOOBIG,
-                self._authorizer.limits.statement_limits.explain_error(str(error)),
-            )
+            return self._error(apsw.SQLITE_TOOBIG, self._authorizer.limits.statement_limits.explain_error(str(error)))
         if isinstance(error, apsw.AuthError):
             return self._error(code, self._authorizer.denial_reason or str(error), at)
         # SQLite's text implies it could work elsewhere.
         if _VACUUMS.match(sql) and "within a transaction" in str(error):
             return self._error(code, _VACUUM_INTO, at)
-        return self._error(
-            code, self._authorizer.limits.statement_limits.explain_error(original(str(error))), at
-        )
+        return self._error(code, self._authorizer.limits.statement_limits.explain_error(original(str(error))), at)
 
 
 def _row_bytes(row: Row) -> int:
@@ -801,18 +755,14 @@ def _run_direct_query(
             chunk_rows = INLINE_FETCH_VALUES // len(tracer.columns or " ")
             rows = _fetch(cursor, chunk_rows, MAX_INLINE_RESULT_BYTES) if chunk_rows else None
         if authorizer.call_count != tracer.authorizer_calls:
-            tracer.columns = describe_statement(
-                connection, rewritten, parameters, USER_STATEMENT_FLAG
-            )
+            tracer.columns = describe_statement(connection, rewritten, parameters, USER_STATEMENT_FLAG)
         if rows is None or authorizer.final_table_access(connection).needs_leader:
             cursor.close(True)
             return None
     except BaseException as error:
         cursor.close(True)  # or the traceback would keep the read transaction open
         was_stopped = inline is not None and inline.stop_reason is not None
-        is_foreign = isinstance(error, apsw.Error) and not (
-            was_stopped or is_caused_by_statement(error)
-        )
+        is_foreign = isinstance(error, apsw.Error) and not (was_stopped or is_caused_by_statement(error))
         if is_foreign or not isinstance(error, (*_REFUSALS, TypeError)):
             raise
         return None

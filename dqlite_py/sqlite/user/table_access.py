@@ -23,11 +23,7 @@ SCHEMA_TABLE: Final = "sqlite_schema"
 MAX_CACHED_STATEMENTS: Final = 256
 _SCHEMAS: Final = ("sqlite_master", SCHEMA_TABLE)
 _WRITES: Final = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
-_NO_TABLE_ACCESS: Final = (
-    apsw.SQLITE_SELECT,
-    apsw.SQLITE_FUNCTION,
-    apsw.SQLITE_RECURSIVE,
-)
+_NO_TABLE_ACCESS: Final = (apsw.SQLITE_SELECT, apsw.SQLITE_FUNCTION, apsw.SQLITE_RECURSIVE)
 _TABLE_IS_SECOND: Final = (apsw.SQLITE_ALTER_TABLE, apsw.SQLITE_CREATE_INDEX)
 _GROWS_SCHEMA: Final = (
     *_TABLE_IS_SECOND,
@@ -73,9 +69,7 @@ class TableAccess:
     are_costly_calls_known: bool = False  # ``costly_calls`` is known
     schema_token: int | None = None  # of the schema for which ``object_names`` is complete
 
-    def record(
-        self, operation: int, first: str, second: str = "", source: str | None = None
-    ) -> None:
+    def record(self, operation: int, first: str, second: str = "", source: str | None = None) -> None:
         """Record one authorizer call. See sqlite3_set_authorizer for the arguments."""
         self._has_records, self.is_final = True, False
         name = first.lower()

@@ -16,16 +16,8 @@ import apsw
 
 from dqlite_py.sqlite.user.statements import Row, Value
 
-_EQ, _LT, _LE = (
-    apsw.SQLITE_INDEX_CONSTRAINT_EQ,
-    apsw.SQLITE_INDEX_CONSTRAINT_LT,
-    apsw.SQLITE_INDEX_CONSTRAINT_LE,
-)
-_GE, _GT, _GLOB = (
-    apsw.SQLITE_INDEX_CONSTRAINT_GE,
-    apsw.SQLITE_INDEX_CONSTRAINT_GT,
-    apsw.SQLITE_INDEX_CONSTRAINT_GLOB,
-)
+_EQ, _LT, _LE = (apsw.SQLITE_INDEX_CONSTRAINT_EQ, apsw.SQLITE_INDEX_CONSTRAINT_LT, apsw.SQLITE_INDEX_CONSTRAINT_LE)
+_GE, _GT, _GLOB = (apsw.SQLITE_INDEX_CONSTRAINT_GE, apsw.SQLITE_INDEX_CONSTRAINT_GT, apsw.SQLITE_INDEX_CONSTRAINT_GLOB)
 _WILDCARD = re.compile(r"[*?\[]")
 _TERMS = {_EQ: "=", _LT: "<", _LE: "<=", _GE: ">=", _GT: ">"}  # operators that an index supports
 _SCAN_COST = 1e6
@@ -71,11 +63,7 @@ def connect_virtual_tables(tables: Mapping[str, VirtualTableSource]) -> Iterator
     try:
         for name, table in tables.items():
             connection.create_module(
-                name,
-                cast("Any", _Module(table)),
-                use_bestindex_object=True,
-                eponymous_only=True,
-                read_only=True,
+                name, cast("Any", _Module(table)), use_bestindex_object=True, eponymous_only=True, read_only=True
             )
         connection.execute("PRAGMA temp_store = 2; PRAGMA query_only = 1").fetchall()
         yield connection
@@ -180,9 +168,7 @@ class _Cursor:
                 bounds.narrow(int(operation), value)
         self._arguments = tuple(arguments)
         columns = frozenset(names.split())
-        wanted = TableScanRequest(
-            self._arguments, *bounds.key_range(), columns, index, tuple(terms)
-        )
+        wanted = TableScanRequest(self._arguments, *bounds.key_range(), columns, index, tuple(terms))
         self._rows = self._table.rows(wanted)
         self.Next()
 

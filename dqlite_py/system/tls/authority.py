@@ -8,12 +8,7 @@ from collections.abc import Sequence
 
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls import pem
-from dqlite_py.system.tls.contexts import (
-    TlsFiles,
-    client_context,
-    describe_tls_error,
-    load_key_pair,
-)
+from dqlite_py.system.tls.contexts import TlsFiles, client_context, describe_tls_error, load_key_pair
 
 PROBE_TIMEOUT_S = 5.0
 CA_BUNDLE_PATH = "/cacerts"

@@ -201,9 +201,7 @@ class SubjectAllowlist:
         if names and names[-1] in self.common_names:  # the last one counts, as in etcd
             return True
         alternatives = certificate.get("subjectAltName", ())
-        return any(
-            _matches_host(kind, name, host) for kind, name in alternatives for host in self.hosts
-        )
+        return any(_matches_host(kind, name, host) for kind, name in alternatives for host in self.hosts)
 
 
 def _matches_host(kind: str, name: str, host: str) -> bool:
@@ -242,14 +240,10 @@ _DER = 2  # _ssl.ENCODING_DER
 def read_revocation_lists(path: str) -> list[der.RevocationList]:
     """Return the revocation lists in a file; raise ValueError if it has no valid one."""
     try:
-        return [
-            der.read_revocation_list(one.der) for one in pem.read_blocks(path, pem.REVOCATION_LIST)
-        ]
+        return [der.read_revocation_list(one.der) for one in pem.read_blocks(path, pem.REVOCATION_LIST)]
     except ValueError as error:
         reason = str(error)
-        raise ValueError(
-            reason if path in reason else f"{path} holds no usable revocation list: {reason}"
-        ) from error
+        raise ValueError(reason if path in reason else f"{path} holds no usable revocation list: {reason}") from error
 
 
 class RevokedSerials:
@@ -508,9 +502,7 @@ class _ReportingObject(_TrackedObject):
 
     incoming: ssl.MemoryBIO
     outgoing: ssl.MemoryBIO
-    responder: PlaintextResponder | None = (
-        None  # cleared once the first bytes do not match its prefix
-    )
+    responder: PlaintextResponder | None = None  # cleared once the first bytes do not match its prefix
     failure_reason = ""  # not the exception, whose traceback would keep this object alive
 
     def do_handshake(self) -> None:
@@ -538,9 +530,7 @@ class _ReportingObject(_TrackedObject):
         except ssl.SSLError as error:
             self.failure_reason = describe_tls_error(error)
             if monitor is not None:
-                monitor.record_failure(
-                    self.failure_reason
-                )  # event loops do not report these errors
+                monitor.record_failure(self.failure_reason)  # event loops do not report these errors
             if error.reason == "HTTP_REQUEST":
                 self.outgoing.write(PLAIN_HTTP_RESPONSE)
             if self.outgoing.pending:
@@ -582,9 +572,7 @@ def _require_admitted(connection: ssl.SSLObject) -> None:
     # If no certificate was requested, there is none to check.
     if context.allowed and not context.allowed.allows(connection.getpeercert() or {}):
         raise SubjectNotAllowed
-    if context.revocations is not None and context.revocations.is_any_revoked(
-        peer_certificate_chain(connection)
-    ):
+    if context.revocations is not None and context.revocations.is_any_revoked(peer_certificate_chain(connection)):
         raise CertificateRevoked
 
 
@@ -619,9 +607,7 @@ class _ServerContext(_Context):
     monitor: HandshakeMonitor | None = None
     responder: PlaintextResponder | None = None
 
-    def wrap_bio(
-        self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **kwargs: Any
-    ) -> ssl.SSLObject:
+    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **kwargs: Any) -> ssl.SSLObject:
         """Return the TLS object of one connection, with access to its memory buffers."""
         made = super().wrap_bio(incoming, outgoing, *args, **kwargs)
         assert isinstance(made, _ReportingObject)
@@ -629,9 +615,7 @@ class _ServerContext(_Context):
         return made
 
 
-def _reloading_context(
-    protocol: int, files: TlsFiles, build: Callable[[], _Context]
-) -> ReloadingTlsContext:
+def _reloading_context(protocol: int, files: TlsFiles, build: Callable[[], _Context]) -> ReloadingTlsContext:
     # Revocation lists are reloaded separately, so that a damaged one cannot block a renewed key
     # pair.
     paths = replace(files, revocation_lists="").paths()
@@ -656,10 +640,7 @@ def load_key_pair(context: ssl.SSLContext, certificate: str, key: str) -> tuple[
     The file may list intermediates before the leaf; the returned chain has the leaf first. Raises
     ValueError with a line that names the file and the problem.
     """
-    given, private = (
-        pem.strip_trust_settings(pem.read_certificates(certificate)),
-        pem.read_private_key(key),
-    )
+    given, private = (pem.strip_trust_settings(pem.read_certificates(certificate)), pem.read_private_key(key))
     try:
         return _load_chain(context, given, private)
     except ssl.SSLError as error:
@@ -668,17 +649,13 @@ def load_key_pair(context: ssl.SSLContext, certificate: str, key: str) -> tuple[
         return _load_chain(context, pem.sort_leaf_first(given), private)
     # ``self_signed.replace_files`` renames the key first, and may have been interrupted there.
     with suppress(ssl.SSLError, ValueError):
-        return _load_chain(
-            context, pem.strip_trust_settings(pem.read_certificates(f"{certificate}.tmp")), private
-        )
+        return _load_chain(context, pem.strip_trust_settings(pem.read_certificates(f"{certificate}.tmp")), private)
     raise ValueError(
         f"{certificate} and {key} are not a certificate and its key ({describe_tls_error(refusal)})"
     ) from refusal
 
 
-def _load_chain(
-    context: ssl.SSLContext, chain: list[pem.PemBlock], key: pem.PemBlock
-) -> tuple[bytes, bytes]:
+def _load_chain(context: ssl.SSLContext, chain: list[pem.PemBlock], key: pem.PemBlock) -> tuple[bytes, bytes]:
     certificate, private = pem.join_blocks(chain), key.to_pem()
     with pem.as_memory_path(certificate + private) as path:
         context.load_cert_chain(path)
@@ -695,7 +672,5 @@ def _load_authorities(context: _Context, path: str, purpose: ssl.Purpose) -> Non
         try:
             context.load_verify_locations(clean)
         except ssl.SSLError as error:
-            raise ValueError(
-                f"{path} holds a damaged certificate ({describe_tls_error(error)})"
-            ) from error
+            raise ValueError(f"{path} holds a damaged certificate ({describe_tls_error(error)})") from error
         context.anchors = anchors_in(clean)

@@ -170,6 +170,5 @@ def _has_alternative_names(field: DerElement) -> bool:
     if field.tag != EXTENSIONS:
         return False
     return any(
-        first_element(extension.content).content == _ALTERNATIVE_NAMES
-        for extension in sequence_elements(field.content)
+        first_element(extension.content).content == _ALTERNATIVE_NAMES for extension in sequence_elements(field.content)
     )

@@ -29,9 +29,7 @@ def anchor_of(certificate: bytes) -> TrustAnchor:
 
 def anchors_in(path: str) -> frozenset[TrustAnchor]:
     """Return the anchors of the certificates in a file; raise ValueError if it has none."""
-    return frozenset(
-        anchor_of(block.der) for block in pem.strip_trust_settings(pem.read_certificates(path))
-    )
+    return frozenset(anchor_of(block.der) for block in pem.strip_trust_settings(pem.read_certificates(path)))
 
 
 class EstablishedConnections:
@@ -60,8 +58,7 @@ class EstablishedConnections:
         untrusted = [
             transport
             for transport in list(self._transports.values())
-            if not transport.is_closing()
-            and not self._is_trusted(transport.get_extra_info("ssl_object"))
+            if not transport.is_closing() and not self._is_trusted(transport.get_extra_info("ssl_object"))
         ]
         for transport in untrusted:
             transport.abort()

@@ -57,9 +57,7 @@ class CertificateValidity:
             return "is not valid yet; is the clock of this machine right?"
         life_s = self.not_after_s - self.not_before_s
         # A short-lived certificate would otherwise always be within the warning period.
-        if self.not_after_s - now_s < (
-            EXPIRY_WARNING_S if life_s > SHORT_LIFETIME_S else life_s / 3
-        ):
+        if self.not_after_s - now_s < (EXPIRY_WARNING_S if life_s > SHORT_LIFETIME_S else life_s / 3):
             days = self.days_left(now_s)
             return f"ends in {days} days" if days > 1 else "ends within two days"
         if self.lacks_alternative_names:
@@ -70,9 +68,7 @@ class CertificateValidity:
 class ExpiryMonitor:
     """Tracks the validity periods in a set of TLS files. ``wall_s`` returns Unix time."""
 
-    def __init__(
-        self, files: Sequence[WatchedTlsFile], wall_s: Callable[[], float] = time.time
-    ) -> None:
+    def __init__(self, files: Sequence[WatchedTlsFile], wall_s: Callable[[], float] = time.time) -> None:
         self.files = tuple(files)
         self._wall_s = wall_s
         self._seen: dict[WatchedTlsFile, FileStamps] = {}
@@ -107,18 +103,12 @@ class ExpiryMonitor:
         now_s = self._wall_s()
         problems = self.problems()
         recently = {
-            validity: logged_s
-            for validity, logged_s in self._logged_s.items()
-            if 0 <= now_s - logged_s < DAY_S
+            validity: logged_s for validity, logged_s in self._logged_s.items() if 0 <= now_s - logged_s < DAY_S
         }
         for validity, problem in problems:
             if validity not in recently:
                 what = "revocation list" if validity.kind == CRL else "certificate"
-                fields = {
-                    "file": validity.path,
-                    "subject": validity.name,
-                    "reason": f"it {problem}",
-                }
+                fields = {"file": validity.path, "subject": validity.name, "reason": f"it {problem}"}
                 log.warning("a %s needs attention", what, extra=fields)
         self._logged_s = {validity: recently.get(validity, now_s) for validity, _ in problems}
 
@@ -135,15 +125,11 @@ def _read(file: WatchedTlsFile) -> list[CertificateValidity]:
         ]
     else:
         blocks = pem.read_certificates(path)
-        for number, block in enumerate(
-            pem.sort_leaf_first(blocks) if kind == SERVER_CERT else blocks
-        ):
+        for number, block in enumerate(pem.sort_leaf_first(blocks) if kind == SERVER_CERT else blocks):
             read = der.read_certificate(block.der)
             hostless = kind == SERVER_CERT and number == 0 and not read.has_alternative_names
             validities.append(
-                CertificateValidity(
-                    port, kind, read.name, path, read.not_before_s, read.not_after_s, hostless
-                )
+                CertificateValidity(port, kind, read.name, path, read.not_before_s, read.not_after_s, hostless)
             )
     validities.sort(key=lambda one: one.not_after_s)
     return list({one.name: one for one in validities}.values())

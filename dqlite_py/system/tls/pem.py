@@ -210,13 +210,5 @@ def file_stamps(paths: Iterable[str]) -> FileStamps:
         except OSError:
             stamps.append(None)
         else:
-            stamps.append(
-                (
-                    status.st_mtime_ns,
-                    status.st_ctime_ns,
-                    status.st_size,
-                    status.st_ino,
-                    status.st_dev,
-                )
-            )
+            stamps.append((status.st_mtime_ns, status.st_ctime_ns, status.st_size, status.st_ino, status.st_dev))
     return tuple(stamps)

@@ -46,9 +46,7 @@ def ensure_key_pair(
     return certificate_path, key_path
 
 
-def make_key_pair(
-    hosts: Sequence[str], *, validity_years: int, now: datetime
-) -> tuple[bytes, bytes]:
+def make_key_pair(hosts: Sequence[str], *, validity_years: int, now: datetime) -> tuple[bytes, bytes]:
     """Return a new self-signed certificate for ``hosts`` and its key, both PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, ORGANISATION)])
@@ -72,9 +70,7 @@ def make_key_pair(
 def key_pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> bytes:
     """Return a key as PEM without a passphrase."""
     return key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
@@ -96,9 +92,7 @@ def subject_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
     return names
 
 
-def _is_still_valid(
-    certificate_path: str, key_path: str, hosts: Sequence[str], now: datetime
-) -> bool:
+def _is_still_valid(certificate_path: str, key_path: str, hosts: Sequence[str], now: datetime) -> bool:
     try:
         with open(certificate_path, "rb") as file:
             certificate = x509.load_pem_x509_certificate(file.read())
@@ -115,9 +109,7 @@ def _is_still_valid(
     return begins <= now and now + RENEW_BEFORE < ends
 
 
-def replace_files(
-    contents: Mapping[str, bytes], prepare: Callable[[str, int], None] | None = None
-) -> None:
+def replace_files(contents: Mapping[str, bytes], prepare: Callable[[str, int], None] | None = None) -> None:
     """Durably replace several files in one directory. By default only their owner can read them.
 
     All files are written before the first is renamed, which keeps the time short during which a new

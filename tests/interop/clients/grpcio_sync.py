@@ -8,15 +8,7 @@ import grpc
 
 from dqlite_py.pb import health_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from tests.interop.clients.reporting import (
-    AT_LIMIT,
-    OVER_LIMIT,
-    PUT_AT_LIMIT,
-    Seen,
-    orders,
-    run,
-    watch,
-)
+from tests.interop.clients.reporting import AT_LIMIT, OVER_LIMIT, PUT_AT_LIMIT, Seen, orders, run, watch
 from tests.interop.scenarios import READ_BACK_BYTES, RepeatCounts
 from tests.kit.etcd_client import EtcdClient, RpcFailed, Stream, to_rpc_failed
 
@@ -98,9 +90,7 @@ class Client:
         }
 
     def sequential(self) -> Seen:
-        answers = [
-            self._client.range(b"unary", serializable=True) for _ in range(self._counts.sequential)
-        ]
+        answers = [self._client.range(b"unary", serializable=True) for _ in range(self._counts.sequential)]
         return {"answered": sum(answer.header.revision > 0 for answer in answers)}
 
     def concurrent(self) -> Seen:

@@ -12,15 +12,7 @@ from grpclib.exceptions import GRPCError
 from dqlite_py.pb import health_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from jepsen.client import METHODS, prefix_end
-from tests.interop.clients.reporting import (
-    AT_LIMIT,
-    OVER_LIMIT,
-    PUT_AT_LIMIT,
-    Seen,
-    orders,
-    run_async,
-    watch,
-)
+from tests.interop.clients.reporting import AT_LIMIT, OVER_LIMIT, PUT_AT_LIMIT, Seen, orders, run_async, watch
 from tests.interop.scenarios import READ_BACK_BYTES, RepeatCounts
 
 TIMEOUT_S = 60.0
@@ -46,9 +38,7 @@ class Client:
     async def unary(self) -> Seen:
         await self.call(rpc.PutRequest(key=b"unary", value=b"unary value"))
         found = await self.call(rpc.RangeRequest(key=b"unary"))
-        nonsense = UnaryUnaryMethod(
-            self._channel, "/etcdserverpb.KV/Nonsense", rpc.PutRequest, rpc.PutResponse
-        )
+        nonsense = UnaryUnaryMethod(self._channel, "/etcdserverpb.KV/Nonsense", rpc.PutRequest, rpc.PutResponse)
         return {
             "value": found.kvs[0].value.decode(),
             "refused": await refusal(self.call(rpc.PutRequest(value=b"no key"))),
@@ -64,10 +54,7 @@ class Client:
             message = await stream.recv_message()
             await stream.cancel()
         assert message is not None
-        return {
-            "status": response_type.ServingStatus.Name(message.status),
-            "end": end_of(stream),
-        }
+        return {"status": response_type.ServingStatus.Name(message.status), "end": end_of(stream)}
 
     async def bidi(self) -> Seen:
         created = 0

@@ -99,12 +99,8 @@ class Program:
         """Log in with a raw request, because the library has no call for it."""
         anonymous = refusal(lambda: self.client.get("mine/a"))
         url = self.client.get_url("/auth/authenticate")
-        wrong = refusal(
-            lambda: self.client.post(url, json={"name": self._given.user, "password": "wrong"})
-        )
-        answer = self.client.post(
-            url, json={"name": self._given.user, "password": self._given.password}
-        )
+        wrong = refusal(lambda: self.client.post(url, json={"name": self._given.user, "password": "wrong"}))
+        answer = self.client.post(url, json={"name": self._given.user, "password": self._given.password})
         self.client.session.headers["Authorization"] = answer["token"]
         self.client.put("mine/a", "allowed")
         return {

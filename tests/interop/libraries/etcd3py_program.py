@@ -130,9 +130,7 @@ class Program:
         leases = [client.lease_grant(60).ID for _ in range(2)]
         first = client.lock("py-served", leases[0]).key
         later: list[bytes] = []
-        waiting = threading.Thread(
-            target=lambda: later.append(other.lock("py-served", leases[1]).key)
-        )
+        waiting = threading.Thread(target=lambda: later.append(other.lock("py-served", leases[1]).key))
         waiting.start()
         waiting.join(1.0)
         meanwhile = bool(later)
