@@ -83,7 +83,7 @@ MUTANTS: Final = (
         slip="a repeated decision is assumed to give the same result",
         breaks="the batch delay is applied only once, however few commands arrive",
         chosen_from="design",
-        likely=("test_replica_gathering",),
+        likely=("test_replica_batch_delay",),
     ),
     Mutant(
         name="crowd-that-went-is-waited-for-till-someone-comes",
@@ -93,7 +93,7 @@ MUTANTS: Final = (
         slip="the next command will start the batch",
         breaks="the batch delay ends even if no further command arrives",
         chosen_from="design",
-        likely=("test_replica_gathering",),
+        likely=("test_replica_batch_delay",),
     ),
     Mutant(
         name="news-told-once-for-all",
@@ -103,7 +103,7 @@ MUTANTS: Final = (
         slip="the original timer is assumed to be still right",
         breaks="followers learn a commit index that no entry carries, also after one that did",
         chosen_from="design",
-        likely=("test_commit_news",),
+        likely=("test_commit_notifier",),
     ),
     Mutant(
         name="reader-overtakes-the-news",
@@ -113,7 +113,7 @@ MUTANTS: Final = (
         slip="the next entry will carry the commit index",
         breaks="a member that received a read index does not wait for the next command",
         chosen_from="design",
-        likely=("test_commit_news",),
+        likely=("test_commit_notifier",),
     ),
     Mutant(
         name="slow-disk-forgotten",
@@ -123,7 +123,7 @@ MUTANTS: Final = (
         slip="a disk that was fast is assumed to stay fast",
         breaks="after a very slow write, no write runs on the event loop for a while",
         chosen_from="design",
-        likely=("test_log_pace",),
+        likely=("test_log_dispatcher",),
     ),
     Mutant(
         name="short-job-beside-a-queued-one",
@@ -143,7 +143,7 @@ MUTANTS: Final = (
         slip="counters are restored, but the row cache is assumed to be still valid",
         breaks="a rollback of rows also rolls back their cache entries",
         chosen_from="design",
-        likely=("test_kv_newest",),
+        likely=("test_kv_latest_row_cache",),
     ),
     Mutant(
         name="refusal-after-a-change-kept",
