@@ -236,7 +236,11 @@ def atomic_write(
         with suppress(OSError):  # the first error is the one to report
             os.unlink(temporary)
         raise
-    directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
+    try:
+        directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY)
+    except PermissionError:  # a directory without read permission cannot be synced by itself
+        os.sync()
+        return
     try:
         os.fsync(directory)  # not ``sync_dir``: a slow backup share is not a slow data disk
     except OSError as error:
