@@ -73,9 +73,11 @@ class LazySqlHttpHandler(PathHandler):
             try:
                 handler_class = await asyncio.shield(self._loading)
             except ImportError as error:
-                self._loading = None
                 log.error("SQL over HTTP can not be loaded", extra={"reason": str(error)})
                 raise BodyReadError(503, IMPORT_FAILED_MESSAGE.format(error.name)) from error
+            finally:
+                if self._loading is not None and self._loading.done():
+                    self._loading = None  # after a failure, the next request imports again
             self._handler = self._handler or handler_class(
                 *self._parts, max_message_bytes=self._max_message_bytes, scratch_directory=self._scratch_directory
             )
