@@ -148,7 +148,7 @@ def _dumped(statements: Sequence[ast.stmt]) -> list[str]:
     return [ast.dump(statement) for statement in statements]
 
 
-_RULES: Final = "tests/replica/test_replica_[rm]*.py"  # directed; the rest are simulations
+_RULES: Final = "tests/replica/test_replica_[irm]*.py"  # directed; the rest are simulations
 _SUITES: Final = {
     "raft": ("tests/raft", _RULES),
     "journal": ("tests/journal", _RULES),

@@ -1,4 +1,4 @@
-"""Regression tests for defects that a code review of the replica found."""
+"""Races, timeouts and failures in the handling of reads, snapshots and callbacks."""
 
 from __future__ import annotations
 

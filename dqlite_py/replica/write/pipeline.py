@@ -153,7 +153,7 @@ class WritePipeline:
     ) -> Promise[Any]:
         """Queue a command, and return a promise that resolves once its result is committed.
 
-        A maintenance step (``is_step``) gets its own entry and alternates with batches of other
+        A maintenance step gets its own entry and alternates with batches of other
         commands, so that a client waits for at most one step. A step is never delayed for batching.
 
         The promise fails with RequestTimeout if the command has not run by ``deadline_s``. Raises
