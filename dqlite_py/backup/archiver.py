@@ -45,7 +45,12 @@ class _ArchiveListing(NamedTuple):
 
 @dataclass(eq=False)
 class LogArchiver:
-    """Keeps one destination's archive complete, or stands by while another member does."""
+    """Copies this member's applied log entries to one backup destination, for point-in-time
+    recovery.
+
+    While another member archives to the same destination, this one only watches, ready to take
+    over.
+    """
 
     _destination: BackupDestination
     _replica: Replica
@@ -65,7 +70,10 @@ class LogArchiver:
         self.archived_index = 0  # the log must be retained after it
 
     async def run(self, stopping: asyncio.Event) -> None:
-        """Archive until ``stopping`` is set, then store what is left. Failures are retried."""
+        """Archive log entries until ``stopping`` is set, then upload the remaining ones.
+
+        Failures are retried.
+        """
         while not stopping.is_set():
             await self._guarded_step(is_last=False)
             with suppress(TimeoutError):
@@ -85,7 +93,11 @@ class LogArchiver:
 
     @property
     def _should_write(self) -> bool:
-        """Whether to upload. A standby writes one segment, to prove that it could take over."""
+        """Return whether this member should upload log entries now.
+
+        The active archiver always does. A standby uploads one segment file, to prove that it could
+        take over.
+        """
         return self._builder is not None and (self._standby.is_active or not self._has_written)
 
     async def _step(self) -> None:
@@ -131,7 +143,7 @@ class LogArchiver:
             self._start_after(applied, self._fingerprint(applied), None)
 
     def _list(self, cluster_id: int) -> _ArchiveListing:
-        """(thread) List the destination."""
+        """List the backup files in the destination. Blocks, so it runs in a worker thread."""
         location, node = self._destination.location, self._destination.member_name
 
         def is_own(name: str) -> bool:
@@ -192,7 +204,11 @@ class LogArchiver:
 
     # --- writing ------------------------------------------------------------------------------
     async def _upload(self, *, is_last: bool) -> None:
-        """Store everything that has been applied, and extend the covered period to the present."""
+        """Upload all applied log entries that are not archived yet.
+
+        If this member is up to date and its time is reliable, the archive also records that nothing
+        else has been committed until now.
+        """
         assert self._builder is not None
         is_current, sample = await self._sampler.take_sample(_LAST_SAMPLE_S if is_last else SAMPLE_INTERVAL_S)
         index = self._sampler.archivable_index
@@ -213,7 +229,9 @@ class LogArchiver:
             self._record_archived(None, is_current=True)
 
     async def _archive_through(self, index: int) -> None:
-        """Read the log up to ``index``, and store each segment that becomes complete."""
+        """Read the log up to ``index``, and upload each segment (a file of log entries) as soon as
+        it is complete.
+        """
         while True:
             await self._store_complete()
             builder = self._builder
@@ -251,7 +269,12 @@ class LogArchiver:
             self._record_archived(batch.period, is_current=False)
 
     async def _store(self, batch: SegmentBatch) -> None:
-        """Write a segment, which replaces an adjoining one without entries."""
+        """Write a batch of log entries to the destination as one segment file.
+
+        This member's previous segment may have no entries and only record an idle period. If the
+        batch directly continues that period, the new file includes the period, and the previous
+        file is deleted.
+        """
         destination, idle = self._destination, self._idle
         period = _merged_period(idle, batch)
         batch = batch._replace(period=period or batch.period)
@@ -282,7 +305,12 @@ class LogArchiver:
 
 
 def _merged_period(idle: ArchiveSegment | None, batch: SegmentBatch) -> TimePeriod | None:
-    """Return the combined period, if the batch directly continues a segment without entries."""
+    """Return one time period that spans both ``idle`` and ``batch``, so that one file can replace
+    two.
+
+    ``idle`` is an archived segment without log entries, which only records an idle period. Returns
+    None unless ``batch`` begins exactly where that period ends.
+    """
     if idle is None or idle.period is None or batch.period is None or idle.first_index != batch.first_index:
         return None
     has_undated = any(change.unix_s is None for change in batch.changes[:1])

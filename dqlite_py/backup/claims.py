@@ -36,7 +36,10 @@ class UploadClaim:
     def __init__(
         self, destination: BackupDestination, cluster_id: int, member_id: int, now_s: Callable[[], float]
     ) -> None:
-        """``now_s`` is a monotonic clock."""
+        """Prepare a claim on ``destination`` without writing anything.
+
+        ``now_s`` is a monotonic clock.
+        """
         self._place = destination.location
         self._prefix = f".{cluster_id:x}-"
         # A member of another cluster with the same name would choose the same file name.
@@ -47,7 +50,13 @@ class UploadClaim:
         self._first_seen_s: dict[tuple[str, int], float] = {}  # of the claims in the last listing
 
     async def try_acquire(self, inventory: BackupInventory) -> bool:
-        """Advance the claim after a listing. Return whether it is won; if not, list and retry."""
+        """Take one step towards the exclusive right to upload a snapshot, and return whether this
+        member has it now.
+
+        ``inventory`` is a fresh listing of the destination. Depending on the other members' claim
+        files in it, this member writes or withdraws its own. After False, list the destination
+        again and retry.
+        """
         rivals = await self._rivals(inventory)
         if rivals and (not self._size_bytes or min(rivals) < self._name):
             await self.release()
@@ -60,7 +69,9 @@ class UploadClaim:
         return False
 
     async def hold_during(self, work: Awaitable[T]) -> T:
-        """Return the result of ``work``, and renew the claim while it runs."""
+        """Run ``work`` and return its result, renewing this member's claim file meanwhile so that
+        it does not expire.
+        """
         running = asyncio.ensure_future(work)
         try:
             while not (await asyncio.wait([running], timeout=CLAIM_RENEW_INTERVAL_S))[0]:
@@ -74,7 +85,10 @@ class UploadClaim:
             await asyncio.wait([running])
 
     async def release(self) -> None:
-        """Withdraw the claim, if it was made. Never raises, because a leftover claim expires."""
+        """Delete this member's claim file, if it wrote one.
+
+        Never raises, because a leftover claim expires.
+        """
         if self._size_bytes:
             self._size_bytes = 0
             await self._remove(self._name)

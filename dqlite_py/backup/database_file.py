@@ -27,7 +27,10 @@ _TOKEN_BYTES: Final = 64  # of memory, about, to analyze one token of a statemen
 
 
 class SupervisedConnection:
-    """A connection under the limits for users' statements, because it may evaluate their views."""
+    """A SQLite connection with the CPU and memory limits that apply to users' statements.
+
+    The limits are needed because reading a database may evaluate views that users defined.
+    """
 
     def __init__(self, connect: Callable[[], apsw.Connection], is_cancelled: Callable[[], bool]) -> None:
         self._connect = connect
@@ -36,7 +39,11 @@ class SupervisedConnection:
         self._work = CpuDeadline(0, SqlLimits().write_cpu_s)
 
     def run(self, step: Callable[[], T]) -> T:
-        """Run a step within the limits of one statement. Raises StatementError."""
+        """Call ``step``, which uses this connection, under the CPU and memory limits of one SQL
+        statement.
+
+        Returns the result of ``step``. Raises StatementError.
+        """
         execution = None
         try:
             self._connection = self._connection or self._connect()
@@ -54,20 +61,29 @@ class SupervisedConnection:
                     raise _too_big(_TOO_EXPENSIVE)
 
     def query(self, sql: str, parameters: tuple[Any, ...]) -> Iterable[tuple[Any, ...]]:
-        """Run a statement within a step."""
+        """Execute an SQL statement and return its rows.
+
+        Call this only from a function that was passed to ``run``.
+        """
         assert self._connection is not None
         return self._connection.execute(sql, parameters)
 
     def is_overdue(self) -> bool:
-        """(watchdog) Return whether the step must end."""
+        """Return whether the running SQL was cancelled or has used up its CPU time.
+
+        The watchdog thread calls this.
+        """
         return self._is_cancelled() or self._work.is_overdue()
 
     def page_faults(self) -> int:
-        """(watchdog) Return how many new pages of memory the step's thread has touched."""
+        """Return how many new pages of memory the thread that runs the SQL has touched.
+
+        The watchdog thread calls this.
+        """
         return self._work.page_faults()
 
     def close(self) -> None:
-        """Close the connection. No step may be running."""
+        """Close the connection. No call of ``run`` may be in progress."""
         if self._connection is not None:
             self._connection.close(True)
 
@@ -88,10 +104,13 @@ def vacuum_into(source: str, target: str, is_cancelled: Callable[[], bool]) -> N
 def apply_dump(
     path: str, dump: Iterable[str], state: ConnectionState, growth_bytes_max: int, is_cancelled: Callable[[], bool]
 ) -> None:
-    """Run the statements of a dump on the file. Raises StatementError; the file is then useless.
+    """Run the statements of an SQL dump on a database file.
 
-    The authorizer of replicated databases applies. Unlike there, the dump may write to the schema
-    and to shadow tables, as ``sqlite3 .dump`` does for virtual tables, and statements may be long.
+    Raises StatementError; the file is then useless.
+
+    The statements are authorized like those on a replicated database, with two exceptions. They may
+    write to the schema table and to shadow tables, as ``sqlite3 .dump`` does for virtual tables.
+    They may also be longer.
     """
     try:
         with closing(apsw.Connection(path)) as connection:
@@ -130,7 +149,11 @@ def _apply(connection: apsw.Connection, sql: str, is_cancelled: Callable[[], boo
 
 
 def _load_schema(connection: apsw.Connection) -> None:
-    """Check definitions that the dump may have written directly, within the memory budget."""
+    """Load the database's schema, and raise StatementError if it is too large or too deeply nested.
+
+    An SQL dump may have written definitions directly into the schema table, where nothing has
+    checked them.
+    """
     guard = Authorizer.for_connection(connection)
     guard.limits.supervise_internal_work(None)
     try:

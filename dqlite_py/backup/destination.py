@@ -1,4 +1,4 @@
-"""The state that a member's scheduler and archiver share about one destination."""
+"""The state of one backup destination, shared by a member's snapshot scheduler and log archiver."""
 
 from __future__ import annotations
 
@@ -26,13 +26,20 @@ class BackupDestination:
     base_snapshot_needed: asyncio.Event = field(default_factory=asyncio.Event)
 
     def update_health(self, timeline: Timeline, now_s: float) -> None:
-        """Update the health record from a listing, which includes other members' snapshots."""
+        """Record the time and size of the newest automatic snapshot in ``health``, whichever member
+        saved it.
+        """
         newest = newest_automatic_snapshot(timeline, now_s)
         self.health.snapshot_unix_s = newest.file.unix_s if newest else 0.0
         self.health.snapshot_size_bytes = newest.file.size_bytes if newest else 0
 
     async def mark_forked(self, cluster_id: int) -> SnapshotRefused:
-        """Mark the cluster's backups as an abandoned history, and return the error to report."""
+        """Write a marker file that says that the backups here hold changes that the cluster's log
+        lacks.
+
+        This happens when a data directory is replaced by an older copy. Returns the error to
+        report.
+        """
         path = os.path.join(self.location, fork_marker_name(cluster_id))
         await run_in_backup_thread(lambda _: storage.store_bytes(path, []))
         return SnapshotRefused(
@@ -43,7 +50,10 @@ class BackupDestination:
 
 
 def newest_automatic_snapshot(timeline: Timeline, now_s: float) -> ListedSnapshot | None:
-    """Return the newest scheduled or base snapshot that is not stale."""
+    """Return the newest snapshot that a server saved automatically, or None.
+
+    Stale snapshots, whose member could not confirm that it was up to date, do not count.
+    """
     automatic = [
         snapshot
         for snapshot in timeline.snapshots

@@ -25,16 +25,22 @@ _PUBLIC_KEY: Final = re.compile(r"age1[0-9a-z]*\s*(,|$)|age1[0-9a-z]{50}|ssh-\w+
 
 
 class KeyRequired(SnapshotRefused):
-    """A file is encrypted, and no identity was given or none of the given ones matches."""
+    """A file is encrypted, and no private key was given or none of the given ones matches."""
 
 
 class AgeRecipients(tuple[str, ...]):
-    """Validated public keys. If there are none, nothing is encrypted."""
+    """The validated public keys to which backups are encrypted.
+
+    If there are none, nothing is encrypted.
+    """
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class AgeIdentities:
-    """pyrage's private keys, which ``repr`` does not reveal. An empty set is falsy."""
+    """The private keys that decrypt backups, as objects of the library pyrage.
+
+    ``repr`` does not reveal them. An empty set is falsy.
+    """
 
     keys: Sequence[Any] = ()
 
@@ -181,7 +187,11 @@ def encrypt_bytes(data: bytes, recipients: AgeRecipients) -> bytes:
 
 
 def decrypt_bytes(data: bytes, identities: AgeIdentities, what: str) -> bytes:
-    """Return the plaintext of an age file, which messages call ``what``. See ``decrypt``."""
+    """Decrypt ``data``, a file in the age format, and return the plaintext.
+
+    ``what`` is the file's name in error messages. Raises KeyRequired if no private key in
+    ``identities`` matches.
+    """
     chunks: list[bytes] = []
     decrypt([data], chunks.append, identities, what)
     return b"".join(chunks)
@@ -220,7 +230,10 @@ def decrypt(chunks: Iterable[bytes], write: WriteFunction, identities: AgeIdenti
 
 
 def require_identities(identities: AgeIdentities, what: str) -> None:
-    """Raise KeyRequired for the encrypted file ``what`` if there are no identities."""
+    """Raise KeyRequired if no private key was given.
+
+    ``what`` names the encrypted file in the message.
+    """
     if not identities:
         raise KeyRequired(
             reason=f"{what} is encrypted: pass the private key file with --identity (for a server: --restore-identity)"
@@ -241,7 +254,11 @@ class _Pipe:
         self.failure: BaseException | None = None
 
     def run(self, transform: Callable[[_Pipe, _Pipe, list[Any]], None], keys: list[Any]) -> None:
-        """Pass all chunks through ``transform``."""
+        """Encrypt or decrypt the whole stream by calling pyrage's function ``transform`` with
+        ``keys``.
+
+        If reading the input or writing the output failed, that original exception is raised.
+        """
         try:
             transform(self, self, keys)
         finally:
@@ -249,7 +266,7 @@ class _Pipe:
                 raise self.failure
 
     def read(self, size: int) -> bytes:
-        """Return up to ``size`` bytes, and none only at the end."""
+        """Return up to ``size`` bytes of input. The result is empty only at the end of the input."""
         try:
             while not (data := self._chunk.read(size)):
                 chunk = next(self._chunks, None)
@@ -262,7 +279,7 @@ class _Pipe:
         return data
 
     def write(self, data: bytes) -> int:
-        """Pass ``data`` on, unless the stream has already failed."""
+        """Pass ``data`` to the output callback, unless an earlier read or write has failed."""
         try:
             if self.failure is None:
                 self._write(data)

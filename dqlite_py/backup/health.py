@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class DestinationHealth:
-    """The backups of the current timeline in one destination, whichever member wrote them.
+    """The status of this cluster's backups in one directory or bucket, whichever member wrote them.
 
     The tasks that write to the destination update it on the event loop. Times are Unix seconds.
     """
@@ -33,7 +33,10 @@ class DestinationHealth:
 
 @dataclass(slots=True)
 class BackupHealth:
-    """All destinations of a server; none if it neither has a schedule nor archives changes."""
+    """The status of a server's backups, with one record for each destination.
+
+    There are no records if the server neither takes scheduled snapshots nor archives changes.
+    """
 
     destinations: list[DestinationHealth] = field(default_factory=list)
     # Why changes get no reliable commit time at present, for example because the members' clocks

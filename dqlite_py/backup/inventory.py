@@ -23,14 +23,14 @@ from dqlite_py.backup.storage import FileMissing
 
 
 class ListedSnapshot(NamedTuple):
-    """A snapshot whose manifest or sidecar could be read."""
+    """A snapshot file found in a backup destination, together with its successfully read metadata."""
 
     file: SnapshotName
     summary: SnapshotSummary
 
     @property
     def origin(self) -> SnapshotOrigin:
-        """The snapshot's position in its timeline."""
+        """The cluster id, log position and time at which the snapshot was taken."""
         return self.summary.origin
 
     @property
@@ -57,7 +57,9 @@ class UnreadableSnapshot(NamedTuple):
 
 @dataclass(slots=True)
 class SegmentChain:
-    """Segments that together hold every entry from ``first_index`` to ``last_index``."""
+    """Archived segment files that together hold every log entry from ``first_index`` to
+    ``last_index``.
+    """
 
     first_index: int
     last_index: int
@@ -65,12 +67,15 @@ class SegmentChain:
 
     @property
     def last_segment(self) -> ArchiveSegment:
-        """The segment that ends the chain. If several do, the one whose period ends last."""
+        """The segment file with the chain's last log entry.
+
+        If several end there, the one that covers the latest time.
+        """
         ending = (segment for segment in self.segments if segment.last_index == self.last_index)
         return max(ending, key=segment_end_ms)
 
     def can_replay_on(self, snapshot: ListedSnapshot) -> bool:
-        """Return whether the chain can be replayed on top of the snapshot."""
+        """Return whether this chain of archived log entries continues ``snapshot`` without a gap."""
         origin = snapshot.origin
         return self.first_index <= origin.first_replay_index and origin.index <= self.last_index
 
@@ -94,13 +99,19 @@ class Timeline:
 
     @property
     def parent_and_branch_index(self) -> tuple[int, int]:
-        """The parent timeline's id and the last index inherited from it; zeros without a parent."""
+        """The id of the cluster that this one was reset or restored from, and the last log index
+        inherited from it.
+
+        Both are 0 if there is no such cluster.
+        """
         origins = (snapshot.origin for snapshot in self.snapshots)
         return max(((o.parent_cluster_id, o.branch_index) for o in origins), default=(0, 0))
 
     @property
     def last_index(self) -> int:
-        """The highest index in any file, whether or not it is recoverable."""
+        """The highest log index in any backup file of this cluster, whether or not it is
+        recoverable.
+        """
         ends = [segment.last_index for segment in self.segments]
         return max(ends + [snapshot.origin.index for snapshot in self.snapshots], default=0)
 
@@ -114,7 +125,11 @@ class Timeline:
         return bool(ends) and max(ends)[1] < max(term for _, term in ends)
 
     def out_of_order_snapshot(self) -> ListedSnapshot | None:
-        """Return a snapshot that has a later time than the newest files, but a lower index."""
+        """Return a snapshot whose timestamp contradicts its log index, or None.
+
+        Such a snapshot is dated later than the backup files with the highest log index, although
+        its own index is lower.
+        """
         last = self.last_index
         # Archived changes that continue a snapshot prove that it is of the same history.
         newest = [chain for chain in self.segment_chains() if chain.last_index == last]
@@ -136,7 +151,9 @@ class Timeline:
         return TimePeriod(min(times), max(times))
 
     def segment_chains(self) -> list[SegmentChain]:
-        """Return the runs of segments without a gap, in log order."""
+        """Group the archived segment files into chains of consecutive log entries, and return the
+        chains in log order.
+        """
         chains: list[SegmentChain] = []
         for segment in self.segments:
             if not chains or segment.first_index > chains[-1].last_index + 1:
@@ -146,13 +163,18 @@ class Timeline:
         return chains
 
     def lacks_base_snapshot(self) -> bool:
-        """Return whether the newest changes have no snapshot that they can be replayed on."""
+        """Return whether the newest archived log entries have no snapshot that they can be replayed
+        on.
+        """
         chains = self.segment_chains()
         first = chains[-1].first_index if chains else 0
         return all(snapshot.origin.first_replay_index < first for snapshot in self.snapshots)
 
     def recovery_windows(self) -> list[RecoveryWindow]:
-        """Return the recoverable windows in log order, using only file names and manifests."""
+        """Return the time periods to which this cluster can be restored, in log order.
+
+        Only file names and snapshot metadata are used.
+        """
         windows: list[RecoveryWindow] = []
         for chain in self.segment_chains():
             base = next(filter(chain.can_replay_on, self.snapshots), None)
@@ -168,7 +190,10 @@ class Timeline:
 
 
 def segment_end_ms(segment: ArchiveSegment) -> int:
-    """Return the end of the covered period, or else the time at which the segment was written."""
+    """Return the latest time that an archived segment file covers, in Unix milliseconds.
+
+    If the segment covers no time period, return the time at which it was written.
+    """
     return segment.period.until_ms if segment.period else segment.written_unix_s * 1000
 
 
@@ -216,7 +241,11 @@ def _without(window: RecoveryWindow, removed: TimePeriod) -> list[RecoveryWindow
 
 
 def _periods_after(chain: Sequence[ArchiveSegment], base: SnapshotOrigin) -> list[tuple[TimePeriod, int, int]]:
-    """Return the periods that are covered from the base on, by time, with their index ranges."""
+    """Return the time periods that are recoverable by replaying the segments ``chain`` on the
+    snapshot ``base``.
+
+    Each item has a period and its first and last log index. The items are sorted by time.
+    """
     base_ms = to_ms(base.unix_time_s)
     periods = []
     for segment in chain:
@@ -236,7 +265,9 @@ def _periods_after(chain: Sequence[ArchiveSegment], base: SnapshotOrigin) -> lis
 
 @dataclass(frozen=True, slots=True)
 class BackupInventory:
-    """The backups that one listing of a destination found, grouped by timeline."""
+    """The backups that one listing of a destination found, grouped by timeline (the history of one
+    cluster id).
+    """
 
     location: str
     timelines: dict[int, Timeline]
@@ -259,14 +290,19 @@ class BackupInventory:
 
 
 class BackupLister:
-    """Lists one destination repeatedly. Not thread-safe.
+    """Lists the backups in one directory or bucket, and caches each file's metadata for later
+    listings.
 
-    It caches what it learned of each file. Backup files never change, so an item is valid for as
-    long as a file with the same name and size is listed.
+    Backup files never change, so cached metadata is valid for as long as a file with the same name
+    and size is listed. Not thread-safe.
     """
 
     def __init__(self, location: str, identities: AgeIdentities = NO_IDENTITIES) -> None:
-        """``identities`` are used only for encrypted snapshots that have lost their sidecar."""
+        """Prepare to list the backups at ``location``.
+
+        The private keys ``identities`` are used only for encrypted snapshots whose plaintext
+        metadata file is missing.
+        """
         self._location = location
         self._identities = identities
         self._cache: dict[tuple[str, int], ArchiveSegment | ListedSnapshot] = {}
@@ -325,7 +361,9 @@ def _timelines(items: Iterable[ArchiveSegment | ListedSnapshot]) -> dict[int, Ti
 
 
 def fork_marker_name(cluster_id: int) -> str:
-    """Return the name of the file that marks a cluster's archive as an abandoned history."""
+    """Return the name of the marker file which says that a cluster has diverged from its archived
+    history.
+    """
     return f"{cluster_id:x}.forked"
 
 

@@ -1,5 +1,6 @@
-"""The JSON documents that describe a snapshot: its manifest and, if encrypted, its sidecar.
+"""The JSON documents that describe a snapshot: its manifest and its sidecar.
 
+The manifest is inside the snapshot. The sidecar is a plaintext file next to an encrypted snapshot.
 Readers ignore unknown fields, so an optional field needs no new format number.
 """
 
@@ -64,7 +65,10 @@ class SavedDatabase:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotManifest:
-    """The description of a snapshot. ``databases`` begins with etcd's."""
+    """The description of a snapshot: where it was taken, its etcd revision, and its databases.
+
+    The first item of ``databases`` is the one that holds etcd's keys.
+    """
 
     origin: SnapshotOrigin
     revision: int
@@ -102,7 +106,7 @@ class SnapshotManifest:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotSidecar:
-    """The plaintext description of an encrypted snapshot."""
+    """The content of a sidecar: the plaintext file that describes an encrypted snapshot next to it."""
 
     origin: SnapshotOrigin
     revision: int
@@ -124,7 +128,7 @@ class SnapshotSidecar:
 
     @classmethod
     def from_json(cls, text: bytes) -> SnapshotSidecar:
-        """Inverse of ``to_json``. Raises ValueError."""
+        """Parse the JSON text of an encrypted snapshot's metadata file. Raises ValueError."""
         try:
             fields = json.loads(text)
             if fields["format"] > SIDECAR_FORMAT:
@@ -139,7 +143,10 @@ class SnapshotSidecar:
 
 
 def _checksum(fields: Mapping[str, Any]) -> str:
-    """Return a digest of a sidecar's fields, because retention acts on them."""
+    """Return the SHA-256 of the fields in an encrypted snapshot's metadata file.
+
+    Damage to those fields must be detected, because they decide which backups are deleted.
+    """
     return sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()
 
 

@@ -94,7 +94,10 @@ def save_offline_snapshot(
 
 
 def _copy(data_dir: str, copy: str) -> float:
-    """Copy the member's state under its lock; return the Unix time of its log's last write."""
+    """Copy a stopped member's files while holding its data directory's lock.
+
+    Returns the Unix time of the last write to its Raft log.
+    """
     with _locked(data_dir):
         for name in _COPIED:
             source, target = f"{data_dir}/{name}", f"{copy}/{name}"
@@ -106,7 +109,10 @@ def _copy(data_dir: str, copy: str) -> float:
 
 
 def _copy_tree(source: str, target: str) -> None:
-    """Copy contents only, since the originals may be read-only; stop at the first error."""
+    """Copy a directory tree, and stop at the first error.
+
+    File modes are not copied, because the originals may be read-only.
+    """
     os.mkdir(target)
     for entry in Path(source).iterdir():
         if entry.parent.name == RAFT_DIRECTORY and entry.name.endswith(SPARE_SUFFIX):
@@ -132,7 +138,12 @@ def _locked(data_dir: str) -> Iterator[None]:
 
 
 def _prepare(datadir: DataDir, original: str, product: str, written_s: float) -> SnapshotOrigin:
-    """Turn the copy into a passive observer. Return the origin, with the index to wait for."""
+    """Prepare a copied data directory so that a replica can run on it without appending to the log.
+
+    The copy gets an id that is not a member's, so it never campaigns. Returns the origin (cluster,
+    log position and time) for the snapshot. Its ``index`` is the commit index that the replica must
+    apply.
+    """
     disk, record = OsDisk(), rollback.load_record(datadir)
     if record is not None and not record.is_done:
         raise SnapshotRefused(reason=f"a rollback of {original} was interrupted: repeat it, or start the server once")
@@ -160,7 +171,7 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
 
 
 class _NoNetwork:
-    """A ``seams.Network`` on which nothing can be reached."""
+    """A stub implementation of the ``Network`` interface on which nothing can be reached."""
 
     async def connect(self, address: str) -> Stream:
         raise ConnectionRefusedError(f"an offline snapshot does not connect to {address}")
@@ -194,7 +205,7 @@ async def _export(datadir: DataDir, origin: SnapshotOrigin, path: str, recipient
 
 
 async def _replay_and_copy(replica: Replica, index: int) -> ClusterCopy:
-    """Run the replica until it has applied ``index``; return copies of its databases."""
+    """Run a replica until it has applied the log up to ``index``; return copies of its databases."""
     try:
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(replica.run())

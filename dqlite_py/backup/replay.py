@@ -43,12 +43,12 @@ class LogReplayer:
 
     @property
     def sources(self) -> list[DatabaseSource]:
-        """The database files in their current state."""
+        """The database files in the state that the replay has reached."""
         return list(self._sources.values())
 
     @property
     def origin(self) -> SnapshotOrigin:
-        """The position of the current state in the timeline."""
+        """The cluster id, log position and time of the state that the replay has reached."""
         index, term, time_s = self._position
         if index == self._base.index:
             return replace(self._base, trigger="")
@@ -126,7 +126,11 @@ class LogReplayer:
             self._sources[content.database_id] = replace(source, quota_bytes=content.quota_bytes)
 
     def _apply_part(self, index: int, part: entries.TransactionPartEntry, is_new: bool) -> None:
-        """Keep each part in a file until the last: a transaction may be larger than memory."""
+        """Process one log entry of a transaction that spans several entries.
+
+        Each part is kept in a temporary file until the last one arrives, because a transaction may
+        be larger than memory. The last part applies all of them.
+        """
         database = part.content.database_id
         if part.number == 0:
             self._open_transactions[database] = []

@@ -91,9 +91,10 @@ class RestoreSource:
 
     @contextmanager
     def open_snapshot(self, scratch: str | None, tick: Tick = ignore_progress) -> Iterator[SnapshotFileReader]:
-        """Yield the state as a snapshot, and warn if it is stale. Blocks; raises SnapshotRefused.
+        """Yield the state to restore as an open snapshot. Blocks; raises SnapshotRefused.
 
-        Temporary files go into ``scratch``, or else into the system's directory.
+        Warns if the snapshot may lack acknowledged writes. Temporary files go into ``scratch``, or
+        else into the system's temporary directory.
         """
         # Imported lazily, because most servers never restore.
         from dqlite_py.backup import rewind
@@ -112,7 +113,11 @@ class RestoreSource:
 
 @dataclass(frozen=True, slots=True)
 class StagedDatabases:
-    """Unpacked databases that wait in ``directory``. The new log begins at ``start_index``."""
+    """Databases that were unpacked from a snapshot into the temporary ``directory``, but are not
+    installed yet.
+
+    The Raft log of the restored cluster begins at ``start_index``.
+    """
 
     directory: str
     saved_index: int  # of the old cluster's log
@@ -147,7 +152,12 @@ def stage_snapshot(
     *,
     after_index: int = 0,
 ) -> StagedDatabases:
-    """Stage an open snapshot. The new log begins far above its index and ``after_index``."""
+    """Unpack an open snapshot into a temporary subdirectory of the data directory, ready to be
+    installed.
+
+    The restored cluster's log will begin far above both the snapshot's log index and
+    ``after_index``.
+    """
     directory, origin = f"{datadir.path}/{RESTORE_DIRECTORY}", archive.manifest.origin
     databases = archive.manifest.databases
     _require_free_space(archive, datadir.path, disk)
@@ -182,7 +192,10 @@ def _require_free_space(archive: SnapshotFileReader, directory: str, disk: Disk)
 def _unpack(
     archive: SnapshotFileReader, database: SavedDatabase, directory: str, creation_index: int, tick: Tick
 ) -> DatabaseRecord:
-    """Extract one database under the file name that a member uses, and return its record."""
+    """Extract one database from a snapshot under the file name that a member uses.
+
+    Returns the record that describes the database in the new cluster's metadata.
+    """
     record = DatabaseRecord(database.name, creation_index, 0, database.quota_bytes)
     path = f"{directory}/{record.file_name}.sqlite"
     archive.extract(database, path, tick)
@@ -203,7 +216,11 @@ def _page_checksums(path: str, page_size: int, tick: Tick) -> array[int]:
 
 
 def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
-    """Delete the old cluster's alarms and login tokens, apply the bump; return the revision."""
+    """Prepare a restored etcd database for use in a new cluster, and return its revision.
+
+    Deletes the old cluster's alarms, login tokens and downgrade target, and raises the revision as
+    ``revisions`` specifies.
+    """
     try:
         with closing(apsw.Connection(path)) as session, session:
             store.create_tables(session)
@@ -229,7 +246,9 @@ def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
 
 
 def with_staged_databases(beginning: InitialState, staged: StagedDatabases) -> InitialState:
-    """Return a founding member's initial state, extended by the staged databases."""
+    """Return the initial state of a new cluster's first member, with the databases unpacked from a
+    snapshot added.
+    """
     manifest = beginning.manifest
     catalog = replace(
         catalogs.decode(manifest.payload),
@@ -242,10 +261,11 @@ def with_staged_databases(beginning: InitialState, staged: StagedDatabases) -> I
 
 
 def install_staged(datadir: DataDir, disk: Disk) -> None:
-    """Move staged databases into place, or delete them if the directory has no member.
+    """Move the databases that a restore has unpacked to their final place in the data directory.
 
-    Call this after the member's identity is stored, and at each start before its files are opened.
-    Raises DiskFailed.
+    If the directory has no member identity, the restore was interrupted, and they are deleted
+    instead. Call this after the member's identity is stored, and at each start before its files are
+    opened. Raises DiskFailed.
     """
     directory = f"{datadir.path}/{RESTORE_DIRECTORY}"
     try:

@@ -35,10 +35,12 @@ class RetentionPolicy:
 def expired_snapshots(
     snapshots: Iterable[ListedSnapshot], policy: RetentionPolicy, now_s: float
 ) -> list[ListedSnapshot]:
-    """Return the snapshots of one series and timeline that the policy does not keep.
+    """Return those of ``snapshots`` that exceed the retention policy's limit on count or age.
 
-    Stale snapshots and automatic bases never displace a regular one: each kind is counted
-    separately, and they go once enough regular snapshots are newer.
+    The snapshots must belong to one cluster and one series (such as the scheduled ones). Two kinds
+    are counted separately, so that they never displace a regular snapshot: stale ones, which may
+    lack acknowledged writes, and those saved automatically as a starting point for archived
+    changes. Both kinds expire once enough regular snapshots are newer.
     """
     counts: Counter[str] = Counter()
     to_delete, previous = [], None
@@ -73,7 +75,11 @@ def _is_same_round(snapshot: ListedSnapshot, kept: ListedSnapshot) -> bool:
 
 
 def obsolete_segments(timeline: Timeline, bases: Sequence[ListedSnapshot]) -> list[ArchiveSegment]:
-    """Return the segments that precede all of ``bases``; none if there is no base."""
+    """Return the archived segment files that are too old to be replayed on any of the snapshots
+    ``bases``.
+
+    The result is empty if ``bases`` is empty.
+    """
     if not bases:
         return []
     first = min(base.origin.first_replay_index for base in bases)
@@ -114,7 +120,11 @@ def prune_automatic_backups(
 
 
 def _reason_to_keep_segments(inventory: BackupInventory) -> str:
-    """Return why no segment may be deleted; empty unless a backup's manifest is unreadable."""
+    """Return why no archived log entries may be deleted, or an empty string if they may.
+
+    They are kept while the metadata of an automatic or encrypted snapshot is unreadable, because
+    that snapshot may need them.
+    """
     for file, error in inventory.unreadable:
         is_automatic = file.series.startswith((f"{snapshot_names.SCHEDULED_PREFIX}-", f"{snapshot_names.BASE_PREFIX}-"))
         if is_automatic or isinstance(error, KeyRequired):
@@ -133,10 +143,13 @@ def prune_destination(
     on_deleted: Callable[[str], None],
     warn: Callable[[str], None],
 ) -> None:
-    """Delete the expired snapshots of each series and timeline, and the changes before the rest.
+    """Delete the expired snapshots in a destination, and the archived changes that precede all
+    remaining snapshots.
 
-    Only series that begin with ``prefix`` are considered. Before a series loses a snapshot, its
-    newest is read completely; a damaged one does not count. Blocks; raises SnapshotRefused.
+    The policy applies separately to each cluster and each series (snapshots with the same name and
+    member). Only series that begin with ``prefix`` are considered. Before a series loses a
+    snapshot, its newest one is read completely; a damaged one does not count. Blocks; raises
+    SnapshotRefused.
     """
     for _, error in inventory.unreadable:
         if storage.is_io_failure(error):
@@ -163,7 +176,11 @@ def prune_destination(
 
 
 def _series(snapshots: Iterable[ListedSnapshot]) -> list[list[ListedSnapshot]]:
-    """Group snapshots by name and member. Automatic bases belong to every group."""
+    """Split snapshots into the groups to which the retention policy applies separately.
+
+    Scheduled snapshots form one group, and the others are grouped by name and member. Snapshots
+    that were saved automatically as a starting point for archived changes are added to every group.
+    """
     groups, bases = defaultdict(list), []
     for snapshot in snapshots:
         if snapshot.origin.trigger == BASE_TRIGGER:

@@ -28,11 +28,12 @@ def write_snapshot_at(
     tick: Tick = snapshot_file.ignore_progress,
     accepts_older: bool = False,
 ) -> SnapshotManifest:
-    """Write a snapshot of exactly the target's state to ``path``. Blocks.
+    """Rebuild the cluster's state at a recovery target from the backups in ``location``, and save
+    it as the snapshot ``path``.
 
     With ``accepts_older``, a target without time and revision means the newest state that is not
-    damaged. ``warn`` is called for each skipped file. Raises SnapshotRefused, which names the
-    nearest recoverable points; nothing has been written then.
+    damaged. ``warn`` is called for each skipped file. Blocks. Raises SnapshotRefused, which names
+    the nearest recoverable points; nothing has been written then.
     """
     inventory = BackupLister(location, identities).list()
     reader = TimelineReader(location, choose_timeline(inventory, target), identities, warn)
@@ -64,7 +65,11 @@ def write_snapshot_at(
 def _require_known_end(
     inventory: BackupInventory, timeline: Timeline, target: RecoveryTarget, is_lenient: bool
 ) -> None:
-    """Refuse if the highest index of a timeline may not be its cluster's newest state."""
+    """Raise SnapshotRefused if the highest log index in a cluster's backups may not be its newest
+    state.
+
+    That is the case if the backups contradict each other, or if a newer snapshot is unreadable.
+    """
     if inventory.is_forked(timeline.cluster_id):
         raise SnapshotRefused(
             reason=f"{inventory.location} has an abandoned history of timeline "
@@ -127,7 +132,11 @@ def _is_destination(path: str) -> bool:
 
 
 def _require_only_damage(failures: list[SnapshotRefused]) -> None:
-    """Raise a failure that a retry or the right key would cure: it must not cost any data."""
+    """Raise the first of ``failures`` that is an I/O error or a missing decryption key.
+
+    Only a damaged file justifies falling back to an older state. With a retry or the right key, the
+    newer data could still be recovered.
+    """
     for failure in failures:
         if isinstance(failure, KeyRequired) or storage.is_io_failure(failure):
             raise failure
@@ -137,7 +146,9 @@ def _require_only_damage(failures: list[SnapshotRefused]) -> None:
 def _best_state(
     reader: TimelineReader, target: RecoveryTarget, last: int, is_lenient: bool, parent: str, tick: Tick
 ) -> Iterator[LogReplayer]:
-    """Yield the target's state, built on the newest snapshot that is usable."""
+    """Yield the state at the recovery target, built by replaying archived changes on the newest
+    usable snapshot.
+    """
     for base in reversed(reader.timeline.snapshots[:]):
         if base.origin.index > last or base.summary.revision > (target.revision or 1 << 63):
             continue
@@ -163,9 +174,12 @@ def _reaches(reader: TimelineReader, base: ListedSnapshot, last: int) -> bool:
 def replay_from_snapshot(
     reader: TimelineReader, base: ListedSnapshot, last: int, revision: int | None, directory: str, tick: Tick
 ) -> LogReplayer | None:
-    """Unpack a snapshot and replay up to entry ``last``, ``revision`` or a gap, whichever is first.
+    """Unpack the snapshot ``base``, replay archived log entries on it, and return the resulting
+    state.
 
-    Returns None, having discarded the snapshot, if it is damaged or the entries do not fit it.
+    The replay stops at log index ``last``, at the etcd revision ``revision`` or at a gap in the
+    archive, whichever comes first. If the snapshot is damaged or the entries do not fit it,
+    ``reader`` stops using it and None is returned.
     """
     try:
         with SnapshotFileReader(base.file.path, reader.identities) as snapshot:

@@ -54,7 +54,10 @@ _COPIED_FILES: Final = (IDENTITY_FILE, TOKEN_FILE, *_REPLACED_FILES)
 
 @dataclass(frozen=True, slots=True)
 class RollbackRecord:
-    """A committed rollback. It is stored until the member is next started."""
+    """The stored record of a decision to replace a member's data with a snapshot.
+
+    It is kept until the member is next started.
+    """
 
     cluster_id: int  # of the new cluster
     old_data_directory: str  # the name of a subdirectory of the data directory
@@ -82,9 +85,11 @@ def rollback_workspace(datadir: DataDir, disk: Disk) -> Iterator[str]:
 def prepare_rollback(
     datadir: DataDir, disk: Disk, archive: SnapshotFileReader, beginning: InitialState, revisions: RevisionBump
 ) -> StagedDatabases:
-    """Build the new member beside the old one, whose log and databases may be damaged. Blocks.
+    """Build a complete new member from a snapshot, in a work directory inside the old member's data
+    directory.
 
-    Raises SnapshotRefused, CorruptFile and DiskFailed; the old member is unchanged in any case.
+    The old member's log and databases may be damaged, and they are never changed here. Blocks.
+    Raises SnapshotRefused, CorruptFile and DiskFailed.
     """
     assert datadir.identity is not None
     for name in _DIRECTORIES:
@@ -111,7 +116,11 @@ def prepare_rollback(
 
 
 def commit_rollback(datadir: DataDir, record: RollbackRecord) -> None:
-    """Durably commit to the member that ``prepare_rollback`` built. Raises DiskFailed."""
+    """Durably record the decision to replace the old member with the one that ``prepare_rollback``
+    built.
+
+    Raises DiskFailed.
+    """
     _store(datadir, record)
 
 
@@ -165,7 +174,11 @@ def _store(datadir: DataDir, record: RollbackRecord) -> None:
 
 
 def _exchange(disk: Disk, data_dir: str, work: str, aside: str) -> None:
-    """Move the old data out and the new data in. A name still in ``new`` has not been moved yet."""
+    """Move the old log and databases out of the data directory, and the restored ones in.
+
+    This can be repeated after a crash: whatever is still in the work directory's ``new`` has not
+    been moved yet.
+    """
     for name in (*_DIRECTORIES, *_REPLACED_FILES):
         if not disk.exists(f"{work}/new/{name}"):
             continue
@@ -187,7 +200,7 @@ def _move(disk: Disk, source: str, target: str) -> None:
 
 
 def _revision_in(path: str) -> int:
-    """Return the revision of a member's keyspace file as of its last checkpoint.
+    """Return the etcd revision in a member's database file, as of its last checkpoint.
 
     A missing or damaged file is a common reason for a rollback; its revision counts as 1.
     """

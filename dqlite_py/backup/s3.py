@@ -128,7 +128,10 @@ def abort_upload(path: str, upload_id: str) -> None:
 
 
 def _entries(operation: str, field: str, detail: str, directory: str) -> list[tuple[str, Any]]:
-    """Return the entries of a paginated listing, as (name in ``directory``, ``detail``)."""
+    """Run a paginated S3 listing, and return one pair for each item directly below ``directory``.
+
+    A pair has the item's name and the value of its field ``detail``.
+    """
     bucket, key = split_url(directory)
     prefix = f"{key}/" if key else ""
     with _translate_errors():
@@ -144,7 +147,7 @@ def _entries(operation: str, field: str, detail: str, directory: str) -> list[tu
 
 
 class _SharedClient:
-    """The one client of this process, with its pool of connections.
+    """The one S3 client of this process, with its pool of connections.
 
     It is rebuilt after a fork, when an ``AWS_`` variable changes, and after the service has
     rejected the credentials, so that a rotated credentials file is read without a restart.
@@ -212,7 +215,7 @@ def _request(operation: str, path: str, **parameters: Any) -> Any:
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
-    """Convert the library's exceptions to OSError. The library is imported on first use."""
+    """Convert the exceptions of boto3 to OSError. boto3 is imported on first use."""
     try:
         from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError
         from botocore.parsers import ResponseParserError
@@ -296,7 +299,10 @@ class _Upload:
 
 
 class _RangeReader(io.RawIOBase):
-    """One version of an object, read through a window that grows while reads are sequential."""
+    """A seekable file that reads one version of an S3 object with range requests.
+
+    The requested ranges grow while reads are sequential.
+    """
 
     def __init__(self, path: str) -> None:
         head = _request("head_object", path)
@@ -308,15 +314,15 @@ class _RangeReader(io.RawIOBase):
         self._window_start = 0
 
     def readable(self) -> bool:
-        """See ``io.IOBase``."""
+        """Return True, because the object can be read."""
         return True
 
     def seekable(self) -> bool:
-        """See ``io.IOBase``."""
+        """Return True, because any position can be read with a range request."""
         return True
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """See ``io.IOBase``."""
+        """Set the read position and return it, without sending a request."""
         start = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size_bytes}[whence]
         self._position = max(0, start + offset)
         return self._position
@@ -330,7 +336,10 @@ class _RangeReader(io.RawIOBase):
         return bytes(rest)
 
     def readinto(self, buffer: Any) -> int:
-        """See ``io.RawIOBase``."""
+        """Read bytes into ``buffer``, downloading them if necessary.
+
+        Return their number, which is 0 at the end.
+        """
         if self._position >= self._size_bytes:
             return 0
         if not 0 <= self._position - self._window_start < len(self._window):

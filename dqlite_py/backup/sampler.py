@@ -15,7 +15,11 @@ _MAX_UNRELIABLE_SAMPLES: Final = 10  # in a row; fewer are normal while members 
 
 
 class CommitSampler:
-    """Records when one replica reached each applied index, for its archivers. Event loop only."""
+    """Records when this member reached each applied log index, so that archived entries can be
+    dated.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, replica: Replica, health: BackupHealth) -> None:
         self._replica = replica
@@ -38,7 +42,11 @@ class CommitSampler:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
 
     async def take_sample(self, timeout_s: float) -> tuple[bool, CommitSample | None]:
-        """Return whether this member is up to date, and a sample if the time is reliable."""
+        """Wait for a read barrier, and record which log index was applied at that time.
+
+        Returns a pair: whether the barrier succeeded, and the recorded sample. The sample is None
+        if the barrier failed or was slow, or if the cluster's clocks are unreliable.
+        """
         replica = self._replica
         before = replica.cluster_time()
         try:

@@ -32,7 +32,10 @@ def _write(
     recipients: AgeRecipients,
     tick: snapshot_file.Tick,
 ) -> SnapshotManifest:
-    """Write a snapshot without taking the space that the log needs, if they share a disk."""
+    """Write a snapshot file, after checking that a local destination has enough free space.
+
+    Some space must remain afterwards, because the Raft log may be on the same disk.
+    """
     if not s3.is_s3_url(path):
         size_bytes = sum(os.path.getsize(source.path) for source in sources)
         directory = os.path.dirname(path) or "."
@@ -48,7 +51,9 @@ def _write(
 
 
 def database_sources(copy: ClusterCopy) -> list[DatabaseSource]:
-    """Return the database files of a replica's copy, as input for a snapshot."""
+    """Describe the database files that were copied from a replica, in the form that the snapshot
+    writer takes.
+    """
     return [
         DatabaseSource(record.name, path, record.quota_bytes, record.creation_index, copy.sha256[path])
         for record, path in copy.files
@@ -63,7 +68,10 @@ class SnapshotSaver:
     """
 
     def __init__(self, replica: Replica, product: str) -> None:
-        """``product`` is the version of this program."""
+        """Prepare to take snapshots of ``replica``.
+
+        ``product`` is this program's version, which each snapshot records.
+        """
         self._replica = replica
         self._product = product
         self._compressor = BoundedExecutor(_MAX_COMPRESSION_THREADS)

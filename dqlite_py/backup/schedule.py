@@ -1,4 +1,6 @@
-"""Automatic snapshots: on a cron schedule, and as a base for archived changes."""
+"""Automatic snapshots: on a cron schedule, and whenever archived changes need a snapshot to be
+replayed on.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +90,12 @@ class SnapshotScheduler:
         log.error("no snapshot saved", extra={"folder": self._destination.location, "reason": reason})
 
     async def _wait(self, retry_at_s: float | None) -> None:
-        """Wait for the next scheduled time, for ``retry_at_s`` if set, else for a needed base."""
+        """Sleep until the next scheduled snapshot is due, or until there is an earlier reason to
+        wake up.
+
+        If ``retry_at_s`` is set, that reason is the time of the retry. Otherwise it is the log
+        archiver's request for a snapshot to replay changes on.
+        """
         wanted = self._destination.base_snapshot_needed if retry_at_s is None else asyncio.Event()
         while (now_s := self._now_s()) < self._next_s:
             timeout_s = min(self._next_s - now_s, CLOCK_POLL_INTERVAL_S)
@@ -103,7 +110,10 @@ class SnapshotScheduler:
         self._due_s, self._next_s = self._next_s, self._next_after_now()
 
     def _now_s(self) -> float:
-        """Return the cluster time, so that all members see the schedule as due together."""
+        """Return the time on which a majority of the voters' clocks agree.
+
+        All members therefore see a scheduled snapshot as due at the same moment.
+        """
         return self._replica.cluster_time().unix_s
 
     def _next_after_now(self) -> float:
@@ -130,14 +140,19 @@ class SnapshotScheduler:
         self._is_checked = True
 
     async def _find_missed_time(self) -> None:
-        """Make the schedule due if one of its times has passed since the newest snapshot."""
+        """Mark a snapshot as due if a scheduled time has passed since the newest automatic snapshot
+        was taken.
+        """
         newest = newest_automatic_snapshot((await self._list())[1], self._now_s())
         if self._config.schedule and newest is not None and self._due_s is None:
             missed_s = next_due_time_s(self._config.schedule, newest.origin.unix_time_s + _SKEW_S)
             self._due_s = missed_s if missed_s <= self._now_s() else None
 
     def _check(self, _tick: Callable[[], None]) -> None:
-        """(thread) Test the destination, and remove what an earlier process left unfinished."""
+        """Test that the destination works, and remove the unfinished files of an earlier process.
+
+        Blocks, so it runs in a worker thread.
+        """
         location, node = self._destination.location, self._destination.member_name
         own = {
             snapshot_names.series_prefix(name, node)
@@ -174,7 +189,10 @@ class SnapshotScheduler:
         return BASE_TRIGGER if self._replica.branch_origin[0] and not timeline.snapshots else ""
 
     async def _save_if_needed(self, claim: UploadClaim) -> bool:
-        """Return whether this member saved a snapshot; another member may be faster."""
+        """Save a snapshot if one is needed, and return whether this member did so.
+
+        Another member may save it first.
+        """
         while True:
             inventory, timeline = await self._list()
             if not (trigger := self._trigger(timeline)):
@@ -193,7 +211,12 @@ class SnapshotScheduler:
         return True
 
     async def _save_stale(self, trigger: str, inventory: BackupInventory) -> None:
-        """Save the local state when a retry finds no quorum either, if no snapshot has it yet."""
+        """Save a scheduled snapshot of this member's local state, marked as stale, because there is
+        no quorum.
+
+        This happens only if the previous attempt failed too, and if the local state is newer than
+        every existing snapshot.
+        """
         snapshots = inventory.timeline(self._replica.cluster_id).snapshots
         is_new = all(s.origin.index < self._replica.applied_index for s in snapshots)
         if trigger == SCHEDULE_TRIGGER and self._failures_in_a_row and is_new:
@@ -217,7 +240,10 @@ class SnapshotScheduler:
         audit.log_event("snapshot.save")
 
     async def _prune(self, inventory: BackupInventory) -> None:
-        """Apply retention. A failure is not retried, because that would save another snapshot."""
+        """Delete the expired backups.
+
+        A failure is reported but not retried, because a retry would save another snapshot.
+        """
         cluster_id, now_s = self._replica.cluster_id, self._now_s()
         members = {self._destination.member_name, *(member.name for member in self._replica.members())}
         is_time_known = self._replica.cluster_time().is_reliable

@@ -25,7 +25,10 @@ _MAX_SAMPLES: Final = 8192
 
 
 class CommitSample(NamedTuple):
-    """The applied index after one read barrier, with the reliable cluster times around it."""
+    """An observation of when a log index was the newest committed one.
+
+    It has the applied index after a read barrier, and the times just before and after that barrier.
+    """
 
     applied_index: int
     committed_by_s: float  # every entry up to ``applied_index`` had been committed by then
@@ -34,13 +37,17 @@ class CommitSample(NamedTuple):
 
 
 class CommitSamples:
-    """The recent samples of one member, at most one per applied index and clock step."""
+    """One member's recent observations of its applied log index over time, used to date log
+    entries.
+
+    There is one sample per index, or several if the clock jumped while the index stayed the same.
+    """
 
     def __init__(self) -> None:
         self._samples: list[CommitSample] = []
 
     def add(self, sample: CommitSample) -> None:
-        """Record a sample; its index must not be lower than that of the previous one."""
+        """Record a sample; its applied index must not be lower than that of the previous one."""
         samples = self._samples
         if samples and (samples[-1].applied_index, samples[-1].clock_steps) == (
             sample.applied_index,
@@ -53,13 +60,20 @@ class CommitSamples:
         samples.append(sample)
 
     def at_or_after(self, index: int) -> list[CommitSample]:
-        """Return the samples with exactly this index, or else the first with a higher one."""
+        """Return the samples whose applied index is ``index``; if there are none, the first sample
+        with a higher index.
+        """
         start = bisect_left(self._samples, index, key=lambda sample: sample.applied_index)
         end = bisect_right(self._samples, index, key=lambda sample: sample.applied_index)
         return self._samples[start : max(end, start + 1)]
 
     def estimate_commit_time(self, index: int) -> tuple[float, int] | None:
-        """Return an entry's estimated commit time and the clock's step count; None if unknown."""
+        """Estimate when the log entry at ``index`` was committed, from the samples before and after
+        it.
+
+        Returns a pair: the Unix time, and the number of clock jumps seen until then. Returns None
+        if the samples allow no precise estimate.
+        """
         position = bisect_left(self._samples, index, key=lambda sample: sample.applied_index)
         if not 0 < position < len(self._samples):
             return None
@@ -73,16 +87,19 @@ class CommitSamples:
 
 
 class SegmentBuilder:
-    """Turns the entries after one index into batches, each of which covers at most one period.
+    """Groups consecutive log entries into batches, each of which becomes one segment file of the
+    archive.
 
-    Consecutive batches cover adjoining periods, unless the clock was stepped or the time of an
-    entry is unknown. No batch covers the time in between, so a rewind to it is refused.
+    A batch covers at most one time period: the times to which its entries allow a restore.
+    Consecutive batches cover adjoining periods, unless the clock jumped or the time of an entry is
+    unknown. No batch covers the time in between, so a restore to that time is refused.
     """
 
     def __init__(self, samples: CommitSamples, last: int, term: int, until_ms: int | None, crc: int = 0) -> None:
-        """Continue after the entry at index ``last``, which has the given term and CRC.
+        """Start building batches with the log entry after index ``last``.
 
-        ``until_ms`` is the end of the period that is already covered, if there is one.
+        ``term`` and ``crc`` describe the entry at ``last``. ``until_ms`` is the time up to which
+        the archive is already complete, or None.
         """
         self._crc = crc
         self._samples = samples
@@ -98,7 +115,9 @@ class SegmentBuilder:
 
     @property
     def last_stored_index(self) -> int:
-        """The last index before the entries that this builder still holds."""
+        """The index of the last log entry that precedes all entries still waiting in this builder
+        to be uploaded.
+        """
         return (self.finished_batches[0].first_index if self.finished_batches else self._first) - 1
 
     def add(self, entry: Entry) -> None:
@@ -115,13 +134,20 @@ class SegmentBuilder:
             self.finish_batch()
 
     def extend_period(self, sample: CommitSample) -> None:
-        """Extend the covered period by a sample whose index is that of the last entry."""
+        """Extend the time period of the current batch, because ``sample`` shows that no further
+        entry was committed.
+
+        The sample's applied index must be that of the last entry added.
+        """
         assert sample.applied_index == self.last_index
         self._advance(sample.still_newest_at_s, self._is_stepped(sample.clock_steps))
         self._is_dirty = True
 
     def finish_batch(self) -> None:
-        """Complete the current batch, if it has entries or extends the covered period."""
+        """Move the current batch to ``finished_batches`` and start a new one.
+
+        A batch that adds neither log entries nor time to the archive is dropped.
+        """
         if self._is_dirty:
             if self._changes:
                 self._crc = crc32(self._changes[-1].data or b"")

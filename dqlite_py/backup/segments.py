@@ -64,7 +64,10 @@ class TimePeriod(NamedTuple):
 
 
 class ArchiveSegment(NamedTuple):
-    """A segment file, as its name describes it. If empty, ``first_index == last_index + 1``."""
+    """A file of archived log entries, as its file name describes it.
+
+    If it has no entries, ``first_index == last_index + 1``.
+    """
 
     first_index: int
     last_index: int
@@ -80,7 +83,7 @@ class ArchiveSegment(NamedTuple):
 
 
 class SegmentBatch(NamedTuple):
-    """The content of a segment that has not been written yet."""
+    """The log entries and metadata for one archive file (a segment) that has not been written yet."""
 
     first_index: int
     last_index: int
@@ -112,7 +115,10 @@ def parse_name(name: str, size_bytes: int = 0) -> ArchiveSegment | None:
 def write_segment(
     location: str, node: str, cluster_id: int, batch: SegmentBatch, now_s: float, recipients: AgeRecipients
 ) -> ArchiveSegment:
-    """Store a segment atomically and durably. Blocks; raises SnapshotRefused."""
+    """Store a batch of log entries as a segment file, atomically and durably.
+
+    Blocks; raises SnapshotRefused.
+    """
     from_ms, until_ms = batch.period or (0, 0)
     name = (
         f"{quote(node, safe='')}-{batch.last_term}+{batch.last_crc:08x}"

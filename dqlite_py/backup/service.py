@@ -34,7 +34,11 @@ class BackupService:
         clock: Clock,
         health: BackupHealth,
     ) -> None:
-        """Add the destinations to ``health``. Raises SnapshotRefused for invalid recipients."""
+        """Set up the backup tasks for each configured destination, and add its status record to
+        ``health``.
+
+        Raises SnapshotRefused if the public keys for encryption are invalid.
+        """
         self._replica = replica
         self._sampler = CommitSampler(replica, health)
         self._schedulers: list[SnapshotScheduler] = []

@@ -96,7 +96,11 @@ class SnapshotSummary:
 
 
 class _Encrypted(KeyRequired):
-    """No identity was given. The attributes tie a sidecar to the file."""
+    """The error for an encrypted snapshot that was opened without a private key.
+
+    It carries the file's size and the digest of its first bytes, which show whether a plaintext
+    metadata file (a sidecar) belongs to this snapshot.
+    """
 
     size_bytes: int
     header_sha256: str
@@ -126,7 +130,9 @@ def require_valid_database(header: bytes, size_bytes: int, what: str) -> None:
 
 
 def _revisions(path: str) -> tuple[int, int]:
-    """Return the current revision and the compact revision of a keyspace file."""
+    """Return the current revision and the compact revision of the SQLite file that holds etcd's
+    keys.
+    """
     try:
         with open_immutable(path) as session:
             if not store.has_tables(session):
@@ -139,7 +145,7 @@ def _revisions(path: str) -> tuple[int, int]:
 
 # --- writing --------------------------------------------------------------------------------------
 def ignore_progress() -> None:
-    """Do nothing; the default ``tick`` callback."""
+    """Do nothing. This is the default for ``tick``, the progress callback of long operations."""
 
 
 def write_snapshot(
@@ -149,7 +155,12 @@ def write_snapshot(
     tick: Tick = ignore_progress,
     recipients: AgeRecipients = NO_RECIPIENTS,
 ) -> SnapshotManifest:
-    """Write a snapshot of ``databases``, which must include etcd's; see ``store_chunks``."""
+    """Write a snapshot file of ``databases`` to ``path``, and return its manifest.
+
+    ``databases`` must include the one with etcd's keys. The file is verified before it replaces
+    ``path``, and is encrypted if there are ``recipients``. ``tick`` is a progress callback that may
+    raise to cancel. Raises SnapshotRefused.
+    """
     return store_chunks(path, snapshot_chunks(origin, databases), tick, recipients)
 
 
@@ -190,7 +201,7 @@ def store_chunks(
 
 
 class _StoredDigest:
-    """The size and digests of the bytes that were stored."""
+    """The running size and SHA-256 digests of a snapshot file while it is being written."""
 
     def __init__(self) -> None:
         self.digest = sha256()
@@ -198,20 +209,24 @@ class _StoredDigest:
         self._prefix = b""
 
     def add(self, data: bytes) -> bytes:
-        """Count ``data`` and return it."""
+        """Add ``data`` to the size and the digests, and return it unchanged."""
         self.digest.update(data)
         self._size_bytes += len(data)
         self._prefix += data[: _PREFIX_BYTES - len(self._prefix)]
         return data
 
     def sidecar(self, manifest: SnapshotManifest) -> SnapshotSidecar:
-        """Return the sidecar for those bytes."""
+        """Return the plaintext metadata (the sidecar) for the encrypted snapshot that was written."""
         digests = self.digest.hexdigest(), sha256(self._prefix).hexdigest()
         return SnapshotSidecar(manifest.origin, manifest.revision, self._size_bytes, *digests)
 
 
 def _remove_lone_sidecar(path: str) -> None:
-    """Remove the sidecar of a failed write. If that fails too, ``remove_unfinished`` does it."""
+    """After a failed snapshot write, delete its metadata file (the sidecar) unless the snapshot
+    exists.
+
+    Errors are ignored, because ``remove_unfinished`` deletes such files later.
+    """
     with suppress(SnapshotRefused):
         if not storage.exists(path):  # an upload may succeed although its response was lost
             storage.unlink(path + SIDECAR_SUFFIX)
@@ -233,7 +248,11 @@ def _inspected(path: str, chunks: Iterable[bytes], stream: ZipStreamVerifier) ->
 
 
 def _verified_manifest(path: str, stream: ZipStreamVerifier) -> SnapshotManifest:
-    """Return the manifest of a finished stream, provided that it describes the stream."""
+    """Return the manifest of a snapshot that was just written, after checking each database against
+    it.
+
+    Raises SnapshotRefused if a size or a digest differs.
+    """
     try:
         members = stream.finish()
         if MANIFEST_NAME not in members:
@@ -286,7 +305,10 @@ def snapshot_chunks(origin: SnapshotOrigin, databases: Sequence[DatabaseSource])
 
 
 def _describe(source: DatabaseSource, file: IO[bytes]) -> SavedDatabase:
-    """Return a database's manifest record, with an empty digest because it is not read yet."""
+    """Return the manifest's record for one database.
+
+    Its digest is empty, because the file has not been read yet.
+    """
     header, size_bytes = file.read(DATABASE_HEADER_BYTES), os.fstat(file.fileno()).st_size
     file.seek(0)
     require_valid_database(header, size_bytes, source.path)
@@ -328,9 +350,10 @@ class _ZipOutputBuffer:
 
 # --- stored snapshots, without a private key ------------------------------------------------------
 def read_summary(path: str) -> SnapshotSummary:
-    """Return a snapshot's summary, using only a few small reads. Raises SnapshotRefused.
+    """Return a snapshot's metadata, using only a few small reads. Raises SnapshotRefused.
 
-    Raises KeyRequired for an encrypted snapshot whose sidecar is missing or is not its own.
+    Raises KeyRequired for an encrypted snapshot whose plaintext metadata file (its sidecar) is
+    missing or belongs to another snapshot.
     """
     try:
         with SnapshotFileReader(path) as archive:
@@ -341,9 +364,10 @@ def read_summary(path: str) -> SnapshotSummary:
 
 
 def verify_stored_snapshot(path: str) -> None:
-    """Read a whole snapshot and compare it with its manifest or, if encrypted, its sidecar.
+    """Read a whole snapshot file and check it against its recorded digests. Raises SnapshotRefused.
 
-    Raises the same errors as ``read_summary``.
+    An encrypted snapshot is checked against its plaintext metadata file. KeyRequired is raised if
+    that file is missing or belongs to another snapshot.
     """
     try:
         with SnapshotFileReader(path) as archive:
@@ -354,7 +378,10 @@ def verify_stored_snapshot(path: str) -> None:
 
 
 def delete_snapshot(path: str) -> None:
-    """Delete a snapshot and its sidecar. Missing files are no error. Raises SnapshotRefused."""
+    """Delete a snapshot and its plaintext metadata file, if any.
+
+    Missing files are no error. Raises SnapshotRefused.
+    """
     storage.unlink(path)
     if path.endswith(encryption.ENCRYPTED_SUFFIX):
         storage.unlink(path + SIDECAR_SUFFIX)
@@ -414,7 +441,10 @@ class _BareDatabase:
         self.saved_s = status.st_mtime
 
     def getinfo(self, name: str) -> _BareDatabase:
-        """Return the argument for ``open``. Raises KeyError for any name but etcd's database."""
+        """Imitate ``ZipFile.getinfo``: return the object to pass to ``open``.
+
+        Raises KeyError unless ``name`` is that of etcd's database, the only content of this file.
+        """
         if name != f"{PRIMARY_DATABASE}.sqlite":
             raise KeyError(name)
         return self
@@ -549,7 +579,9 @@ class SnapshotFileReader:
         return self._synthesize_manifest() if is_bare else self._read_manifest()
 
     def _synthesize_manifest(self) -> SnapshotManifest:
-        """Build a manifest for a bare database, which has none."""
+        """Build a manifest for a file from ``etcdctl snapshot save``, which holds only a database
+        and has no manifest.
+        """
         size_bytes, digest = self._file.file_size, self._file.digest()
         if size_bytes % 512 or len(digest) != 2 * sha256().digest_size:
             raise self._refused(

@@ -32,7 +32,9 @@ class SnapshotName:
 
 
 def series_prefix(name: str, node: str) -> str:
-    """Return the prefix that the snapshots of one purpose and one member share."""
+    """Return ``NAME-NODE``, the start of the file names of all snapshots that one member saves
+    under ``name``.
+    """
     return f"{quote(name, safe='')}-{quote(node, safe='')}"
 
 

@@ -25,10 +25,12 @@ class ArchiverStandby:
         self.is_active = True
 
     def update_role(self, progress: Mapping[str, object], position: int | None, applied: int, now_s: float) -> bool:
-        """Update ``is_active`` from a listing, and return whether another member made progress.
+        """Decide whether this member archives or stands by, and set ``is_active`` accordingly.
 
-        ``progress`` identifies the newest segment of each member. ``position`` is the index after
-        which this member would continue the archive; None if its log does not reach back that far.
+        Returns whether this member can stand by because another one has archived more since the
+        last call. ``progress`` identifies the newest segment file of each member in the
+        destination. ``position`` is the log index after which this member would continue the
+        archive; None if its log does not reach back that far.
         """
         writers = [
             node for node, newest in progress.items() if node != self._node and newest != self._progress.get(node)

@@ -55,7 +55,9 @@ class _BeingWritten(SnapshotRefused):
 
 
 def is_io_failure(error: SnapshotRefused) -> bool:
-    """Return whether a request failed, as opposed to a file whose content is wrong."""
+    """Return whether ``error`` was caused by failed disk or network I/O, rather than by a file with
+    wrong content.
+    """
     # A damaged offset in a ZIP file makes a seek fail with EINVAL.
     cause = error.__cause__
     return isinstance(cause, OSError) and cause.errno not in (None, errno.EINVAL)
@@ -89,7 +91,9 @@ def require_supported_location(location: str) -> None:
 
 
 def require_usable_location(location: str) -> None:
-    """Check ``require_supported_location``, and also reject a bucket if boto3 is not installed."""
+    """Reject a backup location that is malformed, or that is an S3 bucket while boto3 is not
+    installed.
+    """
     require_supported_location(location)
     if s3.is_s3_url(location) and find_spec("boto3") is None:
         raise SnapshotRefused(reason=f"cannot use {location}: {s3.MISSING_BOTO3_MESSAGE}")
@@ -157,7 +161,11 @@ def remove_unfinished(location: str, is_own: Callable[[str], bool]) -> list[str]
 
 
 def _final_name(name: str, names: set[str]) -> str:
-    """Return the name of the file that ``name`` is a leftover of; empty if it is no leftover."""
+    """If ``name`` is left over from an interrupted write, return the name of the file that was
+    being written.
+
+    Otherwise return an empty string.
+    """
     if match := _UNFINISHED.fullmatch(name):
         return match["final"]
     snapshot = name.removesuffix(SIDECAR_SUFFIX)
@@ -165,7 +173,10 @@ def _final_name(name: str, names: set[str]) -> str:
 
 
 def _remove_idle(directory: str, name: str, final: str) -> bool:
-    """Remove a leftover unless its writer is running or has finished since the listing."""
+    """Delete a file left over from an interrupted write, and return whether it was deleted.
+
+    It is kept if its writer is still running, or has finished since the directory was listed.
+    """
     final_path = os.path.join(directory, final)
     with suppress(_BeingWritten), _locked(final_path):
         if name.endswith(SIDECAR_SUFFIX) and os.path.exists(final_path):
@@ -236,7 +247,10 @@ def _using_directory(location: str, action: str) -> Iterator[None]:
 
 # --- reading and deleting -------------------------------------------------------------------------
 def open_file(path: str) -> IO[bytes]:
-    """Open a seekable file. Its methods raise OSError; see ``translate_read_errors``."""
+    """Open a local file or an S3 object for reading, as a seekable file.
+
+    Its methods raise OSError, which ``translate_read_errors`` converts.
+    """
     require_supported_location(path)
     with translate_read_errors(path):
         return s3.open_object(path) if s3.is_s3_url(path) else open(path, "rb")
@@ -286,7 +300,7 @@ def unlink(path: str) -> None:
 
 # --- writing --------------------------------------------------------------------------------------
 def store_bytes(path: str, chunks: Iterable[bytes], verify: Callable[[str], None] = lambda _: None) -> None:
-    """Write ``chunks`` to ``path`` atomically and durably; see ``open_atomic_writer``."""
+    """Write ``chunks`` to a local file or an S3 object, atomically and durably."""
     with open_atomic_writer(path, verify) as write:
         for chunk in chunks:
             write(chunk)

@@ -1,4 +1,6 @@
-"""Resolution of a recovery target to a timeline and a log index."""
+"""Resolution of a recovery target (a time or an etcd revision) to a cluster's backups and a log
+index.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ from dqlite_py.backup.timeline_reader import TimelineReader
 
 @dataclass(frozen=True, slots=True)
 class RecoveryTarget:
-    """The point to recover: the earlier of a time and a revision, or the end if neither is set."""
+    """The point to restore to: a time, an etcd revision, or whichever comes first if both are set.
+
+    If neither is set, it is the newest state in the backups.
+    """
 
     unix_s: float | None = None
     revision: int | None = None  # of etcd's keys
@@ -45,7 +50,10 @@ def parse_time(text: str) -> float:
 
 # --- the timeline ---------------------------------------------------------------------------------
 def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timeline:
-    """Return the timeline that the target means. Raises SnapshotRefused rather than guess."""
+    """Return the timeline (the backups of one cluster id) from which to restore ``target``.
+
+    Raises SnapshotRefused if none fits, or if the choice is ambiguous.
+    """
     timelines = sorted(inventory.timelines.values(), key=lambda one: one.lifetime().until_ms)
     location = inventory.location
     if not any(timeline.snapshots for timeline in timelines):
@@ -78,17 +86,23 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
 
 
 def _supersedes(newest: Timeline, others: Sequence[Timeline]) -> bool:
-    """Return whether an operator began the timeline by a reset or restore, after the others ended.
+    """Return whether the cluster ``newest`` replaced all ``others``: a reset or restore created it
+    after they ended.
 
-    A timeline without a parent may be the empty cluster that a server founded after it lost its
-    disk, which must not hide the real data.
+    A cluster that no reset or restore created never counts. It may be the empty cluster that a
+    server founded after it lost its disk, which must not hide the real data.
     """
     began_ms = newest.lifetime().from_ms + to_ms(COMMIT_TIME_PRECISION_S)
     return bool(newest.parent_and_branch_index[0]) and all(one.lifetime().until_ms <= began_ms for one in others)
 
 
 def _may_differ_at(timeline: Timeline, timelines: Sequence[Timeline], revision: int) -> bool:
-    """Return whether an earlier timeline may have the revision in a part that was abandoned."""
+    """Return whether the older cluster ``timeline`` may have its own, different state at an etcd
+    revision.
+
+    That is possible if its backups can reach ``revision``, and include log entries that no
+    successor cluster inherited.
+    """
     branches = [
         one.parent_and_branch_index[1] for one in timelines if one.parent_and_branch_index[0] == timeline.cluster_id
     ]
@@ -140,7 +154,9 @@ def _point(window: RecoveryWindow, unix_ms: int) -> str:
 
 # --- the index ------------------------------------------------------------------------------------
 class _Cut(NamedTuple):
-    """The last entry that one segment shows as committed at a time."""
+    """The last log index that was committed at a given time, according to one archived segment
+    file.
+    """
 
     last: int
     segment: ArchiveSegment
@@ -148,7 +164,10 @@ class _Cut(NamedTuple):
 
 
 def index_at_time(reader: TimelineReader, unix_s: float, warn: Callable[[str], None]) -> int:
-    """Return the last entry that was committed at a time. Raises SnapshotRefused if unknown."""
+    """Return the index of the last log entry that was committed at a time.
+
+    Raises SnapshotRefused if unknown.
+    """
     timeline = reader.timeline
     covering = [s for s in timeline.segments if s.period and s.period.contains(unix_s)]
     cuts = [cut for segment in covering if (cut := _cut(reader, segment, unix_s)) is not None]
@@ -185,7 +204,11 @@ def _cut(reader: TimelineReader, segment: ArchiveSegment, unix_s: float) -> _Cut
 
 
 def _contradicts(earlier: _Cut, later: _Cut) -> bool:
-    """Return whether ``later`` dates an entry well before the end of ``earlier``'s period."""
+    """Return whether two archived segment files disagree about when a log entry was committed.
+
+    They do if ``later`` dates an entry well before a time at which, according to ``earlier``, that
+    entry was still uncommitted.
+    """
     end = earlier.segment.last_index
     if later.last <= end:
         return False
@@ -197,7 +220,7 @@ def _contradicts(earlier: _Cut, later: _Cut) -> bool:
 
 
 def _snapshot_of(timeline: Timeline, unix_s: float) -> int | None:
-    """Return the index of the snapshot that is listed with exactly this time, if there is one."""
+    """Return the log index of the snapshot that was taken at exactly this time, or None."""
     for snapshot in reversed(timeline.snapshots):
         origin = snapshot.origin
         if snapshot.has_trusted_time and to_ms(unix_s) in (to_ms(origin.unix_time_s), int(origin.unix_time_s) * 1000):
@@ -206,10 +229,12 @@ def _snapshot_of(timeline: Timeline, unix_s: float) -> int | None:
 
 
 def _index_by_archive_times(reader: TimelineReader, unix_s: float) -> int | None:
-    """Return the last entry that any member had archived in format 1 at a time.
+    """Return the log index to restore for a time, from segment files of format 1, which have no
+    commit times.
 
-    A member that was away archived its backlog late, so the earliest record of an entry counts.
-    The result is None unless the archive reaches up to that time.
+    The result is the last entry that any member had archived by that time. A member that was
+    offline archived its backlog late, so the earliest record of an entry counts. Returns None
+    unless the archive reaches up to that time.
     """
     old = [segment for segment in reader.timeline.segments if not segment.has_commit_times]
     known = [segment.last_index for segment in old if segment.written_unix_s <= unix_s]

@@ -1,4 +1,4 @@
-"""Reading of one timeline's archived entries, with fallback for unusable files."""
+"""Reading of one cluster's archived log entries, with a fallback to other files if one is unusable."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ _READ_AHEAD_BYTES: Final = 16 << 20
 
 
 class TimelineReader:
-    """Reads the segments of one timeline. All methods block.
+    """Reads the archived log entries of one cluster from its segment files. All methods block.
 
-    An unreadable file is removed from ``timeline``, and its error is added to ``failures``.
+    An unreadable file is removed from ``timeline``, the list of that cluster's backups, and its
+    error is added to ``failures``.
     """
 
     def __init__(
@@ -36,7 +37,7 @@ class TimelineReader:
         self._warn = warn
 
     def discard(self, file: ArchiveSegment | ListedSnapshot, error: SnapshotRefused) -> None:
-        """Remove an unusable file from the timeline, and warn about it."""
+        """Stop using a backup file that is unusable, and warn about it. The file is not deleted."""
         if isinstance(file, ArchiveSegment):
             self.timeline.segments.remove(file)
         else:
@@ -45,7 +46,9 @@ class TimelineReader:
         self._warn(error.reason)
 
     def read_segment(self, segment: ArchiveSegment) -> list[ArchivedEntry] | None:
-        """Return the entries of one segment; None if it had to be discarded."""
+        """Return the log entries of one segment file; None if the file is unusable and is skipped
+        from now on.
+        """
         if segment.first_index > segment.last_index:
             return []  # its name has all information, and its writer may have replaced it
         try:
@@ -87,7 +90,10 @@ class TimelineReader:
 
 
 def _cover(available: Sequence[ArchiveSegment], first: int, last: int) -> list[ArchiveSegment]:
-    """Return as few segments as possible that hold the entries from ``first`` on, up to a gap."""
+    """Choose as few segment files as possible that hold the log entries from ``first`` to ``last``.
+
+    If the archive has a gap, the result ends before it.
+    """
     chosen: list[ArchiveSegment] = []
     remaining: Iterator[ArchiveSegment] = iter(available)
     candidate = next(remaining, None)

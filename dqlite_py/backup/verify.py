@@ -68,7 +68,10 @@ def _verify_timeline(location: str, timeline: Timeline, identities: AgeIdentitie
 
 
 def _restore(reader: TimelineReader, base: ListedSnapshot, last: int, following: ListedSnapshot | None) -> str:
-    """Return what is wrong with a snapshot and the changes up to ``last``; empty if nothing."""
+    """Test-restore a snapshot and the archived changes up to log index ``last``.
+
+    Returns a description of the problem found, or an empty string.
+    """
     reader.failures.clear()
     try:
         with scratch.temporary_directory() as directory:

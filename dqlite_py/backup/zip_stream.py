@@ -40,7 +40,11 @@ class ZipStreamVerifier:
     """Parses a ZIP file from chunks. Methods raise ValueError if it is damaged or truncated."""
 
     def __init__(self, beginning_bytes: int, complete: str, max_complete_bytes: int) -> None:
-        """Retain ``beginning_bytes`` of each member, and more of the member named ``complete``."""
+        """Set how much of each file in the ZIP stream is kept in memory for the caller.
+
+        The first ``beginning_bytes`` of each file are kept. Of the file named ``complete``, up to
+        ``max_complete_bytes`` are kept.
+        """
         self._beginning_bytes = beginning_bytes
         self._complete = complete
         self._max_complete_bytes = max_complete_bytes

@@ -46,7 +46,9 @@ class AddMember:
 
 @dataclass(frozen=True, slots=True)
 class ResumeMember:
-    """Admission decision: the server is listed but has never served, so admit it again."""
+    """Admission decision: the server is in the member list but has never served clients, so admit
+    it again.
+    """
 
     member: Member
 
@@ -63,7 +65,9 @@ class RejectJoin:
 
 @dataclass(frozen=True, slots=True)
 class ReplaceMember:
-    """Admission decision: replace a conflicting member that never served, if it is gone."""
+    """Admission decision: a member that never served has the joiner's name or URL; replace it if it
+    is unreachable.
+    """
 
     member: Member
     reason: str  # the rejection to send if that member is alive
@@ -233,7 +237,12 @@ class JoinService:
         return join_protocol.make_prover(token, self._replica.cluster_id, self._replica.member_id)
 
     def _verify_redeem(self, nonces: JoinNonces, request: JoinRequest, proof: bytes) -> JoinProver:
-        """Return the prover of the token that the joiner used; raise AuthenticationFailed."""
+        """Check a joining server's proof against each accepted token; raise AuthenticationFailed if
+        none matches.
+
+        Returns the ``JoinProver`` for the matching token, which computes the proof for the
+        response.
+        """
         newest, *former = map(self._prover, self._token.accepted_tokens)
         for candidate in former:
             with suppress(errors.AuthenticationFailed):
@@ -272,11 +281,12 @@ class JoinService:
         )
 
     def _unstarted_second_voter(self, request: JoinRequest) -> Member | None:
-        """Return the other of two voters, if it is the requester and has never served.
+        """In a cluster of two voters, return the other voter if it is the joining server and has
+        never served.
 
-        Nothing can commit without that voter, so no leader could admit it. Admitting it here is
-        safe: nothing has committed without this member either, so this member will lead, and no
-        vote can have been lost.
+        Otherwise return None. Nothing can commit without that voter, so no leader could admit it.
+        This member can safely admit it instead: nothing has committed without this member either,
+        so this member will lead, and no vote can have been lost.
         """
         members, own = self._replica.members(), self._replica.member_id
         others = [member for member in members if not member.is_learner and member.id != own]
@@ -323,7 +333,11 @@ class JoinService:
             return _pack_decision(member_id, members, "")
 
     def _warn_if_witness_redundant(self) -> None:
-        """Log a warning if the number of servers is now odd, which makes the witness useless."""
+        """Log a warning if the cluster has a witness (a voter that stores only the log) and an odd
+        number of other members.
+
+        The witness then adds no fault tolerance.
+        """
         members = self._replica.members()
         witness = next((member for member in members if member.is_witness), None)
         if witness is not None and len(members) % 2 == 0:
@@ -345,11 +359,12 @@ class JoinService:
         return True
 
     async def _resume(self, member: Member, request: JoinRequest) -> int:
-        """Return the id for a server that matches a member that has never served.
+        """Admit a joining server that matches a listed member which has never served, and return
+        its member id.
 
-        A member with a name was admitted before. It may have stored entries that the leader relies
-        on, and then lost them with its disk. Such a member is therefore replaced by one with a new
-        id.
+        A listed member that already has a name was admitted before. It may have stored entries that
+        the leader relies on, and then lost them with its disk. Such a member is therefore replaced
+        by one with a new id.
         """
         member_id = member.id
         if member.name:
@@ -411,7 +426,10 @@ class PeerProbeService:
         replica.serve_peer_probes(self.serve)
 
     async def serve(self, stream: Stream, first: bytes) -> None:
-        """Serve one peer probe, whose first frame is ``first``. The peer transport calls this."""
+        """Serve one peer probe: a single request from a server that is not a member yet.
+
+        The peer transport calls this, and passes the frame that it has already read as ``first``.
+        """
         await serve_probe(stream, first, self._keys, self._random_bytes, self._respond)
 
     async def _respond(self, key: ProbeKey, request: list[Any]) -> list[Any]:

@@ -86,7 +86,10 @@ class BootstrapCandidate:
 
     @classmethod
     def from_list(cls, values: Any) -> BootstrapCandidate:
-        """Inverse of ``to_list``. Raises FrameError for malformed input."""
+        """Build a candidate from the plain values that ``to_list`` returns.
+
+        Raises FrameError for malformed input.
+        """
         match values:
             case [str(name), [*peer_urls], [*client_urls], bytes(disk_id), bytes(roster)] if all(
                 isinstance(url, str) for url in (*peer_urls, *client_urls)
@@ -114,7 +117,9 @@ ProbeReply = BootstrapCandidate | ExistingMemberReply | str
 
 @dataclass(frozen=True, slots=True)
 class CreateCluster:
-    """Bootstrap step: no server has data, so create the cluster if a second round confirms that."""
+    """Bootstrap step: no server has data, so create the cluster if a second round of probes
+    confirms that.
+    """
 
     other_candidates: Mapping[str, BootstrapCandidate]
 
@@ -214,7 +219,11 @@ FIRST_FRAME_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class BootstrapCredential:
-    """The credential for this server's peer probes: a token or, if None, its certificate."""
+    """The credential with which a server without data authenticates to the other servers' peer
+    ports.
+
+    It is ``token`` or, if that is None, the server's TLS certificate.
+    """
 
     token: ClusterToken | None
 
@@ -280,9 +289,10 @@ class ClusterBootstrap:
 
     # --- incoming probes --------------------------------------------------------------------------
     async def _accept(self, stream: Stream) -> None:
-        """Serve one incoming connection if it is a peer probe.
+        """Serve one incoming connection if it is a peer probe, a request from another server
+        without data.
 
-        A member's regular dial gets no response.
+        A running member that tries to open a regular peer connection gets no response.
         """
         self._incoming_probes += 1
         try:
@@ -310,7 +320,10 @@ class ClusterBootstrap:
 
     # --- outgoing probes --------------------------------------------------------------------------
     async def _attempt(self) -> InitialState | None:
-        """Run one round of probes and act on it; return the initial state, or None."""
+        """Query all other listed servers once, and act on their replies.
+
+        Returns this server's initial state as a member, or None if it has to try again.
+        """
         step = next_bootstrap_step(self._own, self._roster, await self._probe_all())
         match step:
             case CreateCluster():

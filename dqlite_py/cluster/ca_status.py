@@ -1,4 +1,6 @@
-"""Enrollment requests that fetch a member's CA status, CA keys, or a certificate for a witness."""
+"""Requests, authenticated by the cluster token, for a member's CA status, its CA keys, or a witness
+certificate.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,9 @@ class ListedMember:
 
 @dataclass(frozen=True, slots=True)
 class MemberCaStatus:
-    """A member's enrollment status: its CAs, its token state and its member list."""
+    """A member's report of the CAs that it trusts, whether a token rotation is in progress, and its
+    member list.
+    """
 
     url: str
     member_id: int  # 0 while the server is not a member yet

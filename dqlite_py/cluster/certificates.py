@@ -60,7 +60,9 @@ def require_long_token(token: ClusterToken) -> None:
 
 
 def machine_profiles(hosts: Sequence[str], *, witness: bool) -> dict[str, CertificateProfile]:
-    """Return the certificate profiles that a server or a witness needs, by key pair name."""
+    """Return the subject and purpose of each certificate that a server or a witness needs, by key
+    pair name.
+    """
     if witness:
         return dict.fromkeys((SERVER_PAIR, PEER_PAIR), signing.witness_profile(hosts))
     return {
@@ -195,9 +197,10 @@ class CertificateDirectory:
     def renew_pairs(
         self, profiles: Mapping[str, CertificateProfile], ca: x509.Certificate, sign: CertificateSigner
     ) -> list[str]:
-        """Replace each key pair that ``ca`` did not sign, lacks a host or expires in a year.
+        """Replace the outdated key pairs, and return their names.
 
-        Every new certificate has a new key. Returns the names of the replaced pairs.
+        A pair is outdated if ``ca`` did not sign its certificate, if the certificate lacks a
+        required host, or if it expires within a year. Every new certificate has a new key.
         """
         renewed = [name for name in profiles if not self._is_current(name, profiles[name], ca)]
         for name in renewed:

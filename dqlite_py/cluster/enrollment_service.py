@@ -1,4 +1,8 @@
-"""A member's side of the enrollment protocol; it runs on the event loop."""
+"""A member's side of the enrollment protocol, by which a machine with only the token obtains
+certificates.
+
+It runs on the event loop.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +41,11 @@ class RunningMemberInfo:
 
 
 class EnrollmentService:
-    """Serves enrollment requests that prove the member's newest token.
+    """Serves the requests of machines that have the cluster token and need certificates or the CA
+    status.
 
-    A former token is not accepted.
-
-    The server sets ``token`` and ``member_info`` as soon as it has them. ``refresh_callbacks`` run
+    A request must prove knowledge of the member's newest token; a former token is not accepted. The
+    server sets ``token`` and ``member_info`` as soon as it has them. ``refresh_callbacks`` run
     before each response, so that the response describes the certificates that are in use.
     """
 
@@ -57,14 +61,19 @@ class EnrollmentService:
 
     @classmethod
     def for_ca_files(cls, *paths: str) -> EnrollmentService | None:
-        """Return the service if one of the trusted CA files is managed by `install.sh`."""
+        """Create the service if one of ``paths`` is a CA file that `install.sh` manages; otherwise
+        return None.
+        """
         for path in paths:
             if os.path.basename(path) == CA_FILE and is_managed(path):
                 return cls(os.path.dirname(os.path.abspath(path)))
         return None
 
     def end_audit_window(self) -> None:
-        """Renew the audit log's rate limit if its window has passed; call this periodically."""
+        """Reset the audit log's rate limit if the current time window is over.
+
+        Call this periodically.
+        """
         if time.monotonic() - self._window_started_s >= RATE_LIMIT_WINDOW_S:
             self._window_started_s = time.monotonic()
             self._audit.end_window()

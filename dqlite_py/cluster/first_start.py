@@ -158,7 +158,9 @@ class FirstStart:
         raise StartRefused(reason=missing_member_message(missing, path, seen_now=seen_now))
 
     def _credential(self, given: ClusterToken | None, *more_urls: str) -> BootstrapCredential | None:
-        """Return the probe credential: ``--token``, else the peer certificate, else None."""
+        """Return the credential for contacting other servers' peer ports: ``--token``, else the
+        peer certificate, else None.
+        """
         if given is not None:
             return BootstrapCredential(given)
         return BootstrapCredential(None) if self._has_mutual_tls(*more_urls) else None
@@ -206,7 +208,12 @@ class FirstStart:
         return initial_state.joiner_state(identity, response.members, token)
 
     async def _status_for_witness(self, token: ClusterToken) -> Mapping[str, Any] | None:
-        """Return a server's enrollment status if client ports refuse this witness's certificate."""
+        """Fetch the CA status and member list from a server, if this machine has a witness's
+        certificate; else return None.
+
+        Client ports refuse such a certificate, so the witness needs that list to join through the
+        peer ports.
+        """
         if not is_witness_certificate(self._join_tls.certificate):
             return None
         return await joiner.fetch_enrollment_status(self._config.join.server, token, REJOIN_TIMEOUT_S)
@@ -274,7 +281,8 @@ def create_single_member_cluster(
 def bootstrap_roster(
     config: ServerConfig, credential: BootstrapCredential | None
 ) -> tuple[BootstrapRoster, BootstrapCredential]:
-    """Return the validated roster of ``--initial-cluster``, and the credential to use.
+    """Return the validated server list of ``--initial-cluster``, and the credential for contacting
+    those servers.
 
     Raises StartRefused if the list does not match this server's name and peer URLs, or if there is
     no credential.
@@ -315,7 +323,11 @@ def has_mutual_peer_tls(side: TlsConfig, peer_urls: Sequence[str]) -> bool:
 
 
 def missing_member_message(missing: MissingMember, path: str, *, seen_now: bool) -> str:
-    """Return the message on why this server does not create a cluster, and what to do."""
+    """Return the error message for a server without data at whose address an existing cluster
+    expects a member.
+
+    The message explains why no new cluster is created, and what the operator can do.
+    """
     member, cluster = f"{missing.member_id:x}", f"{missing.cluster_id:x}"
     seen = "looks" if seen_now else "looked"
     return (
@@ -393,7 +405,9 @@ async def detect_existing_cluster(
 
 
 def rejoin_roster(missing: MissingMember, name: str, peer_urls: tuple[str, ...]) -> BootstrapRoster:
-    """Return a roster of this server and the members that dialled it, for rejoining."""
+    """Return the server list for rejoining a cluster: this server, and the members that tried to
+    connect to it.
+    """
     others = tuple((f"the member at {urls[0]}", urls) for urls in missing.dialer_urls)
     return BootstrapRoster(((name, peer_urls), *others), "", may_create_cluster=False)
 

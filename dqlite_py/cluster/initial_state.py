@@ -46,7 +46,7 @@ class ClusterOrigin:
     admits_by_certificate: bool = False  # a certificate of the peer CA can replace the token
 
     def member_with_disk(self, disk_id: bytes) -> Member | None:
-        """Return the founding member that had this disk id, or None."""
+        """Return the founding member whose data directory had this random disk id, or None."""
         return next((member for member in self.members if self.disk_ids.get(member.id) == disk_id), None)
 
     def to_list(self) -> list[Any]:
@@ -57,7 +57,10 @@ class ClusterOrigin:
 
     @classmethod
     def from_list(cls, values: list[Any]) -> ClusterOrigin:
-        """Inverse of ``to_list``. Raises ValueError or TypeError for malformed input."""
+        """Build the record from the plain values that ``to_list`` returns.
+
+        Raises ValueError or TypeError if they are malformed.
+        """
         cluster_id, members, disk_ids, by_certificate = values
         return cls(
             int(cluster_id),
@@ -163,9 +166,9 @@ class InitialState:
 
 
 def founder_state(own: Member, origin: ClusterOrigin, token: ClusterToken) -> InitialState:
-    """Return the initial state of a founding member.
+    """Return the initial state of one of the members that create a cluster together.
 
-    All founding members start from the same manifest.
+    All of them start with the same member list and Raft configuration.
     """
     first, *_ = members = sorted(origin.members, key=lambda member: member.id)
     alone = bootstrap_manifest(origin.cluster_id, first)
@@ -179,7 +182,10 @@ def founder_state(own: Member, origin: ClusterOrigin, token: ClusterToken) -> In
 def joiner_state(
     identity: MemberIdentity, members: Sequence[Member], token: ClusterToken, origin: ClusterOrigin | None = None
 ) -> InitialState:
-    """Return an admitted member's initial state, which has only the members' addresses."""
+    """Return the initial state of a server that has just joined a cluster.
+
+    It has the member list, but no data: the leader sends that later.
+    """
     manifest = joining_manifest(identity.cluster_id, tuple(members))
     return InitialState(identity, manifest, token, origin)
 

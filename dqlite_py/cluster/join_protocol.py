@@ -129,7 +129,9 @@ class JoinProver:
 
 
 def make_prover(token: ClusterToken, cluster_id: int, member_id: int) -> JoinProver:
-    """Return the prover of ``token`` for exchanges with one member of one cluster."""
+    """Return the object that computes and verifies join proofs with ``token``, for one member of
+    one cluster.
+    """
     return JoinProver(token.key, token.id, cluster_id, member_id)
 
 
@@ -230,9 +232,10 @@ def member_from_pb(message: rpc_pb2.Member) -> Member:
 
 
 def portable_member_record(member: Member) -> list[object]:
-    """Pack a member record in a form that ``unpack_member`` of every release can read.
+    """Return a member's record as a list of plain values, in the form that every release can read
+    in a join response.
 
-    The learner and witness flags that only the catalog needs are cleared. With them, earlier
-    releases would compute a different proof for the response.
+    The flags ``stays_learner``, ``is_self_joined`` and ``is_witness`` are cleared. With them,
+    earlier releases would compute a different HMAC for the response.
     """
     return pack_member(replace(member, stays_learner=False, is_self_joined=False, is_witness=False))

@@ -60,7 +60,9 @@ TRANSIENT_CODES = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 
 
 async def _skip_peer_check(_peer_urls: Sequence[str]) -> None:
-    """Accept the member's peer URLs without checking them."""
+    """Do nothing. This is the default for ``check_peers``, the callback that tests the members'
+    peer URLs before a join.
+    """
 
 
 async def join_cluster(
@@ -212,7 +214,9 @@ async def run_join_protocol(
 
 
 async def _challenge(channel: JoinChannel, token: ClusterToken, client_nonce: bytes) -> join_pb2.ChallengeResponse:
-    """Return the server's challenge, having verified that the server knows the token."""
+    """Request a challenge (the first step of joining) from a server, and return it once its HMAC
+    proves knowledge of the token.
+    """
     challenge = await channel.call(
         CHALLENGE_METHOD,
         join_pb2.ChallengeRequest(
@@ -253,7 +257,8 @@ async def fetch_cluster_id(urls: Sequence[str], token: ClusterToken, own: TlsFil
 async def fetch_enrollment_status(
     urls: Sequence[str], token: ClusterToken, wait_s: float = 0.0
 ) -> dict[str, Any] | None:
-    """Return the enrollment status of the first server that responds within about ``wait_s``.
+    """Return the CA status and member list of the first server that responds within about
+    ``wait_s``.
 
     Returns None if that server runs an earlier release. Raises StartRefused.
     """
@@ -384,10 +389,11 @@ def require_usable_peer_certificate(side: TlsConfig, peer_urls: Sequence[str]) -
 async def require_peers_accept_certificate(
     member_urls: Sequence[str], side: TlsConfig, dialling: ssl.SSLContext | None
 ) -> None:
-    """Raise StartRefused if a member rejects our peer certificate, or we distrust its own.
+    """Test a TLS handshake with each member's peer port; raise StartRefused if either side rejects
+    the other's certificate.
 
-    ``dialling`` is the TLS client context built from ``side``, or None without peer TLS. A member
-    that is unreachable passes the check. Takes up to 10 s per URL.
+    ``dialling`` is the TLS client context built from the peer TLS settings ``side``, or None
+    without peer TLS. A member that is unreachable passes the check. Takes up to 10 s per URL.
     """
     for endpoint in _tls_endpoints(member_urls):
         if dialling is None:

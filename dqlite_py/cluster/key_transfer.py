@@ -50,9 +50,10 @@ def fetch_ca_keys(url: str, token: ClusterToken, cas: Sequence[x509.Certificate]
 
 
 def seal_ca_keys(path: str, token: ClusterToken, request: Mapping[str, Any]) -> dict[str, str]:
-    """Serve `fetch_ca_keys` by encrypting the requested keys.
+    """Return the private keys of the requested CAs, encrypted for the machine that called
+    `fetch_ca_keys`.
 
-    Raises StartRefused if one is missing, and ValueError.
+    Raises StartRefused if a key is missing, and ValueError for a malformed request.
     """
     directory = CertificateDirectory(path)
     cas = x509.load_pem_x509_certificates(request["cas"].encode())
@@ -73,7 +74,11 @@ def fetch_witness_certificate(
 
 
 def sign_witness_certificate(path: str, request: Mapping[str, Any]) -> dict[str, str]:
-    """Serve `fetch_witness_certificate`. Raises as `seal_ca_keys` does."""
+    """Sign a certificate for the witness that called `fetch_witness_certificate`, and return the
+    response fields.
+
+    Raises StartRefused if the CA's key is missing, and ValueError for a malformed request.
+    """
     ca = CertificateDirectory(path).load_ca(x509.load_pem_x509_certificate(request["ca"].encode()))
     point = bytes.fromhex(request["public_key"])
     key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)

@@ -49,7 +49,11 @@ _LABEL_RESPONSE = b"dqlite-py visit 1: host answers"
 
 @dataclass(frozen=True, slots=True)
 class ProbeKey:
-    """The HMAC key of a peer probe: from the token, or a constant if TLS authenticates."""
+    """The HMAC key that authenticates a peer probe, a request from a server that is not a member
+    yet.
+
+    It is derived from the cluster token. If mutual TLS authenticates both sides, it is a constant.
+    """
 
     token_id: str  # empty if certificates authenticate
     secret: bytes = field(repr=False)
@@ -64,7 +68,9 @@ CERTIFICATE_PROBE_KEY = ProbeKey("", b"certificates")
 
 
 def probe_key_of(token: ClusterToken) -> ProbeKey:
-    """Return the probe key that is derived from ``token``."""
+    """Derive from ``token`` the HMAC key for peer probes, the requests of servers that are not
+    members yet.
+    """
     return ProbeKey(token.id, token.key)
 
 

@@ -164,10 +164,12 @@ class CertificateProvisioner:
         directory.store_cas(cas, keys)
 
     def _former_peers(self) -> list[str]:
-        """Return the URLs of this machine's running server and of the members that dial it.
+        """Return the URLs from which a machine that lost its certificates may fetch its cluster's
+        CA.
 
-        A founder whose files were lost must take their CA: with another one, it would not notice
-        them at its start and would found a second cluster.
+        These are the members that this machine's running server lists, or else the hosts that
+        connect to its peer port. A founding machine must adopt their CA. With a new CA, it would
+        not recognize them at its start and would create a second cluster.
         """
         if not self._machine.own_peer_url:
             return []
@@ -199,7 +201,11 @@ def give_ca_keys_to_server_user(directory: CertificateDirectory, owner_uid: int)
 
 
 def _dialers(peer_url: str) -> list[str]:
-    """Listen at a peer URL as long as a member may take to dial; return the dialers' addresses."""
+    """Listen at ``peer_url``, and return the IP addresses of the hosts that begin a TLS handshake
+    there.
+
+    The wait is long enough for a running member to retry its connection.
+    """
     endpoint, hosts = Endpoint.parse("listen-peer-urls", peer_url), dict[str, None]()
     family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
     try:

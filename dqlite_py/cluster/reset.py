@@ -121,7 +121,10 @@ def reset_to_single_member(datadir: DataDir, disk: Disk, random_bytes: Callable[
 
 
 def record_former_clusters(datadir: DataDir, former: Iterable[int]) -> None:
-    """Mark a new member's cluster as the successor of ``former``, as a finished reset does."""
+    """Record that this member's cluster replaces the clusters with the ids ``former``.
+
+    This writes the same files that a completed cluster reset leaves behind.
+    """
     assert datadir.identity is not None
     datadir.store_state_file(RESET_FLAG_FILE, {})
     _store_reset_record(datadir, datadir.identity.cluster_id, sorted(former), done=True)
@@ -191,10 +194,12 @@ def load_manifest(datadir: DataDir, disk: Disk) -> LogManifest:
 
 
 def _open(datadir: DataDir, disk: Disk) -> tuple[RaftStorage, Catalog]:
-    """Open the log, and return it with the catalog as of the last entry known to be committed.
+    """Open the Raft log, and return it together with the cluster's metadata (the catalog), which
+    has the member list.
 
-    A membership change takes effect only once committed. An uncommitted one may be a failed repair
-    attempt by the operator.
+    The member list is that of the last entry known to be committed, because a membership change
+    takes effect only once committed. An uncommitted one may be a failed repair attempt by the
+    operator.
     """
     manifest = load_manifest(datadir, disk)
     catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
@@ -221,7 +226,11 @@ def _entries(storage: RaftStorage, index: int, last: int) -> Iterator[Entry]:
 
 
 def _store_lineage(datadir: DataDir, disk: Disk, cluster_id: int) -> None:
-    """Store the new cluster id and its lineage. Ordering: before the log is appended to."""
+    """Store the new cluster id in the member's manifest, with the old id and the last log index of
+    the old cluster.
+
+    Ordering: call this before anything is appended to the log.
+    """
     manifest = load_manifest(datadir, disk)
     catalog = catalogs.decode(manifest.payload)
     if catalog.cluster_id == cluster_id:
@@ -254,10 +263,12 @@ def _remove_others(datadir: DataDir, disk: Disk) -> None:
 
 
 def _void_membership_changes(storage: RaftStorage, index: int, own: Member) -> list[Entry]:
-    """Return the log from the first membership change since ``index``, with the changes voided.
+    """Return the log entries from the first membership change at or after ``index``, with each such
+    change made a no-op.
 
-    These changes were never known to be committed, and one of them may remove this member. Each is
-    replaced by a no-op change, because an empty entry would abort multi-part transactions.
+    These changes were never known to be committed, and one of them may remove this member. The
+    replacement is a membership change without effect. An empty entry would instead abort any
+    transaction that spans several entries.
     """
     noop_change = encode_conf_change(ConfChange(ConfChangeKind.UPDATE_NODE, own.id, _context(own)))
     entries: list[Entry] = []
@@ -270,7 +281,7 @@ def _void_membership_changes(storage: RaftStorage, index: int, own: Member) -> l
 
 
 def _changes(catalog: Catalog, own: Member) -> Iterator[ConfChange]:
-    """Yield the changes that make ``own`` the only voter.
+    """Yield the membership changes that make ``own`` the only voter.
 
     There is at least one voter after each of them.
     """

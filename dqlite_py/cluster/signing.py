@@ -43,12 +43,18 @@ class CertificateProfile:
 
 
 def witness_profile(hosts: Sequence[str]) -> CertificateProfile:
-    """Return the profile of a witness, which peer ports accept and client ports refuse."""
+    """Return the certificate profile for a witness.
+
+    Peer ports accept such a certificate, and client ports refuse it.
+    """
     return CertificateProfile(PEER_PAIR, tuple(hosts), allows_server_auth=True, org_unit=WITNESS_ORG_UNIT)
 
 
 def user_profile(user: str, lifetime: timedelta) -> CertificateProfile:
-    """Return the profile of a user, which client ports accept and peer ports refuse."""
+    """Return the certificate profile for a user.
+
+    Client ports accept such a certificate, and peer ports refuse it.
+    """
     return CertificateProfile(user, org_unit=USER_ORG_UNIT, lifetime=lifetime)
 
 

@@ -19,9 +19,9 @@ from dqlite_py.system.disk import OsDisk
 
 
 def load_current_token(directory: str) -> ClusterToken | None:
-    """Return the newest token in a data directory, or None.
+    """Return the newest cluster token in a data directory, or None.
 
-    Raises the same errors as `load_former_token`.
+    Raises CorruptFile if the file is damaged, and OSError.
     """
     return _load(f"{directory}/{TOKEN_FILE}")
 

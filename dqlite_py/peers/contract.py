@@ -74,7 +74,10 @@ class PeerIdentity:
 
 @dataclass(frozen=True, slots=True)
 class PeerInfo:
-    """The details that an authenticated peer sent in its handshake. Version 2 sends none."""
+    """The versions and URLs that an authenticated peer sent in its handshake.
+
+    A peer that speaks protocol version 2 sends no such details.
+    """
 
     protocol_version: int  # the highest that both sides support
     product_version: str = ""

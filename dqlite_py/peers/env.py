@@ -11,7 +11,9 @@ from dqlite_py.seams import Clock, Network, Random
 
 
 class TransportEnv(NamedTuple):
-    """The seams, limits, counters and handler that all connections of one transport use."""
+    """The objects that all connections of one peer transport share, such as the network, clock,
+    limits and counters.
+    """
 
     network: Network
     clock: Clock

@@ -302,7 +302,12 @@ class SendQueue:
         return dropped
 
     def should_reject_call(self, method: str) -> bool:
-        """Return whether ``method`` is a bulk call and the backlog is too large for another."""
+        """Return whether to reject an RPC because too many bytes are waiting to be sent to the
+        peer.
+
+        Only methods that may carry large requests (``limits.bulk_methods``) are rejected, so that
+        they do not delay heartbeats.
+        """
         limits = self._limits
         if self._unsent_bytes <= limits.bulk_backlog_bytes or self._stream is None:
             return False

@@ -60,7 +60,11 @@ _ACCEPTOR_LABEL = b"dqlite-py peer handshake 1: acceptor proves\0"
 
 @dataclass(frozen=True, slots=True)
 class ConnectionEpoch:
-    """Orders the connections that one process dials to one member. Processes are not ordered."""
+    """Identifies a connection attempt, so that the acceptor can recognize the newer of two
+    connections from one member.
+
+    Only attempts by the same process can be compared; a restart begins a new sequence.
+    """
 
     incarnation: bytes  # random, and different after each restart
     attempt: int
@@ -91,7 +95,9 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class HandshakeResult:
-    """The acceptor's welcome as the dialer sees it, after both sides are authenticated."""
+    """The result of a successful handshake for the dialer: the peer's details, and whether the
+    dialer has been removed.
+    """
 
     peer_info: PeerInfo
     is_dialer_removed: bool
@@ -172,16 +178,20 @@ class Handshaker:
         return hello
 
     def send_welcome(self, stream: Stream, hello: Hello, *, is_removed: bool) -> None:
-        """Finish the handshake as the acceptor. ``is_removed`` adds a removal notice."""
+        """Send the acceptor's last handshake frame.
+
+        With ``is_removed``, it says that the dialer is no longer a member.
+        """
         frame: list[Any] = ["welcome"]
         if hello.peer_info.protocol_version >= FeatureVersion.PEER_INFO:
             frame.append(self._own_extensions() | {"removed": is_removed})
         stream.write(encode_frame(frame))
 
     def is_from_former_cluster(self, hello: Hello) -> bool:
-        """Return whether the dialer was left out when a reset created this cluster from its own.
+        """Return whether the dialer still uses a cluster id that this cluster had before a reset.
 
-        Always False for a dialer whose protocol version cannot receive a removal notice.
+        Such a dialer is no longer a member. Always False if its protocol version is too old to be
+        notified of that.
         """
         supports_notice = hello.peer_info.protocol_version >= FeatureVersion.PEER_INFO
         return supports_notice and hello.cluster_id in self.identity.former_cluster_ids
@@ -255,7 +265,7 @@ def _proof(secret: bytes, label: bytes, hello_frame: bytes, version: int, nonce:
 def _key_id(secret: bytes) -> bytes:
     """Return a public identifier of a secret.
 
-    It reveals no more about the secret than a proof does.
+    It reveals no more about the secret than the handshake's HMACs do.
     """
     return hmac.digest(secret, _KEY_LABEL, "sha256")[:KEY_ID_BYTES]
 

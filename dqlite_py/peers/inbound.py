@@ -280,7 +280,11 @@ class InboundRegistry:
         return None
 
     def _check_hello(self, hello: Hello) -> DqliteError | None:
-        """Return the error for an outdated connection or one over the limit, or None."""
+        """Return the error with which to reject a new inbound connection, or None to accept it.
+
+        It is rejected if the same process already has a newer connection, or if too many members
+        are connected.
+        """
         live = self._live.get(hello.from_id)
         if live is None and len(self._live) >= self._limits.max_inbound_members:
             return AuthenticationFailed(detail="too many members are connected")
@@ -312,10 +316,11 @@ class InboundRegistry:
                 del self._live[member_id]
 
     def _report_duplicate_member(self, hello: Hello, stream: Stream) -> None:
-        """Report once that two processes run as one member, on copies of its data directory.
+        """Detect two processes that run as the same member, on copies of its data directory, and
+        report them once.
 
-        A process whose connection was replaced by another's never reconnects, unless both are
-        running.
+        The sign is that a process reconnects after another process with the same member id replaced
+        its connection. After an ordinary restart, the old process never returns.
         """
         newer = hello.epoch.incarnation
         older = self._live[hello.from_id].epoch.incarnation

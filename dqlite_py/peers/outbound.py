@@ -232,7 +232,10 @@ class OutboundPeer:
         self._schedule_unreachable()
 
     def start_call(self, method: str, payload: bytes, timeout_s: float) -> PendingCall:
-        """Send an RPC, or hold it until the connection is up; see ``PeerTransport.call``."""
+        """Send an RPC to the peer, or queue it until the connection is up.
+
+        ``PeerTransport.call`` lists the possible errors.
+        """
         if self._stream is None and not self._dialing:
             raise PeerUnreachable
         if len(payload) + len(method) * 4 + _CALL_OVERHEAD_BYTES > self._limits.max_frame_bytes:
@@ -258,7 +261,10 @@ class OutboundPeer:
         self._calls.discard(call)
 
     def cancel_call(self, call: PendingCall, method: str) -> None:
-        """Ask the peer to stop a bulk call, which could otherwise run for minutes. Best effort."""
+        """Ask the peer to stop a potentially large SQL call, which could otherwise run for minutes.
+
+        Best effort.
+        """
         if call.sent and self._stream is not None and method.startswith(self._limits.bulk_methods):
             call_id = call.call_id.to_bytes(8, "big")
             self._queue.put(encode_frame([FrameKind.CALL.value, 0, CANCEL_METHOD, call_id]))
@@ -400,7 +406,11 @@ class OutboundPeer:
             self._peer_counters.last_round_trips_s.append(round_trip_s)
 
     def _deliver(self, message: Message) -> None:
-        """Deliver a Raft message from the acceptor, whose member list lacks this member."""
+        """Pass a Raft message that arrived on this outbound connection to the handler.
+
+        A peer normally sends over a connection that it dialed itself. It uses this one only while
+        its member list lacks this member.
+        """
         if message.from_ != self.member_id:
             raise FrameError(f"a message from {message.from_:x} to {message.to:x}")
         try:
@@ -456,9 +466,9 @@ class OutboundPeer:
             self._handler.on_disconnected(self.member_id, reason)
 
     def _schedule_unreachable(self) -> None:
-        """Schedule one ``on_unreachable`` per burst.
+        """Schedule a call of the handler's ``on_unreachable``, unless one is already scheduled.
 
-        It is deferred because Raft may be on the stack.
+        The call is deferred to the event loop, because the caller may be the Raft core itself.
         """
         if not self._is_unreachable_scheduled:
             self._is_unreachable_scheduled = True

@@ -168,7 +168,9 @@ class PeerTransport:
         return peer_info is not None and peer_info.protocol_version >= version
 
     def wall_clock(self, member_id: int) -> PeerClockEstimate | None:
-        """Return the estimate of a peer's wall clock; None if the member is not a peer."""
+        """Return the estimate of a peer's wall clock; None if ``set_peers`` did not list that
+        member.
+        """
         peer = self._peers.get(member_id)
         return None if peer is None else peer.wall_clock
 

@@ -398,7 +398,10 @@ class ConfigurationChanger:
         self._max_inflight_bytes = max_inflight_bytes
 
     def _make_progress(self, is_learner: bool) -> Progress:
-        """Return the progress of a new member: probed from the last entry, and active."""
+        """Return the initial replication state for a new member.
+
+        The leader probes it starting at the last log entry, and counts it as recently active.
+        """
         window = self._max_inflight_messages, self._max_inflight_bytes
         progress = Progress(0, max(self._last_index, 1), *window, is_learner=is_learner)
         progress.recent_active = True

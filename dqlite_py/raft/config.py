@@ -38,7 +38,8 @@ class LogReader(Protocol):
         """Return the hard state and the configuration that were stored before this start."""
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> Sequence[Entry]:
-        """Return the entries in [lo, hi) that fit in ``max_bytes``, but at least one.
+        """Return the entries from index ``lo`` up to but excluding ``hi`` that fit in
+        ``max_bytes``, but at least one.
 
         Raises LogCompacted if ``lo`` is before ``first_index()``, and EntryUnavailable if ``hi`` is
         beyond ``last_index() + 1``.

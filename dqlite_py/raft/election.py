@@ -52,7 +52,10 @@ def handle_timeout_now(raft: RaftState, message: Message) -> None:
 
 
 def _request_votes(raft: RaftState, campaign: CampaignType) -> None:
-    """Request a vote from every voter. This member's own vote passes through its storage."""
+    """Become a candidate or pre-candidate, and request a vote from every voter.
+
+    This member's own vote is counted only after its term and vote are durable.
+    """
     if campaign is CampaignType.PRE_ELECTION:
         raft.become_pre_candidate()
         request, response = MessageKind.PRE_VOTE, MessageKind.PRE_VOTE_RESP

@@ -123,7 +123,11 @@ def _restore(raft: RaftState, snapshot: Snapshot) -> bool:
 
 
 def _handle_commit(raft: RaftState, message: Message) -> None:
-    """Advance the commit index as an empty append would, but without sending a response."""
+    """Handle a COMMIT message, by which the leader announces its commit index. No response is sent.
+
+    The commit index advances only if this member's log matches the leader's at the position in the
+    message.
+    """
     if raft.log.matches_term(message.index, message.log_term):
         raft.log.commit_to(min(message.commit, message.index))
 

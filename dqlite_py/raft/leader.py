@@ -143,9 +143,12 @@ def on_configuration_changed(raft: RaftState, own: Progress | None) -> None:
 
 # --- replication ------------------------------------------------------------------------------
 def broadcast_append(raft: RaftState, batches: dict[int, _Batch] | None = None) -> None:
-    """Send an append to every follower that is not paused; it is empty if the follower is current.
+    """Send an append to every follower that is not paused.
 
-    Followers at the same index get the same entries. ``batches`` caches those by start index.
+    A follower that has all entries gets an empty one.
+
+    ``batches`` caches the entries to send by their first index, so that followers at the same
+    position share them.
     """
     batches = {} if batches is None else batches
     for peer in raft.peer_ids:
@@ -340,7 +343,11 @@ def _handle_append_response(raft: RaftState, message: Message) -> None:
 
 
 def _continue_replication(raft: RaftState, member: int, progress: Progress) -> None:
-    """Send as many appends as the window allows, and complete a pending leadership transfer."""
+    """Send a follower as many appends as flow control allows.
+
+    If the follower is the target of a leadership transfer and has caught up, tell it to start its
+    election.
+    """
     last = raft.log.last
     while progress.next <= last:
         if not _try_send_append(raft, member, progress, send_if_empty=False):
@@ -350,10 +357,12 @@ def _continue_replication(raft: RaftState, member: int, progress: Progress) -> N
 
 
 def _handle_ack_beyond_log(raft: RaftState, message: Message, progress: Progress) -> NoReturn:
-    """Raise PeerLogDiverged for a follower that has committed entries beyond the leader's log.
+    """Handle a follower's acknowledgement of entries beyond the end of the leader's log: raise
+    PeerLogDiverged.
 
-    A majority has lost those entries, so the acknowledgement is not counted. The follower detects
-    the conflict from the next append, which starts at the end of the leader's log.
+    The follower has committed entries that a majority has lost, so the acknowledgement is not
+    counted. The follower detects the conflict from the next append, which starts at the end of the
+    leader's log.
     """
     last = raft.log.last
     if message.from_ == raft.id:  # pragma: no cover - defensive
@@ -368,7 +377,10 @@ def _handle_ack_beyond_log(raft: RaftState, message: Message, progress: Progress
 
 
 def _handle_append_rejection(raft: RaftState, message: Message, progress: Progress) -> None:
-    """Probe further back, skipping the terms that cannot match (see ``find_conflict_by_term``)."""
+    """Handle a follower's rejection of an append by retrying from an earlier log index.
+
+    Terms in which the two logs cannot match are skipped in one step; see ``find_conflict_by_term``.
+    """
     raft.trace("received MsgAppResp(rejected)", message=message)
     if progress.state is _PROBE and 0 < message.index == progress.match == progress.next - 1:
         _forget_acknowledgement(raft, message.from_, progress)
@@ -384,7 +396,7 @@ def _handle_append_rejection(raft: RaftState, message: Message, progress: Progre
 
 
 def _forget_acknowledgement(raft: RaftState, member: int, progress: Progress) -> None:
-    """Reset ``match`` for a follower that rejects entries that it had acknowledged.
+    """Reset a follower's match index to 0, because it rejects entries that it had acknowledged.
 
     Its disk may have been restored from an older copy, so the acknowledgement must no longer count
     toward a quorum. If the entries were committed, a regular heartbeat makes the follower detect

@@ -132,7 +132,8 @@ class RaftLog:
         return self.slice(lo, self.last + 1, max_bytes) if lo <= self.last else ()
 
     def slice(self, lo: int, hi: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the entries in [lo, hi) that fit in ``max_bytes``, but at least one.
+        """Return the entries from index ``lo`` up to but excluding ``hi`` that fit in
+        ``max_bytes``, but at least one.
 
         Raises LogCompacted.
         """
@@ -236,7 +237,12 @@ class RaftLog:
         return entries, self.snapshot
 
     def stable_to(self, index: int, term: int) -> None:
-        """Drop the unstable entries up to ``index``, if the entry there still has ``term``."""
+        """Record that the entries up to ``index`` are durable, and drop them from the in-memory
+        tail of the log.
+
+        Nothing happens if the entry at ``index`` no longer has ``term``, because it was replaced
+        during the write.
+        """
         count = index + 1 - self.offset
         unstable = self.unstable
         held_term = unstable[count - 1].term if 0 < count <= len(unstable) else 0
@@ -249,15 +255,19 @@ class RaftLog:
         self.offset_in_progress = max(self.offset_in_progress, self.offset)
 
     def stable_snapshot_to(self, index: int) -> None:
-        """Drop the unstable snapshot if it is the one at ``index``."""
+        """Record that the snapshot at ``index`` is durable, and drop it from memory unless a newer
+        one has replaced it.
+        """
         if self.snapshot is not None and self.snapshot.index == index:
             self.snapshot = None
             self.snapshot_in_progress = False
 
     # --- applying -----------------------------------------------------------------------------
     def max_appliable(self, allow_unstable: bool) -> int:
-        """Return the last index that may be applied: committed, and stable unless allowed not to
-        be.
+        """Return the last log index that may be applied.
+
+        The entry must be committed. Unless ``allow_unstable`` is set, it must also be durable on
+        this member.
         """
         return self.committed if allow_unstable else min(self.committed, self.offset - 1)
 
@@ -287,10 +297,11 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int, done_bytes: int) -> None:
-        """Record that the application has applied up to ``index``, which frees ``done_bytes``.
+        """Record that the application has applied the log up to ``index``.
 
-        Raises RaftInvariantBroken if ``index`` is below the applied index or above the commit
-        index.
+        ``done_bytes`` is the size of those entries, which no longer counts against the limit on
+        bytes being applied. Raises RaftInvariantBroken if ``index`` is below the applied index or
+        above the commit index.
         """
         if not self.applied <= index <= self.committed:
             raise RaftInvariantBroken(f"applied {index} is outside [{self.applied}, commit {self.committed}]")

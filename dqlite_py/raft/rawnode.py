@@ -134,11 +134,12 @@ class RawNode(RaftState):
         return self.log.snapshot is not None
 
     def tick(self, term_floor: int = 0) -> None:
-        """Advance the logical clock by one tick.
+        """Advance the logical clock by one tick, which may trigger heartbeats or an election.
 
-        ``term_floor`` must grow faster than elections occur and must not depend on any disk; the
-        server passes the wall clock in seconds. If a voter may have lost a vote because its disk
-        was restored from an older copy, the election uses a term of at least ``term_floor``.
+        ``term_floor`` is a number above every term that the cluster has used. It must grow faster
+        than elections occur and must not depend on any disk; the server passes the wall clock in
+        seconds. If a voter may have lost a vote because its disk was restored from an older copy,
+        the election uses a term of at least ``term_floor``.
         """
         self.term_floor = term_floor
         self.election_elapsed += 1
@@ -152,8 +153,9 @@ class RawNode(RaftState):
         """Campaign about one election timeout sooner if no leader was heard from since startup.
 
         Call this once a majority is connected. An existing leader would make contact within a tick
-        or two, and its lease prevents others from voting for this member (as in etcd). It has no
-        effect once the term has reached ``term_floor``, which must grow faster than terms do.
+        or two, and its lease prevents others from voting for this member (as in etcd). The call has
+        no effect unless the current term is below the ``term_floor`` that was last passed to
+        ``tick``.
         """
         config = self.config
         is_first = not self.has_heard_from_leader and self.role is Role.FOLLOWER
@@ -371,9 +373,11 @@ class RawNode(RaftState):
         snapshot: Snapshot | None,
         after_append: list[Message],
     ) -> Message:
-        """Return the STORAGE_APPEND message that makes the entries, state and snapshot durable.
+        """Return the STORAGE_APPEND message, which asks storage to make the entries, hard state and
+        snapshot durable.
 
-        The messages in ``after_append`` depend on that write, so they become its responses.
+        The messages in ``after_append`` must wait for that write, so they are attached for delivery
+        when it completes.
         """
         if (done := self._append_response(snapshot)) is not None:
             after_append.append(done)
@@ -391,12 +395,13 @@ class RawNode(RaftState):
         )
 
     def _append_response(self, snapshot: Snapshot | None) -> Message | None:
-        """Return the message that reports all started writes as durable, or None if there are none.
+        """Return the message by which storage will report that all started writes are durable; None
+        if there are none.
 
         It carries the current term and the current end of the log, because the log may change
-        before it is delivered (see ``RaftLog``). It is attached to every write while entries are in
-        progress, even to writes without entries, so that a report that was ignored for its term is
-        repeated.
+        before the message is delivered (see ``RaftLog``). A report from an outdated term is
+        ignored. The message is therefore attached to every write while entries are in progress,
+        even to writes without entries, so that an ignored report is repeated.
         """
         log = self.log
         if not log.unstable and snapshot is None:
@@ -423,7 +428,13 @@ class RawNode(RaftState):
         snapshot: Snapshot | None,
         committed: tuple[Entry, ...],
     ) -> None:
-        """Queue the messages that depend on the write; hold this member's own until ``advance``."""
+        """With synchronous storage, distribute the messages that must wait until a ``Ready`` batch
+        is durable.
+
+        Those for other members are added to ``messages``. Those for this member, including the
+        reports that the batch was written and applied, are held until the application calls
+        ``advance``.
+        """
         if self._outstanding is not None:
             raise RaftInvariantBroken("ready called twice without advance")
         steps = self._steps_on_advance

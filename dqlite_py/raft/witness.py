@@ -12,10 +12,11 @@ from dqlite_py.raft.state import RaftState
 
 
 def campaign_for_lagging_candidate(raft: RaftState, request: Message) -> None:
-    """Campaign on the next tick if a rejected candidate lacks entries that this witness has.
+    """Make this witness (a voter that stores only the log) campaign on the next tick, if it
+    rejected a candidate with an outdated log.
 
-    The candidate cannot win while it needs this member's vote, but it has all entries once the
-    witness has led. Nothing happens if the entries that it lacks are already compacted here.
+    The candidate cannot win while it needs the witness's vote. As leader, the witness can send it
+    the missing entries. Nothing happens if those entries are already compacted here.
     """
     log = raft.log
     if request.index + 1 >= log.first_index() and not log.is_up_to_date(request.index, request.log_term):
@@ -37,10 +38,12 @@ def transfer_to_best_voter(raft: RaftState) -> None:
 
 
 def check_successor_progress(raft: RaftState) -> bool:
-    """Return whether the most up-to-date voter has advanced since the last call.
+    """On a witness that is the leader, return whether the most up-to-date other voter has received
+    more entries since the last call.
 
-    Call this once per election timeout. Without progress, a leading witness only prevents the other
-    members from electing a leader.
+    Call this once per election timeout. A witness has no state machine, and leads only to bring
+    another voter up to date. Without progress, it only prevents the other members from electing a
+    leader.
     """
     matched = max(_voter_matches(raft).values(), default=0)
     before, raft.successor_match = raft.successor_match, matched
