@@ -20,7 +20,7 @@ _BODY: Final = struct.Struct("<QQ")
 
 @dataclass(frozen=True, slots=True)
 class BaseIndex:
-    """The log position up to which a database's main file is complete.
+    """The Raft log index up to which a database's main file contains all changes.
 
     ``last_write_index`` is the last entry at or before ``index`` that changed this database.
     """
@@ -34,8 +34,9 @@ class BaseIndex:
 def load(disk: Disk, path: str) -> BaseIndex | None:
     """Return the base index stored in ``path``, or ``None`` if the file does not exist.
 
-    The index is a lower bound: the database file may contain newer pages, and replaying full page
-    images from the base is idempotent. Raises CorruptFile, NewerFormat or DiskFailed.
+    The base index is the Raft log index up to which the database file contains all changes. It is a
+    lower bound: the file may also contain newer pages. That is safe because replaying full page
+    images is idempotent. Raises CorruptFile, NewerFormat or DiskFailed.
     """
     body = load_checksummed(disk, path, _MAGIC, VERSION)
     if body is None:
@@ -46,7 +47,7 @@ def load(disk: Disk, path: str) -> BaseIndex | None:
 
 
 def store(disk: Disk, path: str, base: BaseIndex) -> None:
-    """Durably write ``base`` to ``path``.
+    """Durably write ``base``, the Raft log index that a database file reflects, to ``path``.
 
     Call this after the database file is synced and before the log is compacted. Raises DiskFailed.
     """

@@ -1,16 +1,18 @@
 """The persistent page checksums of one database, stored in two identical files next to it.
 
-The file records which state of the database it describes, so a stale file left by another version
-of this program is recognized. Missing or stale checksums are recomputed from the database. But a
-page that is damaged before that would be accepted as valid, so there are two copies, and damage to
-one of them loses nothing.
+Each file records the database's base index, the Raft log index that the database file reflects. A
+stale file left by another version of this program is therefore recognized. Missing or stale
+checksums are recomputed from the database, which would accept an already damaged page as valid. The
+second copy keeps damage to one checksum file from forcing that recomputation.
 
 Format (little-endian): ``magic 4s, version u32``, followed by one batch for each checkpoint. A
-batch is ``magic u32, body length u32, base index u64, last entry with frames u64, pages in the file
-u32, crc32 u32`` and a body. The CRC covers the rest of the batch and is seeded with the batch's
-offset. The body consists of runs: ``first page u32, count u32`` and ``count`` checksums of 4 bytes.
-A run with first page 0 has ``count`` bytes instead: the entry metadata of the last entry with
-frames, which may have been compacted out of the log.
+batch is ``magic u32, body length u32, base index u64, last write index u64, pages in the file u32,
+crc32 u32`` and a body. The last write index names the last log entry that changed the database. The
+CRC covers the rest of the batch and is seeded with the batch's offset.
+
+The body consists of runs: ``first page u32, count u32`` and ``count`` checksums of 4 bytes. A run
+with first page 0 has ``count`` bytes instead. They are the metadata of the entry at the last write
+index, which may have been compacted out of the log.
 """
 
 from __future__ import annotations
@@ -48,12 +50,12 @@ class ChecksumFile:
         self._end = 0  # offset of the next batch; 0 if the files must be rewritten
 
     def load(self, base: BaseIndex) -> array[int] | None:
-        """Return the checksums for a database file at ``base``, or None if they are missing or
-        stale.
+        """Return the stored page checksums of the database file, or None if missing or stale.
 
-        A checkpoint stores the checksums before the base index, so they may be newer than ``base``.
-        That is safe: pages changed since the base are in the log, and are not read from the file
-        until they have been written again. Raises DiskFailed.
+        ``base`` is the Raft log index that the database file reflects. A checkpoint stores the
+        checksums before it stores that index, so the checksums may be newer than ``base``. That is
+        safe: pages changed after ``base`` are in the log, and are not read from the file until they
+        have been written again. Raises DiskFailed.
         """
         files = [self._read(path) for path in self._paths]
         if files == [None, None]:
@@ -77,7 +79,7 @@ class ChecksumFile:
 
     @property
     def is_durable(self) -> bool:
-        """Whether both files durably hold what was last loaded or stored."""
+        """Whether both copies of the checksum file durably hold what was last loaded or stored."""
         return self._end > 0
 
     def _read(self, path: str) -> bytes | None:
@@ -89,10 +91,11 @@ class ChecksumFile:
             raise classify_disk_error(path, error) from error
 
     def _repair(self, valid: bytes, synced_end: int, *contents: bytes) -> None:
-        """Durably write ``valid`` to both files, so that either can replace the other.
+        """Durably write the bytes ``valid`` to both copies of the checksum file.
 
-        Batches after ``synced_end`` are rewritten in place. After a failed sync they exist only in
-        the page cache, and every batch appended after them would be lost with them.
+        A copy that already has these bytes is still rewritten from offset ``synced_end`` on. After
+        a failed sync that part may exist only in the page cache, and losing it would also lose
+        everything appended later.
         """
         try:
             for path, data in zip(self._paths, contents, strict=True):
@@ -105,10 +108,10 @@ class ChecksumFile:
         self._end = len(valid)
 
     def store(self, base: BaseIndex, checksums: array[int], changed: Iterable[int]) -> None:
-        """Durably store the checksums of a database file at ``base``.
+        """Durably store the page checksums of the database file as of the log index ``base``.
 
         ``changed`` lists the pages that changed since the last call. Call this after the database
-        file is synced and before the base index is stored. Raises DiskFailed.
+        file is synced and before ``base`` is written to the base index file. Raises DiskFailed.
         """
         total_bytes = len(checksums) * checksums.itemsize
         metadata = _RUN.pack(0, len(base.entry_metadata)) + base.entry_metadata if base.entry_metadata else b""
@@ -141,14 +144,14 @@ class ChecksumFile:
             file.close()
 
     def remove(self) -> None:
-        """Delete both files. The deletion is durable only after the directory is synced."""
+        """Delete both copies of the checksum file. This is durable once the directory is synced."""
         for path in self._paths:
             if self._disk.exists(path):
                 self._disk.unlink(path)
 
 
 class _Content(NamedTuple):
-    """The parsed valid batches of one checksum file."""
+    """The page checksums parsed from one checksum file, and how much of that file is valid."""
 
     checksums: array[int] | None  # None if they are older than the base
     entry_metadata: bytes  # of the base's last entry
@@ -157,11 +160,12 @@ class _Content(NamedTuple):
 
 
 def _parse(data: bytes, base: BaseIndex) -> _Content:
-    """Parse a checksum file whose database is at ``base``.
+    """Parse a checksum file, for a database file that reflects the Raft log up to ``base``.
 
-    Two batches, and all batches before them, are known to be durable: the first one, which is
-    synced before the file is renamed into place, and the first one for ``base``, which is synced
-    before the base index is stored.
+    The file has one batch of checksums per checkpoint. The result also says up to which offset the
+    file is known to be durable. The first batch is durable, because it is synced before the file is
+    renamed into place. So is everything up to the first batch for ``base``, because that batch is
+    synced before ``base`` itself is stored.
     """
     if data[: _FILE_HEADER.size] != _FILE_HEADER.pack(_MAGIC, FORMAT_VERSION):
         return _Content(None, b"", 0, 0)
@@ -187,7 +191,11 @@ def _encode_batch(offset: int, base: BaseIndex, page_count: int, body: bytes) ->
 
 
 def _decode_batch(data: bytes, offset: int) -> tuple[int, int, int, memoryview, int] | None:
-    """Return base index, last entry, page count, body and end of a batch; None if it is invalid."""
+    """Decode the batch of page checksums at ``offset``, or return None if it is invalid.
+
+    Returns the log index that the database file reflects, the index of the last entry that changed
+    the database, the page count, the batch's body and its end offset.
+    """
     start = offset + _BATCH.size + _CRC.size
     if len(data) < start:
         return None
@@ -203,7 +211,10 @@ def _decode_batch(data: bytes, offset: int) -> tuple[int, int, int, memoryview, 
 
 
 def _encode_runs(checksums: array[int], numbers: list[int]) -> Iterator[bytes]:
-    """Yield the encoded runs for the sorted page ``numbers``, skipping pages beyond the end."""
+    """Encode the checksums of the sorted page ``numbers`` as runs of consecutive pages.
+
+    Pages beyond the end of ``checksums`` are skipped.
+    """
     at, end = 0, len(numbers)
     while at < end and numbers[at] <= len(checksums):
         first = number = numbers[at]
@@ -214,7 +225,10 @@ def _encode_runs(checksums: array[int], numbers: list[int]) -> Iterator[bytes]:
 
 
 def _apply_batch(checksums: array[int], page_count: int, body: memoryview) -> bytes:
-    """Copy the runs of a batch into ``checksums``, and return the batch's entry metadata."""
+    """Update ``checksums`` with the page checksums that one checkpoint stored in ``body``.
+
+    Returns the metadata of the last Raft entry that changed the database, if ``body`` has it.
+    """
     del checksums[page_count:]
     checksums.frombytes(bytes((page_count - len(checksums)) * checksums.itemsize))
     at, metadata = 0, b""

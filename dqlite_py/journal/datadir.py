@@ -115,11 +115,14 @@ class DataDir:
 
     @property
     def databases_path(self) -> str:
-        """The directory that has one subdirectory for each generation of database files."""
+        """The directory that has one subdirectory for each generation of database files.
+
+        A generation is a complete, numbered set of the files. The manifest names the current one.
+        """
         return f"{self.path}/{DATABASES_DIRECTORY}"
 
     def generation_path(self, generation: int) -> str:
-        """Return the directory of the database files of ``generation``."""
+        """Return the directory of the complete set of database files numbered ``generation``."""
         return f"{self.databases_path}/{generation}"
 
     def database_path(self, generation: int, name: str) -> str:
@@ -127,7 +130,7 @@ class DataDir:
         return f"{self.generation_path(generation)}/{name}.sqlite"
 
     def base_index_path(self, generation: int, name: str) -> str:
-        """Return the path of the base index file of database ``name``."""
+        """Return the path of the file that records a database's last checkpointed Raft log index."""
         return f"{self.generation_path(generation)}/{name}.base"
 
     def checksums_path(self, generation: int, name: str) -> str:
@@ -135,7 +138,7 @@ class DataDir:
         return f"{self.generation_path(generation)}/{name}.sums"
 
     def undo_path(self, generation: int, name: str) -> str:
-        """Return the path of the undo file, which has pages that a checkpoint overwrites."""
+        """Return the path of the undo file, where a checkpoint saves pages before overwriting them."""
         return f"{self.generation_path(generation)}/{name}.undo"
 
     @property
@@ -255,7 +258,10 @@ class DataDir:
             raise CorruptFile(path=path, detail="not an identity file") from error
 
     def _require_no_databases(self) -> None:
-        """Refuse a directory with databases but no identity: initialization would delete them."""
+        """Raise CorruptFile if this directory, which has no member identity file, has databases.
+
+        The directory would otherwise count as new, and initializing it would delete them.
+        """
         try:
             generations = []
             if self._disk.exists(self.databases_path):

@@ -30,10 +30,10 @@ _HARD_STATE_SPACE_DIVISOR: Final = 256
 class LogStorageLimits:
     """Size settings of the Raft log, in bytes.
 
-    ``first_segment_bytes`` is the length of a segment that is created on demand because no spare is
-    ready. It is small because the writer waits while it is zeroed. ``zeroing_step_bytes`` is how
-    much one ``prepare_spare`` call zeroes. ``reserve_bytes`` is the size of the ballast file that
-    is set aside for a full disk; see ``reserve.py``.
+    Log segment files are normally filled with zeros in advance, ``zeroing_step_bytes`` at a time.
+    If none is ready, the writer must wait while one is zeroed, so that segment is small:
+    ``first_segment_bytes``. ``reserve_bytes`` is the disk space that is set aside for use when the
+    disk is full; see ``reserve.py``.
     """
 
     segment_bytes: int = 16 << 20
@@ -104,10 +104,11 @@ class LogWriter:
 
     @property
     def unallocated_bytes(self) -> int:
-        """The disk space that the log would need to have two empty segments. Thread-safe.
+        """The additional disk space that the log needs to have two segments' worth of capacity.
 
-        The free disk space drops by a whole segment at a time. The free space minus this value
-        drops smoothly as entries are written.
+        Segment files are preallocated, so the free disk space drops by a whole segment at a time.
+        Subtracting this value gives a measure of free space that drops smoothly as entries are
+        written. Thread-safe.
         """
         unused_bytes = max(0, self._segments[-1].header.length - self._end)
         return max(0, 2 * self._limits.segment_bytes - unused_bytes - self._spares.allocated_bytes)
@@ -221,7 +222,10 @@ class LogWriter:
         return result
 
     def close(self) -> None:
-        """Append a final batch, which has the last commit index and proves earlier ones durable."""
+        """Append a final batch with the latest commit index to the log, if one is needed.
+
+        At the next start, this batch proves that all earlier batches were completely written.
+        """
         needs_final_batch = self._ends_with_entries or self._pending_hard_state is not None
         if needs_final_batch and self._failure is None:
             with suppress(DiskFull):  # the next start then recovers as after a crash
@@ -249,7 +253,11 @@ class LogWriter:
     def _begin_segment(
         self, entries: Sequence[Entry], hard_state: HardState | None, *, restarts_at: tuple[int, int] | None = None
     ) -> LogWriteResult:
-        """Write the header and first batch into a spare, sync it, then rename it to a segment."""
+        """Start a new log segment, with ``entries`` and the hard state as its first batch.
+
+        The data is written to a preallocated file and synced before that file gets a segment's
+        name.
+        """
         repeated = hard_state or self._hard_state
         needed = FIRST_BATCH_OFFSET + max_batch_bytes(entries)
         needed += needed // (_HARD_STATE_SPACE_DIVISOR - 1)
@@ -290,7 +298,11 @@ class LogWriter:
                 segment.max_index = max(segment.max_index, entry.index)
 
     def _validate_append(self, entries: Sequence[Entry], hard_state: HardState | None) -> None:
-        """Raise InvariantBroken for a gap, a replaced committed entry or too high a commit."""
+        """Raise InvariantBroken if this append would make the Raft log inconsistent.
+
+        The entries must not leave a gap or replace a committed entry. The commit index must not be
+        beyond the last entry.
+        """
         last = self._last_index
         commit = self._hard_state.commit
         for entry in entries:
@@ -312,7 +324,11 @@ class LogWriter:
 
 
 def _merge_hard_states(current: HardState, new: HardState) -> HardState:
-    """Return ``new``, without lowering the term or commit index or dropping a vote already cast."""
+    """Return the Raft hard state that results from applying ``new`` on top of ``current``.
+
+    The term and the commit index never decrease, and a vote is kept for the rest of its term.
+    Raises InvariantBroken for a second, different vote in the same term.
+    """
     commit = max(current.commit, new.commit)
     if new.term < current.term or (new.term == current.term and new.vote == 0):
         return HardState(current.term, current.vote, commit)

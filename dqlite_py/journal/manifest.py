@@ -20,8 +20,8 @@ _MAGIC: Final = b"DQPM"
 class LogManifest:
     """The member's state at ``index``, the last entry that was compacted out of the log.
 
-    ``generation`` names the directory of the database files. ``payload`` holds the members and the
-    database catalog, and is opaque to this package. All fields change in one atomic file
+    ``generation`` numbers the directory of the current database files. ``payload`` holds the lists
+    of members and databases, and is opaque to this package. All fields change in one atomic file
     replacement, so the databases, the log start and the Raft configuration cannot disagree after a
     crash.
     """
@@ -52,10 +52,10 @@ def load(disk: Disk, directory: str) -> LogManifest | None:
 
 
 def store(disk: Disk, directory: str, manifest: LogManifest) -> None:
-    """Atomically and durably replace the manifest in ``directory``.
+    """Atomically and durably replace the manifest, the file that records where the log starts.
 
-    The database files and base indexes that the manifest refers to must already be durable. Compact
-    the log only afterwards. Raises DiskFailed.
+    The database files that the manifest refers to, and their base index files, must already be
+    durable. Compact the log only afterwards. Raises DiskFailed.
     """
     start = manifest.index, manifest.term, manifest.conf_state
     body = msgpack.packb((manifest.generation, *start, manifest.payload))

@@ -20,7 +20,10 @@ from dqlite_py.seams import Disk
 
 @dataclass(frozen=True, slots=True)
 class LogCompaction:
-    """The result of ``RaftStorage.compact``, to be passed to ``publish_compact``."""
+    """The result of compacting the Raft log on the worker thread: the segments it removed.
+
+    The event loop passes it to ``RaftStorage.publish_compact`` to update its in-memory state.
+    """
 
     manifest: LogManifest
     dropped_sequences: Sequence[int]
@@ -29,7 +32,10 @@ class LogCompaction:
 
 @dataclass(frozen=True, slots=True)
 class LogReset:
-    """The empty log that ``RaftStorage.install`` created, to be passed to ``publish_install``."""
+    """The new, empty Raft log that the worker thread started when installing a snapshot.
+
+    The event loop passes it to ``RaftStorage.publish_install`` to switch to that log.
+    """
 
     manifest: LogManifest
     result: LogWriteResult
@@ -92,11 +98,13 @@ class EntryCache:
 class RaftStorage:
     """The Raft log in segment files. It implements ``LogReader`` except for snapshots.
 
-    Two threads use it. Worker methods block and must not run concurrently with each other. Event
-    loop methods see only results that were published, which must happen in the order of the writes.
+    A worker thread writes the log, and the event loop reads it. The worker's methods block and must
+    not run concurrently with each other. The event loop sees a write only after passing its result
+    to one of the ``publish`` methods, which must happen in the order of the writes.
 
     The worker methods ``write``, ``store_hard_state`` and ``store_commit`` are those of
-    ``LogWriter``. ``prepare_spare`` is ``SpareSegmentPool.prepare`` and may run on a third thread.
+    ``LogWriter``. ``prepare_spare`` preallocates the next segment file and may run on a third
+    thread.
     """
 
     def __init__(
@@ -132,13 +140,14 @@ class RaftStorage:
         *,
         create: bool = True,
     ) -> RaftStorage:
-        """Recover the log in ``directory`` and open it. This call blocks.
+        """Recover the Raft log in ``directory`` and open it. This call blocks.
 
-        Entries up to ``manifest.index`` count as compacted. If the log does not reach that index or
-        has another term there, the process crashed between storing a received snapshot's manifest
-        and ``install``. The log is then restarted after the manifest, and keeps its term and vote.
+        ``manifest`` describes the latest snapshot, and entries up to its index count as compacted.
+        If the log does not reach that index or has another term there, the process crashed while
+        installing a snapshot from the leader. The log is then replaced with an empty one that
+        starts after the snapshot. The term and vote are kept.
 
-        Pass ``create=False`` once the member's identity is stored. A directory without segments is
+        Pass ``create=False`` once the member has joined a cluster. A directory without segments is
         then refused, because the term and vote are lost.
 
         Raises CorruptFile (DamagedTail if only the last batch is affected), NewerFormat or
@@ -173,7 +182,7 @@ class RaftStorage:
         return storage
 
     def _start_after_manifest(self) -> None:
-        """Drop the entries that the manifest covers, and treat them as committed."""
+        """Treat the entries up to the snapshot's index as compacted and committed."""
         manifest, state = self._manifest, self._hard_state
         self._index.drop_prefix(manifest.index, manifest.term)
         self._hard_state = HardState(state.term, state.vote, max(state.commit, manifest.index))
@@ -185,12 +194,16 @@ class RaftStorage:
 
     @property
     def unallocated_bytes(self) -> int:
-        """The disk space that the log would need to have two empty segments. Thread-safe."""
+        """The additional disk space that the log needs to have two segments' worth of capacity.
+
+        Segment files are preallocated. Subtracting this value from the free disk space gives a
+        measure that drops smoothly as entries are written. Thread-safe.
+        """
         return self._writer.unallocated_bytes
 
     # --- event loop: reads by the Raft core -------------------------------------------------------
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """Return the latest recovered or published hard state, and the manifest's configuration."""
+        """Return the latest stored hard state, and the Raft configuration at the start of the log."""
         return self._hard_state, self._manifest.conf_state
 
     def first_index(self) -> int:
@@ -198,7 +211,7 @@ class RaftStorage:
         return self._index.start + 1
 
     def last_index(self) -> int:
-        """Return the last published index, or ``first_index() - 1`` if the log is empty."""
+        """Return the index of the last readable entry, or ``first_index() - 1`` if there is none."""
         return self._index.last
 
     def term(self, index: int) -> int:
@@ -232,7 +245,11 @@ class RaftStorage:
         return entries
 
     def retained_tail_start(self, end: int, max_entries: int, max_bytes: int) -> int:
-        """Return the lowest index whose following entries, up to ``end``, fit both limits."""
+        """Return the index through which to compact the log so that a limited tail remains.
+
+        The tail is the longest run of entries that ends at ``end`` and has at most ``max_entries``
+        entries and ``max_bytes`` bytes.
+        """
         index, size = end, 0
         lowest = max(self._index.start, end - max_entries)
         while index > lowest:
@@ -244,16 +261,17 @@ class RaftStorage:
 
     # --- worker thread ----------------------------------------------------------------------------
     def compact(self, manifest: LogManifest) -> LogCompaction:
-        """Remove the segments that have no entry after ``manifest.index``. Worker thread only.
+        """Delete the log segments that the snapshot in ``manifest`` covers completely.
 
-        ``manifest`` must already be stored. Raises DiskFailed.
+        Worker thread only. ``manifest`` must already be stored. Raises DiskFailed.
         """
         return LogCompaction(manifest, *self._writer.drop_segments_through(manifest.index))
 
     def install(self, manifest: LogManifest) -> LogReset:
-        """Durably start an empty log after ``manifest``, keeping the term and vote.
+        """Durably replace the log with an empty one that starts after the snapshot in ``manifest``.
 
-        Worker thread only. ``manifest`` must already be stored. Raises DiskFailed.
+        The term and vote are kept. Worker thread only. ``manifest`` must already be stored. Raises
+        DiskFailed.
         """
         return LogReset(manifest, self._writer.restart_at(manifest.index, manifest.term))
 
@@ -269,7 +287,10 @@ class RaftStorage:
 
     # --- event loop: publishing the worker's results ----------------------------------------------
     def publish(self, result: LogWriteResult) -> None:
-        """Make written entries readable. Call it before reporting them as stable to the core."""
+        """Make the entries of a finished log write readable on the event loop.
+
+        Call this before reporting the entries to the Raft core as durable.
+        """
         if result.started_segment:
             self._readers[result.segment.header.sequence] = result.segment
         sequence = result.segment.header.sequence
@@ -280,7 +301,7 @@ class RaftStorage:
             self._hard_state = result.hard_state
 
     def publish_compact(self, compaction: LogCompaction) -> Callable[[], None]:
-        """Drop compacted entries from the index, and return a function that closes their files.
+        """Remove compacted entries from memory, and return a function that closes their files.
 
         Run that function on a worker thread. The files are already unlinked, so closing them frees
         their blocks, which can take tenths of a second on a busy disk.
@@ -295,7 +316,10 @@ class RaftStorage:
         return partial(_close_segments, [self._readers.pop(sequence) for sequence in compaction.dropped_sequences])
 
     def publish_install(self, installation: LogReset) -> Callable[[], None]:
-        """Switch to the new log, and return a function that closes the old files on a worker."""
+        """Switch reads to the new, empty log that was started when a snapshot was installed.
+
+        Returns a function that closes the old segment files. Run it on a worker thread.
+        """
         manifest, result = installation.manifest, installation.result
         old = list(self._readers.values())
         self._readers.clear()
@@ -327,9 +351,10 @@ def _close_segments(segments: Iterable[LogSegment]) -> None:
 
 
 def _continues_manifest(directory: str, recovered: RecoveredLog, manifest: LogManifest) -> bool:
-    """Return True if the recovered log continues from ``manifest``, False if it must be restarted.
+    """Return whether the recovered log contains the last index and term of a snapshot.
 
-    Raises CorruptFile if committed entries are missing or contradict the manifest.
+    ``manifest`` describes the snapshot. If the result is False, the log must be replaced with an
+    empty one. Raises CorruptFile if committed entries are missing or contradict the manifest.
     """
     index, commit = recovered.index, recovered.hard_state.commit
     if commit > index.last:

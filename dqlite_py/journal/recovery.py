@@ -1,7 +1,8 @@
 """Recovery of the Raft log at startup. It repairs what a crash can leave and refuses other damage.
 
-Every batch is synced before the next one is written, so only the last batch of the newest segment
-can be torn. A later batch therefore proves that a damaged batch had been durable.
+The log is written in batches, and every batch is synced before the next one is written. Only the
+last batch of the newest segment can therefore be torn by a crash. A damaged batch that is followed
+by another one was once durable, so it is corrupt.
 
 For the same reason, only the last batch and the space after it can differ between the page cache
 and the disk. That happens if the previous process was killed or its last sync failed. Recovery
@@ -68,11 +69,11 @@ def segment_path(directory: str, sequence: int) -> str:
 
 
 def recover(disk: Disk, directory: str) -> RecoveredLog | None:
-    """Read the log in ``directory``; return ``None`` if there is no segment.
+    """Read the Raft log in ``directory`` at startup; return ``None`` if there is no segment.
 
-    A torn tail is erased and unfinished files are removed. The reserve and the largest spare are
-    kept, because on a full disk their space might not be available again. Everything that was read
-    is durable on return.
+    A last write that a crash has torn is erased, and unfinished files are removed. The files that
+    reserve disk space and the largest preallocated segment are kept, because on a full disk their
+    space might not be available again. Everything that was read is durable on return.
 
     Raises CorruptFile, without changing any file, if durable data is damaged or missing. Also
     raises NewerFormat and OSError.
@@ -168,11 +169,12 @@ def _scan_segment(state: RecoveredLog, segment: LogSegment, following: SegmentHe
 
 
 def _rewrite_tail(segment: LogSegment, data: bytes, start: int, end: int) -> None:
-    """Rewrite the last batch, ``data[start:end]``, zero the rest of the segment, and sync.
+    """Rewrite the log's last batch, ``data[start:end]``, zero the rest of the segment, and sync.
 
-    The batch is overwritten with the same bytes, so a crash during this call cannot damage it, and
-    the file does not grow. The zeros cover more than a visible torn tail, because an earlier
-    recovery may have erased one only in the page cache.
+    After a failed sync, that range may differ between the page cache and the disk. The batch is
+    overwritten with the same bytes, so a crash during this call cannot damage it, and the file does
+    not grow. The rest is zeroed even if it reads as zeros, because an earlier recovery may have
+    erased a torn write only in the page cache.
     """
     length = segment.header.length
     for at in range(start, length, _WRITE_BYTES):
@@ -182,7 +184,7 @@ def _rewrite_tail(segment: LogSegment, data: bytes, start: int, end: int) -> Non
 
 
 def _read_batches(state: RecoveredLog, segment: LogSegment, data: bytes) -> tuple[int, int, int]:
-    """Index the valid batches of a segment.
+    """Add the entries and hard state of a segment's valid batches to the recovered log ``state``.
 
     Returns the start and end offsets of the last valid batch, and the index of the last entry.
     """
@@ -205,11 +207,14 @@ def _read_batches(state: RecoveredLog, segment: LogSegment, data: bytes) -> tupl
 
 
 def require_torn_tail(path: str, data: bytes, seed: int, at: int, used: int) -> None:
-    """Raise an error unless the bytes in [at, used) look like one batch torn by a crash.
+    """Raise an error unless the invalid bytes at the end of the log look like a torn write.
 
-    A crash leaves some sectors of the batch unwritten, so they are zero. A completely written batch
-    has no zero sector. Raises CorruptFile if the damage is below the recorded watermark or the
-    batch was completely written, and DamagedTail if that cannot be determined.
+    The invalid bytes are ``data[at:used]``. A crash leaves some sectors of the last batch
+    unwritten, so they are zero, whereas a completely written batch has no zero sector.
+
+    Raises CorruptFile if the damaged batch was completely written, or if more data follows it and
+    so proves that it had been synced. Raises DamagedTail if a crash cannot be distinguished from
+    other damage.
     """
     later = _find_batch(data, seed, at + 8, used)
     if later:

@@ -31,13 +31,18 @@ _MAX_SLOT_BYTES: Final = 32 << 10  # enough for the manifest of 500 databases
 
 
 class DiskReserve:
-    """Disk space set aside for a full disk: a ballast file and small slot files.
+    """Disk space that is set aside in preallocated files, for use when the disk is full.
 
-    All methods block. Any thread may use the reserve, but only one at a time may call ``refill``.
+    One large file, the ballast, is shrunk to free space. Small files, the slots, are renamed and
+    overwritten to store state files without any free space. All methods block. Any thread may use
+    the reserve, but only one at a time may call ``refill``.
     """
 
     def __init__(self, disk: Disk, directory: str, ballast_bytes: int) -> None:
-        """No file is created before ``refill``. If ``ballast_bytes`` is 0, nothing is reserved."""
+        """Set up the reserve of disk space; its files are created only by ``refill``.
+
+        ``ballast_bytes`` is the amount of space to set aside. If it is 0, nothing is reserved.
+        """
         self._disk = disk
         self._directory = directory
         self._ballast_path = f"{directory}/{RESERVE_PREFIX}.tmp"
@@ -50,7 +55,10 @@ class DiskReserve:
         self.disk: Disk = _ReservingDisk(disk, self) if ballast_bytes else disk
 
     def refill(self) -> None:
-        """Allocate the reserve's missing parts as space permits. Raises DiskFull, DiskFailed."""
+        """Preallocate the reserved disk space that is missing, as far as free space permits.
+
+        Raises DiskFull or DiskFailed.
+        """
         if self.is_fully_allocated:
             return
         self.is_fully_allocated = True  # set first, so that a concurrent release is not lost
@@ -81,7 +89,7 @@ class DiskReserve:
             raise
 
     def ballast_size_bytes(self) -> int:
-        """Return the current size of the ballast file. Raises OSError."""
+        """Return the size of the ballast, the file that reserves disk space. Raises OSError."""
         return self._size_bytes(self._ballast_path) if self._ballast_bytes else 0
 
     def _size_bytes(self, path: str) -> int:
@@ -92,7 +100,10 @@ class DiskReserve:
             return 0
 
     def release_ballast(self) -> bool:
-        """Shrink the ballast by one step to free disk space. Return False if that is impossible."""
+        """Free some disk space by shrinking the ballast, a preallocated file without data.
+
+        Returns False if no space could be freed.
+        """
         try:
             held_bytes = self.ballast_size_bytes()
             if held_bytes:
@@ -104,7 +115,7 @@ class DiskReserve:
         return held_bytes > 0
 
     def retry_on_disk_full(self, operation: Callable[[], T]) -> T:
-        """Run an idempotent ``operation``; while it lacks space, release ballast and retry it."""
+        """Run an idempotent ``operation``; while the disk is full, free reserved space and retry."""
         while True:
             try:
                 return operation()
@@ -113,9 +124,10 @@ class DiskReserve:
                     raise
 
     def move_slot_to(self, path: str) -> bool:
-        """Rename a preallocated slot to ``path``. Return False if no slot is left. Raises OSError.
+        """Create ``path`` on a full disk by renaming a slot, a small preallocated file, to it.
 
-        Both directories are synced, so that a crash cannot leave a state file that is also a slot.
+        Returns False if no slot is left. Both directories are synced, so that a crash cannot leave
+        the file under both names. Raises OSError.
         """
         for slot in self._slots:
             if self._size_bytes(slot) < self.slot_bytes:
@@ -133,9 +145,9 @@ class DiskReserve:
 
 
 class _ReservingDisk:
-    """A ``Disk`` whose writes use the reserve when there is no free space.
+    """A ``Disk`` that frees reserved space and retries when a write fails on a full disk.
 
-    A sync is never repeated here: after a failed one, only the caller can write the data again.
+    A failed sync is never retried here, because only the caller can write the data again.
     """
 
     def __init__(self, disk: Disk, reserve: DiskReserve) -> None:
@@ -190,10 +202,14 @@ class _ReservingDisk:
 
 
 class _ReservingFile:
-    """A ``DiskFile`` whose writes use the reserve when there is no free space."""
+    """A ``DiskFile`` whose writes fall back on preallocated reserve space if the disk is full."""
 
     def __init__(self, disk: Disk, reserve: DiskReserve, file: DiskFile, new_path: str) -> None:
-        """``new_path`` is set for a file that was just created, which a slot may replace."""
+        """Wrap ``file`` so that its writes can use reserved space when the disk is full.
+
+        ``new_path`` is the file's path if it was just created, and otherwise empty. If the first
+        write to a new file finds no space, a small preallocated file is renamed to take its place.
+        """
         self._disk = disk
         self._reserve = reserve
         self._file = file

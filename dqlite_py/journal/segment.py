@@ -118,10 +118,11 @@ class EntryLocation:
 def encode_batch(
     seed: int, offset: int, hard_state: HardState | None, entries: Sequence[Entry]
 ) -> tuple[bytes, list[EntryLocation]]:
-    """Encode a batch that will be written at ``offset`` in the segment with ``seed``.
+    """Encode ``entries`` and ``hard_state`` as one batch, the unit of a write to the Raft log.
 
-    Returns the bytes and the location of each entry. Both ``offset`` and the length of the bytes
-    are multiples of eight.
+    The batch will be written at ``offset`` in the segment whose CRC seed is ``seed``. Returns the
+    bytes and the location of each entry. Both ``offset`` and the length of the bytes are multiples
+    of eight.
     """
     parts = [b""]
     at = offset + _BATCH.size
@@ -142,7 +143,7 @@ def encode_batch(
 
 
 def _add_record(parts: list[bytes], seed: int, tag: int, kind: int, term: int, index: int, data: bytes) -> int:
-    """Append header, data and padding of one record to ``parts``; return its length."""
+    """Encode one log entry or hard state into ``parts``, and return its padded length in bytes."""
     flags = 0
     if _ZERO_RUN in data:
         data = _stuff(data)
@@ -222,7 +223,7 @@ def decode_batch(data: bytes, seed: int, offset: int) -> DecodedBatch | None:
 
 
 def _checked_record(data: bytes, seed: int, at: int, limit: int) -> bytes | None:
-    """Return the stored bytes of the record at ``at`` if it and its padding are intact."""
+    """Return the payload of the log record at offset ``at``, or None if the record is damaged."""
     if at + _RECORD.size > limit:
         return None
     tag, kind, flags, length, term, index, checksum = _RECORD.unpack_from(data, at)
@@ -300,10 +301,11 @@ class LogIndex:
         raise LogCompacted(f"index {index}")
 
     def add_entry(self, sequence: int, location: EntryLocation) -> None:
-        """Add an entry of segment ``sequence``, replacing all entries from its index on.
+        """Record the location of a log entry, which is stored in the segment numbered ``sequence``.
 
-        An entry at or before ``start`` is not added, but it still removes all later entries, and
-        one at ``start`` sets ``start_term``. The entry must not leave a gap.
+        The entry replaces all entries from its index on, and must not leave a gap. An entry at or
+        before ``start``, the last compacted index, is not added but still removes all later
+        entries. An entry exactly at ``start`` sets ``start_term``.
         """
         slot = location.index - self.start - 1
         if slot < 0:

@@ -30,11 +30,11 @@ class SpareSegment:
 
 
 class SpareSegmentPool:
-    """Keeps one spare log segment ready, so that the writer does not wait for zeroing.
+    """Keeps a preallocated, zeroed segment file (the spare) ready for the Raft log's writer.
 
     One thread at a time may run ``prepare`` while another calls ``take``. No lock is needed:
     ``prepare`` sets the ready spare only when there is none, and ``take`` clears it only when there
-    is one. Only ``take`` uses the disk reserve.
+    is one. Only ``take`` may use the disk space that is reserved for a full disk.
     """
 
     def __init__(self, disk: Disk, reserve: DiskReserve, directory: str, segment_bytes: int, step_bytes: int) -> None:
@@ -62,11 +62,18 @@ class SpareSegmentPool:
         return 0 if spare is None else spare.length
 
     def path_for_reuse(self) -> str | None:
-        """Return a path under which to keep a dropped segment if the disk is full, else None."""
+        """Return a new path for a compacted segment file that should be recycled, or else None.
+
+        A file is recycled as a future segment only if the disk is full and no other file is queued
+        for recycling.
+        """
         return self._new_path("used") if self._lacks_space and not self._reusable else None
 
     def reuse(self, path: str) -> None:
-        """Queue a file to become a spare. It must have no readers, and its name must be durable."""
+        """Queue an existing file to be zeroed and recycled as a future log segment.
+
+        The file must have no readers, and its name must be durable.
+        """
         self._reusable.append(path)
 
     def prepare(self) -> bool:
@@ -112,7 +119,10 @@ class SpareSegmentPool:
         return SpareSegment(path, file, 0)
 
     def _finish_early(self) -> None:
-        """Make a short spare from what was zeroed and synced before the disk became full."""
+        """Handle a full disk by shortening the segment being preallocated to its zeroed part.
+
+        If that part is too short to be useful, the file is deleted.
+        """
         grown, self._in_progress = self._in_progress, None
         if grown is None:
             return
@@ -126,9 +136,9 @@ class SpareSegmentPool:
         self._discard(grown)
 
     def take(self, needed_bytes: int, fallback_bytes: int) -> SpareSegment:
-        """Return a spare segment of at least ``needed_bytes``.
+        """Return a preallocated, zeroed segment file of at least ``needed_bytes``.
 
-        If no such spare is ready, one of at least ``fallback_bytes`` is created now. Raises
+        If none is ready, a file is created now, with at least ``fallback_bytes`` as well. Raises
         DiskFailed. After DiskFull the call may be retried.
         """
         spare = self._ready
@@ -156,16 +166,18 @@ class SpareSegmentPool:
         return self._disk.free_bytes(self._directory) + self._reserve.ballast_size_bytes()
 
     def _discard(self, spare: SpareSegment) -> None:
-        """Delete a spare that cannot be used, to free its space."""
+        """Delete a preallocated segment file that cannot be used, to free its space."""
         spare.file.close()
         with suppress(OSError):  # it holds no data, and the next start removes it
             self._disk.unlink(spare.path)
 
     def close(self) -> None:
-        """Close the ready spare. The next start reuses or removes the files.
+        """Close the preallocated segment that is ready for use.
 
-        A spare that is being zeroed is not closed here: another thread is writing to it, and its
-        descriptor could be reused for another file. It is closed when its last reference is
+        The next start reuses or removes it.
+
+        A segment that is still being zeroed is not closed here: another thread is writing to it,
+        and its descriptor could be reused for another file. It is closed when its last reference is
         dropped.
         """
         self._closed = True
@@ -174,7 +186,7 @@ class SpareSegmentPool:
         self._ready = self._in_progress = None
 
     def _new_path(self, kind: str) -> str:
-        """Return an unused path for a spare, avoiding files that an earlier process left."""
+        """Return an unused path for a preallocated segment, avoiding files of an earlier process."""
         while True:
             self._counts[kind] += 1
             path = f"{self._directory}/{SPARE_PREFIX}{kind}-{self._counts[kind]}{SPARE_SUFFIX}"

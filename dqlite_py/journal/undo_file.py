@@ -1,13 +1,14 @@
-"""The undo file: pages of a database as they were at its base, saved before a checkpoint.
+"""The undo file: old images of database pages, saved before a checkpoint overwrites them.
 
 A log entry that stores a page as a delta can be applied only to the previous image of that page. A
 crash during a checkpoint may leave the page half written or newer. The next start therefore
-restores the pages in this file before it replays the log.
+restores the pages in this file before it replays the log. The pages are saved as of the base index,
+the Raft log index that the database file reflected before the checkpoint.
 
 Format (little-endian): consecutive batches, each ``magic u32, body length u32, base index u64,
-crc32 u32`` and a body, which is an encoded frame batch. The CRC covers the rest of the batch and is
-seeded with the batch's offset. Data after the last batch of the current base is left over from an
-older base and is ignored.
+crc32 u32`` and a body, which is an encoded ``FrameBatch``. The CRC covers the rest of the batch and
+is seeded with the batch's offset. Data after the last batch with the current base index is left
+over from an earlier checkpoint and is ignored.
 """
 
 from __future__ import annotations
@@ -46,10 +47,11 @@ class UndoFile:
         self._is_name_durable = False
 
     def save(self, base: int, numbers: Iterable[int], read_page: Callable[[int], bytes]) -> None:
-        """Durably save the pages ``numbers``, except those that are already saved for ``base``.
+        """Durably save the current images of the pages ``numbers`` before a checkpoint writes any.
 
-        Pages for which ``read_page`` returns no bytes are skipped. Call this before a checkpoint
-        writes its first page. Raises DiskFailed; the call may be retried after DiskFull.
+        ``base`` is the Raft log index that the database file reflects. Pages that are already saved
+        for that index are skipped, and so are pages for which ``read_page`` returns no bytes.
+        Raises DiskFailed; the call may be retried after DiskFull.
         """
         if base != self._base:
             self._base, self._end = base, 0
@@ -93,7 +95,10 @@ class UndoFile:
             self._end += _HEAD_BYTES + len(body)
 
     def saved_pages(self, base: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the number and image of each page saved for ``base``. Raises DiskFailed."""
+        """Yield the number and image of each page that was saved as of the Raft log index ``base``.
+
+        Raises DiskFailed.
+        """
         try:
             if not self._disk.exists(self.path):
                 return
@@ -114,7 +119,7 @@ class UndoFile:
             self._disk.unlink(self.path)
 
     def clear(self) -> None:
-        """Empty the undo file once the database file is complete at a newer base.
+        """Empty the undo file, because a checkpoint has completed and need not be undone.
 
         Raises DiskFailed.
         """
@@ -132,7 +137,10 @@ class UndoFile:
 
 
 def _body_at(file: DiskFile, offset: int, base: int) -> bytes:
-    """Return the body of the batch at ``offset``; empty if it is invalid or for another base."""
+    """Return the encoded pages of the undo file's batch at ``offset``.
+
+    Returns no bytes if the batch is invalid, or was saved for a log index other than ``base``.
+    """
     head = file.pread(_HEAD_BYTES, offset)
     if len(head) < _HEAD_BYTES:
         return b""

@@ -37,16 +37,19 @@ class TransactionBudget(Protocol):
         """Reset the budget because a transaction begins or is rerun."""
 
     def check_usage(self, written_bytes: int, size_bytes: int) -> RequestRefused | None:
-        """Return the error that aborts the transaction, or None if it may continue.
+        """Return the error that should abort the transaction, or None if it is within the budget.
 
-        The transaction has written ``written_bytes`` of pages, which make the database at least
-        ``size_bytes`` large. The last call comes before the commit takes effect, and its values are
-        exact.
+        The transaction has written ``written_bytes`` of pages so far, and the database will have at
+        least ``size_bytes``. The last call for a transaction comes just before its commit takes
+        effect, and has exact values.
         """
 
 
 class _TransactionEnded(Exception):
-    """The job with number ``culprit`` rolled back the whole transaction, not only its savepoint."""
+    """Signals that one request of a write batch rolled back the whole shared transaction.
+
+    ``culprit`` is the position of that request in the batch.
+    """
 
     def __init__(self, culprit: int, refusal: DqliteError) -> None:
         super().__init__(culprit)
@@ -72,7 +75,11 @@ class BatchRunner:
         path: str,
         max_memory_frames: int = NO_LIMIT,
     ) -> None:
-        """A transaction keeps its first ``max_memory_frames`` frames in memory."""
+        """Create a runner for the writer ``connection``.
+
+        A transaction keeps its first ``max_memory_frames`` WAL frames in memory, and the rest on
+        disk.
+        """
         self._connection = connection
         self._wal = wal
         self._index = index
@@ -93,16 +100,18 @@ class BatchRunner:
     ) -> list[Any]:
         """Run ``jobs`` in order in one transaction and commit. Return each job's result or error.
 
-        A job that raises a DqliteError is rolled back alone, and the error is its result. The
-        caller's own counters are rolled back by passing an earlier result of ``mark`` to
-        ``restore``. If a job ends the whole transaction (OR ROLLBACK, RAISE(ROLLBACK), an
-        interrupt), the other jobs are rerun without it. Deferred foreign keys must hold at the end
-        of each job, because a failure at COMMIT could not be attributed to one job.
+        A job is a function that performs one request's writes on the connection. A job that raises
+        a DqliteError is rolled back alone, and the error is its result. ``mark`` saves the caller's
+        own in-memory state, and ``restore`` returns to a saved state after a rollback. If a job
+        ends the whole transaction (OR ROLLBACK, RAISE(ROLLBACK), an interrupt), the other jobs are
+        rerun without it. Deferred foreign keys must hold at the end of each job, because a failure
+        at COMMIT could not be attributed to one job.
 
-        The WAL has ``frames`` frames at the start. If the batch adds more than ``max_frames`` or
-        exceeds the ``budget``, a single job fails with RequestTooLarge or the budget's error, and
-        several jobs raise BatchTooLarge. Also raises Fatal, or any other exception of a job.
-        Everything is rolled back when this method raises.
+        The WAL has ``frames`` frames at the start. The batch is too large if it adds more than
+        ``max_frames`` frames or exceeds ``self.budget``. A single job then fails with
+        RequestTooLarge or the budget's error; with several jobs, this method raises BatchTooLarge.
+        It also raises Fatal, or any other exception of a job. Everything is rolled back when this
+        method raises.
 
         ``validates_before_writing`` promises that the jobs change only rows, only through this
         connection, and raise before their first change. They then run without savepoints. If one
@@ -135,7 +144,10 @@ class BatchRunner:
                 return results
 
     def _set_limits(self, frames: int, max_frames: int) -> None:
-        """Set the size and memory limits for a transaction that starts after ``frames`` frames."""
+        """Set the limits on the WAL growth and the memory of the next transaction.
+
+        The WAL currently has ``frames`` frames, and the transaction may add ``max_frames``.
+        """
         wal = self._wal
         wal.frame_limit = frames + max_frames
         wal.memory_frame_limit = frames + self._max_memory_frames
@@ -146,9 +158,12 @@ class BatchRunner:
             wal.budget_check = partial(self._spend, self.budget, frames)
 
     def _spend(self, budget: TransactionBudget, first: int, frame: int) -> None:
-        """Abort the transaction that began at frame ``first`` if ``frame`` exceeds its budget."""
+        """Abort the running transaction if it has written more than ``budget`` allows.
+
+        ``first`` is the transaction's first WAL frame, and ``frame`` is the one just written.
+        """
         wal = self._wal
-        # The WAL has an overflow file.
+        # Frames can be limited in memory only if the WAL has overflow files.
         if not wal.commit_sizes[frame] and self._max_memory_frames != NO_LIMIT:
             transaction_memory.account_frames(wal, first, frame + 1)
         recent = slice(max(first, frame + 1 - BUDGET_CHECK_INTERVAL_FRAMES), frame + 1)
@@ -220,7 +235,11 @@ class BatchRunner:
         mark: Callable[[], Any],
         restore: Callable[[Any], None],
     ) -> list[Any]:
-        """Run each job in its own savepoint. ``before`` is the result of ``mark`` at the start."""
+        """Run a batch of write jobs in one transaction, each in a savepoint; return their results.
+
+        ``mark`` saves the caller's in-memory state, and ``restore`` reverts it when a job fails.
+        ``before`` is the state that was saved at the start.
+        """
         execute = self._connection.execute
         results: list[Any] = []
         has_effect = False
@@ -253,7 +272,10 @@ class BatchRunner:
         mark: Callable[[], Any],
         restore: Callable[[Any], None],
     ) -> list[Any]:
-        """Run the jobs without savepoints. Raises _SavepointsNeeded if a job needs one."""
+        """Run a batch of write jobs in one transaction, without a savepoint for each job.
+
+        Raises _SavepointsNeeded if a job fails in a way that would require rolling it back alone.
+        """
         connection, total_changes = self._connection, self._connection.total_changes
         results: list[Any] = []
         has_effect = False
@@ -323,7 +345,11 @@ class BatchRunner:
         refused[alive[0]] = self._refusal or RequestTooLarge()
 
     def _as_fatal(self, error: apsw.Error) -> DqliteError:
-        """Translate an error of BEGIN, SAVEPOINT, RELEASE or COMMIT, which no request causes."""
+        """Translate an error of BEGIN, SAVEPOINT, RELEASE or COMMIT into a fatal server error.
+
+        No client request can cause such an error. Only running out of memory is not treated as
+        fatal.
+        """
         failure = translate_error(error, self._path)
         if isinstance(failure, RequestRefused) and not isinstance(failure, OutOfMemory):
             return InvariantBroken(detail=f"transaction control failed: {error}")

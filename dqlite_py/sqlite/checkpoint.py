@@ -1,8 +1,8 @@
-"""Checkpoints, which copy committed frames from the virtual WAL into the database file.
+"""Checkpoints, which copy committed frames from the in-memory WAL into the database file.
 
-SQLite's own checkpoint copies the whole WAL. That could include speculative frames, so writes would
-have to stop first. This checkpoint copies up to a given frame while later writes continue. It takes
-the same locks as SQLite's, so readers see no difference.
+SQLite's own checkpoint copies the whole WAL. That could include frames that Raft has not committed
+yet, so writes would have to stop first. This checkpoint copies up to a given frame while later
+writes continue. It takes the same locks as SQLite's, so readers see no difference.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _SORT_CHUNK_FRAMES: Final = 8192
 class CheckpointResult:
     """The outcome of a checkpoint.
 
-    If ``complete`` is true, the first ``frames`` frames of the WAL's generation are durably in the
-    database file.
+    If ``complete`` is true, the first ``frames`` WAL frames are durably in the database file.
+    Frames are counted from the last restart of the WAL.
     """
 
     complete: bool
@@ -80,7 +80,11 @@ def checkpoint_frames(
 
 
 def opener_retrying_on_disk_full(open_main_file: MainFileOpener | None, release: Callable[[], bool]) -> MainFileOpener:
-    """Return an opener whose files retry a write on a full disk while ``release`` frees space."""
+    """Return a function that opens a database file whose writes are retried on a full disk.
+
+    After each such failure, ``release`` is called to free disk space. The write fails once
+    ``release`` returns False.
+    """
 
     def open_file(name: Any, flags: list[int]) -> apsw.VFSFile:
         file = (open_main_file or open_real_file)(name, flags)
@@ -101,10 +105,10 @@ def opener_retrying_on_disk_full(open_main_file: MainFileOpener | None, release:
 
 
 def _latest_frames(numbers: Sequence[int], first: int, page_count: int) -> list[int]:
-    """Return the last frame of each page, sorted by page number.
+    """Return the position of the newest WAL frame of each page, sorted by page number.
 
-    ``numbers`` has the page number of each frame from ``first`` on. A large transaction has 250,000
-    frames, so they are sorted in chunks, because a sort holds the GIL.
+    ``numbers`` has the page number of each frame from ``first`` on. A sort holds the GIL and a
+    large transaction has 250,000 frames, so they are sorted in chunks.
     """
     page = numbers.__getitem__
     chunks = [

@@ -78,9 +78,10 @@ def _configure(connection: apsw.Connection, cache_kib: int, *, query_only: bool,
 
 @contextmanager
 def views_disabled(connection: apsw.Connection) -> Iterator[None]:
-    """Keep ``pragma_table_list`` from compiling every view, which can take any time and memory.
+    """Disable views on ``connection`` for the duration of the ``with`` block.
 
-    SQLite recompiles all statements of the connection afterwards.
+    This keeps ``pragma_table_list`` from compiling every view, which can take unbounded time and
+    memory. SQLite recompiles all statements of the connection afterwards.
     """
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_VIEW, 0)
     try:

@@ -59,7 +59,11 @@ MAX_FILE_READ_BYTES: Final = 128 << 10  # per read, because apsw holds the GIL w
 
 
 class BatchOutcome(NamedTuple):
-    """The result or DqliteError of each job in a batch, and its changed pages (None if none)."""
+    """The outcome of one write transaction that ran a batch of requests.
+
+    ``results`` has each request's result or DqliteError. ``batch`` has the changed pages, or is
+    None if nothing changed. ``position`` is the new end of the WAL.
+    """
 
     results: list[Any]
     batch: FrameBatch | LargeCommit | None
@@ -67,14 +71,15 @@ class BatchOutcome(NamedTuple):
 
 
 def _no_hook() -> None:
-    """Do nothing. This is the default ``first_step`` hook of a read."""
+    """Do nothing. This is the default for the callback that runs before a read's query."""
 
 
 def _require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalIndex) -> None:
     """Raise CorruptFile if a page of the database is neither in the file nor in the WAL.
 
-    Call this after the replay, which restores the pages that an interrupted checkpoint did not
-    write. SQLite would read a missing page as zeros, or a truncated file as a smaller database.
+    Call this after replaying the Raft log, which restores the pages that an interrupted checkpoint
+    did not write. SQLite would read a missing page as zeros, or a truncated file as a smaller
+    database.
     """
     size_bytes, (frames, page_count) = file.xFileSize(), index.frame_and_page_count()
     page_count = page_count or page_count_from_header(file.xRead(DATABASE_HEADER_BYTES, 0))
@@ -86,12 +91,13 @@ def _require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalInd
 
 
 class Database:
-    """One replicated database: its file, its virtual WAL and its connections.
+    """One replicated database: its file, its in-memory WAL and its connections.
 
-    A new database is in replay mode, in which only frames can be injected. ``open_sql`` ends the
-    replay. Blocking methods must run on the single writer thread unless documented otherwise, and
-    readers never wait for that thread. The process opens the file only through SQLite, because
-    closing any other descriptor of the file would release SQLite's POSIX lock.
+    A newly opened database is in replay mode: pages from the Raft log can be appended to its WAL,
+    but no SQL can run until ``open_sql``. Blocking methods must run on the single writer thread
+    unless documented otherwise, and readers never wait for that thread. The process opens the file
+    only through SQLite, because closing any other descriptor of the file would release SQLite's
+    POSIX lock.
     """
 
     def __init__(
@@ -171,7 +177,7 @@ class Database:
             self._vfs.unregister()
             raise CorruptFile(path=self.path, detail=f"page size {page_size}, not {self.page_size}")
         self._index = WalIndex(self._lock_connection, self.page_size)
-        # Also verifies that the wal-index is not in a -shm file.
+        # This check also verifies that SQLite did not put the wal-index in a -shm file.
         self._vfs.refuse_foreign_files(self.path)
         # The file may be longer than the database on this member only (see ``copy_file``). A log
         # entry must not count the pages beyond the end.
@@ -179,15 +185,19 @@ class Database:
 
     # --- opening and closing ----------------------------------------------------------------------
     def open_sql(self, readers: int) -> None:
-        """End the replay, and open the writer, ``readers`` pooled readers and the inline reader.
+        """End the replay of the Raft log, and open the connections that run SQL.
 
+        These are one writer, a pool of ``readers`` readers, and one reader for the event loop.
         Raises CorruptFile or DiskFailed if SQLite cannot read the database.
         """
         self.end_replay(readers)
         self.ensure_connections()
 
     def end_replay(self, readers: int) -> None:
-        """End the replay, but open no connection until a write or ``ensure_connections``."""
+        """End the replay of the Raft log, but defer opening the SQL connections.
+
+        The first write or a call of ``ensure_connections`` opens them.
+        """
         if self._connections is not None:
             raise InvariantBroken(detail="the database is open for SQL already")
         # An interrupted checkpoint may have torn these pages.
@@ -197,7 +207,10 @@ class Database:
         self.is_dormant = True
 
     def ensure_connections(self) -> None:
-        """Open the connections if the database is dormant. Raises CorruptFile or DiskFailed."""
+        """Open the SQL connections if they were deferred or closed while idle.
+
+        Raises CorruptFile or DiskFailed.
+        """
         if self.is_dormant:
             self._open_connections()
             self.is_dormant = False
@@ -265,15 +278,19 @@ class Database:
             return connections
 
     def _first_page(self) -> bytes:
-        """Return the current first page, verified. Raises apsw.Error.
+        """Return the current image of the database's first page, which has the header.
 
-        The header in the file has no valid checksum while the WAL has a newer page.
+        The page comes from the WAL if it is there, because the older copy in the file then has no
+        valid checksum. Otherwise it is read from the file and verified. Raises apsw.Error.
         """
         frame = self._wal.latest_frame_by_page(self._index.max_frame).get(1)
         return self._file.xRead(self.page_size, 0) if frame is None else self._wal.read_page(frame)
 
     def _close_connections(self) -> None:
-        """Close all connections. Raises ReadersBusy like ``OpenConnections.close``."""
+        """Close all connections.
+
+        If reads are running, interrupt them and raise ReadersBusy instead.
+        """
         if self._connections is not None:
             self._connections.close()
             self._connections = None
@@ -294,7 +311,7 @@ class Database:
         return WalPosition(self._wal.generation, self._wal.dropped_frames + frames, page_count)
 
     def position(self) -> WalPosition:
-        """Return the current end of the WAL, including speculative frames. Thread-safe."""
+        """Return the end of the WAL, including frames that Raft has not committed. Thread-safe."""
         return self._position
 
     def set_committed(self, position: WalPosition) -> None:
@@ -321,7 +338,7 @@ class Database:
 
     @property
     def has_overflow_frames(self) -> bool:
-        """Whether the overflow files have frames that a checkpoint could free. Thread-safe."""
+        """Whether the WAL has frames spilled to disk that a checkpoint could free. Thread-safe."""
         return self._wal.overflow_frames > 0 and not self._staged_frames
 
     @property
@@ -331,12 +348,16 @@ class Database:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the database in bytes, including speculative changes. Thread-safe."""
+        """The database size in bytes, including changes that Raft has not committed. Thread-safe."""
         return self._index.frame_and_page_count()[1] * self.page_size or self._file.xFileSize()
 
     @property
     def checkpoint_space_bytes(self) -> int:
-        """The disk space that the next checkpoint needs for growth and undo pages. Thread-safe."""
+        """The disk space that the next checkpoint needs, in bytes. Thread-safe.
+
+        This is the growth of the database file, plus the old pages that are saved for crash
+        recovery.
+        """
         if self._wal.checkpointed_frames == self._index.max_frame:
             return 0
         try:
@@ -347,10 +368,11 @@ class Database:
 
     # --- writing ----------------------------------------------------------------------------------
     def inject_commit(self, batch: FrameBatch) -> WalPosition:
-        """Append a committed batch to the WAL, make it visible, and return the new end of the WAL.
+        """Append a committed transaction's pages to the WAL, and make them visible to readers.
 
-        This is also allowed during replay. Raises InvariantBroken if there are speculative frames
-        or a local write transaction is open.
+        Returns the new end of the WAL. This is also allowed while the Raft log is replayed. Raises
+        InvariantBroken if the WAL has frames that Raft has not committed, or if a local write
+        transaction is open.
         """
         self._inject(batch, is_last=True)
         self._staged_frames = self.staged_batches = 0
@@ -377,11 +399,14 @@ class Database:
         return ahead
 
     def spill_wal_to_disk(self) -> None:
-        """Put all further frames in the overflow files, because no checkpoint will free memory."""
+        """Store all further WAL frames in temporary files on disk instead of in memory.
+
+        Call this when no checkpoint will run to free the WAL's memory.
+        """
         self._max_memory_frames = 0
 
     def discard_staged_frames(self) -> None:
-        """Remove the frames added by ``stage_frames``, whose last part will never arrive."""
+        """Remove the WAL frames of a partly received transaction whose last part will never arrive."""
         if self._staged_frames:
             self._staged_frames = self.staged_batches = 0
             self._wal.truncate_frames(self._index.max_frame)
@@ -395,12 +420,12 @@ class Database:
         max_frames_bytes: int = UNLIMITED_BYTES,
         validates_before_writing: bool = False,
     ) -> BatchOutcome:
-        """Run ``jobs`` in one transaction, each atomically, and capture the changed pages.
+        """Run the write functions ``jobs`` in one transaction; return results and changed pages.
 
-        The changes are immediately visible to readers, but speculative until ``set_committed``.
-        Raises BatchTooLarge if several jobs together would change more than ``max_frames_bytes`` of
-        pages. Nothing has changed then, and the caller may retry with fewer jobs. See
-        ``BatchRunner.run``.
+        Each job is atomic. Readers see the changes immediately, but the changes can still be rolled
+        back until ``set_committed`` reports that Raft has committed them. Raises BatchTooLarge if
+        several jobs together would change more than ``max_frames_bytes`` of pages. Nothing has
+        changed then, and the caller may retry with fewer jobs. See ``BatchRunner.run``.
         """
         runner, before = self._prepare_write()
         max_frames = max(1, max_frames_bytes // self.page_size)
@@ -417,7 +442,7 @@ class Database:
         return BatchOutcome(results, batch, self._position)
 
     def _prepare_write(self) -> tuple[BatchRunner, WalPosition]:
-        """Prepare the WAL for a new transaction, and return its runner and start position."""
+        """Prepare the WAL for a new transaction; return the ``BatchRunner`` and the WAL's end."""
         if self.is_dormant:
             self.ensure_connections()
         opened, position = self._connections or self._require_connections(), self._position
@@ -434,18 +459,29 @@ class Database:
         return opened.runner, position
 
     def _prune_superseded(self) -> None:
-        """Free page images that later committed frames supersede; index pages change very often."""
+        """Free the memory of WAL page images that later committed frames have replaced.
+
+        This pays off because the pages of SQL indexes are rewritten very often.
+        """
         end = self._committed  # read before the pins, so that a later pin cannot be older
         pinned = self._pins.latest_pinned() or WalPosition(self._wal.generation, 0, 0)
         if end.generation == pinned.generation == self._wal.generation:
             prune_superseded_pages(self._wal, self._index, self._frame_offset(pinned), self._frame_offset(end))
 
     def _frame_offset(self, position: WalPosition) -> int:
-        """Return the number of retained WAL frames up to ``position``. Writer thread only."""
+        """Return how many of the frames now in the WAL are at or before ``position``.
+
+        This differs from ``position.max_frame``, which also counts the frames that checkpoints have
+        removed. Writer thread only.
+        """
         return position.max_frame - self._wal.dropped_frames
 
     def _finish_transaction(self, before: WalPosition, done: bool) -> FrameBatch | LargeCommit | None:
-        """Capture the frames of the transaction that began at ``before``; None if it wrote none."""
+        """Return the pages that the just finished transaction changed, or None if there are none.
+
+        ``before`` is the WAL position at which the transaction began. Unless ``done`` is true, the
+        transaction has failed, and its frames are discarded.
+        """
         wal, first = self._wal, self._frame_offset(before)
         end, page_count = self._index.frame_and_page_count()
         if not done or end == first:
@@ -460,11 +496,11 @@ class Database:
 
     # --- page deltas ------------------------------------------------------------------------------
     def encode_deltas(self, batch: FrameBatch) -> bytes:
-        """Encode the latest commit as deltas against the previous state of its pages.
+        """Encode the pages of the latest commit as deltas against their previous images.
 
-        Two kinds of pages are encoded in full. Pages beyond the end of the database may differ
-        between members. A page of the file without a checksum may be damaged on this member, and
-        then no other member could decode its delta.
+        A page is encoded in full if other members might not have the same previous image. That
+        applies to a page beyond the previous end of the database. It also applies to a page of the
+        file that has no checksum, because it may be damaged on this member.
         """
         page_count = self._last_commit_start.page_count
         before, checksums = self._page_reader_at(self._last_commit_start), self.checksums
@@ -477,15 +513,19 @@ class Database:
         return encode_deltas(batch, shared)
 
     def decode_commit(self, data: bytes) -> FrameBatch:
-        """Decode the next commit, which is encoded as full pages or as deltas.
+        """Decode the changed pages of the next commit from the data of a Raft log entry.
 
-        A page is LOST_PAGE if this database lacks the image that its delta is based on.
-        ``inject_commit`` accepts such a page, and reading it later reports it as damaged.
+        A page may be encoded as a delta against its previous image. If this database lacks that
+        image, the page is returned as the placeholder LOST_PAGE. ``inject_commit`` accepts the
+        placeholder, and a later read of the page reports it as damaged.
         """
         return decode(data, self._page_reader_at(self._position))
 
     def inject_encoded(self, data: bytes) -> CorruptFile | None:
-        """Decode and inject a commit. Return an error if a page could not be reconstructed."""
+        """Decode the pages of a committed Raft log entry, and append them to the WAL.
+
+        Returns an error if a page could not be reconstructed from its delta, and otherwise None.
+        """
         self._damage = None
         batch = self.decode_commit(data)
         self.inject_commit(batch)
@@ -500,13 +540,17 @@ class Database:
         return self._damage or CorruptFile(path=self.path, detail=detail)
 
     def has_lost_pages(self) -> bool:
-        """Return whether the current version of any page is LOST_PAGE."""
+        """Return whether any page is missing because it could not be rebuilt from a delta."""
         frames, page_count = self._index.frame_and_page_count()
         images, newest = self._wal.page_images, self._wal.latest_frame_by_page(frames)
         return any(images[at] == LOST_PAGE for number, at in newest.items() if number <= page_count)
 
     def _page_reader_at(self, end: WalPosition) -> PreviousPageReader:
-        """Return a function that reads pages as of ``end``, and records them as bases of deltas."""
+        """Return a function that reads a page as it was at the WAL position ``end``.
+
+        Deltas are encoded and decoded against these images. The function records each page that it
+        reads, so that a checkpoint saves the page before overwriting it.
+        """
         wal, deltas = self._wal, self._deltas
         newest = wal.latest_frame_by_page(self._frame_offset(end))
 
@@ -550,10 +594,10 @@ class Database:
         return self._transaction_start is not None and self._require_connections().writer.in_transaction
 
     def commit(self) -> BatchOutcome:
-        """Commit the interactive transaction and capture its pages, which are still speculative.
+        """Commit the interactive transaction in SQLite, and return its pages for replication.
 
-        Raises RequestTooLarge after rolling everything back, and InvariantBroken if a deferred
-        foreign key is violated.
+        Raft has not committed the changes yet. Raises RequestTooLarge after rolling everything
+        back, and InvariantBroken if a deferred foreign key is violated.
         """
         before, self._transaction_start = self._transaction_start, None
         if before is None:
@@ -599,11 +643,11 @@ class Database:
 
     # --- rollback and WAL restart -----------------------------------------------------------------
     def rollback_to_committed(self) -> WalPosition:
-        """Discard all speculative frames, and return the committed position, the WAL's new end.
+        """Discard the WAL frames that Raft has not committed, and return the WAL's new end.
 
         If a read or a checkpoint is running, this interrupts the reads and raises ReadersBusy, and
-        the caller must retry. New reads fail with ReadInterrupted from the first attempt until one
-        succeeds. All connections are reopened, so no prepared statement survives.
+        the caller must retry. New reads fail with ReadInterrupted from the first attempt until an
+        attempt succeeds. All connections are reopened, so no prepared statement survives.
         """
         if self._connections is not None:
             self.abort_transaction()
@@ -625,7 +669,9 @@ class Database:
     def restart_wal(self, *, limit_pause: bool = False) -> bool:
         """Free the checkpointed WAL frames, unless a reader or a transaction needs them.
 
-        Returns whether the WAL is now empty. Every write also does this, with ``limit_pause``.
+        Returns whether the WAL is now empty. With ``limit_pause``, nothing is freed if that would
+        block readers for more than a few milliseconds. Every write first calls this with
+        ``limit_pause``.
         """
         wal = self._wal
         if self._transaction_start is not None or self._staged_frames or self._closed:
@@ -647,9 +693,9 @@ class Database:
     ) -> T:
         """Run ``query`` in one read transaction, on a reader thread with a pooled connection.
 
-        ``first_step`` runs after the snapshot is fixed and before ``query``. Any state that it
-        samples is therefore at least as new as the data that ``query`` sees, which may be
-        speculative.
+        The callback ``first_step`` runs after the transaction has taken its snapshot and before
+        ``query``. Any server state that the callback reads is therefore at least as new as the
+        snapshot. The snapshot may include changes that Raft has not committed yet.
 
         Raises ReadInterrupted (retry unless ``stop`` was cancelled), TooManyRequests if all
         connections are in use, StatementFailed or Fatal.
@@ -659,14 +705,18 @@ class Database:
         )
 
     def read_statement(self, query: Callable[[apsw.Connection], T]) -> T:
-        """Run a ``query`` of one statement like ``read``, but without an explicit transaction."""
+        """Run a single-statement ``query`` on a pooled read connection, without BEGIN and ROLLBACK.
+
+        Raises the same errors as ``read``.
+        """
         return STATEMENT_SUPERVISOR.retry_on_oom(partial(self._require_connections().readers.read, query, None))
 
     def read_inline(self, query: Callable[[apsw.Connection], T], *, is_one_statement: bool = False) -> T:
         """Run a short ``query`` on the event loop thread, which has its own read connection.
 
-        With ``is_one_statement`` there is no explicit transaction, which more than halves the cost.
-        ``pause_readers`` does not affect this method. Raises ReadInterrupted during a rollback.
+        With ``is_one_statement`` there is no explicit transaction, which more than halves the time
+        per read. ``pause_readers`` does not affect this method. Raises ReadInterrupted during a
+        rollback.
         """
         first_step = None if is_one_statement else _no_hook
         return STATEMENT_SUPERVISOR.retry_on_oom(
@@ -711,16 +761,24 @@ class Database:
 
     # --- checkpoint thread ------------------------------------------------------------------------
     def pin_committed(self) -> WalPin:
-        """Pin the committed position, so its pages remain for a checkpoint. Event loop only."""
+        """Keep the WAL's committed pages from being freed, so that a later checkpoint can copy
+        them.
+
+        They are retained as long as the returned object is referenced. Event loop only.
+        """
         return self._pins.pin(lambda: self._committed)
 
     def checkpoint(
         self, end: WalPosition | None = None, save: Callable[[set[int], PreviousPageReader], None] | None = None
     ) -> CheckpointResult:
-        """Durably write the database state at ``end`` to its file. Checkpoint thread only.
+        """Durably write the database as of WAL position ``end`` to its file.
 
-        ``end`` defaults to the committed position. Concurrent writes are not copied. Before any
-        page is written, ``save`` receives the numbers of the pages for which the log has deltas,
+        Checkpoint thread only.
+
+        ``end`` defaults to the position that Raft has committed. Concurrent writes are not copied.
+
+        Some log entries store a page as a delta, so replaying them after a crash needs the page's
+        old image. Before any page is written, ``save`` is called with the numbers of those pages
         and a function that reads them from the file. If ``save`` raises, the file is unchanged.
 
         The checkpoint is incomplete if a running read began before ``end``. Raises ReadersBusy
@@ -746,7 +804,10 @@ class Database:
         return CheckpointResult(complete, end.max_frame)
 
     def _read_file_page(self, number: int) -> bytes:
-        """Read a page from the file, or LOST_PAGE beyond its end. Raises DamagedPageError."""
+        """Read a page from the database file, bypassing the WAL. Raises DamagedPageError.
+
+        Returns the empty placeholder LOST_PAGE for a page beyond the end of the file.
+        """
         page_size = self.page_size
         try:
             image: bytes = self._file.xRead(page_size, (number - 1) * page_size)
@@ -780,7 +841,7 @@ class Database:
         return count
 
     def read_file_bytes(self, offset: int, length: int) -> bytes:
-        """Read bytes from the database file; none once it is closed. Writer thread only.
+        """Read bytes from the database file, or return ``b""`` if it is closed. Writer thread only.
 
         Raises DiskFailed or DamagedPage.
         """

@@ -1,4 +1,4 @@
-"""Positions in a virtual WAL, and pins that keep the pages at a position available."""
+"""Positions in the in-memory WAL, and pins that keep a position's pages from being freed."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from weakref import ref
 
 
 class WalPosition(NamedTuple):
-    """A position in the virtual WAL: generation, frame count, and database size in pages.
+    """A position in the in-memory WAL, with the size of the database at that point.
 
-    ``max_frame`` counts all frames of that generation, including those that the WAL has since
-    dropped. ``page_count`` is 0 if the database header does not record it, so that the file size
-    determines it.
+    ``generation`` increases whenever the WAL is emptied and restarted. ``max_frame`` counts all
+    frames since that restart, including checkpointed frames that were dropped. ``page_count`` is
+    the database size in pages, or 0 if the size of the file determines it.
     """
 
     generation: int
@@ -30,7 +30,7 @@ class WalPin:
 
 
 class WalPins:
-    """The pins on one database's WAL.
+    """The pins on one database's WAL. A pin keeps the pages at a WAL position from being freed.
 
     Code that frees pages must read the committed position first, and check the pins afterwards.
     """
@@ -39,12 +39,18 @@ class WalPins:
         self._pins: tuple[ref[WalPin], ...] = ()
 
     def latest_pinned(self) -> WalPosition | None:
-        """Return the latest pinned position; only later frames may be pruned. Thread-safe."""
+        """Return the latest WAL position whose pages must be retained, or None. Thread-safe.
+
+        Only frames after that position may be freed.
+        """
         positions = [hold.position for hold in [one() for one in self._pins] if hold is not None]
         return max(positions, default=None)
 
     def pin(self, committed: Callable[[], WalPosition]) -> WalPin:
-        """Pin the current committed position. Only one thread at a time may call this."""
+        """Return a pin that keeps the pages at the committed WAL position from being freed.
+
+        Only one thread at a time may call this.
+        """
         new_pin = WalPin(committed())
         self._pins = (*(one for one in self._pins if one() is not None), ref(new_pin))
         new_pin.position = committed()  # read it again: only from now on are its pages protected

@@ -66,7 +66,10 @@ def is_read_cancelled() -> bool:
 
 
 def cancel_with_current_read(session: object) -> None:
-    """Make a second connection's statements stop when this thread's read is cancelled."""
+    """Make statements on ``session`` stop when the read that this thread runs is cancelled.
+
+    This is for a read that also runs SQL on a second connection.
+    """
     assert isinstance(session, apsw.Connection)
     session.set_progress_handler(current_cancellation().should_stop, PROGRESS_CHECK_STEPS, id=ReadCancellation)
 
@@ -75,7 +78,11 @@ class StreamedRead:
     """A read whose rows are sent to the client while it is still running."""
 
     def on_start(self, stop: ReadCancellation | None) -> None:
-        """Prepare on the reader thread, before the snapshot is fixed; this may protect ``stop``."""
+        """Prepare for the read on the reader thread, before its transaction takes a snapshot.
+
+        An implementation may set ``stop.is_protected``, so that a long read is not interrupted as
+        early.
+        """
 
     def __call__(self, session: apsw.Connection) -> Any:
         """Run the query on the reader thread."""
@@ -119,10 +126,11 @@ class ReaderPool:
         first_step: Callable[[], None] | None,
         stop: ReadCancellation | None = None,
     ) -> T:
-        """Run ``query`` in a read transaction whose snapshot is fixed before ``first_step`` runs.
+        """Run ``query`` on an idle connection, in a read transaction, and return its result.
 
-        If ``first_step`` is None, ``query`` must be one statement. It runs without an explicit
-        transaction, for at most MAX_SINGLE_STATEMENT_S.
+        The callback ``first_step`` runs after the transaction has taken its snapshot and before
+        ``query``. If ``first_step`` is None, ``query`` must be one statement. It then runs without
+        an explicit transaction, for at most MAX_SINGLE_STATEMENT_S.
 
         Raises ReadInterrupted if the pool is paused or closed, or if the read is interrupted,
         cancelled or too slow. Raises TooManyRequests if all connections are in use, and
@@ -173,8 +181,8 @@ class ReaderPool:
     def interrupt(self, older_than_s: float) -> int:
         """Interrupt the reads that have run for at least ``older_than_s``, and return their number.
 
-        Protected reads are interrupted only if ``older_than_s`` is 0, or after
-        MAX_PROTECTED_READ_S.
+        A read that is marked ``is_protected`` may run for up to MAX_PROTECTED_READ_S, unless
+        ``older_than_s`` is 0.
         """
         # ``close`` sets ``_closed`` and then checks this counter, and this method does the reverse,
         # so a connection is never interrupted while it is being closed.

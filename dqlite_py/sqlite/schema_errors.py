@@ -1,4 +1,4 @@
-"""The SQLite error for a missing table, for packages that must not import apsw."""
+"""The SQLite exception for a missing table, re-exported for packages that must not import apsw."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """A SQLite VFS over temporary files that one connection at a time uses.
 
-The files are reached through the disk seam. They need no locks and no durability.
+The files are accessed through the server's ``DiskFile`` interface. They need no locks and no
+durability.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class ScratchVFS(apsw.VFS):
 
 
 class UnlockedFile:
-    """SQLite's file interface over a ``DiskFile``."""
+    """Adapts a ``DiskFile`` to SQLite's VFS file interface, without locking or syncing."""
 
     def __init__(self, file: DiskFile, on_close: Callable[[], None] | None) -> None:
         self._file = file

@@ -28,7 +28,7 @@ _STOPPED_LENGTH: Final = 30  # the lowest length limit that SQLite supports
 
 
 class OutOfMemory(StatementFailed):
-    """SQLite could not allocate memory for a statement of the server. Nothing has changed."""
+    """SQLite ran out of memory in one of the server's internal statements. Nothing has changed."""
 
 
 OUT_OF_MEMORY_ERRORS: Final = (apsw.NoMemError, MemoryError, OutOfMemory)
@@ -53,10 +53,11 @@ class StatementDeadline(Protocol):
 
 @cache
 def _limits_offset() -> int:
-    """Return the offset of the array of run-time limits in SQLite's connection structure.
+    """Return the byte offset of the array of run-time limits in SQLite's C connection structure.
 
-    ``Connection.limit`` needs the connection's mutex, which a running statement holds. The offset
-    is found by setting distinctive limits on a scratch connection.
+    With this offset, another thread can lower the limits of a running statement.
+    ``Connection.limit`` cannot, because it needs the mutex that the statement holds. The offset is
+    found by setting distinctive limits on a temporary connection and searching for them.
     """
     marks = {
         apsw.SQLITE_LIMIT_LENGTH: 7_654_321,
@@ -74,7 +75,7 @@ def _limits_offset() -> int:
 
 
 class SupervisedStatement:
-    """One user statement under supervision, from before it is compiled until it ends."""
+    """A running user statement that another thread can stop if it uses too much time or memory."""
 
     __slots__ = (
         "_address",
@@ -97,11 +98,12 @@ class SupervisedStatement:
         self.stop_reason: StopReason | None = None
 
     def stop(self, reason: StopReason) -> None:
-        """End the statement as soon as SQLite allows. Only the watchdog's thread calls this.
+        """End the statement as soon as SQLite allows. Only the watchdog thread calls this.
 
-        SQLite checks for an interruption only at jumps, and an expression has none. So the length
-        limits are lowered as well: the next function that returns a text or a blob fails. Call it
-        repeatedly, because SQLite forgets an interruption that arrives before the first step.
+        SQLite checks for an interrupt only at jumps in its bytecode, and evaluating an expression
+        involves none. This method therefore also lowers the connection's length limits, so that the
+        next function that returns a text or a blob fails. Call it repeatedly, because SQLite
+        ignores an interrupt that arrives before the statement's first step.
         """
         self._is_stopping = True
         try:
@@ -120,7 +122,10 @@ class SupervisedStatement:
         return self.stop_reason is not None or self._connection.is_interrupted
 
     def finish(self) -> None:
-        """Undo the effect of ``stop`` on the connection; later calls of ``stop`` do nothing."""
+        """End supervision of the statement, and restore the limits that ``stop`` lowered.
+
+        Later calls of ``stop`` do nothing.
+        """
         # ``stop`` sets its flag before it reads this one, so one of the two threads sees the other.
         self._is_active = False
         while self._is_stopping:
@@ -202,7 +207,7 @@ class StatementSupervisor:
         return apsw.memory_used() - execution.start_bytes > self.budget_bytes // 16
 
     def exceeds_budget(self, execution: SupervisedStatement) -> bool:
-        """Return whether the heap is over the budget, and the statement may be the reason."""
+        """Return whether SQLite's heap is over its budget and has grown much during the statement."""
         used_bytes = apsw.memory_used()
         grown_bytes = used_bytes - execution.start_bytes
         if not self.owns_heap:
@@ -231,10 +236,10 @@ class StatementSupervisor:
         return self._hard_limit_bytes + (self.budget_bytes // 4 if self._reserving else 0)
 
     def retry_on_oom(self, operation: Callable[[], T]) -> T:
-        """Run an operation of the server, and retry it if user statements have taken its memory.
+        """Run an internal operation, and retry it if user statements have exhausted SQLite's heap.
 
-        The first retry may use a reserve above the hard limit. The second has no limit, and all
-        user statements are stopped or refused meanwhile. The operation must be repeatable.
+        The first retry runs with a higher heap limit. The second runs without a limit, and all user
+        statements are stopped or refused meanwhile. The operation must be repeatable.
         """
         try:
             return operation()
@@ -247,7 +252,10 @@ class StatementSupervisor:
             return self._run_in(self._preempting, operation)
 
     def run_with_reserve(self, operation: Callable[[], T]) -> T:
-        """Run an operation of the server with the hard limit raised by the reserve."""
+        """Run an internal operation with SQLite's hard heap limit temporarily raised.
+
+        The extra memory is a quarter of the budget for user statements.
+        """
         return self._run_in(self._reserving, operation)
 
     def _run_in(self, operations: set[object], operation: Callable[[], T]) -> T:

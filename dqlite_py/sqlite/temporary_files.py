@@ -40,13 +40,14 @@ class TemporaryFiles:
         require_space: Callable[[int], None],
         require_journal_space: Callable[[int], None] | None = None,
     ) -> None:
-        """``require_space(n)`` raises OSError if n more bytes would use the disk's reserve.
+        """Set up the creation of SQLite's temporary files in ``directory``.
 
-        ``require_journal_space`` does the same for statement journals. Without it, only the disk
-        itself limits them.
+        ``require_space(n)`` must raise OSError if writing n more bytes would leave too little free
+        disk space. ``require_journal_space`` does the same for statement journals. Without it,
+        their growth is not checked against the free space.
 
-        Each file is unlinked right after it is created in ``directory``. The server empties that
-        directory at startup, in case it crashed in between.
+        Each file is unlinked right after it is created. The server empties the directory at
+        startup, in case it crashed in between.
         """
         self._disk = disk
         self._directory = directory
@@ -104,7 +105,10 @@ def _failure(error: OSError) -> TemporaryFileFailed:
 
 
 class _AccountedFile:
-    """A ``DiskFile`` that counts against the limits, and raises SQLite's errors."""
+    """A temporary file whose size counts against its database's limit for temporary files.
+
+    I/O errors are raised as SQLite errors.
+    """
 
     def __init__(
         self, owner: TemporaryFiles, serial: int, file: DiskFile, require_space: Callable[[int], None] | None
@@ -147,7 +151,10 @@ class _AccountedFile:
 
 
 class _StatementJournal:
-    """A statement journal that stays in memory while short, so deletes work on a full disk."""
+    """A SQLite statement journal that stays in memory until it grows large.
+
+    This lets a DELETE succeed on a full disk.
+    """
 
     def __init__(self, open_file: Callable[[], DiskFile]) -> None:
         self._open_file = open_file
@@ -169,7 +176,10 @@ class _StatementJournal:
             self._content[offset : offset + len(data)] = data
 
     def _spill(self) -> None:
-        """Move the content to a file. After a failure SQLite can still roll back from memory."""
+        """Move the journal from memory to a file.
+
+        If that fails, the journal stays in memory, so SQLite can still roll back the statement.
+        """
         file = self._open_file()
         try:
             file.pwrite(bytes(self._content), 0)
@@ -195,7 +205,10 @@ class _StatementJournal:
 
 
 class DatabaseVFS(VirtualWalVFS):
-    """A ``VirtualWalVFS`` that creates temporary files through ``TemporaryFiles``, if given."""
+    """The SQLite VFS of one replicated database: an in-memory WAL, plus temporary files.
+
+    If ``temporary`` is given, it creates SQLite's temporary files and limits their size.
+    """
 
     def __init__(
         self, wal: VirtualWal, open_main_file: MainFileOpener, sums: PageChecksums, temporary: TemporaryFiles | None

@@ -1,1 +1,4 @@
-"""An in-memory SQLite write-ahead log whose commits can be captured, injected and rolled back."""
+"""An in-memory SQLite write-ahead log, from which commits can be replicated.
+
+A commit's pages can be read out of the WAL, appended to another member's WAL, or rolled back.
+"""

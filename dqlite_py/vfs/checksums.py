@@ -66,7 +66,10 @@ class PageChecksums:
     """
 
     def __init__(self, page_size: int, known: array[int] | None = None) -> None:
-        """``known`` has the checksum of each page from the first on, or UNKNOWN_CHECKSUM."""
+        """Start with the checksums ``known``, or with none.
+
+        ``known`` has an item for each page from the first on: its checksum, or UNKNOWN_CHECKSUM.
+        """
         self._page_size = page_size
         self.checksums: array[int] = array("I") if known is None else known
         self._page_being_written = 0  # 0 if there is none
@@ -148,9 +151,9 @@ class PageChecksums:
     def _reread(self, read: Callable[[int, int], bytes], number: int) -> bytes:
         """Read a page again after a checksum mismatch. Raises DamagedPageError if it still differs.
 
-        A new connection reads the first page from the file before SQLite opens the WAL, and then
-        again through the WAL. A checkpoint may be writing the page at that moment, and then any
-        content is accepted.
+        If a checkpoint is writing the page at that moment, any content is accepted. That happens
+        only when a new connection reads the first page before opening the WAL. It is harmless,
+        because SQLite then reads the page again through the WAL.
         """
         # Sampled first: the write may end during the read.
         page_size, written = self._page_size, self._page_being_written
@@ -160,10 +163,11 @@ class PageChecksums:
         return data
 
     def verify(self, data: bytes, offset: int, length: int) -> None:
-        """Verify ``data``, the result of reading ``length`` bytes from the page at ``offset`` on.
+        """Verify the page checksums of ``data``, which was read from the file at ``offset``.
 
-        Raises DamagedPageError for a page that differs from its checksum. That includes a page that
-        a truncated file lacks, which SQLite would read as zeros.
+        ``length`` is the number of bytes that were requested. Raises DamagedPageError for a page
+        that differs from its checksum. That includes a page that a truncated file lacks, which
+        SQLite would read as zeros.
         """
         view, page_size, first = memoryview(data), self._page_size, offset // self._page_size
         # A copy, because another thread may truncate them.
@@ -195,8 +199,9 @@ class PageChecksums:
     def compute_missing(self, first: int, data: bytes) -> None:
         """Compute the missing checksums for ``data``, the file's pages from ``first`` on.
 
-        Invalidated pages are skipped. After a failed sync their bytes may exist only in the page
-        cache, and the older bytes that reappear later would be reported as damage.
+        Pages from an incomplete checkpoint are skipped. After a failed sync, their new bytes may
+        exist only in the page cache. If the older bytes on disk reappeared later, they would be
+        reported as damage.
         """
         view, page_size = memoryview(data), self._page_size
         for number, at in enumerate(range(0, len(data), page_size), first):

@@ -59,10 +59,11 @@ class FrameBatch(NamedTuple):
 
 
 class LargeCommit(NamedTuple):
-    """A commit that is too large to hold in memory at once, so its pages stay in the WAL.
+    """A commit whose changed pages are too many to copy at once, so they are read from the WAL.
 
-    ``frames`` has their frame indexes (from 0) at the time when the WAL had dropped
-    ``dropped_frames`` frames. The commit must not be rolled back before its pages are read.
+    ``frames`` has the WAL position (from 0) of each changed page. Positions shift when checkpointed
+    frames are dropped from the WAL, so ``dropped_frames`` records how many had been dropped at the
+    time. The commit must not be rolled back before its pages are read.
     """
 
     wal: VirtualWal
@@ -71,7 +72,10 @@ class LargeCommit(NamedTuple):
     dropped_frames: int
 
     def read_batch(self, start: int, end: int) -> FrameBatch:
-        """Return the changed pages [start, end) of this commit as a batch. Writer thread only."""
+        """Read a slice ``[start:end]`` of this commit's changed pages from the WAL.
+
+        Writer thread only.
+        """
         wal = self.wal
         moved = wal.dropped_frames - self.dropped_frames
         places = [at - moved for at in self.frames[start:end]]
@@ -82,12 +86,14 @@ class LargeCommit(NamedTuple):
 def capture_commit(
     wal: VirtualWal, first: int, max_frame: int, max_batch_frames: int = NO_LIMIT
 ) -> FrameBatch | LargeCommit:
-    """Return the pages changed by the single commit in frames [first, max_frame), from 0.
+    """Return the pages that one SQLite commit wrote to the WAL, so that they can be replicated.
 
-    A commit of more than ``max_batch_frames`` frames is returned as a LargeCommit. ``max_frame``
-    comes from the wal-index; later frames are left over from aborted transactions. If a page was
-    written twice, which happens when a transaction exceeds the page cache, its last image is used.
-    Raises InvariantBroken unless exactly the last frame is a commit frame.
+    The commit consists of frames ``first`` to ``max_frame - 1``, counted from 0. Any later frames
+    are left over from aborted transactions. A commit of more than ``max_batch_frames`` frames is
+    returned as a LargeCommit, which reads its pages on demand. If a page was written twice, which
+    happens when a transaction exceeds the page cache, its last image is used.
+
+    Raises InvariantBroken unless the last frame, and no other, is a commit frame.
     """
     sizes = wal.commit_sizes[first:max_frame]
     page_count = sizes.pop()
@@ -111,19 +117,20 @@ def inject_frames(
     is_last: bool = True,
     is_committed: bool = True,
 ) -> int:
-    """Append ``batch`` to the WAL, and make it visible to readers as one commit.
+    """Append the pages of ``batch`` to the WAL, and make them visible to readers as one commit.
 
-    A commit may arrive in several batches. ``staged_frames`` of its frames are then already after
-    the visible end of the WAL, and all become visible with the batch that ``is_last``. Returns the
-    number of frames of the commit so far.
+    A large commit may arrive in several batches. Its frames stay invisible until the call with
+    ``is_last``. ``staged_frames`` is the number of frames that earlier calls appended for this
+    commit, and the new total is returned.
 
-    The first ``max_memory_frames`` frames of a commit stay in memory, and the rest go to the
-    overflow files. If the disk is full, they also stay in memory if Raft has committed the batch;
-    otherwise DiskFull is raised.
+    The first ``max_memory_frames`` frames of a commit stay in memory, and the rest are spilled to
+    temporary files. If the disk is full, a batch that Raft has committed stays in memory; for any
+    other batch DiskFull is raised.
 
     Readers with an open snapshot keep it. WAL_WRITE_LOCK is held throughout, because otherwise a
-    reader could see two different header copies and start a recovery. Raises InvariantBroken if a
-    local transaction holds that lock, or if the batch is empty or has another page size.
+    reader could see two different copies of the wal-index header and start a recovery. Raises
+    InvariantBroken if a local transaction holds that lock, or if the batch is empty or has another
+    page size.
     """
     if batch.page_size != wal.page_size or not batch.pages or not batch.page_count:
         raise InvariantBroken(detail=f"batch of {len(batch.pages)} pages of {batch.page_size}")
@@ -154,10 +161,12 @@ def inject_frames(
 def drop_checkpointed_frames(wal: VirtualWal, index: WalIndex, *, limit_pause: bool = True) -> bool:
     """Remove the checkpointed frames from the WAL. Return False if that is not possible now.
 
-    The remaining frames move to the start of the WAL while readers wait. With ``limit_pause``, only
-    as many are moved as take a few milliseconds. Otherwise as many may be moved as are removed,
-    which takes 0.1 s per gigabyte. The WAL must have no staged frames. Raises InvariantBroken if a
-    local write transaction is open.
+    Readers must wait while the remaining frames move to the start of the WAL, which takes 0.1 s per
+    gigabyte. With ``limit_pause``, the call does nothing if the move would take more than a few
+    milliseconds. Without it, a longer move is allowed if no more frames remain than are removed.
+
+    The WAL must not contain a partly received commit. Raises InvariantBroken if a local write
+    transaction is open.
     """
     if len(wal.page_images) - wal.checkpointed_frames > max(
         _MAX_MOVED_FRAMES, 0 if limit_pause else wal.checkpointed_frames
@@ -183,10 +192,11 @@ def drop_checkpointed_frames(wal: VirtualWal, index: WalIndex, *, limit_pause: b
 
 
 def prune_superseded_pages(wal: VirtualWal, index: WalIndex, first: int, end: int) -> None:
-    """Free the page images in frames [first, end) that a later frame in that range supersedes.
+    """Free the memory of WAL frames whose page is written again by a later frame.
 
-    Nothing is freed while a read is running; later reads see all of these frames. The caller
-    ensures that the frames are committed, and that no checkpoint ends inside the range.
+    Only frames ``first`` to ``end - 1`` are considered. Nothing is freed while a read is running,
+    because its snapshot may need the older images. The caller ensures that the frames are
+    committed, and that no checkpoint ends inside the range.
     """
     locked: list[tuple[int, int]] = []
     if end - wal.pruned_up_to < MIN_FRAMES_TO_PRUNE:
@@ -286,7 +296,11 @@ def has_deltas(data: bytes) -> bool:
 
 
 def decode_cost_bytes(data: bytes) -> int:
-    """Estimate the cost of decoding a batch, as the equivalent bytes of compressed full pages."""
+    """Estimate the CPU work of decoding an encoded batch of pages, measured in bytes.
+
+    For full page images this is the encoded size. Deltas are much smaller than the pages that they
+    produce, so each counts as at least half a page.
+    """
     if data[0] != DELTAS_LZ4:
         return len(data)
     _, size_bits, _, count = _DELTAS.unpack_from(data)
@@ -304,11 +318,13 @@ def _no_previous_page(_number: int) -> bytes:
 
 
 def decode(data: bytes, read_previous: PreviousPageReader = _no_previous_page) -> FrameBatch:
-    """Decode the result of ``encode`` or ``encode_deltas``. Deltas need ``read_previous``.
+    """Decode the changed pages of a commit, as encoded by ``encode`` or ``encode_deltas``.
 
-    A page is LOST_PAGE if ``read_previous`` does not return the image that its delta is based on.
-    Raises InvariantBroken if the bytes are not a complete batch of a known encoding: they have
-    passed the log's CRC, so the program that wrote them is incompatible with this one.
+    A delta needs the page's previous image, which ``read_previous`` returns. If that image is
+    missing or wrong, the page is returned as the placeholder LOST_PAGE.
+
+    Raises InvariantBroken if the bytes are not a complete batch of a known encoding. They have
+    passed the log's CRC, so the program that wrote them must be incompatible with this one.
     """
     if len(data) >= _DELTAS.size and data[0] == DELTAS_LZ4:
         try:

@@ -189,9 +189,9 @@ class VirtualWal:
             self._overflow_start = 0
 
     def latest_frame_by_page(self, end: int) -> dict[int, int]:
-        """Return the last frame of each page among the first ``end`` frames, which are committed.
+        """Return a map from page number to its newest frame among the first ``end`` WAL frames.
 
-        Only the writer thread may call this.
+        Those frames must be committed. Only the writer thread may call this.
         """
         if self._newest_end != end:
             if self._newest_end > end:  # pragma: no cover - concurrent rollback
@@ -207,7 +207,10 @@ class VirtualWal:
         return list(latest.values())
 
     def _find_latest(self, latest: dict[int, int], start: int, end: int) -> None:
-        """Add frames [start, end) to ``latest``, in chunks because each update holds the GIL."""
+        """Record in ``latest`` the newest frame of each page among frames ``start`` to ``end - 1``.
+
+        The work is done in chunks, because each update of the dictionary holds the GIL.
+        """
         for at in range(start, end, _SCAN_CHUNK_FRAMES):
             frames = range(at, min(at + _SCAN_CHUNK_FRAMES, end))
             latest.update(zip(self.page_numbers[frames.start : frames.stop], frames, strict=True))
@@ -224,8 +227,9 @@ class VirtualWal:
         return self._overflow.read(self.page_size, (self._overflow_start + frame) * self.page_size)
 
     def append_frames(self, numbers: Sequence[int], images: Sequence[bytes], max_memory_frames: int) -> None:
-        """Append frames without a commit mark; the first ``max_memory_frames`` stay in memory.
+        """Append pages to the WAL as frames, none of which is marked as a commit frame.
 
+        The first ``max_memory_frames`` stay in memory, and the rest are spilled to temporary files.
         Raises DiskFailed, or DiskFull without appending anything.
         """
         rest = images[max_memory_frames:] if self._overflow is not None else ()
@@ -246,7 +250,10 @@ class VirtualWal:
         self.overflow_frames += len(rest) - rest.count(LOST_PAGE)
 
     def restart(self) -> None:
-        """Remove all frames and start a new generation. No reader may be using any frame."""
+        """Remove all frames, and increment ``generation``, the counter of WAL restarts.
+
+        No reader may be using any frame.
+        """
         self.truncate_frames(0)
         self.generation += 1
         self.checkpointed_frames = self.dropped_frames = self._overflow_start = 0
@@ -262,7 +269,10 @@ class VirtualWal:
         return self._read_with_headers(amount, offset, frame, rest)
 
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
-        """Store a WAL header, frame header or page. Raises FullError above ``frame_limit``."""
+        """Store a WAL header, frame header or page that SQLite writes.
+
+        Raises FullError if the WAL would have more than ``frame_limit`` frames.
+        """
         frame, rest = divmod(offset - WAL_HEADER_BYTES, self.frame_bytes)
         length = len(data)
         if frame >= len(self.page_images):
@@ -291,7 +301,10 @@ class VirtualWal:
         self._recovery_headers = None
 
     def _write_overflow(self, frame: int, data: bytes) -> None:
-        """Write a page to the overflow files. A full disk fails only the transaction."""
+        """Spill the page of a WAL frame to a temporary file.
+
+        A full disk fails only the transaction.
+        """
         assert self._overflow is not None
         offset = (self._overflow_start + frame) * self.page_size
         try:
@@ -339,7 +352,7 @@ class VirtualWal:
         return False
 
     def xSectorSize(self) -> int:  # noqa: N802
-        """Return 512 bytes; never used for padding because frames need none."""
+        """Return 512 as the sector size. SQLite does not pad this WAL to sector boundaries."""
         return 512
 
     def xDeviceCharacteristics(self) -> int:  # noqa: N802
@@ -353,10 +366,11 @@ class VirtualWal:
         self.truncate_frames(0)  # remove any frames that a savepoint of this transaction left
 
     def _read_with_headers(self, amount: int, offset: int, frame: int, rest: int) -> bytes:
-        """Serve a read that includes a header or checksum, which is rare.
+        """Serve one of SQLite's rare WAL reads that include a header or checksum, not only a page.
 
-        SQLite does this in walRewriteChecksums, where any checksum works, and in a recovery, which
-        needs valid ones.
+        Headers are not stored, so they are built on demand. SQLite reads them in
+        walRewriteChecksums, which accepts any checksum, and in WAL recovery, which needs valid
+        checksums.
         """
         if offset == 0 and amount == WAL_HEADER_BYTES:
             return self._begin_recovery()
@@ -372,11 +386,17 @@ class VirtualWal:
         raise InvariantBroken(detail=f"WAL read of {amount} bytes at {offset}")
 
     def _page_for_checksum(self, frame: int) -> bytes:
-        """Return a frame's page for a recovery, which only checksums it; zeros if it is lost."""
+        """Return the page image in ``frame``, or zeros if that image was freed or lost.
+
+        Zeros suffice because SQLite's WAL recovery uses the page only to compute a checksum.
+        """
         return bytes(self.page_size) if self.page_images[frame] == LOST_PAGE else self.read_page(frame)
 
     def _begin_recovery(self) -> bytes:
-        """Return a WAL header and prepare frame headers with a valid checksum chain."""
+        """Return a WAL header for SQLite's WAL recovery, which rebuilds the wal-index.
+
+        Also prepares the frame headers that the recovery reads next, with valid checksums.
+        """
         if not self.page_images:
             return b""
         self.recovery_count += 1
@@ -396,10 +416,10 @@ class VirtualWal:
 class MainDatabaseFile(apsw.VFSFile):
     """The main database file on the real file system, with writes and syncs that release the GIL.
 
-    apsw holds the GIL during file operations. All threads of the server would therefore wait for a
-    sync, or for a write that the kernel throttles. Both bypass apsw and call SQLite's own file
-    methods, through a connection that does nothing else. ``PageChecksums.attach_to_file`` can
-    replace the methods of an instance.
+    apsw holds the GIL during file operations, so a sync or a write that the kernel throttles would
+    block all threads of the server. This class therefore bypasses apsw for writes and syncs. It
+    calls SQLite's own file methods, through a connection that does nothing else.
+    ``PageChecksums.attach_to_file`` can replace the methods of an instance.
     """
 
     def __init__(self, path: str, name: Any, flags: list[int]) -> None:
@@ -455,7 +475,11 @@ def open_real_file(name: Any, flags: list[int]) -> apsw.VFSFile:
 
 
 def sqlite3_file_of(connection: apsw.Connection) -> tuple[int, Any]:
-    """Return the ``sqlite3_file`` of a connection's database, and its methods after iVersion."""
+    """Return the address of the ``sqlite3_file`` of a connection's database, and its methods.
+
+    The methods are the function pointers of ``sqlite3_io_methods``, which follow its iVersion
+    field.
+    """
     pointer = ctypes.c_void_p()
     connection.file_control("main", apsw.SQLITE_FCNTL_FILE_POINTER, ctypes.addressof(pointer))
     if not pointer.value:  # pragma: no cover - defensive
@@ -467,11 +491,11 @@ def sqlite3_file_of(connection: apsw.Connection) -> tuple[int, Any]:
 
 
 class VirtualWalVFS(apsw.VFS):
-    """The SQLite VFS that gives all connections of a database one virtual WAL and checksum table.
+    """The SQLite VFS through which a database's connections share its in-memory WAL.
 
-    ``open_main_file`` opens the main database file, and the simulator substitutes its own. It must
-    return a subclass of ``apsw.VFSFile`` over ``unix-excl``, whose locks and shared memory are
-    needed.
+    It also verifies the page checksums of the main database file. ``open_main_file`` opens that
+    file, and tests with a simulated disk substitute their own function. The function must return a
+    subclass of ``apsw.VFSFile`` over ``unix-excl``, whose locks and shared memory are needed.
     """
 
     def __init__(self, wal: VirtualWal, open_main_file: MainFileOpener, checksums: PageChecksums) -> None:
@@ -494,15 +518,19 @@ class VirtualWalVFS(apsw.VFS):
         return BoundedTemporaryFile(BASE_VFS, name, flags)
 
     def xFullPathname(self, name: str) -> str:  # noqa: N802
-        """Return the real path of ``name``; apsw treats SQLite's symlink result as an error."""
+        """Return the absolute path of ``name``, with symbolic links resolved.
+
+        SQLite's own method returns a special code for a symbolic link, which apsw treats as an
+        error.
+        """
         return os.path.realpath(name)
 
     def xAccess(self, pathname: str, flags: int) -> bool:  # noqa: N802
-        """Return whether a file exists. A WAL file never does."""
+        """Return whether a file exists. The WAL is in memory, so a ``-wal`` file never does."""
         return not pathname.endswith("-wal") and super().xAccess(pathname, flags)
 
     def xDelete(self, filename: str, syncdir: bool) -> None:  # noqa: N802
-        """Delete a file; a WAL file never exists."""
+        """Delete a file. Deleting the WAL does nothing, because it exists only in memory."""
         if not filename.endswith("-wal"):
             super().xDelete(filename, syncdir)
 
@@ -532,7 +560,11 @@ class BoundedTemporaryFile(apsw.VFSFile):
         super().xWrite(data, offset)
 
     def xClose(self) -> None:  # noqa: N802
-        """Truncate the file in steps and close it, because apsw holds the GIL during each step."""
+        """Close the file after truncating it in small steps.
+
+        apsw holds the GIL during file operations, so freeing a large file at once would block all
+        threads.
+        """
         size = self.xFileSize()
         while size > TRUNCATE_STEP_BYTES:
             size -= TRUNCATE_STEP_BYTES
@@ -597,13 +629,13 @@ class WalIndex:
         return self._words[_PAGE_COUNT]
 
     def frame_and_page_count(self) -> tuple[int, int]:
-        """Return ``max_frame`` and ``page_count``."""
+        """Return the number of WAL frames that readers can see, and the database size in pages."""
         words = self._words
         return words[_MAX_FRAME], words[_PAGE_COUNT]
 
     # --- locks ----------------------------------------------------------------------------------
     def try_lock(self, slot: int, count: int = 1) -> bool:
-        """Take ``count`` exclusive locks from ``slot`` on. Return False if one is held."""
+        """Take ``count`` exclusive wal-index locks from ``slot`` on; return False if one is held."""
         result = self._shm_lock(self._file, slot, count, _LOCK | _EXCLUSIVE)
         if result == apsw.SQLITE_OK:
             return True
@@ -706,11 +738,10 @@ class WalIndex:
         words[0:_HEADER_WORDS] = header
 
     def restart(self, numbers: Sequence[int], page_count: int) -> None:
-        """Rebuild the index for a WAL with only the pages ``numbers``.
+        """Rebuild the wal-index for a restarted WAL whose frames hold the pages ``numbers``.
 
-        The caller holds all read locks.
-
-        As when SQLite restarts a WAL, the salts change and the read marks are cleared.
+        As when SQLite restarts a WAL, the salts change and the read marks are cleared. The caller
+        holds all read locks.
         """
         words = self._words
         words[_SALT] = (words[_SALT] + 1) & _MASK
@@ -737,7 +768,10 @@ class WalIndex:
             self.unlock(FIRST_READ_LOCK, READ_LOCK_COUNT)
 
     def _cleanup(self, region: int, keep: int) -> None:
-        """Remove a region's entries after the first ``keep``, which aborted commits left."""
+        """Clear all but the first ``keep`` entries of one 32 KiB region of the wal-index.
+
+        The cleared entries are left over from transactions that were rolled back.
+        """
         pages, slots = self._region(region)
         for slot in range(_HASH_SLOTS):
             if slots[slot] > keep:
@@ -773,7 +807,11 @@ def _always_busy(_file: int, _slot: int, _count: int, _flags: int) -> int:
 
 
 def _locate(frame: int) -> tuple[int, int, int]:
-    """Return the region of ``frame`` (from 1), its position there (from 0) and the capacity."""
+    """Return where the wal-index stores the entry for ``frame``, which counts from 1.
+
+    The result is the number of the 32 KiB region, the position in it (from 0), and the number of
+    frames that the region can hold.
+    """
     if frame <= FIRST_REGION_FRAMES:
         return 0, frame - 1, FIRST_REGION_FRAMES
     region, position = divmod(frame - FIRST_REGION_FRAMES - 1, INDEX_REGION_FRAMES)

@@ -135,6 +135,6 @@ class AppFunctions:
         finally:
             for install in installers:
                 install(connection, False)
-            # They replaced some of the server's functions.
+            # Restore the server's functions that the application's had replaced.
             if not django_functions.FUNCTION_NAMES.isdisjoint(self.names):
                 django_functions.register_functions(connection, Authorizer.for_connection(connection))

@@ -123,12 +123,12 @@ def rewrite_for_replication(sql: str) -> str:
 
 
 def hide_server_tables(sql: str) -> str:
-    """Rewrite a query on the schema so that it omits the server's tables. Other SQL is unchanged.
+    """Rewrite a query on ``sqlite_schema`` so that it omits the internal ``_dqlite_`` tables.
 
-    Libraries process every table that they find in the schema. A CTE replaces the schema table, and
-    it can provide the rowid only as a column that ``*`` would include. A query that uses both is
-    therefore not rewritten. The rewrite only inserts text near the start, so offsets shift by a
-    constant.
+    Client libraries would otherwise process those tables like the user's own. The rewrite adds a
+    CTE that shadows the schema table. A CTE can provide the rowid only as an ordinary column, which
+    ``*`` would include, so a query that uses both the rowid and ``*`` is not rewritten. Other SQL
+    is also unchanged. Text is inserted only near the start, so error offsets shift by a constant.
     """
     if "_" not in sql:
         return sql
@@ -169,14 +169,15 @@ _ROWIDS: Final = frozenset(("rowid", "_rowid_", "oid"))
 
 
 class Authorizer:
-    """The SQLite authorizer of one connection, with its limits, emulated state and caches.
+    """The SQLite authorizer of one connection, which decides what users' statements may do.
 
-    It allows everything while ``enabled`` is false. Setting an authorizer makes SQLite recompile
-    all statements, so each connection keeps one for its lifetime, and disables it for the server's
-    own statements.
+    It also holds the connection's resource limits, the current client's settings and the schema
+    caches. Setting an authorizer makes SQLite recompile all statements, so each connection keeps
+    one for its lifetime. For the server's internal statements, ``enabled`` is set to false, which
+    allows everything.
 
-    SQLite does not call the authorizer for a cached statement, so users' statements are cached
-    separately, by USER_STATEMENT_FLAG.
+    SQLite does not call the authorizer for a cached statement. Users' statements are therefore
+    prepared with USER_STATEMENT_FLAG, which caches them separately from internal ones.
     """
 
     def __init__(self, connection: apsw.Connection) -> None:
@@ -230,7 +231,7 @@ class Authorizer:
         return touched
 
     def refresh_schema(self, connection: apsw.Connection) -> None:
-        """Update the cached analysis to the schema that the connection's transaction sees."""
+        """Update the cached facts about the schema, and the limits derived from it, if it changed."""
         was_enabled, self.enabled = self.enabled, False
         try:
             self.limits.refresh_schema(self._schema.refresh(connection))
@@ -238,11 +239,19 @@ class Authorizer:
             self.enabled = was_enabled
 
     def reset_write_count(self) -> None:
-        """Reset the count of write operations, because the statement may be compiled again."""
+        """Reset the count of write operations that SQLite reported while compiling the statement.
+
+        The count limits nested triggers and foreign key actions. Without the reset, recompiling the
+        statement would count its writes twice.
+        """
         self._writes = 0
 
     def seed_changes_for_triggers(self) -> None:
-        """Before a write, make changes() return the client's value inside triggers that call it."""
+        """Before a write, make SQL's changes() return the current client's count inside triggers.
+
+        This is needed because clients share the connection. It does nothing if no trigger can call
+        changes().
+        """
         if self._schema.may_call_changes:
             was_enabled, self.enabled = self.enabled, False
             try:
@@ -252,7 +261,10 @@ class Authorizer:
 
     @classmethod
     def for_connection(cls, connection: apsw.Connection) -> Authorizer:
-        """Return a connection's authorizer; install it and the SQL functions on first use."""
+        """Return the connection's ``Authorizer``, installing it on first use.
+
+        The first use also registers the server's SQL functions and sets SQLite's length limits.
+        """
         authorizer = connection.authorizer
         if not isinstance(authorizer, Authorizer):
             authorizer = cls(connection)
@@ -273,7 +285,10 @@ class Authorizer:
         return self.inline_limits is not None
 
     def begin_change_log(self, connection: apsw.Connection) -> ChangeLog | None:
-        """Start the change log for a new request and return it, or None if it is disabled."""
+        """Start recording a request's row changes for change data capture.
+
+        Returns the connection's ``ChangeLog``, or None if the database's change log is disabled.
+        """
         if self._log is None:
             self._log = ChangeLog(connection, self.state.internal_statements, self.schema_token)
         return self._log if self._log.begin() else None
@@ -281,7 +296,10 @@ class Authorizer:
     def __call__(
         self, operation: int, first: str | None, second: str | None, database: str | None, source: str | None
     ) -> int:
-        """Return SQLITE_OK or SQLITE_DENY. See sqlite3_set_authorizer for the arguments."""
+        """Allow or deny one operation of a statement that SQLite is compiling.
+
+        Returns SQLITE_OK or SQLITE_DENY. See sqlite3_set_authorizer for the arguments.
+        """
         if not self.enabled:
             self._internal_calls += 1
             return apsw.SQLITE_OK
@@ -332,7 +350,7 @@ class Authorizer:
 
 
 def schema_token(connection: object) -> int:
-    """Return a number that identifies the schema that a session sees; see ``schema_identity``."""
+    """Return a hash of the schema that ``connection`` sees, for use as a cache key."""
     assert isinstance(connection, apsw.Connection)
     return Authorizer.for_connection(connection).schema_token()
 

@@ -1,9 +1,11 @@
 """Replacements for the built-in functions that take quadratic time with a long second argument.
 
-A connection gets one only when a statement or its schema needs it (see ``function_costs``). It
-stays until the connection closes, as SQLite cannot restore a built-in. Plain texts and blobs are
-handled in Python in linear time. All other arguments go to SQLite's own function on a side
-connection if that is cheap, and are refused if it is not. So a result always equals SQLite's.
+A replacement is installed on a connection only when a statement or the schema needs it (see
+``function_costs``). It stays until the connection closes, because SQLite cannot restore a built-in
+function. Plain texts and blobs are handled in Python in linear time. Other arguments are passed to
+SQLite's own function on a separate in-memory connection, or refused if they are too large. A result
+therefore always equals SQLite's.
+
 A text that is not valid UTF-8 cannot pass through Python, and fails the statement.
 """
 
@@ -120,7 +122,11 @@ class BoundedFunctions:
             raise apsw.InterruptError("interrupted")
 
     def _call_builtin(self, name: str, product_max: int, *values: Any) -> Any:
-        """Return the result of SQLite's own function, which runs without the GIL."""
+        """Return the result of SQLite's original built-in function ``name`` for ``values``.
+
+        The call runs on a separate in-memory connection, without the GIL. Raises TooBigError if the
+        product of the first two arguments' sizes exceeds ``product_max``.
+        """
         if values[0] is None or values[1] is None:
             return None
         if not self._is_cheap(values[0], values[1], product_max):
@@ -134,7 +140,7 @@ class BoundedFunctions:
         return self._side_connection.execute(call, values).fetchall()[0][0]
 
     def end_statement(self) -> None:
-        """Close the side connection if the finished statement opened one."""
+        """Close the in-memory connection, if any, on which the statement ran SQLite's built-ins."""
         if self._side_connection is not None:
             self._side_connection.close(True)
             self._side_connection = None

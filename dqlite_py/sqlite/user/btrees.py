@@ -51,26 +51,31 @@ class BTree(NamedTuple):
 
     @property
     def placeholder_name(self) -> str:
-        """The name of the placeholder table for this b-tree."""
+        """The name of the plain table that temporarily stands for this b-tree in the schema."""
         return f"btree_{self.schema_row.root_page}"
 
     @property
     def columns(self) -> list[str]:
-        """The column names of the placeholder table for this b-tree."""
+        """The column names of the plain table that stands for this b-tree during a restore."""
         return [f"field_{number}" for number in range(len(self.fields))]
 
     def create_sql_for_reading(self) -> str:
-        """Return a CREATE TABLE that reads the records in stored order and needs no collation.
+        """Return a CREATE TABLE for a placeholder table through which this b-tree can be read.
 
-        A record that is older than an ALTER TABLE ADD COLUMN lacks the last fields, so the
-        placeholder has the original defaults.
+        The placeholder needs no collation, and returns the records in their stored order. It keeps
+        the original column defaults, because a record that is older than an ALTER TABLE ADD COLUMN
+        lacks the last fields.
         """
         columns = [f"{name} {field}" for name, field in zip(self.columns, self.fields, strict=True)]
         columns[0] = f"{self.columns[0]} DEFAULT {_NO_FIELDS}"
         return self._create(columns, self.columns[:1] if self.key_ordering else [])
 
     def create_sql_for_writing(self) -> str:
-        """Return a CREATE TABLE that stores values unchanged, in the order of the original."""
+        """Return a CREATE TABLE for a placeholder table that receives a copy of this b-tree.
+
+        The placeholder stores values without type conversion. For a table, it keeps the original
+        key order.
+        """
         key = [f"{name} {order}" for name, order in zip(self.columns, self.key_ordering, strict=False)]
         return self._create(self.columns, key if self.schema_row.kind == "table" else self.columns[:1])
 
@@ -85,7 +90,10 @@ def schema_rows(connection: Connection) -> list[SchemaRow]:
 
 
 def describe_btrees(connection: Connection, rows: Iterable[SchemaRow]) -> list[BTree]:
-    """Return the b-trees of the schema objects ``rows``. The original schema must be loaded."""
+    """Return a description of the b-tree of each table and index in the schema ``rows``.
+
+    ``connection`` must still have the file's original schema, not one of placeholder tables.
+    """
     trees = []
     for row in rows:
         kind = row.kind.lower()
@@ -124,7 +132,10 @@ def _fields(connection: Connection, table: SchemaRow) -> dict[int, str]:
 
 
 def placeholder_rows(trees: Iterable[BTree]) -> list[SchemaRow]:
-    """Return the schema in which each b-tree is read through its placeholder."""
+    """Return ``sqlite_schema`` rows that declare each b-tree as a plain placeholder table.
+
+    With this schema, SQLite can read the b-trees without the original collations and functions.
+    """
     return [
         SchemaRow(
             number,
@@ -139,7 +150,11 @@ def placeholder_rows(trees: Iterable[BTree]) -> list[SchemaRow]:
 
 
 def original_rows(connection: Connection, rows: Iterable[SchemaRow], trees: Iterable[BTree]) -> list[SchemaRow]:
-    """Return ``rows`` with the root pages that their placeholders have in a copy of the file."""
+    """Return the ``sqlite_schema`` ``rows``, updated with their root pages in a copy of the file.
+
+    ``connection`` is open on the copy, where the b-trees have moved and are still declared as
+    placeholder tables.
+    """
     placed = {row.name: row.root_page for row in schema_rows(connection)}
     root_pages: Mapping[int, int] = {tree.schema_row.rowid: placed[tree.placeholder_name] for tree in trees}
     return [row._replace(root_page=root_pages.get(row.rowid, 0)) for row in rows]
@@ -153,11 +168,11 @@ def write_schema(connection: Connection, rows: Iterable[SchemaRow]) -> None:
 
 
 def has_bad_record(connection: Connection, tree: BTree, table: BTree) -> bool:
-    """Return whether ``tree`` has an empty record, or an index entry for a row missing in
-    ``table``.
+    """Return whether the b-tree ``tree`` has an empty record or a dangling index entry.
 
-    The placeholder schema must be loaded. Raises apsw.CorruptError for a record that cannot be
-    decoded.
+    An index entry is dangling if its rowid is missing in ``table``. The schema of ``connection``
+    must declare the b-trees as placeholder tables (see ``placeholder_rows``). Raises
+    apsw.CorruptError for a record that cannot be decoded.
     """
     first, last = f"entry.{tree.columns[0]}", f"entry.{tree.columns[-1]}"
     # typeof() decodes the record up to a field without loading a large value.
@@ -170,7 +185,10 @@ def has_bad_record(connection: Connection, tree: BTree, table: BTree) -> bool:
 
 
 def copy_records(source: Connection, target: Connection, tree: BTree) -> None:
-    """Insert all records of a table's placeholder into its placeholder in another file."""
+    """Copy all records of a table's b-tree from the database ``source`` to ``target``.
+
+    In both databases, the b-tree must be declared as a plain table named ``tree.placeholder_name``.
+    """
     columns = tree.columns if tree.key_ordering else ["rowid", *tree.columns]
     names, marks = ", ".join(columns), ", ".join("?" * len(columns))
     records = source.execute(f"SELECT {names} FROM {tree.placeholder_name}")  # noqa: S608

@@ -75,7 +75,11 @@ class LoggedTable:
     """A user table, with the columns that the change log records for its rows."""
 
     def __init__(self, name: str, columns: Sequence[tuple[str, int, int]], *, without_rowid: bool) -> None:
-        """``columns`` has the ``name``, ``hidden`` and ``pk`` values of pragma_table_xinfo."""
+        """Determine which columns of the table ``name`` the change log records.
+
+        ``columns`` has the ``name``, ``hidden`` and ``pk`` values of pragma_table_xinfo for each
+        column.
+        """
         self.name = name
         self.number = -1  # its position in the table list of the pending changes
         self.has_virtual_columns = any(hidden == _COMPUTED for _, hidden, _ in columns)
@@ -98,7 +102,10 @@ class LoggedTable:
             self.columns.insert(0, key)
 
     def logged_row(self, rowid: int, values: Row) -> Row:
-        """Return the values to record: no generated columns, and the rowid if it is the key."""
+        """Return a row's values as the change log records them.
+
+        Generated columns are omitted. If the table has no primary key, the rowid is put first.
+        """
         if self.pick_values is not None:
             values = self.pick_values(values)
         return values if self.has_key else (rowid, *values)
@@ -132,9 +139,11 @@ class ChangeLog:
     def __init__(
         self, connection: apsw.Connection, internal_statements: InternalStatementScope, schema_token: Callable[[], int]
     ) -> None:
-        """The log's own statements run inside the ``internal_statements`` context.
+        """Create the recorder of row changes for the writer ``connection``.
 
-        The cached tables are rebuilt whenever ``schema_token`` changes; see ``schema_identity``.
+        Its own SQL runs inside the ``internal_statements`` context, so that the client's counters
+        are not affected. ``schema_token`` returns a hash of the schema; the cached table
+        definitions are reloaded when that hash changes.
         """
         self._connection: Any = connection  # its rows are untyped
         self._internal_statements = internal_statements
@@ -157,7 +166,10 @@ class ChangeLog:
         self._pack = msgpack.Packer().pack
 
     def begin(self) -> bool:
-        """Discard an earlier request's pending changes, and return whether the log is enabled."""
+        """Start recording row changes for a new request, and return whether the log is enabled.
+
+        Changes that an earlier request left unwritten are discarded.
+        """
         if self._changes:
             self._truncate(0)
         self._statement_start = 0
@@ -197,7 +209,10 @@ class ChangeLog:
             self._record_reread(table.name)
 
     def _record_touched(self) -> None:
-        """Record the changed rows of tables with virtual columns, as the statement left them."""
+        """Read and record the rows that the statement changed in tables with virtual columns.
+
+        For tables with virtual generated columns, SQLite's preupdate hook provides only the rowids.
+        """
         touched, self._touched = self._touched, {}
         for name, rows in touched.items():
             table = self._tables.get(name)
@@ -235,7 +250,7 @@ class ChangeLog:
         self._changes.append(self._pack(("reread", name)))
 
     def _truncate(self, count: int) -> None:
-        """Discard all pending changes except the first ``count``."""
+        """Discard the buffered row changes after the first ``count``."""
         del self._changes[count:]
         self._size_bytes = sum(map(len, self._changes)) + _CHANGE_BYTES * count
         self._reread.clear()
@@ -259,10 +274,11 @@ class ChangeLog:
             self._record_current_rows(table, old, rowid)
 
     def end_statement(self, sql: str, *, flush: bool) -> None:
-        """Record the remaining effects of a finished statement, including schema changes.
+        """Record a finished statement's schema changes, and any row changes not yet recorded.
 
-        Set ``flush`` if the next statement may be rolled back without this one. Pass an empty
-        ``sql`` if the statement can only have reverted the schema to an earlier state.
+        ``flush`` writes the buffered changes to the log table. Set it if the next statement may be
+        rolled back on its own. Pass an empty ``sql`` to record no schema change, as after a
+        rollback to a savepoint.
         """
         before = self._objects
         has_new_schema = self._refresh_schema() and self._objects != before
@@ -300,10 +316,12 @@ class ChangeLog:
             self._record_reread(table.name)
 
     def record_restore(self, replaced: ChangeLog) -> None:
-        """Record, as one transaction, that this database replaces the one of ``replaced``.
+        """Record in the change log, as one transaction, that the database was restored from a file.
 
-        The old schema is dropped and the new one created. Rows are not listed: every table gets a
-        "reread", which also reaches consumers that ignore schema changes.
+        ``replaced`` is the change log of the database before the restore. The transaction drops the
+        old schema and creates the new one. Instead of listing rows, it has a "reread" record for
+        each table, which tells consumers to read the whole table again. That also reaches consumers
+        that ignore schema changes.
         """
         for (kind, name), (table, _) in reversed(replaced._objects.items()):
             sql = f"DROP {kind.upper()} IF EXISTS {quote_identifier(name)}"
@@ -345,7 +363,11 @@ class ChangeLog:
         self._logged_tables.clear()
 
     def _chunks(self) -> Iterator[bytes]:
-        """Yield the pending changes in chunks, each of which starts with the full table list."""
+        """Yield the buffered changes in encoded chunks, one for each row of the change log table.
+
+        Each chunk starts with the names and columns of all changed tables, so it can be decoded
+        alone.
+        """
         head = self._pack([(table.name, table.columns) for table in self._logged_tables])
         chunk, size_bytes = [head], 0
         for change in self._changes:
@@ -425,10 +447,11 @@ def parse_retention_pragma(sql: str) -> int | None:
 
 
 def set_retention(session: Any, retention_bytes: int, newest: int) -> None:
-    """Set the change log's retention in bytes. 0 disables the log and deletes it.
+    """Set how many bytes of row changes the change log retains. 0 disables and deletes the log.
 
-    ``newest`` is the index of the last Raft entry. A new log derives its first position from that
-    index, so positions keep increasing even if the log is disabled and enabled again.
+    ``newest`` is the index of the last Raft entry. A new change log starts its sequence numbers
+    (positions) from that index, so they keep increasing even if the log is disabled and enabled
+    again.
     """
     execute = session.execute
     for (name,) in execute("SELECT name FROM sqlite_schema WHERE name GLOB ?", (f"{_RETENTION_PREFIX}*",)).fetchall():

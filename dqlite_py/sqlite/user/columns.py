@@ -36,7 +36,7 @@ def describe_statement(
 
 
 def describe_cursor(cursor: apsw.Cursor, *, qualified: bool) -> Any:
-    """Return a cursor's columns. If ``qualified``, table columns are named table.column."""
+    """Return a cursor's result columns, with names like "table.column" if ``qualified``."""
     if not qualified:
         return cursor.description
     return [
@@ -51,10 +51,11 @@ def names_and_types(description: Any) -> list[tuple[str, str]]:
 
 
 def refresh_schema_for_pragma(connection: apsw.Connection, sql: str) -> None:
-    """Make SQLite reload a changed schema if ``sql`` is a pragma.
+    """If ``sql`` is a pragma, make SQLite first reload the schema in case it has changed.
 
-    For an unknown table, a pragma returns no rows without checking whether another connection has
-    created the table. A read transaction already makes that check when it begins.
+    Otherwise a pragma about a table that another connection has just created would return no rows.
+    Inside a read transaction this is unnecessary, because SQLite checks the schema when the
+    transaction begins.
     """
     if _PRAGMA.match(sql):
         connection.execute("SELECT 1 FROM sqlite_schema LIMIT 0")

@@ -52,7 +52,11 @@ class ConnectionLimits:
         self.statement_limits = DEFAULT_LIMITS  # of the running or the last statement
 
     def refresh_schema(self, token: int) -> None:
-        """Analyze the schema if it has changed, and replace the functions that it needs."""
+        """Recompute the limits that the schema imposes on statements, if the schema has changed.
+
+        ``token`` is a hash of the current schema. If the schema calls a built-in function in a way
+        that could take quadratic time, a linear-time replacement is installed.
+        """
         if token != self._schema_token:
             objects = list(schema_objects(self._connection))
             self._schema = SchemaCosts(objects, self._schema)
@@ -62,7 +66,10 @@ class ConnectionLimits:
             self._schema_token = token
 
     def add_snippet_checks(self, sql: str) -> str:
-        """Return ``sql`` with the checks of ``fts_snippets``. Refresh the schema first."""
+        """Add a limit on the matches per row to calls of snippet() and highlight() in ``sql``.
+
+        Both FTS5 functions take quadratic time. Call ``refresh_schema`` first.
+        """
         checked = fts_snippets.add_match_checks(sql, self._schema.fts3_fts4_tables)
         if checked != sql and not self._has_snippet_check:
             fts_snippets.register_match_check(self._connection)
@@ -72,11 +79,12 @@ class ConnectionLimits:
     def begin(
         self, sql: str, runs: Sequence[Any], table_access: TableAccess, deadline: StatementDeadline | None
     ) -> bool:
-        """Start supervising a statement, and return whether a cached program may be used for it.
+        """Start enforcing a statement's limits; return whether a cached compilation may be used.
 
-        If the schema has costly calls, a program that was compiled for another schema must not be
-        used. SQLite would recompile it with different views and triggers after the limits were
-        chosen.
+        If the schema's views or triggers call slow functions, the limits depend on which of them
+        the statement uses. A statement that was compiled under an older schema is then not reused.
+        SQLite would silently recompile it, perhaps with other views and triggers, after the limits
+        were chosen.
         """
         if not table_access.are_costly_calls_known:
             table_access.costly_calls, table_access.are_costly_calls_known = (CostlyCalls.find_in(sql), True)
@@ -90,19 +98,30 @@ class ConnectionLimits:
         return not self._schema or table_access.schema_token == self._schema_token
 
     def supervise_internal_work(self, deadline: StatementDeadline | None) -> SupervisedStatement:
-        """Supervise the server's own work on an untrusted file, as in a restore, until ``end``."""
+        """Apply the time and memory limits of user statements to internal SQL, until ``end``.
+
+        This is for work on an untrusted file, as in a restore.
+        """
         self.supervised_statement = STATEMENT_SUPERVISOR.start(self._connection, deadline)
         return self.supervised_statement
 
     def restrict_for_all_tables(self) -> None:
-        """Lower the length limits for statements that compute any index or generated column."""
+        """Lower SQLite's length limits so that any index or generated column is quick to compute.
+
+        This is for operations that may evaluate the expressions of every table, such as an
+        integrity check.
+        """
         table_access = TableAccess()
         table_access.evaluates_any_table = True
         self.statement_limits = DEFAULT_LIMITS
         self.lower_length_limits(table_access)
 
     def lower_length_limits(self, table_access: TableAccess) -> None:
-        """Lower the length limits for a statement that is compiled and about to run."""
+        """Lower SQLite's limits on value and LIKE pattern length for a statement about to run.
+
+        The limits keep each function call short, because SQLite cannot interrupt a call. The
+        statement must already be compiled.
+        """
         if self._schema:
             table_access.schema_token = self._schema_token
             self.statement_limits = self._schema.limits_for(
@@ -114,10 +133,11 @@ class ConnectionLimits:
             self._connection.limit(_LENGTH, limits.max_value_bytes)
 
     def largest_constant_bytes(self, sql: str, runs: Sequence[Any], threshold_bytes: int) -> int:
-        """Return the size of the statement's largest literal or parameter.
+        """Return the size in bytes of the statement's largest literal or bound parameter.
 
-        Values below ``threshold_bytes`` may be ignored. SQLite does not copy a constant for each
-        column that returns it, so its heap limit does not bound the size of such a row.
+        Values below ``threshold_bytes`` may be ignored. The caller uses the size to bound a result
+        row. SQLite's heap limit cannot do that, because a constant that is returned in many columns
+        is in the heap only once.
         """
         size_bytes = self.statement_limits.literal_bytes
         if 4 * len(sql) > threshold_bytes:
@@ -161,7 +181,7 @@ class ConnectionLimits:
             self._connection.release_memory()
 
     def _evict_programs(self) -> None:
-        """Flush apsw's statement cache by running new statements; apsw has no call for that."""
+        """Empty apsw's statement cache by running dummy statements; apsw has no call to clear it."""
         serial = self._connection.cache_stats()["misses"]
         for number in range(STATEMENT_CACHE_SIZE):
             self._connection.execute(f"SELECT {serial}, {number} LIMIT 0")

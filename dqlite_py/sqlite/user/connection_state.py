@@ -42,7 +42,10 @@ _MAX_SEEDED_CHANGES: Final = 1009
 
 
 class _Counter:
-    """A virtual table that discards inserted rows. The object is also its own module."""
+    """A virtual table that discards inserted rows. Inserting n rows sets changes() to n.
+
+    The object also serves as its own virtual table module.
+    """
 
     def Connect(self, *_: object) -> tuple[str, Any]:  # noqa: N802 - apsw's names
         return "CREATE TABLE counter(n)", self
@@ -58,9 +61,10 @@ DATA_VERSION_TABLE: Final = "pragma_data_version"
 
 
 class _DataVersion:
-    """Replaces SQLite's table of this name, which describes the server's own connection.
+    """A virtual table that makes ``pragma_data_version`` return the current client's value.
 
-    One object is the module, the table and its one-row cursor.
+    SQLite's own table of that name would describe the shared server connection. This one class
+    serves as the module, the table and its one-row cursor.
     """
 
     def __init__(self, value: int = 0) -> None:
@@ -164,10 +168,10 @@ class ConnectionStateEmulator:
             self._seeded_changes = self._connection.changes()
 
     def seed_changes(self) -> None:
-        """Make SQLite's own changes() counter match the client's before a statement runs.
+        """Make SQLite's own changes() counter match the current client's before a statement runs.
 
-        Inside a trigger, changes() counts the trigger's own statements, and returns to the earlier
-        value afterwards. Only SQLite knows whether a call comes from inside a trigger.
+        The server normally answers changes() from the client's state. But inside a trigger,
+        changes() must count the trigger's own statements, and only SQLite's counter tracks that.
         """
         self._seeded_changes = min(self._changes, _MAX_SEEDED_CHANGES)
         if self._connection.changes() == self._seeded_changes:
@@ -180,7 +184,10 @@ class ConnectionStateEmulator:
             self._connection.execute(_COUNT, (self._seeded_changes,))
 
     def clear_seeded_changes(self) -> None:
-        """Stop using SQLite's changes() counter, which other clients will change next."""
+        """Make changes() return the client's saved count again, instead of SQLite's own counter.
+
+        Other clients share the connection, and their statements will overwrite SQLite's counter.
+        """
         self._seeded_changes = None
 
     def _sql_changes(self, *_: object) -> int:

@@ -48,7 +48,7 @@ class FunctionContext(Protocol):
 # --- dates and times ------------------------------------------------------------------------------
 @lru_cache(64)
 def _zone(name: str) -> tuple[Any, timedelta]:
-    """Return the time zone and the extra offset for a zone name, which may end with an offset."""
+    """Parse a time zone name such as "Europe/Paris" or "UTC+02:00" into a zone and an offset."""
     from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
     try:
@@ -239,7 +239,10 @@ def _regexp_function(caller: FunctionContext) -> Callable[[Any, Any], bool]:
 
 
 def _text_functions(connection: apsw.Connection) -> dict[str, Callable[..., Any]]:
-    """Return the text functions, whose results respect the connection's length limit."""
+    """Return the SQL functions lpad, rpad, repeat and reverse, by name.
+
+    Their results respect the connection's length limit.
+    """
 
     def checked(chars: int, *parts: str) -> int:
         width = 1 if all(map(str.isascii, parts)) else _WIDEST_CHARACTER_BYTES

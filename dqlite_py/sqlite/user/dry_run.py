@@ -1,4 +1,7 @@
-"""Dry runs of statements on an empty in-memory database, to find errors before creating one."""
+"""Dry runs of statements on an empty in-memory database.
+
+They find errors in the statements before a real database is created to run them.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +29,10 @@ def dry_run_on_empty_database(
     *,
     read_only: bool = False,
 ) -> StatementError | None:
-    """Run ``statements`` on an empty in-memory database, and return the error of the first to fail.
+    """Run ``statements`` on an empty in-memory database, and return the first error.
 
-    Returns None if a server might accept all of them, or if ``is_late`` returns True first.
+    Only errors that every server version would report are returned. Returns None if there is no
+    such error, or if the timeout check ``is_late`` returns True first.
     """
     with closing(apsw.Connection(":memory:")) as connection:
         connection.execute(f"PRAGMA query_only = {read_only:d}; BEGIN")

@@ -1,7 +1,9 @@
-"""A bound for FTS5's snippet() and highlight(), which take quadratic time in the matches of a row.
+"""A limit on the matches per row for the FTS5 functions snippet() and highlight().
 
-They cannot be interrupted, and a replacement could not call them. So each call in a statement is
-wrapped in a check of the number of matches. SQLite does not allow them in views or triggers here.
+Both take quadratic time in the number of matches and cannot be interrupted. They cannot be
+overridden with a checking wrapper, because the wrapper could not call the original. Each call in a
+statement's text is therefore wrapped in a check of the number of matches. Views and triggers need
+no check, because this server's SQLite settings forbid the functions there.
 """
 
 from __future__ import annotations
@@ -30,7 +32,10 @@ _ADDED: Final = re.compile(rf"(?:{_M})?CASE{_M}WHEN {_CHECK}\(.*?\){_M}THEN | EN
 
 
 def register_match_check(connection: apsw.Connection) -> None:
-    """Register the FTS5 function that ``add_match_checks`` inserts into statements."""
+    """Register the FTS5 function that refuses rows with too many matches for snippet().
+
+    ``add_match_checks`` inserts calls of this function before snippet() and highlight().
+    """
     connection.register_fts5_function(_CHECK, _check)
 
 
@@ -82,11 +87,18 @@ def add_match_checks(sql: str, fts3_fts4_tables: Container[str]) -> str:
 
 
 def _is_rewritable(words: list[str]) -> bool:
-    """Return whether SQLite runs the statement's expressions now, and stores none of them."""
+    """Return whether checks can be inserted into the statement with the tokens ``words``.
+
+    That is so if SQLite evaluates the expressions immediately, rather than storing them in the
+    schema as for a view or trigger.
+    """
     first = [word for word in words[:12] if word != ";"]
     return bool(first) and (first[0] in _REWRITABLE or first[:2] == ["create", "table"])
 
 
 def remove_match_checks(text: str) -> str:
-    """Remove the inserted match checks from a column name or a part of a statement."""
+    """Remove the checks that were inserted around snippet() and highlight() calls from ``text``.
+
+    ``text`` is a result column name or a part of a statement.
+    """
     return _ADDED.sub("", text) if _MARK in text else text

@@ -1,10 +1,11 @@
-"""Static bounds for the built-in functions whose cost is the product of two argument sizes.
+"""Limits for the built-in SQL functions whose run time is the product of two argument sizes.
 
-SQLite cannot interrupt a function call. Nearly always one argument (the pattern, the needle, the
-set of characters, the patch) is a short constant, and the call is linear in the other. This module
-finds the size of that argument in the text of a statement or a schema. Where it is long or
-computed, the function is replaced (``bounded_functions``) or the statement gets a lower length
-limit. See docs/decisions/0019-statement-limits.md for the measurements.
+Examples are LIKE, instr(), trim() and json_patch(). SQLite cannot interrupt a function call. Nearly
+always one argument (the pattern, the needle, the set of characters, the patch) is a short constant,
+and the call is linear in the other. This module finds the size of that argument in the text of a
+statement or a schema. Where it is long or computed, the function is replaced
+(``bounded_functions``) or the statement gets a lower length limit. See
+docs/decisions/0019-statement-limits.md for the measurements.
 """
 
 from __future__ import annotations
@@ -72,14 +73,22 @@ TOKEN_PATTERN: Final = re.compile(
 
 
 class ConstantOperand(NamedTuple):
-    """A constant function argument: the size of its literals, and its parameter numbers."""
+    """A SQL function argument that consists only of literals and bound parameters.
+
+    It has the total size of the literals and the numbers of the parameters, so its size is known
+    before the statement runs.
+    """
 
     literal_bytes: int
     parameters: tuple[int, ...]
 
 
 class StatementLimits(NamedTuple):
-    """The size limits and function replacements that keep each call in a statement short."""
+    """The limits that keep each SQL function call in one statement from running too long.
+
+    They bound the sizes of values and patterns, and name the built-in functions that must be
+    replaced with linear-time versions.
+    """
 
     max_value_bytes: int = MAX_VALUE_BYTES
     max_pattern_bytes: int = SHORT_PATTERN_BYTES
@@ -118,7 +127,10 @@ DEFAULT_LIMITS: Final = StatementLimits()
 
 
 class CostlyCalls:
-    """The calls in one SQL text to functions whose cost is the product of two argument sizes."""
+    """The calls in one SQL text that can take quadratic time, such as LIKE and instr().
+
+    Their run time is the product of two argument sizes.
+    """
 
     __slots__ = ("_calls", "_names")
 
@@ -137,7 +149,10 @@ class CostlyCalls:
 
     @classmethod
     def find_in(cls, sql: str) -> CostlyCalls | None:
-        """Return the costly calls in ``sql``, or None if it has none."""
+        """Find the calls in ``sql`` that can take quadratic time, such as LIKE and instr().
+
+        Returns None if there are no such calls.
+        """
         lowered = sql.lower()
         for stem in _STEMS:
             if stem in lowered:
@@ -146,7 +161,7 @@ class CostlyCalls:
         return None
 
     def limits_for(self, parameters: Any = ()) -> StatementLimits:
-        """Return the limits for running the statement with these parameter values."""
+        """Return the size limits that keep the statement's function calls fast with ``parameters``."""
         allowance = DEFAULT_LIMITS
         for name, operand in self._calls:
             size_bytes = None if operand is None else self._size(operand, parameters)
@@ -164,7 +179,11 @@ class CostlyCalls:
 
 
 def _limits_for_call(name: str, size_bytes: int | None) -> StatementLimits:
-    """Return the limits for one call, given its argument's size (None if it is computed)."""
+    """Return the limits that keep one call of the SQL function ``name`` from running too long.
+
+    ``size_bytes`` is the size of its pattern, search string or similar argument, or None if that
+    argument is computed at run time.
+    """
     if name in _REPLACEABLE:
         if size_bytes is not None and size_bytes <= _REPLACEABLE[name]:
             return DEFAULT_LIMITS
@@ -207,7 +226,11 @@ def _is_bound(word: str) -> bool:
 
 
 def _arguments(tokens: Sequence[str]) -> Iterable[tuple[str, int, bool]]:
-    """Yield each costly call: its name, its costly argument's start, and if it is an operator."""
+    """Yield each call in ``tokens`` of a SQL function that can take quadratic time.
+
+    Each item has the function's name, the token position of its pattern or similar argument, and
+    whether the function is an operator (LIKE, GLOB or MATCH).
+    """
     open_calls: list[str] = []  # for each open parenthesis: the call that awaits its first comma
     name = ""
     for at, word in enumerate(tokens):
@@ -226,7 +249,10 @@ def _arguments(tokens: Sequence[str]) -> Iterable[tuple[str, int, bool]]:
 
 
 def _is_operator(tokens: Sequence[str], at: int) -> bool:
-    """Return False where a word such as ``match`` is certainly the name of a table or a column."""
+    """Return whether the word LIKE, GLOB or MATCH at token position ``at`` may be an operator.
+
+    Returns False only if the word is certainly the name of a table or a column.
+    """
     before = tokens[at - 1].lower() if at else ","
     after = tokens[at + 1] if at + 1 < len(tokens) else ","
     if before in ("into", "table", "exists", "references", ".") or after in (",", ")", "=", ";"):
@@ -237,7 +263,10 @@ def _is_operator(tokens: Sequence[str], at: int) -> bool:
 
 
 def _operand(tokens: Sequence[str], start: int, numbers: Sequence[int], *, is_operator: bool) -> ConstantOperand | None:
-    """Return the expression at ``start`` if it is made of constants, or None if it is not."""
+    """Parse the function argument at token ``start``, to determine its size before it runs.
+
+    Returns None unless the argument consists of literals and bound parameters.
+    """
     size_bytes, parameters, depth, expects_term = 0, [], 0, True
     window = [*tokens[start : start + _MAX_OPERAND_TOKENS + 1], ";", ";"]
     for at, word in enumerate(window[:_MAX_OPERAND_TOKENS]):
@@ -269,11 +298,15 @@ def _operand(tokens: Sequence[str], start: int, numbers: Sequence[int], *, is_op
 
 
 class SchemaCosts:
-    """The limits that the expressions in a schema impose on statements."""
+    """The size limits that statements need because the schema calls potentially slow functions.
+
+    For example, a view, trigger or index may use LIKE with a long pattern.
+    """
 
     def __init__(self, objects: Iterable[tuple[str, str, str, str]], earlier: SchemaCosts | None = None) -> None:
-        """``objects`` has the type, name, table and SQL of each table, index, view and trigger.
+        """Find the calls in a schema that can take quadratic time, and derive limits from them.
 
+        ``objects`` has the type, name, table and SQL of each table, index, view and trigger.
         Definitions that were already in the ``earlier`` schema are not analyzed again.
         """
         known = {} if earlier is None else earlier.limits_by_text_hash
@@ -299,7 +332,11 @@ class SchemaCosts:
         return bool(self._by_name or self._fts5_tables)
 
     def limits_for(self, own: StatementLimits, names: Collection[str], *, any_table: bool) -> StatementLimits:
-        """Return the limits for a statement that uses these tables, views and triggers."""
+        """Merge a statement's ``own`` size limits with those of the schema objects that it uses.
+
+        ``names`` are its tables, views and triggers. With ``any_table``, the limits of all tables
+        apply.
+        """
         allowance = own.merge(self._of_tables) if any_table else own
         for name in names:
             allowance = allowance.merge(self._by_name.get(name, DEFAULT_LIMITS))
@@ -317,15 +354,16 @@ def _limits_for_definition(sql: str) -> StatementLimits:
 
 
 def schema_text_bytes(connection: Any) -> int:
-    """Return the size of the schema's SQL text, including comments, which take no parsed memory."""
+    """Return the total size of the schema's SQL text in bytes, including comments."""
     query = "SELECT total(octet_length(sql) + octet_length(name)) FROM main.sqlite_schema"
     return int(connection.execute(query).fetchall()[0][0])
 
 
 def schema_objects(connection: Any) -> Iterable[tuple[str, str, str, str]]:
-    """Yield type, name, table and SQL of the schema objects that may need limits.
+    """Yield type, name, table and SQL of the schema objects that may be expensive to evaluate.
 
-    Invalid UTF-8 in the definitions is replaced.
+    These may have slow function calls, long literals or deep nesting. Invalid UTF-8 in the
+    definitions is replaced.
     """
     for row in connection.execute(_SCHEMA_OBJECTS):
         kind, name, table, sql = ((part or b"").decode(errors="replace") for part in row)

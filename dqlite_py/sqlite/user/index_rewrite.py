@@ -1,8 +1,9 @@
 """Query rewriting that lets virtual tables use indexes on expressions.
 
-SQLite passes a virtual table only constraints on its columns. Each indexed expression is therefore
-a hidden column, and this module substitutes that column for the expression in WHERE and ON clauses.
-When in doubt the text is left unchanged, which gives the same result more slowly.
+SQLite tells a virtual table about constraints on its columns, but not about constraints on
+expressions. Each indexed expression is therefore declared as a hidden column, and this module
+substitutes that column for the expression in WHERE and ON clauses. When in doubt the text is left
+unchanged, which gives the same result more slowly.
 """
 
 from __future__ import annotations
@@ -42,7 +43,11 @@ class _Select:
 
 
 def rewrite_indexed_expressions(sql: str, tables: Mapping[str, VirtualTableSource]) -> str:
-    """Replace indexed expressions in ``sql`` with hidden columns, keeping the text's length."""
+    """Rewrite ``sql`` so that virtual tables can use their indexes on expressions.
+
+    Each indexed expression is replaced with the hidden column that holds its value. The text keeps
+    its length, so error offsets stay valid.
+    """
     indexed = {
         name: _Table(table.columns, [_words(one) for one in table.indexes.values()])
         for name, table in tables.items()
@@ -109,14 +114,21 @@ def _skip_arguments(words: Sequence[str], at: int) -> int:
 
 
 def _alias(words: Sequence[str], at: int) -> str:
-    """Return the possible alias of the table at ``at``. Returning a keyword is harmless."""
+    """Return the token that may be the alias of the table named at token position ``at``.
+
+    If the table has no alias, the result may be a keyword, which is harmless.
+    """
     behind = _skip_arguments(words, at + 1)
     behind += words[behind : behind + 1] == ["as"]
     return words[behind] if behind < len(words) else words[at]
 
 
 def _match(words: Sequence[str], at: int, names: Mapping[str, _Table]) -> tuple[str, int] | None:
-    """Return the hidden column for the expression at ``at``, and the position of its last token."""
+    """Match the tokens from position ``at`` on against the tables' indexed expressions.
+
+    Returns the name of the hidden column that holds the matching expression, and the position of
+    the expression's last token. Returns None if no expression matches.
+    """
     for table in {id(table): table for table in names.values()}.values():
         for number, expression in enumerate(table.expressions):
             last, qualifiers = at, set()

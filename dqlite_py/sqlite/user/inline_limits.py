@@ -30,7 +30,7 @@ NON_INLINE_PRAGMAS: Final = frozenset(("function_list", "integrity_check", "modu
 
 
 class AuthorizerState(Protocol):
-    """The part of a connection's ``Authorizer`` that the inline limits use."""
+    """The attributes of a connection's ``Authorizer`` that ``InlineLimits`` needs."""
 
     enabled: bool  # true while a user's statement runs
     state: ConnectionStateEmulator
@@ -62,9 +62,9 @@ class InlineLimits:
         connection.set_progress_handler(self._should_interrupt, PROGRESS_CHECK_STEPS, id=InlineLimits)
 
     def begin(self, state: ConnectionState, is_late: Callable[[], bool]) -> None:
-        """Start a statement with the client's ``state``.
+        """Prepare to run a statement on the event loop, with the client's connection ``state``.
 
-        It is interrupted once ``is_late`` is true.
+        The statement is interrupted once the timeout check ``is_late`` returns True.
         """
         self._progress_checks, self._watchdog_checks, self._is_late = 0, 0, is_late
         if state is not self._applied_state:
@@ -77,12 +77,20 @@ class InlineLimits:
         return self._authorizer.enabled and (self._progress_checks > MAX_PROGRESS_CHECKS or self._is_late())
 
     def is_overdue(self) -> bool:
-        """Count a watchdog check, and return whether the statement has run for a whole period."""
+        """Return whether the statement has run too long.
+
+        The watchdog thread calls this periodically.
+
+        The second call returns True, because at least one whole watchdog period has then passed.
+        """
         self._watchdog_checks += 1
         return self._watchdog_checks >= _MAX_WATCHDOG_CHECKS
 
     def page_faults(self) -> int:
-        """Return 0 to the watchdog: an inline statement ends before it can use much memory."""
+        """Return 0 as the statement's page fault count, by which the watchdog estimates memory use.
+
+        A statement that runs on the event loop ends before it can use much memory.
+        """
         return 0
 
 

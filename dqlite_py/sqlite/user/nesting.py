@@ -56,7 +56,7 @@ def has_compound_select(sql: str) -> bool:
 
 
 class _Group:
-    """The parser's state for one open parenthesis."""
+    """The nesting depth measured so far inside one open parenthesis of a SQL text."""
 
     __slots__ = ("child_depth", "depth", "is_definition", "operators", "terms")
 
@@ -67,7 +67,9 @@ class _Group:
         self.terms = 0  # siblings that SQLite nests internally
 
     def end_item(self) -> int:
-        """Finish the current item, and return the depth of the group so far."""
+        """Finish one item of the comma-separated list in these parentheses; return the depth so
+        far.
+        """
         own_depth = min(self.operators, _MAX_EXPRESSION_DEPTH)
         self.depth = max(self.depth, own_depth + self.child_depth)
         self.operators = self.child_depth = 0
@@ -75,10 +77,11 @@ class _Group:
 
 
 def _depth(tokens: Sequence[str]) -> int:
-    """Return the depth bound for the lower-case tokens of one text.
+    """Return an upper bound for how deeply SQLite recurses to compile the lower-case ``tokens``.
 
-    Each token other than a constant may add a level to its item. The items of a list do not add to
-    each other's depth. Definitions can refer to each other, so their depths add up.
+    Each token other than a constant may add one level to its expression. Of the items in a
+    comma-separated list, only the deepest counts. CTEs and generated columns can refer to each
+    other, so their depths add up.
     """
     groups, definitions_depth, previous = [_Group(is_definition=False)], 0, ""
     nests_rows = "over" in tokens and (")", "over") in pairwise(tokens)
@@ -143,7 +146,7 @@ class SchemaDepthAnalyzer:
 
 
 def mentions_any_name(sql: str, names: AbstractSet[str]) -> bool:
-    """Return whether ``sql`` may refer to one of the ``names`` that ``find_too_deep`` returned."""
+    """Return whether any token of ``sql`` is one of ``names``, ignoring case and quotes."""
     return not names.isdisjoint(map(_key, tokenize(sql)))
 
 
@@ -162,10 +165,11 @@ def _analyze(kind: str, sql: str) -> _Object:
 
 
 def _chain_depths(objects: Mapping[str, _Object]) -> dict[str, int]:
-    """Return the largest sum of depths along the references of each object.
+    """Return the nesting depth of each table or view, including the objects that it refers to.
 
-    References can seem to form cycles, for example when a column is named like a view. A chain may
-    then pass through all objects that are in or between cycles, so their depths add up.
+    The depth is the largest sum of the objects' own depths along a chain of references. References
+    can seem to form cycles, for example when a column is named like a view. A chain may then pass
+    through all objects that are in or between cycles, so all their depths are added.
     """
     graph = {name: (objects.keys() & found.names) - {name} for name, found in objects.items() if found.names}
     depths = {name: found.depth for name, found in objects.items()}
@@ -190,7 +194,10 @@ def _chain_depths(objects: Mapping[str, _Object]) -> dict[str, int]:
 
 
 def _sorted_up_to_cycles(graph: Mapping[str, AbstractSet[str]]) -> list[str]:
-    """Return the nodes from which no path leads to a cycle, each after those that it refers to."""
+    """Sort ``graph`` topologically, omitting the nodes from which a cycle can be reached.
+
+    Each node comes after the nodes that it refers to.
+    """
     sorter, nodes = TopologicalSorter(graph), list[str]()
     with suppress(CycleError):  # the other nodes never become ready
         sorter.prepare()

@@ -60,7 +60,10 @@ class ParameterNumbering:
         self._numbers: dict[str, int] = {}
 
     def add(self, variable: str) -> int:
-        """Return the number of the statement's next parameter token, from 1."""
+        """Register the statement's next parameter, such as ``?`` or ``:name``; return its number.
+
+        Numbers start at 1.
+        """
         if variable == "?":
             number = self.count + 1
         elif variable[0] == "?":
@@ -73,7 +76,7 @@ class ParameterNumbering:
         return number
 
     def add_all(self, variables: list[str]) -> list[int]:
-        """Like ``add`` for all parameter tokens of a statement."""
+        """Register all parameters of a statement, and return the number that SQLite gives each."""
         if "?" in "".join(variables):
             return [self.add(variable) for variable in variables]
         self.names = dict(enumerate(dict.fromkeys(variables), 1))
@@ -86,7 +89,11 @@ class PositionalStatement:
     """A statement with many named parameters, rewritten so that its values bind by position."""
 
     def __init__(self, sql: str, texts: list[str], tokens: list[str], pause: Callable[[], object]) -> None:
-        """``sql`` consists of ``texts`` alternating with the parameter ``tokens``."""
+        """Rewrite ``sql`` to use positional parameters, if that is safe.
+
+        ``tokens`` are the statement's parameters, and ``texts`` are the parts of ``sql`` around
+        them.
+        """
         self._numbering = ParameterNumbering()
         self._tokens = tokens
         numbers = self._numbering.add_all(tokens)
@@ -123,10 +130,15 @@ class PositionalStatement:
         return cls(sql, texts, tokens, pause)
 
     def _anonymous(self, numbers: list[int]) -> list[str]:
-        """Return the new parameter tokens, and record which value each new parameter takes.
+        """Return a positional replacement (``?`` or ``?N``) for each parameter in the statement.
 
-        A repeated name stays one parameter where SQLite's limit requires that, and for the first
-        few names, because SQLite matches the terms of ORDER BY to result columns by their text.
+        Also records which value each new parameter takes. A name that occurs several times normally
+        gets a separate ``?`` for each occurrence. In two cases its occurrences share one ``?N``
+        instead:
+
+        - Separate parameters would exceed SQLite's limit on their number.
+        - The name is among the first 200 repeated names. SQLite matches the terms of ORDER BY to
+          result columns by their text.
         """
         uses = Counter(numbers)
         if len(uses) == len(numbers):
@@ -148,7 +160,10 @@ class PositionalStatement:
         return tokens
 
     def positional_values(self, parameters: Any) -> list[Any]:
-        """Return the values to bind. Raises KeyError or ValueError if they do not fit."""
+        """Return the values of ``parameters`` in the order that the rewritten statement binds them.
+
+        Raises KeyError or ValueError if they do not match the statement's parameters.
+        """
         names, count = self._numbering.names, self._numbering.count
         if isinstance(parameters, Mapping) and parameters:
             if len(names) < count:
@@ -159,7 +174,10 @@ class PositionalStatement:
         return [parameters[number - 1] for number in self._sources]
 
     def restore_parameter_names(self, text: str) -> str:
-        """Return a column name, a message or a part of ``sql`` with the user's parameter names."""
+        """Replace the rewritten positional parameters in ``text`` with the user's original names.
+
+        ``text`` is a result column name, an error message or a part of the rewritten statement.
+        """
         if not self._is_rewritten:
             return text
         return _MARKED.sub(self._original_token, text)

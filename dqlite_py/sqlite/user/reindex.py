@@ -116,7 +116,10 @@ def _is_version_independent(words: Sequence[str], texts: Mapping[str, bool]) -> 
 
 
 def _is_call_on_texts(words: Sequence[str], texts: Mapping[str, bool]) -> bool:
-    """Return whether ``words`` begins with a call of a text function on text arguments only."""
+    """Return whether the tokens ``words`` begin with a call such as lower() on text values only.
+
+    Such a call converts no number to text, so all SQLite versions give the same result.
+    """
     if words[0] not in _TEXT_FUNCTIONS:
         return False
     end = next((at for at, word in enumerate(words) if word == ")"), len(words))
@@ -149,9 +152,10 @@ def _generated_expression(table_sql: str, column: str) -> str:
 
 # --- on the leader --------------------------------------------------------------------------------
 def write_version_stamp(session: Connection) -> None:
-    """Stamp this SQLite version into the schema if any index depends on the version.
+    """Record this SQLite version in the schema if the content of any SQL index depends on it.
 
-    All indexes must already be correct for this version. Other stamps are removed.
+    The version is stored as the name of an empty table, and records of other versions are removed.
+    All indexes must already be correct for this version.
     """
     current = [name for (name,) in session.execute(_STAMPS)]
     wanted = [VERSION_STAMP_PREFIX + SQLITE_VERSION] if version_dependent_indexes(session) else []
@@ -163,7 +167,7 @@ def write_version_stamp(session: Connection) -> None:
 
 
 def has_current_version_stamp(session: Connection) -> bool:
-    """Return whether the schema has the stamp of this SQLite version and of no other."""
+    """Return whether the schema records that this SQLite version built the database's indexes."""
     return [name for (name,) in session.execute(_STAMPS)] == [VERSION_STAMP_PREFIX + SQLITE_VERSION]
 
 
@@ -176,9 +180,10 @@ class DroppedIndex(NamedTuple):
 
 
 def rebuild_stale_indexes(session: Connection) -> list[DroppedIndex]:
-    """Rebuild the indexes that are wrong for this SQLite version, and stamp the version.
+    """Rebuild the SQL indexes whose entries differ from what this SQLite version computes.
 
-    An index that cannot be rebuilt is dropped. Returns the dropped indexes.
+    The version is then recorded in the schema. An index that cannot be rebuilt is dropped. Returns
+    the dropped indexes.
     """
     by_table: dict[str, list[VersionDependentIndex]] = {}
     for index in version_dependent_indexes(session):
@@ -219,7 +224,10 @@ def _size(session: Connection, name: str) -> int:
 
 
 def _sizes(session: Connection, table: str) -> tuple[int, int]:
-    """Return the size of a table with its indexes, and the bytes that updating a row may change."""
+    """Return two sizes in bytes: of ``table`` with its indexes, and of an update to one row.
+
+    An update is assumed to change one page of the table and one page of each index.
+    """
     names = "SELECT name FROM sqlite_schema WHERE tbl_name = ? AND rootpage"
     btrees = [name for (name,) in session.execute(names, (table,))]
     ((page_bytes,),) = session.execute("PRAGMA page_size")
@@ -240,10 +248,11 @@ def _reindex(session: Connection, index: VersionDependentIndex, *, fits: bool) -
 def _recompute_stored_columns(
     session: Connection, table: str, indexes: Sequence[VersionDependentIndex], max_bytes: int
 ) -> tuple[int, str]:
-    """Rewrite the rows whose stored generated columns differ from what this version computes.
+    """Update the rows whose stored generated columns are wrong for this SQLite version.
 
-    Otherwise an index on those columns would become wrong at the next update of another column.
-    Returns an upper bound for the bytes changed, and the reason for a failure or an empty string.
+    Otherwise the next UPDATE of such a row would recompute the column, and an index on it could
+    become wrong. Returns a pair: an upper bound for the bytes changed, and the reason for a failure
+    (empty on success).
     """
     stored = next((index.stored_columns for index in indexes if index.stored_columns), ())
     if not stored:
@@ -284,7 +293,10 @@ class SchemaCache:
     __slots__ = ("_schema_token", "_token", "_unverified_root_pages", "has_virtual_tables", "may_call_changes")
 
     def __init__(self, schema_token: Callable[[], int]) -> None:
-        """The cache is rebuilt whenever ``schema_token`` changes; see ``schema_identity``."""
+        """Create an empty cache, which is rebuilt whenever the schema changes.
+
+        ``schema_token`` returns a hash of the connection's current schema.
+        """
         self._schema_token = schema_token
         self._token: int | None = None
         self._unverified_root_pages: frozenset[int] = frozenset()
@@ -292,7 +304,7 @@ class SchemaCache:
         self.may_call_changes = False  # possibly from inside a trigger
 
     def refresh(self, session: Connection) -> int:
-        """Update the cache to the schema that ``session`` sees, and return the schema token."""
+        """Update the cache to the schema that the connection ``session`` sees; return its hash."""
         token = self._schema_token()
         if token != self._token:
             self._token = None  # an error below must not leave a half-built cache valid
@@ -307,7 +319,11 @@ class SchemaCache:
         return token
 
     def needs_leader(self, session: Connection, sql: str, parameters: Any) -> bool:
-        """Return whether a statement uses an index that another SQLite version has built."""
+        """Return whether a query must run on the leader because of a SQLite version difference.
+
+        That is so if it uses an index that another SQLite version has built, and whose entries may
+        depend on the version.
+        """
         if not self._unverified_root_pages:
             return False
         try:

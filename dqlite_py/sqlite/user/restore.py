@@ -107,33 +107,35 @@ def as_restore_errors() -> Iterator[None]:
 
 @dataclass(slots=True)
 class _Findings:
-    """The tables and indexes that need more work after SQLite's integrity check."""
+    """The results of checking an uploaded file: unchecked tables, and indexes to rebuild."""
 
     unchecked: set[str] = field(default_factory=set)  # tables, in lower case
     stale_indexes: list[str] = field(default_factory=list)  # see ``reindex``
 
 
 class RestoreImage:
-    """The uploaded and the rebuilt database file of one restore.
+    """The two temporary files of one restore: the uploaded database and its rebuilt copy.
 
-    Its methods block and must not run concurrently.
+    The methods block and must not run concurrently.
     """
 
     def __init__(
         self, files: ScratchFiles, is_over: Callable[[], bool], deadline: StatementDeadline | None = None
     ) -> None:
-        """The work is interrupted when ``is_over`` returns True or ``deadline`` passes."""
+        """Set up a restore that works on the temporary ``files``.
+
+        The work is interrupted when ``is_over`` returns True or ``deadline`` passes.
+        """
         self._deadline = deadline
         self._files = files
         self._is_over = is_over
 
     # --- before the restore holds the write lock --------------------------------------------------
     def prepare(self, page_size: int) -> int:
-        """Check the upload, rebuild it as PREPARED_FILE and delete it.
+        """Check the uploaded database, and rebuild it with ``page_size`` as PREPARED_FILE.
 
-        Return the new size in bytes.
-
-        The server's own tables in the upload are left out. Raises StatementError.
+        Any internal ``_dqlite_`` tables in the upload are left out. The upload is then deleted.
+        Returns the size of the new file in bytes. Raises StatementError.
         """
         with as_restore_errors():
             header = self._check_header()
@@ -164,10 +166,11 @@ class RestoreImage:
             return self._size_bytes()
 
     def _check_header(self) -> bytes:
-        """Refuse a truncated file or one that is not a database, and return its header.
+        """Return the header of the uploaded file, after checking that it is a complete database.
 
-        The header of an empty file is empty. SQLite itself would read the missing end of a page as
-        zeros.
+        Raises StatementError if the file is not a database or is truncated. SQLite itself would not
+        notice a truncated page, and would read the missing end as zeros. Returns ``b""`` for an
+        empty file.
         """
         with closing(self._files.open(UPLOAD_FILE)) as file:
             size_bytes, header = file.size(), file.pread(DATABASE_HEADER_BYTES, 0)
@@ -188,12 +191,15 @@ class RestoreImage:
         return header
 
     def _copy_cells(self, source: Connection, page_size: int) -> None:
-        """Copy all b-trees without decoding a record."""
+        """Copy the uploaded database to a new file with VACUUM INTO, without decoding any record."""
         source.execute(f"PRAGMA page_size={page_size}; PRAGMA auto_vacuum=INCREMENTAL")
         source.execute(f"VACUUM INTO 'file:{PREPARED_FILE}?reserve=0'")
 
     def _transcode(self, source: Connection, page_size: int, trees: Sequence[BTree]) -> None:
-        """Copy all tables from UTF-16 to UTF-8. Indexes are left empty: their order changes."""
+        """Copy all tables of an uploaded UTF-16 database to a new UTF-8 file.
+
+        Indexes are left empty and must be rebuilt, because the encoding changes their sort order.
+        """
         with self._connect(PREPARED_FILE) as target, _converting():
             target.execute(f"PRAGMA page_size={page_size}; PRAGMA auto_vacuum=INCREMENTAL; BEGIN")
             for tree in trees:
@@ -203,7 +209,11 @@ class RestoreImage:
             target.execute("COMMIT")
 
     def _copy_header_fields(self, header: bytes) -> None:
-        """Preserve the application's fields, and the schema format: before 4 it ignores DESC."""
+        """Copy user_version, application_id and the schema format to the rebuilt file's header.
+
+        ``header`` comes from the uploaded file. The schema format must be preserved because formats
+        before 4 ignore DESC in indexes.
+        """
         with closing(self._files.open(PREPARED_FILE)) as file:
             for where in (_USER_VERSION, _APPLICATION_ID, _SCHEMA_FORMAT):
                 if any(header[where]):
@@ -211,11 +221,11 @@ class RestoreImage:
 
     # --- while the restore holds the write lock ---------------------------------------------------
     def copy_server_tables(self, session: Connection) -> int:
-        """Copy the server's own tables from the live database into the prepared file.
+        """Copy the live database's internal ``_dqlite_`` tables into the file being restored.
 
-        This preserves the idempotency keys and the change log, and appends the restore to that log.
-        Returns the file's size in bytes. Raises StatementError, or apsw.Error if ``session``, the
-        writer connection of the live database, fails.
+        This preserves the clients' idempotency keys and the log of row changes, to which a record
+        of the restore is appended. ``session`` is the writer connection of the live database.
+        Returns the file's size in bytes. Raises StatementError, or apsw.Error if ``session`` fails.
         """
         objects = session.execute(_SERVER_OBJECTS).fetchall()
         old_log = Authorizer.for_connection(session).begin_change_log(session)
@@ -239,7 +249,7 @@ class RestoreImage:
                 return self._size_bytes()
 
     def read_chunks(self, chunk_bytes: int) -> Iterator[bytes]:
-        """Yield the content of the prepared file in chunks. Raises StatementError."""
+        """Yield the content of the rebuilt database file in chunks. Raises StatementError."""
         with as_restore_errors(), closing(self._files.open(PREPARED_FILE)) as file:
             for offset in range(0, file.size(), chunk_bytes):
                 yield file.pread(chunk_bytes, offset)
@@ -280,7 +290,11 @@ class RestoreImage:
 
 @contextmanager
 def _within_limits(connection: Connection) -> Iterator[None]:
-    """Refuse a schema that a user could not create, and bound the functions that it calls."""
+    """Apply the limits for users' SQL to an uploaded database during the ``with`` block.
+
+    A schema that is too large or too deeply nested is refused. SQLite's length limits are lowered
+    so that the schema's function calls cannot run too long.
+    """
     guard = Authorizer.for_connection(connection)
     guard.limits.refresh_schema(guard.schema_token())
     if guard.limits.too_deep_objects:
@@ -306,7 +320,11 @@ def _is_server_object(name: str) -> bool:
 
 
 def _user_objects(rows: Sequence[SchemaRow]) -> list[SchemaRow]:
-    """Return the schema without the server's tables, which a backup or a snapshot contains."""
+    """Return the ``sqlite_schema`` rows of an upload without the internal ``_dqlite_`` tables.
+
+    A backup or a snapshot contains those tables. Raises StatementError if any other object has that
+    reserved prefix.
+    """
     kept = [row for row in rows if not _SERVER_TABLES.fullmatch(row.table)]
     for row in kept:
         if _is_server_object(row.name):
@@ -363,10 +381,11 @@ def _check_tables(source: Connection, trees: Sequence[BTree]) -> _Findings:
 
 
 def _check_btrees(source: Connection, trees: Sequence[BTree], unchecked: set[str]) -> None:
-    """Check the structure of the whole file through the placeholders. Raises StatementError.
+    """Check the b-tree structure of the whole uploaded file. Raises StatementError if damaged.
 
-    Also rule out records on which a query would fail with SQLITE_CORRUPT. SQLite's own check misses
-    empty records, and has not seen the indexes of the ``unchecked`` tables.
+    The schema must declare each b-tree as a plain placeholder table (see ``btrees``). This also
+    looks for records on which a query would fail with SQLITE_CORRUPT: SQLite's integrity check
+    misses empty records, and it could not check the indexes of the tables in ``unchecked``.
     """
     # Structural problems are reported first. Any other is about the key of a placeholder.
     ((problem,),) = source.execute("PRAGMA quick_check(1)").fetchall()
@@ -412,7 +431,10 @@ def _rebuild_unchecked_indexes(target: Connection, rows: Sequence[SchemaRow], un
 
 
 def _rebuild_indexes(target: Connection, names: Sequence[str]) -> None:
-    """Rebuild the named indexes, then do what a new leader does before its first write."""
+    """Rebuild the SQL indexes ``names``, and any others that are wrong for this SQLite version.
+
+    Raises StatementError if an index cannot be rebuilt.
+    """
     with _converting():
         for name in names:
             target.execute(f"REINDEX main.{quote_identifier(name)}")
@@ -422,7 +444,11 @@ def _rebuild_indexes(target: Connection, names: Sequence[str]) -> None:
 
 
 def _copy_rows(session: Connection, target: Connection, table: str) -> None:
-    """Copy one of the server's tables. Only a failure of ``target`` becomes a restore error."""
+    """Copy the rows of an internal table from the live database ``session`` to ``target``.
+
+    A failure of ``target``, the file being restored, is raised as a StatementError. Errors of the
+    live database propagate unchanged.
+    """
     with closing(session.execute(f"SELECT * FROM {quote_identifier(table)}")) as cursor:  # noqa: S608
         while rows := list(islice(cursor, _COPIED_ROWS)):
             marks = ", ".join("?" * len(rows[0]))

@@ -1,7 +1,7 @@
-"""A token that identifies the schema that a connection sees, as the key of schema caches.
+"""A hash of the schema that a connection sees, used as the key of schema caches.
 
-``PRAGMA schema_version`` cannot be that key. A rollback lowers it, so the next schema change,
-by this connection or by another leader, gives a different schema the same number.
+``PRAGMA schema_version`` cannot be that key. A rollback lowers it, so the next schema change, by
+this connection or by another leader, gives a different schema the same number.
 """
 
 from __future__ import annotations
@@ -16,23 +16,26 @@ _DEFINITIONS: Final = "SELECT rootpage, CAST(sql AS BLOB) FROM main.sqlite_schem
 
 
 class SchemaIdentity:
-    """Computes the token for one connection.
+    """Computes a hash of one connection's schema, and caches it until the schema may have changed.
 
-    SQLite recompiles a cached statement after anything that invalidates its own copy of the
-    schema: DDL, a rollback of DDL, or pages with another schema cookie. The schema is therefore
-    hashed only when a probe statement had to be recompiled.
+    SQLite recompiles a cached statement after anything that invalidates its own copy of the schema:
+    DDL, a rollback of DDL, or pages with another schema cookie. This class therefore runs a trivial
+    cached query, and hashes the schema again only if that query was recompiled.
     """
 
     __slots__ = ("_compilations", "_connection", "_token")
 
     def __init__(self, connection: apsw.Connection, compilations: Callable[[], int]) -> None:
-        """``compilations`` returns a count that grows whenever the connection compiles SQL."""
+        """Track the schema of ``connection``.
+
+        ``compilations`` returns a count that grows whenever the connection compiles SQL.
+        """
         self._connection = connection
         self._compilations = compilations
         self._token: int | None = None
 
     def token(self) -> int:
-        """Return a number that is equal for equal schemas. Raises apsw.Error."""
+        """Return a hash of the schema that the connection currently sees. Raises apsw.Error."""
         token, self._token = self._token, None  # an error below must not leave a stale token
         before = self._compilations()
         self._connection.execute(_PROBE)

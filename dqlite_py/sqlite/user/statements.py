@@ -136,13 +136,13 @@ class StatementRunner:
         may_write: bool = False,
         deadline: StatementDeadline | None = None,
     ) -> None:
-        """``connection`` is a connection of a ``Database``.
+        """Prepare to run one request's statements on the apsw ``connection``.
 
         Without ``may_return_rows``, statements that return rows are refused. ``savepoints`` allows
         the user's own savepoints. With ``savepoints`` or ``continue_on_error``, a failed statement
-        is rolled back alone. ``state`` is the client's connection state; without it the previous
-        state stays in effect. With ``may_write``, changes are recorded in the change log if it is
-        enabled.
+        is rolled back alone. ``state`` has the client's pragma settings and counters; without it
+        the previous ones stay in effect. With ``may_write``, row changes are recorded in the
+        database's change log if that is enabled.
 
         SQLite calls ``is_late`` between steps to check for a timeout, and the watchdog thread
         checks ``deadline``.
@@ -190,7 +190,7 @@ class StatementRunner:
             done = True
         finally:
             if (done or flush) and self._connection.in_transaction:
-                # Rolling back to one is not a schema change.
+                # A rollback to a savepoint is not recorded as a schema change.
                 is_savepoint = self._authorizer.table_access.is_savepoint
                 self._log.end_statement("" if is_savepoint else sql, flush=flush)
                 self._kept_change_count = self._log.pending_count
@@ -310,10 +310,14 @@ class StatementRunner:
                 cursor.exec_trace = None  # the remaining runs use the same statement
 
     def _admit(self, sql: str) -> None:
-        """Raise StatementError if the statement must not even be compiled."""
+        """Raise StatementError if the statement must be refused before SQLite compiles it.
+
+        The reasons are a lack of memory, and nesting so deep that it could overflow the stack.
+        """
         if STATEMENT_SUPERVISOR.is_preempting:
             raise self._out_of_memory()
-        # ``_should_stop`` also waits for a time slice.
+        # Analyzing a long text is slow, so check first. ``_should_stop`` also waits for a time
+        # slice.
         if len(sql) > _LONG_TEXT_CHARACTERS and self._should_stop():
             raise apsw.InterruptError("interrupted")
         if not self._is_schema_fresh:
@@ -321,7 +325,7 @@ class StatementRunner:
             self._is_schema_fresh = True
         if is_too_deep(sql):
             raise self._error(apsw.SQLITE_TOOBIG, _STATEMENT_TOO_DEEP)
-        # Only an earlier release can have created these.
+        # Only an earlier release can have created tables or views that are nested this deeply.
         too_deep = self._authorizer.limits.too_deep_objects
         if too_deep and not _DROPS_ANY.match(sql) and mentions_any_name(sql, too_deep):
             raise self._error(apsw.SQLITE_TOOBIG, _SCHEMA_TOO_DEEP)
@@ -346,7 +350,9 @@ class StatementRunner:
         return self._error(apsw.SQLITE_TOOBIG, message)
 
     def _require_narrow_rows(self, sql: str, runs: Sequence[Parameters], cursor: apsw.Cursor) -> None:
-        """Refuse a query that could return one large constant in each of many columns."""
+        """Refuse a query that could repeat a large constant in so many columns that a row is too
+        large.
+        """
         columns = len(cursor.description)
         column_bytes = STATEMENT_SUPERVISOR.max_row_bytes // columns
         constant_bytes = self._authorizer.limits.largest_constant_bytes(sql, runs, column_bytes)
@@ -384,7 +390,10 @@ class StatementRunner:
         return [(self._original(name), declared) for name, declared in names_and_types(description)]
 
     def _original(self, text: str) -> str:
-        """Undo the rewrites in a part of the statement, to show it as the user wrote it."""
+        """Undo the server's SQL rewrites in ``text``, to show it as the user wrote it.
+
+        ``text`` is a result column name, an error message or a part of the statement.
+        """
         return remove_match_checks(text if self._positional is None else self._positional.restore_parameter_names(text))
 
     def _count(self, result: ExecutionResult) -> None:
@@ -393,10 +402,11 @@ class StatementRunner:
         self._authorizer.state.record_changes(result.changes)
 
     def _count_failed(self, start: int) -> None:
-        """Record the changes of a failed statement. ``start`` is the total of changes before it.
+        """Update the client's changes() count after a failed statement.
 
-        If the statement never ran, for example because its table is gone, SQLite still reports the
-        changes of another client's statement.
+        ``start`` is the client's total_changes() before the statement. If the statement never ran,
+        for example because its table is gone, SQLite's count still belongs to another client's
+        statement and is ignored.
         """
         changes = self._connection.changes()
         if not changes or self._authorizer.state.total_changes() != start:
@@ -494,10 +504,11 @@ class StatementRunner:
     def _make_tracer(
         self, result: ExecutionResult, runs: Sequence[Parameters]
     ) -> Callable[[apsw.Cursor, str, Any], bool]:
-        """Return an exec tracer that allows only one statement, and describes it in ``result``.
+        """Return the callback that apsw calls between compiling a statement and running it.
 
-        In an interactive transaction each run that writes gets a savepoint, so that it can be
-        rolled back alone.
+        The callback refuses a text with more than one statement, and stores the columns in
+        ``result``. In an interactive transaction it opens a savepoint for each execution that
+        writes, so that the execution can be rolled back alone.
         """
         has_statement = False
 
@@ -538,7 +549,7 @@ class StatementRunner:
         return trace
 
     def _run_internal(self, text: str, parameters: Parameters = ()) -> list[Row]:
-        """Run one of the server's statements with the authorizer disabled."""
+        """Run an internal SQL statement with the authorizer disabled, and return its rows."""
         was_on, self._authorizer.enabled = self._authorizer.enabled, False
         try:
             return self._connection.execute(text, parameters).fetchall()
@@ -546,7 +557,7 @@ class StatementRunner:
             self._authorizer.enabled = was_on
 
     def _release_savepoint(self) -> None:
-        """Release the savepoint of one run, keeping its changes."""
+        """Release the savepoint around one execution of a statement, keeping its changes."""
         self._in_savepoint, self._between_runs = False, True
         if self._connection.in_transaction:
             self._run_internal("RELEASE statement")
@@ -554,13 +565,14 @@ class StatementRunner:
             self._kept_change_count = self._log.pending_count
 
     def _undo(self, cursor: apsw.Cursor, error: BaseException) -> None:
-        """Close the cursor of a failed run, and roll back its changes.
+        """Close the cursor of a failed statement, and roll back the statement's changes.
 
-        The exception would otherwise keep the statement active, which retains its snapshot and
-        prevents savepoints. SQLite does not know that the server refused the rows, so the savepoint
-        is rolled back here. After a constraint violation SQLite has already applied the conflict
-        clause, and OR FAIL keeps earlier rows. It does not report which rows, so with the change
-        log enabled none are kept.
+        An open cursor would keep its snapshot and prevent savepoints. If the server itself raised
+        the error, SQLite has undone nothing, so the statement's savepoint is rolled back here.
+
+        After a constraint violation, SQLite has already applied the conflict clause, and OR FAIL
+        keeps the earlier rows. But SQLite does not report which rows it kept, so all are rolled
+        back if the change log is enabled.
         """
         cursor.close(True)
         if self._log is not None:
@@ -616,11 +628,12 @@ class StatementRunner:
         return self._translate_sqlite_error(sql, error) if is_caused_by_statement(error) else error
 
     def _translate_corruption(self, error: apsw.Error) -> Exception:
-        """Return the exception to raise for SQLITE_CORRUPT: ``error`` itself if the file is
-        damaged.
+        """Return the exception to raise for SQLITE_CORRUPT.
 
-        Users can make an index disagree with its table, for example by adding a column. That is the
-        same on every member, so a repair from another member's file would not help.
+        If the file is really damaged, that is ``error`` itself. Otherwise a user has made an index
+        disagree with its table, for example by adding a column, and a StatementError is returned.
+        Such an index is the same on every member, so a repair from another member's file would not
+        help.
         """
         if isinstance(error, DamagedPageError):
             return error
@@ -674,7 +687,10 @@ DEFAULT_CONNECTION_STATE: Final = ConnectionState()
 
 
 class DirectQueryResult(NamedTuple):
-    """The complete result of a direct query, with its columns as a PEP 249 description."""
+    """The complete result of a query that ran on the caller's thread (``run_direct_query``).
+
+    ``columns`` has the format of PEP 249's ``cursor.description``.
+    """
 
     columns: tuple[tuple[str, str | None, None, None, None, None, None], ...]
     rows: list[Row]
@@ -682,7 +698,7 @@ class DirectQueryResult(NamedTuple):
 
 
 class _SingleStatementTracer:
-    """An exec tracer that allows only one statement, and records its columns."""
+    """An apsw callback that stops a SQL text after its first statement, and records the columns."""
 
     __slots__ = ("_authorizer", "authorizer_calls", "columns")
 
@@ -713,8 +729,9 @@ def run_direct_query(
     Returns None if the statement is rejected, must run on the leader, or has too large a result.
     Raises apsw.Error for a failure that the statement did not cause.
 
-    With ``is_late``, the inline limits apply: the query is interrupted after a few steps or when
-    ``is_late`` returns True, and the connection refuses large values from then on.
+    Pass the timeout check ``is_late`` when calling from the event loop. The query is then
+    interrupted after a small number of SQLite's VM steps or when ``is_late`` returns True, and the
+    connection refuses large values from then on.
     """
     assert isinstance(connection, apsw.Connection)
     authorizer = Authorizer.for_connection(connection)
@@ -774,7 +791,10 @@ def _run_direct_query(
 def direct_query_error(
     connection: object, sql: str, parameters: Parameters, state: ConnectionState
 ) -> StatementError | None:
-    """Run a query for which ``run_direct_query`` returned None, and return its error, if any."""
+    """Rerun a query to find out why ``run_direct_query``, the fast path, gave no result.
+
+    Returns the query's error, or None if it succeeds.
+    """
     runner = StatementRunner(connection, is_late=bool, max_result_bytes=0, state=state)
 
     # The same limit as ``run_direct_query``.
@@ -790,7 +810,10 @@ def direct_query_error(
 
 
 def _fetch(cursor: Iterator[Row], chunk_rows: int, max_bytes: int) -> list[Row] | None:
-    """Return all rows, or None if they fill a chunk and take more than ``max_bytes``."""
+    """Fetch all rows of ``cursor``, or return None if they take more than ``max_bytes`` of memory.
+
+    A result with fewer than ``chunk_rows`` rows is returned without measuring it.
+    """
     rows = chunk = list(islice(cursor, chunk_rows))
     if len(rows) < chunk_rows:
         return rows

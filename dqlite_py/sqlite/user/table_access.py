@@ -66,7 +66,7 @@ class TableAccess:
     object_names: set[str] = field(default_factory=set)  # tables, views and triggers, in lower case
     evaluates_any_table: bool = False  # it may compute indexes or columns of unnamed tables
     costly_calls: CostlyCalls | None = None
-    are_costly_calls_known: bool = False  # ``costly_calls`` is known
+    are_costly_calls_known: bool = False  # ``costly_calls`` has been computed
     schema_token: int | None = None  # of the schema for which ``object_names`` is complete
 
     def record(self, operation: int, first: str, second: str = "", source: str | None = None) -> None:
@@ -92,7 +92,11 @@ class TableAccess:
             self.read_tables = self.written_tables = None
 
     def finalize(self, *, has_virtual_tables: bool) -> None:
-        """Complete the sets once the statement runs. With virtual tables, they mean all tables."""
+        """Mark the sets of read and written tables as complete, once the statement has started.
+
+        If the schema has virtual tables, or the authorizer reported nothing, the statement is
+        assumed to read and write all tables.
+        """
         if has_virtual_tables or not self._has_records:
             self.read_tables = self.written_tables = None
         self.is_final = True

@@ -38,10 +38,11 @@ class TableScanRequest:
 
 
 class VirtualTableSource(Protocol):
-    """The schema and rows of a virtual table. If it is ``keyed``, its first column is the key.
+    """The interface of a virtual table implemented in Python: its columns, indexes and rows.
 
-    SQLite does not pass on constraints on expressions. Each indexed expression is therefore a
-    hidden column, named by its position in ``indexes``; see ``index_rewrite``.
+    If ``keyed`` is true, scans can be limited to a range of the first column. SQLite tells a
+    virtual table only about constraints on columns. Each indexed expression is therefore declared
+    as a hidden column, named by its position in ``indexes``; see ``index_rewrite``.
     """
 
     columns: tuple[str, ...]
@@ -50,9 +51,10 @@ class VirtualTableSource(Protocol):
     indexes: Mapping[str, str]  # the expression of each index, by name
 
     def rows(self, wanted: TableScanRequest) -> Iterator[Row]:
-        """Yield the requested rows in any order, with the values of the indexes last.
+        """Yield the rows that ``wanted`` requests, in any order.
 
-        The iterator is closed when no more rows are needed.
+        Each row has the table's columns, followed by the value of each indexed expression. The
+        iterator is closed when no more rows are needed.
         """
 
 
@@ -78,7 +80,7 @@ class _Module:
         self._table = table
 
     def Connect(self, *_: Any) -> tuple[str, _Table]:  # noqa: N802 (apsw's names)
-        """Declare the table."""
+        """Return the CREATE TABLE statement that declares the virtual table, and the table object."""
         table = self._table
         hidden = [f"{name} HIDDEN" for name in table.parameters]
         hidden += [f"[{number}] HIDDEN" for number in range(len(table.indexes))]
@@ -132,7 +134,10 @@ class _Table:
         return column >= len(self._names) - len(self._table.indexes) and operation in _TERMS
 
     def _cost(self, name: str, operations: Iterable[int]) -> float:
-        """Return the cost of a lookup: equality beats a range, and the key beats an index."""
+        """Return the estimated cost of a lookup for SQLite's query planner, in arbitrary units.
+
+        An equality is cheaper than a range, and the table's key is cheaper than a secondary index.
+        """
         by_index = name in self._table.indexes
         return (10.0 if _EQ in operations else 1000.0) * (1 + by_index)
 
@@ -196,10 +201,11 @@ class _Cursor:
 
 
 class _Bounds:
-    """A key range that contains every key that can satisfy the constraints.
+    """The key range that a virtual table scan must cover to satisfy a query's constraints.
 
-    Text keys sort before all other keys, so only an upper bound restricts a scan to text keys. A
-    lower bound is therefore used only together with an upper bound.
+    Only constraints with text values narrow the range. SQLite sorts blobs after all texts, so a key
+    that is a blob satisfies any lower bound. A lower bound is therefore used only together with an
+    upper bound, which excludes blobs.
     """
 
     def __init__(self) -> None:
