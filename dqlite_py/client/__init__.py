@@ -109,7 +109,8 @@ def _settings(url: str, more: dict[str, Any]) -> Settings:
 class Connecting(Awaitable[AsyncConnection]):
     """A pending connection, as ``aconnect`` returns it. Await it, or use it in ``async with``.
 
-    The session is created by calling ``opened`` inside the running event loop.
+    The constructor's argument ``opened`` is a function that creates the session. It is called
+    later, inside the running event loop.
     """
 
     def __init__(self, opened: Callable[[], DriverSession]) -> None:

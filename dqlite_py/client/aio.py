@@ -17,11 +17,12 @@ T = TypeVar("T")
 
 
 class AsyncConnection(ConnectionProperties):
-    """An asyncio connection to one database of a cluster. It behaves like ``Connection``.
+    """An asyncio connection to one database of a cluster, with an interface like
+    ``sqlite3.Connection``.
 
-    Tasks may share a connection: their calls run one at a time, in the same transaction. As a
-    context manager, the connection commits at the end of the block, or rolls back after an
-    exception, and stays open.
+    Transactions and errors are the same as with the blocking ``Connection``. Tasks may share a
+    connection: their calls run one at a time, in the same transaction. As a context manager, the
+    connection commits at the end of the block, or rolls back after an exception, and stays open.
     """
 
     def __init__(self, session: DriverSession) -> None:

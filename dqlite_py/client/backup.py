@@ -37,7 +37,9 @@ async def download_database(servers: FailoverClient, name: str, write: Callable[
 
 
 def drop_internal_tables(path: str) -> None:
-    """Drop the server's internal tables from a downloaded database file."""
+    """Drop the tables that servers use for their own bookkeeping (named ``_dqlite_*``) from a
+    downloaded database file.
+    """
     # If the local SQLite is too old to read the file, the internal tables remain.
     with suppress(sqlite3.DatabaseError), closing(sqlite3.connect(path)) as connection:
         names = "SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB '_dqlite_*'"

@@ -35,7 +35,10 @@ class AsyncBlob:
         *,
         readonly: bool = False,
     ) -> None:
-        """``lock`` is held during each call to the session."""
+        """Create a handle to the blob in ``column`` of one row.
+
+        ``lock`` is held during each read or write of the database.
+        """
         self._readonly = readonly
         self._closed = False
         self._session = session
@@ -141,8 +144,8 @@ class Blob:
     """A file-like handle to one blob in a table, like ``sqlite3.Blob``.
 
     It supports ``read``, ``write``, ``seek``, ``tell``, ``close``, ``len()``, indexing and slicing,
-    and closes itself when used as a context manager. ``AsyncBlob`` describes the transaction
-    behaviour.
+    and closes itself when used as a context manager. A read sees what the connection's next
+    statement would see. A write joins the open transaction, or begins one like any other write.
     """
 
     def __init__(self, blob: AsyncBlob, run: Any) -> None:

@@ -101,7 +101,8 @@ class Connection(ConnectionProperties):
         forks.register_fork_listener(self)
 
     def leave_behind(self) -> None:
-        """Reset the lock in a forked child, because a thread of the parent may have held it.
+        """In a forked child, replace the connection's lock, because a thread of the parent may have
+        held it.
 
         The driver calls this method itself after a fork.
         """
@@ -131,8 +132,8 @@ class Connection(ConnectionProperties):
         Setting it to True commits the open transaction.
 
         If ``isolation_level`` controls transactions, the value is -1
-        (``LEGACY_TRANSACTION_CONTROL``), as in ``sqlite3``. Unlike there, that value is falsy while
-        writes begin transactions.
+        (``LEGACY_TRANSACTION_CONTROL``), as in ``sqlite3``. Unlike in ``sqlite3``, this -1 is falsy
+        whenever writes begin a transaction, so ``if connection.autocommit`` gives the right result.
         """
         return self.session.autocommit_value
 
@@ -217,10 +218,11 @@ class Connection(ConnectionProperties):
         return Feed(feed, self._run)
 
     def iterdump(self, *, filter: str | None = None) -> Iterator[str]:  # noqa: A002 - sqlite3's
-        """Yield the statements that recreate the database, as this connection sees it.
+        """Yield the SQL statements that recreate the database, as this connection sees it.
 
-        Inside a transaction that includes its uncommitted changes. Otherwise the dump shows one
-        committed state. ``filter`` is a LIKE pattern for tables, indexes, triggers and views.
+        Inside a transaction, the dump includes the uncommitted changes. Otherwise it shows one
+        committed state. ``filter`` is a LIKE pattern for the names of the tables, indexes, triggers
+        and views to dump.
         """
         from dqlite_py.client import dump  # few programs need it, and it loads apsw
 
@@ -286,9 +288,10 @@ class Connection(ConnectionProperties):
         self.session.trace = callback or (lambda _statement: None)
 
     def set_progress_handler(self, handler: Callable[[], Any] | None, n: int) -> None:
-        """Raise NotSupportedError unless ``handler`` is None.
+        """Reject a progress handler with NotSupportedError, because statements run on a server.
 
-        Use ``interrupt`` to stop a statement.
+        ``None`` is accepted, for compatibility with ``sqlite3``. Use ``interrupt`` to stop a
+        statement.
         """
         del n
         if handler is not None:
@@ -297,9 +300,10 @@ class Connection(ConnectionProperties):
             )
 
     def set_authorizer(self, authorizer: Callable[..., int] | None) -> None:
-        """Raise NotSupportedError unless ``authorizer`` is None.
+        """Reject an authorizer callback with NotSupportedError, because statements run on a server.
 
-        Use the cluster's users and roles.
+        ``None`` is accepted, for compatibility with ``sqlite3``. Use the cluster's users and roles
+        to restrict access.
         """
         if authorizer is not None:
             raise exceptions.NotSupportedError(
@@ -312,8 +316,9 @@ class Connection(ConnectionProperties):
     ) -> None:
         """Register a Python function for use in SQL queries.
 
-        This works only on a connection from ``Node.connect``, for queries outside a transaction.
-        Any other connection raises NotSupportedError.
+        This works only on a connection to a server that is embedded in this process
+        (``Node.connect``), and only for queries outside a transaction. Any other connection raises
+        NotSupportedError.
         """
         self._app_functions("create_function").set_function(name, narg, func, deterministic=deterministic)
 

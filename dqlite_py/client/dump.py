@@ -1,9 +1,10 @@
 """SQL dumps: the statements that recreate a database, for ``.dump`` and ``iterdump()``.
 
 A dump preserves rowids, because full-text indexes and applications refer to them. A virtual table
-is refilled with INSERT statements, which servers accept. If that would not reproduce the table
-(a contentless full-text index, for example), the dump writes its shadow tables as ``sqlite3``
-does. SQLite and /db/load accept such a dump; the driver and the shell refuse it.
+is normally dumped as INSERT statements into that table. Some virtual tables, such as contentless
+full-text indexes, cannot be reproduced that way. The dump then writes their shadow tables directly,
+as the ``sqlite3`` shell does. Such a dump can be loaded by SQLite itself or through the HTTP
+endpoint /db/load, but not through this driver or its SQL shell.
 """
 
 from __future__ import annotations
@@ -78,19 +79,18 @@ class _Layout(NamedTuple):
 
 
 def dump_file(path: str, names: Sequence[str] = (), *, with_dependents: bool = False) -> Iterator[str]:
-    """Yield the dump of the database file at ``path``, which must not change meanwhile.
+    """Yield the SQL statements that recreate the database file at ``path``.
 
-    See ``dump_statements`` for the other arguments. Raises DatabaseError if SQLite cannot read the
-    file.
+    The file must not change meanwhile. ``names`` and ``with_dependents`` select the objects, as in
+    ``dump_statements``. Raises DatabaseError if SQLite cannot read the file.
     """
     with open_query_function(path) as query:
         yield from dump_statements(query, names, with_dependents=with_dependents)
 
 
 def open_file(path: str) -> apsw.Connection:
-    """Open a database file read-only with apsw.
-
-    Python's ``sqlite3`` may be too old for its schema.
+    """Open a database file read-only with apsw, because Python's ``sqlite3`` may be too old to
+    parse the file's schema.
     """
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     connection = apsw.Connection(f"file:{quote(path)}?immutable=1", flags)
@@ -100,7 +100,10 @@ def open_file(path: str) -> apsw.Connection:
 
 @contextmanager
 def open_query_function(path: str) -> Iterator[QueryFunction]:
-    """Yield a query function for a file. Raises DatabaseError if SQLite cannot read it."""
+    """Open a database file, and yield a function that runs SQL queries on it.
+
+    Raises DatabaseError if SQLite cannot read the file.
+    """
     try:
         with closing(open_file(path)) as connection:
             yield connection.execute
@@ -109,12 +112,17 @@ def open_query_function(path: str) -> Iterator[QueryFunction]:
 
 
 def _add_collation(connection: apsw.Connection, name: str) -> None:
-    """Register a placeholder for an unknown collation. A table scan never calls it."""
+    """Register a placeholder for a collation that the schema names but this process lacks.
+
+    SQLite can then open the tables. A dump only scans them, so the placeholder is never called.
+    """
     connection.create_collation(name, lambda left, right: (left > right) - (left < right))
 
 
 def session_query_function(session: DriverSession, run: Callable[[Any], Any]) -> QueryFunction:
-    """Return a query function that sees what a session sees, including uncommitted rows."""
+    """Return a function that runs SQL queries through a driver session, so that they see its
+    uncommitted rows.
+    """
 
     def query(sql: str, parameters: Row) -> Iterator[Row]:
         own = tuple(map(UnadaptedValue, parameters))  # the program's adapters must not change them
@@ -126,7 +134,9 @@ def session_query_function(session: DriverSession, run: Callable[[Any], Any]) ->
 
 
 def wrap_in_transaction(dump: Iterable[str]) -> Iterator[str]:
-    """Yield a dump enclosed in one transaction, unless it has one already."""
+    """Yield the statements of a dump between BEGIN and COMMIT, unless the dump already has its own
+    transaction.
+    """
     lines = iter(dump)
     first = next(lines, "")
     if first == FOREIGN_KEYS_OFF:  # it has no effect inside a transaction
@@ -186,7 +196,10 @@ def _select_objects(
 
 
 def _add_semicolon(sql: str) -> str:
-    """Append a semicolon. The stored SQL of a view or an index may end in a comment."""
+    """Terminate an SQL statement with a semicolon, outside of any trailing comment.
+
+    The stored SQL of a view or an index may end in a comment, which would swallow the semicolon.
+    """
     *_, last = (token.group() for token in sqltext.TOKEN.finditer(sql))
     if last.startswith("--"):
         return f"{sql}\n;"
@@ -195,7 +208,10 @@ def _add_semicolon(sql: str) -> str:
 
 
 def _sequences(query: QueryFunction, tables: list[_SchemaObject], *, all_tables: bool) -> Iterator[str]:
-    """Yield the AUTOINCREMENT counters. sqlite_sequence exists only once a table needs it."""
+    """Yield the statements that restore the AUTOINCREMENT counters of ``tables``.
+
+    Nothing is yielded if no table uses AUTOINCREMENT, because sqlite_sequence may then not exist.
+    """
     names = [entry.name for entry in tables if "AUTOINCREMENT" in map(str.upper, token_texts(entry.sql))]
     if not names:
         return
@@ -205,7 +221,10 @@ def _sequences(query: QueryFunction, tables: list[_SchemaObject], *, all_tables:
 
 
 def _statistics(query: QueryFunction) -> Iterator[str]:
-    """Yield what ANALYZE has stored, except sqlite_stat4, which most builds of SQLite lack."""
+    """Yield the statements that restore the query planner's statistics in sqlite_stat1.
+
+    sqlite_stat4 is left out, because most builds of SQLite lack it.
+    """
     if matching_names(query, "sqlite_stat1"):
         yield "ANALYZE sqlite_schema;"  # creates the table
         where = " WHERE tbl NOT GLOB '_dqlite_*'"
@@ -245,7 +264,11 @@ def _layout(query: QueryFunction, name: str, *, is_virtual: bool = False) -> _La
 
 
 def _inserts(query: QueryFunction, layout: _Layout) -> Iterator[str]:
-    """Yield INSERTs for a table's rows, with explicit rowids after the first gap in the rowids."""
+    """Yield the INSERT statements that recreate a table's rows with their original rowids.
+
+    If no column holds the rowid, it is omitted as long as the rowids run 1, 2, 3, and written
+    explicitly from the first gap on.
+    """
     rows = _scan(query, layout)
     if not layout.has_hidden_rowid:
         yield from _batches(layout.table, layout.columns, (row[bool(layout.rowid) :] for row in rows))
@@ -288,7 +311,11 @@ def _scan(query: QueryFunction, layout: _Layout) -> Iterator[Row]:
 
 
 def _page(layout: _Layout, limit: int, count: int, last: Any) -> tuple[str, Row]:
-    """Return the query for ``limit`` rows after the first ``count``, which ended at ``last``."""
+    """Return the SELECT statement and its parameters for the next page of a table scan.
+
+    The page has at most ``limit`` rows. ``count`` rows have been read so far, and ``last`` is the
+    rowid of the last one.
+    """
     values, rowid = ",".join(map(_VALUE.format, layout.columns)), layout.rowid
     source = layout.table if layout.is_virtual else f"{layout.table} NOT INDEXED"
     if not rowid:
@@ -316,7 +343,11 @@ def _batches(table: str, columns: Sequence[str], rows: Iterable[Row]) -> Iterato
 
 
 def _literal(value: str | bytes | int) -> str:
-    """Return the SQL for a rowid or for a result of ``_VALUE``."""
+    """Return the SQL literal for a value that the dump has fetched.
+
+    An integer (a rowid) or a string (a quoted number or NULL) is used as it is. Bytes begin with a
+    letter that marks them as text or as a blob; see ``_VALUE``.
+    """
     if not isinstance(value, bytes):
         return str(value)
     data = value[1:]
@@ -342,7 +373,10 @@ def _text(text: str) -> str:
 
 # --- virtual tables -------------------------------------------------------------------------------
 class _VirtualTable:
-    """A virtual table, examined by creating it in a scratch database."""
+    """A virtual table to be dumped.
+
+    Its shadow tables are found by creating it again in a temporary database.
+    """
 
     def __init__(self, query: QueryFunction, entry: _SchemaObject) -> None:
         self._query = query
@@ -396,14 +430,20 @@ class _VirtualTable:
         yield from _inserts(self._query, layout)
 
     def _option(self, name: str) -> str | None:
-        """Return the value of an option of the module. FTS5 accepts abbreviated names."""
+        """Return the value of a ``name=value`` argument in the CREATE VIRTUAL TABLE statement, or
+        None.
+
+        Abbreviated names match too, because FTS5 accepts them.
+        """
         for (key, sign), (_, value) in pairwise(pairwise(self._words)):
             if key and sign == "=" and name.startswith(key):
                 return value
         return None
 
     def _declared_shadows(self) -> set[str]:
-        """Return the tables that SQLite attributes to this one by their names."""
+        """Return the names of this virtual table's shadow tables, as ``PRAGMA table_list`` reports
+        them.
+        """
         rows = self._query("SELECT name FROM pragma_table_list WHERE type = 'shadow'", ())
         return {name for (name,) in rows if name.rpartition("_")[0] == self._entry.name}
 
@@ -418,7 +458,12 @@ class _VirtualTable:
         return scratch
 
     def _index_follows_content(self) -> bool:
-        """Return whether indexing the external content reproduces a full-text index."""
+        """Return whether this external-content full-text index can be rebuilt from its content
+        table.
+
+        The check rebuilds the index in a temporary database, and compares its terms with those of
+        the original.
+        """
         if self._module not in _VOCABULARIES or not self._option("content"):
             return False
         with closing(self._create_in_scratch()) as refilled, closing(self._create_in_scratch()) as copied:

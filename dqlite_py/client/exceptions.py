@@ -65,7 +65,11 @@ class IntegerTooLarge(DataError, OverflowError):
 
 
 class OperationalError(DatabaseError, sqlite3.OperationalError):
-    """The operation failed, for example for a missing table, leader or permission, or a timeout."""
+    """The operation failed at run time.
+
+    Typical causes are a missing table, a cluster without a leader, a denied permission, or a
+    timeout.
+    """
 
 
 class IntegrityError(DatabaseError, sqlite3.IntegrityError):
@@ -146,7 +150,9 @@ def is_no_such_database(error: Error) -> bool:
 
 
 def is_permission_denied(error: Error) -> bool:
-    """Return whether ``error`` reports that the user lacks permission for a call or its rows."""
+    """Return whether ``error`` reports that the user may not make a request, or may not read the
+    rows that it returns.
+    """
     return str(error) == PERMISSION_DENIED_MESSAGE or error.sqlite_errorname == "SQLITE_AUTH"
 
 
@@ -168,7 +174,7 @@ def interrupted_error() -> OperationalError:
 
 
 def read_conflict_error() -> TransactionLost:
-    """Return the exception for a transaction whose earlier reads are no longer current."""
+    """Return the exception for a transaction that read data which another writer has changed since."""
     return TransactionLost(
         "the database has changed since this transaction read it; run the transaction again",
         SQLITE_BUSY_SNAPSHOT,

@@ -102,12 +102,14 @@ class FailoverClient:
     async def call_unary(
         self, method: RpcMethod, request: Message, idempotency: Idempotency, refusal: Callable[[Any], str] = _no_refusal
     ) -> Any:
-        """Send a unary request, with failover, and return the first response.
+        """Send a unary request, with failover between servers, and return the response.
 
-        ``refusal`` returns the reason if a response shows that the call had no effect. Raises
-        OutcomeUnknown if the call may have had an effect and no server responded in time, or if a
-        server refused it while an earlier attempt may still succeed. Other failures raise the
-        matching PEP 249 exception.
+        ``refusal`` is a function that inspects a response. It returns the reason if the server
+        rejected the request, and an empty string otherwise.
+
+        Raises OutcomeUnknown if the request may have had an effect and no server responded in time.
+        It is also raised if a retry was rejected while an earlier attempt may still succeed. Other
+        failures raise the matching PEP 249 exception.
         """
 
         async def attempt(transport: Transport, metadata: CallMetadata, left_s: float) -> Any:
@@ -122,10 +124,12 @@ class FailoverClient:
     async def call_server_stream(
         self, method: RpcMethod, request: Message, if_empty: tuple[str, str] | None = None
     ) -> tuple[CallStream, Any]:
-        """Open a stream of responses, with failover, and return it with its first response.
+        """Start a server-streaming call, with failover, and return the stream and its first
+        response.
 
-        The call must be idempotent, and has no deadline. If a stream ends without a response, the
-        attempt fails with the gRPC code and text ``if_empty``; without those, the response is None.
+        The call must be idempotent, and has no deadline. ``if_empty`` is a gRPC status code and
+        message. If it is given, a stream that ends without any response counts as an attempt that
+        failed with this status. Otherwise the response is returned as None.
         """
 
         async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:
@@ -138,10 +142,12 @@ class FailoverClient:
         return await self.call_with_failover(attempt, Idempotency.IDEMPOTENT)
 
     async def repeat_read(self, method: RpcMethod, request: bytes) -> bytes | None:
-        """Send an encoded read to the current server on the fast path, without retries.
+        """Send a serialized read request to the current server once, without retries.
 
-        Return the encoded response, or None if the caller must fall back to ``call_unary``. Raises
-        InternalError for an internal server error, and OperationalError if interrupted.
+        This is the fast path for cached queries.
+
+        Return the serialized response, or None if the caller must fall back to ``call_unary``.
+        Raises InternalError for an internal server error, and OperationalError if interrupted.
         """
         transport = self._transports.get(self._addresses[0])
         if transport is None or (self._login is not None and not self._metadata):

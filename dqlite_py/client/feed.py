@@ -22,10 +22,11 @@ CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]
 
 
 class Transaction(NamedTuple):
-    """A committed transaction in a change feed. A large one arrives in parts, with ``more`` set.
+    """A committed transaction in a change feed, or one part of a large transaction.
 
-    ``more`` is false in the last part. A feed can resume after this part at ``position``. Each item
-    of ``changes`` is a dictionary, whose ``op`` is one of:
+    ``more`` is true if further parts of the same transaction follow. ``position`` is the token with
+    which a feed can resume after this item. Each item of ``changes`` is a dictionary, whose ``op``
+    is one of:
 
     - ``"insert"``, ``"update"`` or ``"delete"``, with the ``table`` and the ``old`` or ``new`` row,
       or both.
@@ -65,7 +66,10 @@ class AsyncFeed:
         self._receiver: asyncio.Task[None] | None = None
 
     async def open(self) -> Self:
-        """Connect, so that ``position`` is known; do nothing if the feed has connected before."""
+        """Connect to a server and learn the feed's starting position.
+
+        Do nothing if the feed has connected before.
+        """
         try:
             if self._stream is None:
                 await self._receive()
@@ -111,7 +115,11 @@ class AsyncFeed:
                 raise
 
     async def _receive(self) -> None:
-        """Store the next response, from another server if the stream ended or was interrupted."""
+        """Receive the feed's next response, and store it in ``_response``.
+
+        If the stream has ended or an earlier receive was interrupted, reconnect to the next server
+        first.
+        """
         response = None
         was_in_sync, self._is_in_sync = self._is_in_sync, False
         if was_in_sync and self._stream is not None:
@@ -127,7 +135,8 @@ class AsyncFeed:
         self._is_in_sync = True
 
     async def _receive_in_task(self) -> None:
-        """Like ``_receive``, but keep receiving if the caller is cancelled.
+        """Receive the feed's next response in a background task, which continues if the caller is
+        cancelled.
 
         Otherwise a caller that polls with a short timeout would reconnect every time, and would
         never wait long enough to notice a failed server.
@@ -159,13 +168,21 @@ class AsyncFeed:
 
 
 def _retrieve_exception(receiver: asyncio.Task[None]) -> None:
-    """Keep asyncio from logging an error that the next call raises, if there is a next call."""
+    """Mark the exception of a finished receiver task as retrieved, so that asyncio does not log it.
+
+    The feed raises that exception when the program asks for the next transaction.
+    """
     if not receiver.cancelled():
         receiver.exception()
 
 
 class Feed:
-    """A blocking iterator of committed transactions. It gives the guarantees of ``AsyncFeed``."""
+    """A blocking iterator over a database's committed transactions, each exactly once and in commit
+    order.
+
+    The feed fails over between servers. ``AsyncFeed`` describes how to resume it and which errors
+    close it.
+    """
 
     def __init__(self, feed: AsyncFeed, run: CoroutineRunner) -> None:
         self._feed = feed

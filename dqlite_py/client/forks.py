@@ -28,7 +28,10 @@ _listeners: WeakSet[ForkListener] = WeakSet()
 
 
 def register_fork_listener(listener: ForkListener) -> None:
-    """Call ``listener.leave_behind`` in the child after every fork. The reference is weak."""
+    """Arrange for ``listener.leave_behind`` to be called in the child process after every fork.
+
+    Only a weak reference to the listener is stored.
+    """
     _listeners.add(listener)
 
 

@@ -79,7 +79,10 @@ class GrpcClientCall:
         self._is_over, self._make_error = True, forks.CallOwnedByParent
 
     def interrupt(self) -> None:
-        """Abort the call if it only reads, which makes the server stop the query. Thread-safe."""
+        """Abort the call if it is a read-only query, which makes the server stop that query.
+
+        Thread-safe.
+        """
         if self._only_reads and not self._is_over:
             self._make_error = CallInterrupted
             self.socket.shutdown()
@@ -161,7 +164,9 @@ class GrpcClientCall:
             self.cancel()
 
     def _abort(self, error: BaseException) -> None:
-        """Cancel the call after a failed send or receive, so no later response is mismatched."""
+        """Cancel the call after a failed send or receive, so that a late response is never taken
+        for that of another request.
+        """
         if isinstance(error, CallFailed):
             self.cancel()
             self._make_error = partial(CallFailed, error.code, error.detail)
@@ -227,7 +232,11 @@ class GrpcTransport:
         diagnose: bool = True,
         timeouts: TransportTimeouts = DRIVER_TIMEOUTS,
     ) -> None:
-        """Without ``diagnose``, every failure to connect counts as temporary and is not probed."""
+        """Create a transport to the server at ``address``. It connects on first use.
+
+        With ``diagnose``, a failure to connect is examined for causes such as a wrong port or TLS
+        setting. Without it, every such failure counts as temporary.
+        """
         self.timeouts = timeouts
         self._diagnoses = diagnose
         self._address = address
@@ -254,10 +263,12 @@ class GrpcTransport:
         return await call.unary_response(deadline_s)
 
     async def repeat_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
-        """Send an idempotent call with the same headers as the previous one, on the fast path.
+        """Send a serialized, idempotent request on an idle connection, reusing the HTTP/2 headers
+        of its previous call.
 
-        The idle connection is not checked first. If it turns out to be broken, the result is None
-        and the caller retries on the general path.
+        This is the fast path for repeated queries, so the connection is not checked first. Return
+        the serialized response, or None if no suitable connection is idle or it turns out to be
+        broken. The caller then uses ``call_unary``.
         """
         if not self._idle:
             return None
@@ -302,7 +313,11 @@ class GrpcTransport:
     async def _finish_repeated(
         self, method: RpcMethod, sock: ClientSocket, exchange: GrpcClientConnection, received: bytes
     ) -> bytes:
-        """Finish a fast-path call whose response did not arrive in one read. Raises CallFailed."""
+        """Read the rest of the response to a ``repeat_unary`` call, if the first socket read did
+        not return all of it.
+
+        Raises CallFailed.
+        """
         call = GrpcClientCall(self, sock, exchange, method)
         call.decode = bytes
         self._open.add(call)
@@ -420,10 +435,11 @@ class GrpcTransport:
         return sock, exchange
 
     async def _has_tls_mismatch(self) -> bool:
-        """Return whether a server that closed the connection responds with the other TLS setting.
+        """Return whether the server uses TLS while this client does not, or the reverse.
 
-        A closed connection alone proves nothing: a proxy in front of a starting server closes it
-        too.
+        This is called after the server has closed a connection, and probes it with the opposite
+        setting. A closed connection alone proves nothing, because a proxy in front of a starting
+        server closes connections too.
         """
         greeting = CLIENT_PREFACE if self._secure else _tls_client_hello()
         reply = await self._probe(greeting, plain=True)
@@ -432,7 +448,11 @@ class GrpcTransport:
         return reply[:1] in TLS_RECORD_TYPES
 
     async def _is_peer_port(self, *, plain: bool) -> bool:
-        """Return whether the address is a peer port, by sending it a peer handshake."""
+        """Return whether the address is a server's port for other cluster members instead of its
+        client port.
+
+        The check sends the handshake that members use.
+        """
         reply = await self._probe(PEER_HANDSHAKE_PROBE, plain=plain)
         return reply[4:].startswith(PEER_REJECTION_PREFIX)
 

@@ -1,7 +1,8 @@
-"""The idempotency keys of one connection: ``VERSION:seq:CLIENT:NUMBER``.
+"""Generation of the idempotency keys for one connection's writes.
 
-Servers store one record for all keys with the same version and client ID, and refuse a number lower
-than the stored one. See "Idempotency keys" in sql/DESIGN.md.
+A key has the form ``VERSION:seq:CLIENT:NUMBER``: a version of the database, a random client ID, and
+a sequence number. For each version and client ID, servers store only the record of the latest
+number, and refuse lower numbers. See "Idempotency keys" in sql/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -34,7 +35,11 @@ class IdempotencyKeyGenerator:
 
     @property
     def needs_version(self) -> bool:
-        """Whether ``observe_version`` needs a current version before the next key is made."""
+        """Whether the last known version of the database is too old to put into a new idempotency
+        key.
+
+        If so, the caller must fetch the current version and pass it to ``observe_version``.
+        """
         return time.monotonic() - self._version_s > MAX_VERSION_AGE_S
 
     def observe_version(self, version: int) -> None:
@@ -43,7 +48,7 @@ class IdempotencyKeyGenerator:
         self._version_s = time.monotonic()
 
     def next_key(self) -> str:
-        """Return the next key. A forked process gets a client id of its own."""
+        """Return the next idempotency key. A forked process gets a client ID of its own."""
         is_old = self._version - self._prefix_version > CLIENT_ID_LIFETIME_VERSIONS
         if is_old or self._process_id != os.getpid():
             self._prefix = f"{self._version}:seq:{uuid4().hex}:"
@@ -54,7 +59,11 @@ class IdempotencyKeyGenerator:
 
     @contextmanager
     def track_in_flight(self, key: str) -> Iterator[None]:
-        """Mark the key as abandoned if the block is interrupted, or its outcome is unknown."""
+        """Wrap the sending of a write, and store its idempotency key in ``abandoned_key`` if the
+        outcome stays unknown.
+
+        That is the case if the block raises OutcomeUnknown or is interrupted.
+        """
         try:
             yield
         except BaseException as error:
@@ -63,21 +72,26 @@ class IdempotencyKeyGenerator:
             raise
 
     def renew_client_id(self) -> None:
-        """Give the next key a new client id and a current version."""
+        """Make the next idempotency key use a new client ID and a freshly fetched version of the
+        database.
+        """
         self._process_id, self._version_s = 0, float("-inf")
 
 
 def is_stale_key_error(error: Error) -> bool:
-    """Return whether the first attempt of a write was refused for the age of its key.
+    """Return whether a server refused the first attempt of a write because its idempotency key was
+    too old.
 
-    The write has not run, so it can be sent again under a renewed key.
+    The write has not run, so it can be sent again with a new key.
     """
     is_refusal = error.sqlite_errorcode is None and not isinstance(error, OutcomeUnknown)
     return is_refusal and _NO_RECORD in str(error)
 
 
 def fence_failed_error(error: Error) -> OperationalError:
-    """Return the error for a write that could not be ordered after an abandoned one."""
+    """Return the error for a write that was not sent, because an earlier write with an unknown
+    outcome could still take effect after it.
+    """
     return OperationalError(
         f"the statement was not run, because an earlier, interrupted write may still be in flight: {error}",
         error.sqlite_errorcode,

@@ -1,7 +1,9 @@
-"""The fast path for repeated queries, such as an ORM's: the request and the columns are cached.
+"""A cache of the request message and the result columns for repeated queries, such as those of an
+ORM.
 
-When client and server alternate on a CPU, little of the driver's code stays in the CPU caches, so
-every step that a repeated query skips saves several times its nominal cost.
+The saving is larger than the skipped code suggests. If client and server share a CPU, they evict
+each other's code from the CPU caches, so every step of the driver runs several times slower than in
+a tight loop.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ class CachedQuery:
     __slots__ = ("_connection", "_description", "_head", "_level", "_request")
 
     def __init__(self, request: sql_pb2.QueryRequest) -> None:
-        """Take ownership of ``request``, and remove its parameters."""
+        """Cache ``request`` for reuse, without its parameters.
+
+        The caller must not use that message again.
+        """
         request.statement.ClearField("parameters")
         self._request = request
         self._level: Consistency | None = None  # the consistency in the request
@@ -56,9 +61,10 @@ class CachedQuery:
             del parameters[:]  # parameters may be large
 
     def decode_rows(self, data: bytes, response: sql_pb2.QueryResponse) -> ResultSet:
-        """Return the rows of a response.
+        """Return the rows of a query response as a result set, reusing the cached column
+        description.
 
-        ``data`` is its encoding, used to detect changed columns.
+        ``data`` is the serialized response. Its first bytes show whether the columns have changed.
         """
         columns = response.columns
         if len(columns) != len(self._description) or not data.startswith(self._head):

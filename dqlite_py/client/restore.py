@@ -96,7 +96,11 @@ def _copy_file(path: str, copy: str) -> None:
 
 
 def _copy_whole_pages(source: sqlite3.Connection, path: str, copy: str) -> None:
-    """Copy a database file, unless it ends inside a page, which SQLite would zero-fill."""
+    """Copy a database file, and raise DatabaseError if the file is truncated in the middle of a
+    page.
+
+    SQLite itself would silently fill the rest of that page with zeros.
+    """
     source.execute("PRAGMA schema_version").fetchall()  # recovers the file without loading a schema
     _copy_connection(source, copy)
     ((page_size,),) = source.execute("PRAGMA page_size")
@@ -109,11 +113,12 @@ def _copy_whole_pages(source: sqlite3.Connection, path: str, copy: str) -> None:
 async def upload_database(
     servers: FailoverClient, database: str, path: str, key: str, progress: Callable[[int], Any]
 ) -> int:
-    """Replace a database with the file at ``path``, which must not change; return its version.
+    """Replace a database with the SQLite file at ``path``, and return the database's new version.
 
-    ``progress`` receives how many bytes have been uploaded. After a leader change the upload is
-    repeated under the same idempotency ``key``. Raises OutcomeUnknown if the restore may have taken
-    effect; after any other error of the driver it has not.
+    The file must not change meanwhile. ``progress`` receives how many bytes have been uploaded.
+    After a leader change the upload is repeated under the same idempotency ``key``. Raises
+    OutcomeUnknown if the restore may have taken effect. After any other error of the driver, the
+    database is unchanged.
     """
     attempt = _RestoreUpload(servers, Request.Begin(database=database, idempotency_key=key), path, progress)
     for attempts_left in reversed(range(MAX_ATTEMPTS)):

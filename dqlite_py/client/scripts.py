@@ -32,8 +32,9 @@ _FOREIGN_KEYS = """SELECT foreign_keys,
 async def execute_script(session: DriverSession, script: str) -> None:
     """Commit the open transaction, then run the statements of a script atomically.
 
-    A script with BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma of the
-    connection takes effect at its position, so it splits the script into separate transactions.
+    A script with BEGIN, COMMIT or SAVEPOINT controls its own transactions. A pragma that reads a
+    value or sets an option of the connection splits the script: the statements before and after it
+    are committed separately.
     """
     session.require_usable()
     await session.commit()
@@ -60,7 +61,11 @@ class ScriptRunner:
         self._declares_foreign_key = self._declares_deferred = False
 
     async def run(self, script: str) -> None:
-        """Run the statements. ``execute_script`` describes which of them share a transaction."""
+        """Split an SQL script into statements and run them, in one transaction where possible.
+
+        BEGIN, COMMIT, SAVEPOINT and some pragmas split the script into several transactions; see
+        ``execute_script``.
+        """
         parts = [(verb, sql) for sql in sqltext.split_statements(script) if (verb := sqltext.statement_verb(sql))]
         definitions = " ".join(sql for verb, sql in parts if verb in {"CREATE", "ALTER"}).lower()
         self._declares_foreign_key = "references" in definitions or "rename" in definitions
@@ -91,7 +96,10 @@ class ScriptRunner:
         await session.execute_in_one_request(texts)
 
     async def _in_order(self, parts: Sequence[tuple[str, str]]) -> None:
-        """Run statements until one fails. Outside a transaction, those before it stay committed."""
+        """Run statements in order, and stop at the first that fails.
+
+        If no transaction is open, the statements before the failed one stay committed.
+        """
         for changes_rows, group in groupby(parts, lambda part: part[0] in DML_VERBS):
             texts = [sql for _, sql in group]
             if changes_rows and len(texts) > 1:
@@ -131,10 +139,12 @@ class ScriptRunner:
         yield texts[start:]
 
     async def _allowed_optimizations(self) -> tuple[bool, bool]:
-        """Return whether INSERTs may be merged, and whether statements may share a commit.
+        """Return a pair: whether consecutive INSERTs may be merged into one, and whether statements
+        may share one commit.
 
-        Merging would postpone the check of a foreign key that refers to its own table, and sharing
-        that of a deferred one. The schema is queried once; the script's own text covers the rest.
+        Both optimizations can delay the check of a foreign key. Merging is ruled out by a foreign
+        key that refers to its own table, and sharing a commit by a deferred foreign key. The schema
+        is queried only once. Foreign keys that the script itself declares are detected in its text.
         """
         state = self._session.session_state.state
         if state.HasField("foreign_keys") and not state.foreign_keys:
@@ -186,6 +196,8 @@ def _sets_connection(part: tuple[str, str]) -> bool:
 
 
 def _is_statement_error(error: Error) -> bool:
-    """Return whether SQLite failed a statement, except by an interrupt or a lost transaction."""
+    """Return whether ``error`` is an ordinary SQLite error of a statement, as opposed to an
+    interrupt, a lost transaction or a network failure.
+    """
     is_sqlites = error.sqlite_errorcode is not None and not isinstance(error, TransactionLost)
     return is_sqlites and str(error) != INTERRUPTED_MESSAGE

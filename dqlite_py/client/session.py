@@ -94,9 +94,11 @@ class DriverSession:
 
     @property
     def autocommit_value(self) -> int:
-        """The value of ``Connection.autocommit``: True, or -1 if ``isolation_level`` decides.
+        """The value that ``Connection.autocommit`` returns: True, or -1 if ``isolation_level``
+        controls transactions.
 
-        That -1 is falsy unless each statement commits by itself.
+        The -1 is sqlite3's ``LEGACY_TRANSACTION_CONTROL``. It is returned as a special falsy
+        integer if autocommit is off.
         """
         if not self.autocommit:
             return LEGACY_TRANSACTION_CONTROL
@@ -168,8 +170,9 @@ class DriverSession:
     async def abort_if_interrupted(self, operation: Awaitable[T]) -> T:
         """Await an operation, and abort the open transaction if the operation is interrupted.
 
-        Any exception other than the driver's own is an interruption: a cancellation, or whatever a
-        signal handler raises. The transaction may then hold any part of the operation.
+        Any exception other than the driver's own counts as an interruption: a cancellation, or
+        whatever a signal handler raises. The transaction must be aborted because it is unknown how
+        much of the operation has run.
         """
         try:
             return await operation
@@ -200,15 +203,20 @@ class DriverSession:
         return rows
 
     async def execute_in_one_request(self, texts: Sequence[str]) -> None:
-        """Commit statements together in one request, without tracing them."""
+        """Run statements as one transaction in a single request, without calling the trace
+        callback.
+        """
         results = await self._commit_in_one_request([_statement(sql) for sql in texts])
         for sql, result in zip(texts, results, strict=True):
             self.session_state.record_result(sqltext.statement_verb(sql), result)
 
     async def execute_batch(self, texts: Sequence[str], *, traces: bool) -> int:
-        """Run a prefix of the statements in the open transaction, and return its length (maybe 0).
+        """Send statements to the open transaction in one request, and return how many of them the
+        leader ran.
 
-        The statements before one that fails stay in effect. Their rows are discarded.
+        The leader may run only the first few, or none; the caller sends the rest again. If a
+        statement fails, its error is raised, and the statements before it stay in effect. Result
+        rows are discarded.
         """
         self.require_usable()
         assert self._transaction is not None, "the caller has begun one"
@@ -266,7 +274,7 @@ class DriverSession:
             self._keys.observe_version(await upload_database(self.servers, database, path, key, progress))
 
     async def _in_own_transaction(self, operation: Callable[[], Awaitable[T]]) -> T:
-        """Run an operation in a transaction that ends with it, whatever the outcome."""
+        """Begin a transaction, run ``operation`` in it, and commit. Roll back if anything fails."""
         try:
             await self.begin()
             result = await self.abort_if_interrupted(operation())
@@ -283,7 +291,10 @@ class DriverSession:
         await self.abort_if_interrupted(self._begin())
 
     async def _begin(self, first: Request | None = None) -> None:
-        """Begin a transaction, and send its first request with Begin."""
+        """Begin a transaction on the leader.
+
+        The request ``first``, if given, is sent along to save a round trip.
+        """
         self._savepoints = None
         begin = Request.Begin(
             database=self.settings.database,
@@ -308,10 +319,12 @@ class DriverSession:
             raise
 
     async def _fence_abandoned_write(self) -> None:
-        """Ensure that a write with an unknown outcome cannot take effect after the next write.
+        """Ensure that an earlier write with an unknown outcome cannot take effect after the next
+        write.
 
-        A stalled server may still hold its request. Committing an empty transaction under the same
-        idempotency key makes the leader refuse that request.
+        A stalled server may still hold the earlier request. This method commits an empty
+        transaction under that request's idempotency key, so the leader will refuse the request if
+        it arrives later.
         """
         if not self._keys.abandoned_key:
             return
@@ -335,12 +348,12 @@ class DriverSession:
             raise exceptions.read_conflict_error()
 
     async def commit(self) -> None:
-        """Commit the transaction if there is one.
+        """Commit the open transaction, if there is one.
 
-        Raises the errors of ``ClientTransaction.commit``.
-
-        An interrupted call leaves the transaction in place, so that a retry reports its outcome. A
-        retry of a call that failed raises the same error: it must not look like a success.
+        Raises TransactionLost, OutcomeUnknown or an error of SQLite. If the call is interrupted,
+        the transaction stays in place, and calling ``commit`` again reports its outcome. If the
+        commit has failed, calling ``commit`` again raises the same error, so that it does not look
+        like a success.
         """
         self._check_open()
         if self._transaction is None and self._commit_failure is not None:
@@ -377,9 +390,11 @@ class DriverSession:
         self.session_state.record_commit(transaction.version, version)
 
     async def _replay(self, lost: ClientTransaction) -> ClientTransaction:
-        """Replay a lost transaction and return its replacement.
+        """Run the requests of a transaction that was lost, for example in a leader change, again in
+        a new transaction.
 
-        Raises TransactionLost if the replay fails or returns different results.
+        Return the new transaction. Raises TransactionLost if the replay fails or returns different
+        results.
         """
         for _ in range(MAX_REPLAYS):
             replayed = await lost.replay(self._with_new_key)
@@ -390,9 +405,10 @@ class DriverSession:
         raise exceptions.TransactionLost("the transaction was lost again and again; run it again")
 
     async def rollback(self) -> None:
-        """Roll back the transaction, if any.
+        """Roll back the open transaction, if there is one.
 
-        An interrupted commit may already have taken effect.
+        If an earlier ``commit`` call was interrupted, the transaction may nevertheless have been
+        committed.
         """
         self._check_open()
         self._reads, self._commit_failure = ReadSet(), None
@@ -454,7 +470,12 @@ class DriverSession:
         return result
 
     async def _run(self, verb: str, chunks: Sequence[sql_pb2.Statement]) -> sql_pb2.Result:
-        """Run one statement, with its parameter sets in chunks, and update the change counters."""
+        """Run one statement on the leader, and update the counters behind changes() and
+        last_insert_rowid().
+
+        ``chunks`` holds copies of the statement, each with as many parameter sets as fit into one
+        request.
+        """
         begins = self._transaction is None and self._should_begin(verb, chunks[0].sql)
         if begins:
             self.trace("BEGIN")
@@ -516,9 +537,12 @@ class DriverSession:
         return total
 
     async def _request(self, request: Request) -> sql_pb2.Result:
-        """Send a request in the transaction, which begins if necessary, and return its result.
+        """Send a request in the open transaction and return its result.
 
-        If the transaction is lost meanwhile, it is replayed, including this request.
+        Begin a transaction first if none is open.
+
+        If the transaction is lost meanwhile, for example in a leader change, it is replayed,
+        including this request.
         """
         if self._transaction is None:
             await self._begin(request)
@@ -589,7 +613,10 @@ class DriverSession:
     async def _run_cached_query(
         self, cached: CachedQuery, sql: str, values: ParameterValues, level: Consistency
     ) -> ResultSet:
-        """Run a cached query on the fast path, and fall back to the general path if that fails."""
+        """Run a query from its cached request message.
+
+        If that fails, evict it from the cache and run it as a new query.
+        """
         names = () if type(values) in SEQUENCE_TYPES else statements.parameter_names(sql)
         request = cached.encode_request(values, names, level, self.session_state.counters)
         self.trace(sql)
@@ -603,7 +630,11 @@ class DriverSession:
         return await self._query(sql_pb2.QueryRequest.FromString(request).statement, level)
 
     async def _try_unary_query(self, request: sql_pb2.QueryRequest) -> Any:
-        """Return the response if the result fits into one message, or None if it needs a stream."""
+        """Try to run a query with a unary call, and return the response.
+
+        Return None if the result needs a streaming call. The session remembers such queries and
+        does not try them again.
+        """
         sql_hash = hash(request.statement.sql)
         if sql_hash in self._streamed:
             return None
@@ -619,7 +650,12 @@ class DriverSession:
         return None
 
     def _record_response(self, response: sql_pb2.QueryResponse, level: Consistency) -> None:
-        """Record the version and the tables that a query has read. Raises the query's error."""
+        """Note the database version and the tables that a query has read, then raise the query's
+        error if it has one.
+
+        The version goes into later idempotency keys. The tables are needed to detect conflicts
+        under SERIALIZABLE.
+        """
         refused = response.HasField("error")
         if level.level == sql_pb2.LINEARIZABLE:
             if not refused:
@@ -631,7 +667,9 @@ class DriverSession:
             raise exceptions.from_statement_error(response.error)
 
     async def _internal_query(self, statement: sql_pb2.Statement, level: Consistency) -> ResultSet:
-        """Run a query that the program's next transaction does not depend on."""
+        """Run one of the driver's own queries, without adding its tables to the reads that
+        SERIALIZABLE checks for conflicts.
+        """
         before, self._reads = self._reads, ReadSet()
         try:
             return await self._query(statement, level)
@@ -652,14 +690,21 @@ class DriverSession:
             )
 
     async def _new_key(self) -> str:
-        """Return the key for the next write, which an abandoned write can no longer overtake."""
+        """Return the idempotency key for the next write.
+
+        If an earlier write has an unknown outcome, first make sure that it can no longer take
+        effect.
+        """
         await self._fence_abandoned_write()
         if self._keys.needs_version:
             await self._probe_database(Consistency())
         return self._keys.next_key()
 
     async def _with_new_key(self, write: Callable[[str], Awaitable[T]]) -> T:
-        """Run ``write`` with a new key, and once more if servers have evicted this client."""
+        """Call ``write`` with a new idempotency key, and return its result.
+
+        If the server refuses the key as too old, retry once with a key that has a new client ID.
+        """
         try:
             return await write(await self._new_key())
         except exceptions.OperationalError as error:
@@ -725,9 +770,10 @@ def _chunk_parameters(sql: str, runs: Iterable[ParameterValues]) -> Iterator[sql
 
 # --- opening sessions; the network code is imported on first use ----------------------------------
 def open_session(settings: Settings, dial: Callable[[str], Transport] | None = None) -> DriverSession:
-    """Return a session whose coroutines never suspend. ``dial`` replaces the default transport.
+    """Return a session for blocking use: its coroutines never suspend, so they need no event loop.
 
-    Raises InterfaceError if a TLS file of the settings cannot be read.
+    ``dial`` replaces the function that creates the transport for a server's address. Raises
+    InterfaceError if a TLS file of the settings cannot be read.
     """
     if dial is not None:
         return DriverSession(settings, FailoverClient(settings, dial))

@@ -37,7 +37,10 @@ def depends_on_connection_state(sql: str) -> bool:
 
 
 def last_change_count(result: sql_pb2.Result) -> int:
-    """Return the number of rows that the last execution of a statement has changed."""
+    """Return the value of ``changes()`` after a statement.
+
+    If it ran with several parameter sets, only the last one counts.
+    """
     return result.changes if result.HasField("changes") else result.rows_affected
 
 
@@ -51,14 +54,20 @@ class SessionState:
         self._changed = False  # whether the open transaction's leader has an outdated state
 
     def state_for_query(self, sql: str) -> sql_pb2.Connection | None:
-        """Return the state to send with a query.
+        """Return the connection state to send with a query: all of it if the query may depend on
+        it, else only the change counters.
 
-        Counters are always sent, as a view may read them.
+        The counters (changes(), total_changes(), last_insert_rowid()) are always sent, because a
+        view may read them.
         """
         return self.state if depends_on_connection_state(sql) else self.counters
 
     def take_changed_state(self) -> sql_pb2.Connection | None:
-        """Return the state if it has changed during the open transaction since the last call."""
+        """Return the connection state if a pragma has changed it inside the open transaction, else
+        None.
+
+        Each change is returned only once, so that it is sent to the leader only once.
+        """
         changed, self._changed = self._changed, False
         return self.state if changed else None
 
@@ -87,11 +96,15 @@ class SessionState:
             raise OperationalError(text, SQLITE_READONLY, "SQLITE_READONLY")
 
     def record_commit(self, previous_version: int, version: int) -> None:
-        """Record that this connection's own commit moved the database between two versions."""
+        """Record by how much this connection's own commit has advanced the database's version.
+
+        The total is subtracted from ``PRAGMA data_version``, which must reflect only the commits of
+        other connections.
+        """
         self.state.own_versions += max(0, version - previous_version)
 
     def record_constraint_failure(self, verb: str) -> None:
-        """Update the counters after a constraint violation has undone a statement."""
+        """Reset changes() to 0 after a constraint violation has undone an INSERT, UPDATE or DELETE."""
         if verb in DML_VERBS:
             self.state.changes = 0
             self._update_counters()

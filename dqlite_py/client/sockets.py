@@ -98,7 +98,9 @@ def _redirect_to_devnull(descriptor: int) -> None:
 
 
 def _configure_socket(connected: Any) -> None:
-    """Disable Nagle's algorithm, and enable keepalives for transactions that are idle."""
+    """Disable Nagle's algorithm, and enable TCP keepalives for connections that wait in an idle
+    transaction.
+    """
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_KEEPIDLE"):
@@ -197,7 +199,10 @@ class BlockingSocket:
 
 
 def blocking_dialer(context: ssl.SSLContext | None, *, is_unix: bool = False) -> Dialer:
-    """Return a function that opens blocking connections; ``is_unix`` makes addresses paths."""
+    """Return a function that opens blocking connections.
+
+    With ``is_unix``, addresses are paths of Unix sockets.
+    """
 
     async def dial(address: str, timeout_s: float, *, plain: bool = False) -> ClientSocket:
         started_s = time.monotonic()
@@ -286,7 +291,10 @@ class AsyncSocket:
 
 
 class QuietStreamWriter(asyncio.StreamWriter):
-    """A stream writer that its ``AsyncSocket`` closes, even if the writer is collected first."""
+    """An asyncio stream writer that does not warn if it is garbage collected while open.
+
+    The ``AsyncSocket`` that owns the writer closes the connection, but may be collected after it.
+    """
 
     def __del__(self) -> None:
         """Suppress asyncio's warning about an unclosed writer."""

@@ -56,9 +56,11 @@ def require_single_statement(sql: str) -> str:
 
 @cache_by_sql
 def require_transaction_control(sql: str) -> TransactionControl:
-    """Parse a transaction control statement, which the driver may carry out without SQLite.
+    """Parse a statement such as BEGIN, COMMIT, ROLLBACK, SAVEPOINT or RELEASE.
 
-    Raises ProgrammingError for several statements, OperationalError for a syntax error.
+    The driver checks the syntax itself, because it may carry out the statement without sending it
+    to SQLite. Raises ProgrammingError for several statements, and OperationalError for a syntax
+    error.
     """
     parsed = parse_transaction_control(require_single_statement(sql))
     if parsed is None:

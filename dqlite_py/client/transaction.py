@@ -31,39 +31,55 @@ WithNewKey = Callable[[Callable[[str], Awaitable["ClientTransaction"]]], Awaitab
 
 
 class ReadSet:
-    """The tables that were read before a transaction began, each with the version that was read."""
+    """The tables that a connection read before its transaction began, each with the database
+    version at that read.
+
+    The leader uses them to detect conflicts under SERIALIZABLE.
+    """
 
     def __init__(self) -> None:
         self._versions: dict[str, int] = {}  # by table; the empty name stands for all tables
 
     def add(self, response: sql_pb2.QueryResponse) -> None:
-        """Record the tables that a query has read. Older servers name none, which counts as all."""
+        """Record the tables that a query has read.
+
+        Older servers do not report them, so all tables count as read.
+        """
         names = response.tables.names if response.HasField("tables") else ("",)
         for name in names:
             self._versions.setdefault(name, response.version)
 
     def to_messages(self) -> list[sql_pb2.Read]:
-        """Encode the reads for the leader, which knows when each table was last written."""
+        """Encode the tables and versions as protobuf messages, so that the leader can check them
+        for later writes.
+        """
         return [
             sql_pb2.Read(version=version, tables=[name] if name else ()) for name, version in self._versions.items()
         ]
 
     def is_current_at(self, version: int) -> bool:
-        """Return whether all reads saw ``version``, so that nothing can have been written since."""
+        """Return whether every recorded read saw the database at ``version``, which means that
+        nothing was written since.
+        """
         return all(version == read for read in self._versions.values())
 
 
 class ClientTransaction:
-    """One Transact call to a server, with at most one request in flight.
+    """The client's side of one interactive transaction: a ``Transact`` gRPC stream with at most one
+    request in flight.
 
-    ``is_open`` means that it accepts further requests. ``is_lost`` means that it ended unexpectedly
-    and had no effect; ``replay`` can then repeat it if ``is_replayable``. A transaction that
-    belongs to the parent of a forked process is not replayable. ``commit_sent`` means that it may
-    have been committed.
+    - ``is_open``: the transaction accepts further requests.
+    - ``is_lost``: it ended unexpectedly and had no effect.
+    - ``is_replayable``: ``replay`` can repeat it after a loss. A forked child cannot replay its
+      parent's transaction.
+    - ``commit_sent``: it may have been committed.
     """
 
     def __init__(self, servers: FailoverClient, begin: Request.Begin, stream: CallStream, version: int) -> None:
-        """``version`` is the database's version in the response to ``begin``."""
+        """Wrap the stream of a transaction that has just begun.
+
+        ``version`` is the database's version at that moment.
+        """
         self.version = version
         self.are_reads_current = False  # as reported by the leader
         self.is_open = True
@@ -88,8 +104,8 @@ class ClientTransaction:
     ) -> ClientTransaction:
         """Begin a transaction through the first server that accepts it.
 
-        The request ``first`` is sent together with Begin to save a round trip; ``result`` returns
-        its result.
+        The request ``first`` is sent together with the Begin message, to save a round trip. Call
+        ``result`` to get its result.
         """
         requests = [Request(begin=begin, sequence=BEGIN_SEQUENCE_NUMBER)]
         if first is not None:
@@ -102,11 +118,13 @@ class ClientTransaction:
         return begun
 
     async def replay(self, with_new_key: WithNewKey) -> ClientTransaction | None:
-        """Replay this lost transaction in a new one, and return the new one.
+        """Send the requests of this lost transaction again in a new transaction, and return the new
+        one.
 
-        The new transaction gets a new key, unless a commit lookup has already begun it. The pending
-        request is sent again too. Returns None if the new transaction is also lost. Raises
-        TransactionLost if a response differs or no server can be reached.
+        A request that was still awaiting its response is sent again too. If ``_look_up_outcome``
+        has already begun a new transaction, that one is used. Otherwise one is begun with a new
+        idempotency key. Returns None if the new transaction is also lost. Raises TransactionLost if
+        a response differs from the original one or no server can be reached.
         """
         replayed, self._replay_target = self._replay_target, None
         if replayed is None:
@@ -144,13 +162,18 @@ class ClientTransaction:
         return begin
 
     def batch_request(self, parts: Iterable[sql_pb2.Statement], state: sql_pb2.Connection) -> Request:
-        """Return a request for the statements, or for the first if the leader takes no batches."""
+        """Build one request that runs all the statements in ``parts``.
+
+        If the leader is too old to accept batches, the request contains only the first statement.
+        """
         if self._sends_batches:
             return Request(batch=Request.Batch(statements=parts), connection=state)
         return Request(execute=next(iter(parts)), connection=state)
 
     async def send(self, request: Request) -> None:
-        """Send a statement or a blob write; ``result`` returns its result.
+        """Send a statement or a blob write without waiting for the response.
+
+        Call ``result`` to get its result.
 
         Raises TransactionLost if the response to the previous request was never read.
         """
@@ -250,10 +273,14 @@ class ClientTransaction:
         return response.version  # type: ignore[no-any-return]
 
     async def commit_as_fence(self) -> int:
-        """Commit the empty transaction unless its key has been used; return the version.
+        """Commit this empty transaction to use up the idempotency key of an earlier write whose
+        outcome is unknown.
 
-        A leader of an earlier release refuses a key that is too old only at the commit, as an
-        internal error. It refuses the fenced request in the same way, so that counts as success.
+        The earlier write can then no longer take effect. If it already has, nothing is committed.
+        Return the database's version.
+
+        A leader of an earlier release reports a key that is too old as an internal error of the
+        commit. That counts as success, because such a leader refuses the earlier write too.
         """
         try:
             return await self.commit() if self.is_open else self.version
@@ -276,26 +303,32 @@ class ClientTransaction:
             self.close()
 
     def abort(self) -> None:
-        """Cancel the call without waiting.
+        """Cancel the transaction's gRPC stream without waiting for the server.
 
-        Unless the commit was sent, the transaction is lost for good.
+        Unless the commit was already sent, the transaction is marked as lost and cannot be
+        replayed.
         """
         if not self.commit_sent:
             self.is_lost, self.is_replayable = True, False
         self.close()
 
     def close(self) -> None:
-        """Cancel the call. The server rolls back whatever has not been committed."""
+        """Cancel the transaction's gRPC stream.
+
+        The server rolls back whatever has not been committed.
+        """
         self.is_open = False
         self._stream.cancel()
         if self._replay_target is not None:
             self._replay_target.close()
 
     async def _look_up_outcome(self) -> int:
-        """Find out whether a commit without a response took effect, and return its version if so.
+        """Find out whether a commit whose response was lost took effect, and if so return the
+        database's version.
 
-        Otherwise raise TransactionLost. The lookup has then begun a new transaction, which is saved
-        for ``replay`` so that no other writer gets in between.
+        The lookup begins a transaction with the same idempotency key. If the key is unused,
+        TransactionLost is raised. If the lost transaction can be replayed, the new one stays open
+        for ``replay``, so that no other writer gets in between.
         """
         begin = self._replay_begin(self.begin.idempotency_key)
         try:
@@ -335,9 +368,11 @@ class ClientTransaction:
 
 
 def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
-    """Return the steps to record for a replay.
+    """Return the (request, response) pairs to record, so that the transaction can be replayed after
+    a leader change.
 
-    A batch is split, because older leaders refuse it.
+    A batch becomes one pair per statement, because the next leader may be too old to accept
+    batches.
     """
     if not request.HasField("batch"):
         return [(request, response)]
@@ -352,12 +387,19 @@ def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
 
 
 def _matches(response: Any, sequence: int) -> bool:
-    """Return whether a response belongs to the request with this number; older servers send 0."""
+    """Return whether a response belongs to the request with this sequence number.
+
+    Older servers always send 0, which matches any request.
+    """
     return response.sequence in {sequence, 0}
 
 
 def _are_equivalent(first: Any, second: Any) -> bool:
-    """Return whether two responses look the same to a program. Releases encode them differently."""
+    """Return whether two responses have the same rows, counters and error.
+
+    Comparing the messages is not enough, because different server releases encode the same result
+    differently.
+    """
     return first == second or _observable(first) == _observable(second)
 
 
@@ -370,7 +412,10 @@ def _observable(response: Any) -> tuple[Any, ...]:
 
 
 async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[CallStream, Any]:
-    """Open a Transact call, send ``requests``, and return the stream and its first response."""
+    """Open the gRPC stream for a transaction, with failover, and send ``requests``.
+
+    Return the stream and its first response.
+    """
 
     async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:
         # There is no deadline: the call lives as long as the transaction.

@@ -84,9 +84,12 @@ class CallerTimeout(BaseException):
 
 
 def raise_if_caller_timeout(error: TimeoutError, started_s: float, timeout_s: float | None) -> None:
-    """Raise CallerTimeout unless ``error`` is the timeout of the blocking call itself.
+    """Raise CallerTimeout if a signal handler of the program, and not the socket, raised this
+    TimeoutError.
 
-    ``started_s`` is the monotonic time at which that call began.
+    The error is attributed to a handler if it has no errno and came before the socket's
+    ``timeout_s`` had passed. ``started_s`` is the monotonic time at which the socket operation
+    began.
     """
     if error.errno is None and (not timeout_s or time.monotonic() - started_s < 0.99 * timeout_s):
         raise CallerTimeout(error) from None
@@ -106,7 +109,7 @@ class CallStream(Protocol):
 
 
 class Transport(Protocol):
-    """A channel for calls to one server, over the network or inside the process."""
+    """A channel for RPCs to one server, over the network or to a server embedded in this process."""
 
     async def call_unary(
         self, method: RpcMethod, request: Message, metadata: CallMetadata, timeout_s: float | None

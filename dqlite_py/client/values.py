@@ -72,21 +72,25 @@ _NAMED_TYPE = re.compile(r"(.*?)\s?\[([^\]]+)\]")
 
 
 class UnadaptedValue(NamedTuple):
-    """A parameter to which no adapter is applied, because it is internal or already adapted."""
+    """A wrapper for an SQL parameter that bypasses the adapters of ``sqlite3.register_adapter``.
+
+    It is used for the driver's own values and for values that are already adapted.
+    """
 
     value: Any
 
 
 def has_adapter(kind: type) -> bool:
-    """Return whether an adapter is registered for exactly this type."""
+    """Return whether ``sqlite3.register_adapter`` has been called for exactly this type."""
     return (kind, sqlite3.PrepareProtocol) in ADAPTERS
 
 
 def apply_adapter(value: Any) -> Any:
-    """Return a parameter after its adapter or its ``__conform__`` method, as in sqlite3.
+    """Convert an SQL parameter with its registered adapter or its ``__conform__`` method, as
+    sqlite3 does.
 
-    The default adapters for dates are deprecated and skipped; ``encode_value_into`` produces the
-    same text.
+    sqlite3's default adapters for dates are deprecated and skipped; ``encode_value_into`` produces
+    the same text.
     """
     if type(value) is UnadaptedValue:
         return value.value
@@ -123,9 +127,9 @@ def strip_column_type(name: str) -> str:
 def make_row_converter(
     description: Sequence[tuple[Any, ...]] | None, text_factory: Any, detect_types: int
 ) -> Callable[[tuple[Any, ...]], tuple[Any, ...]] | None:
-    """Return a function that applies converters and ``text_factory`` to a row.
+    """Return a function that applies sqlite3's registered converters and ``text_factory`` to a row.
 
-    None if none apply.
+    Return None if rows need no conversion.
     """
     per_column = column_converters(description or (), detect_types) if detect_types else []
     if text_factory is str and not any(per_column):

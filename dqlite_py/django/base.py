@@ -27,10 +27,11 @@ ISOLATION_LEVEL_BY_MODE: Final = {"DEFERRED": "SERIALIZABLE", "EXCLUSIVE": "IMME
 
 @contextmanager
 def _deferring_loss() -> Iterator[None]:
-    """Suppress TransactionLost, so that the next statement or the commit raises it instead.
+    """Suppress TransactionLost while a savepoint is released or rolled back, so that the next
+    statement or the commit raises it instead.
 
-    If the end of an inner atomic block raised it, Django would swallow it, and later roll the outer
-    block back without an error.
+    If the end of an inner atomic block raised the error, Django would swallow it, and later roll
+    the outer block back silently.
     """
     try:
         yield
@@ -108,7 +109,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
             self.connection.isolation_level = None if autocommit else ISOLATION_LEVEL_BY_MODE[self.transaction_mode]
 
     def _start_transaction_under_autocommit(self) -> None:
-        """Let the next write begin a transaction, so that read-only blocks do not block writers."""
+        """Enter Django's outermost atomic block by turning autocommit off, without sending BEGIN.
+
+        By default the transaction then begins with the first write, so a block that only reads does
+        not hold the write lock.
+        """
         with debug_transaction(self, self._begin):
             self._set_autocommit(False)
 

@@ -1,5 +1,5 @@
-"""The connection URL for Django's settings, and ``manage.py dbshell``, which runs ``dqlite-py
-sql``.
+"""Support for ``manage.py dbshell``, and conversion of Django's database settings to the driver's
+URL.
 """
 
 from __future__ import annotations

@@ -31,9 +31,10 @@ class DatabaseOperations(operations.DatabaseOperations):
         return []
 
     def execute_sql_flush(self, sql_list: Sequence[str]) -> None:
-        """Empty all tables in one script.
+        """Run the statements of Django's ``flush``, which empty all tables, as one script to save
+        round trips.
 
-        A site may have hundreds, and may flush after every test.
+        A project may have hundreds of tables, and may flush them after every test.
         """
         if self.connection.in_atomic_block:
             super().execute_sql_flush(sql_list)

@@ -52,9 +52,10 @@ def require_write_permission(state: AuthState, caller: Caller | None, database: 
 
 
 def require_query_permission(state: AuthState, caller: Caller | None, request: pb.QueryRequest) -> None:
-    """Check that the caller may run a query. A write-only user may run only the connection probe.
+    """Check that the caller may run a query. A write-only user may run only ``SELECT 1``.
 
-    The probe reads no table. It reveals only the database's version, which every write returns too.
+    Drivers send that query when they connect. It reads no table, and reveals only the database's
+    version, which every write returns too.
     """
     is_probe = request.statement.sql == CONNECTION_PROBE_SQL and not request.more
     if is_probe and not may_read(state, caller, request.database):
@@ -66,10 +67,11 @@ def require_query_permission(state: AuthState, caller: Caller | None, request: p
 def create_write_grant(
     auth_cache: AuthCache, caller: Caller | None, database: str, on_revoked: Callable[[], None]
 ) -> RevocableGrant:
-    """Return a grant that calls ``on_revoked`` if the caller loses the permissions for a write.
+    """Watch the caller's permissions during a write, and call ``on_revoked`` if they are withdrawn.
 
-    The write must have been authorized just before. If the caller may also read the database,
-    losing the read permission revokes the grant too.
+    Return the watch as a ``RevocableGrant``, which must be closed. The write must have been
+    authorized just before. If the caller may also read the database, losing the read permission
+    triggers ``on_revoked`` too.
     """
     reads = may_read(auth_cache.state, caller, database)
 
@@ -87,15 +89,21 @@ def unpack_caller(packed: Any) -> Caller | None:
 
 
 def encode_write_reply(replica: ReplicaPort, response: Message) -> bytes:
-    """Serialize the leader's response to a forwarded write, with its applied index in front."""
+    """Serialize the leader's response to a forwarded write, prefixed with the leader's applied log
+    index.
+
+    The forwarding member waits until it has applied that index, so that its client can read its own
+    write.
+    """
     return replica.applied_index.to_bytes(APPLIED_INDEX_BYTES, "big") + response.SerializeToString()
 
 
 async def wait_for_own_write(replica: ReplicaPort, index: int, timeout_s: float) -> None:
-    """Wait until this member has applied entry ``index``, so that a client can read its own write.
+    """Wait until this member has applied log entry ``index``, so that a client can read its own
+    write.
 
-    This holds even for local reads. After ``timeout_s`` the function returns without an error: the
-    write is committed and its result is known, and only this member lags.
+    Even a read with local consistency then sees the write. After ``timeout_s`` the function returns
+    without an error: the write is committed and its result is known, and only this member lags.
     """
     if index <= replica.applied_index:  # always true on the leader
         return
@@ -107,9 +115,11 @@ async def wait_for_own_write(replica: ReplicaPort, index: int, timeout_s: float)
 
 
 class ReadFreshness:
-    """Read barriers for one member, with a record of when the last successful one started.
+    """The waits that make a member's data fresh enough for a linearizable or bounded-staleness
+    read.
 
-    A read with bounded staleness needs no barrier of its own if the last one is recent enough.
+    A linearizable read waits for a read barrier (Raft's ReadIndex). A read with bounded staleness
+    skips the barrier if the last successful one started recently enough.
     """
 
     def __init__(self, replica: ReplicaPort, now_s: Callable[[], float]) -> None:
@@ -124,6 +134,8 @@ class ReadFreshness:
         self._last_barrier_s = max(self._last_barrier_s, started_s)
 
     async def wait_bounded_staleness(self, staleness_s: float) -> None:
-        """Wait until this member has applied every write acknowledged over ``staleness_s`` ago."""
+        """Wait until this member has applied every write that was acknowledged more than
+        ``staleness_s`` seconds ago.
+        """
         if self._now_s() - self._last_barrier_s > staleness_s:
             await self.wait_linearizable()

@@ -1,7 +1,7 @@
 """Admission control: limits on the memory that all SQL requests and results of a member hold.
 
-Each limit is a ``FairQuota``, so a tenant that reaches its share leaves capacity for the other
-tenants. None of this memory is shared with etcd's API.
+Each limit is shared fairly among tenants (pairs of a user and a database), so that one tenant
+cannot take all of it. These limits are separate from those of etcd's API.
 """
 
 from __future__ import annotations
@@ -32,27 +32,33 @@ STREAMS_BUDGET_S: Final = 0.0005  # per event loop iteration, for sending rows a
 
 
 def tenant_of(caller: Caller | None, database: str) -> Tenant:
-    """Return the tenant to which a request is charged."""
+    """Return the tenant, a pair of user name and database, whose resource limits a request counts
+    against.
+    """
     return Tenant(caller.name if caller else "", database)
 
 
 def mark_sql_connection(caller: Caller | None, database: str) -> None:
-    """Assign the current client connection to an SQL tenant, so that it yields to etcd clients."""
+    """Mark the current client connection as one that sends SQL, so that the server gives etcd
+    clients priority over it.
+    """
     client = CURRENT_CLIENT.get()
     if isinstance(client, ClientState) and client.tenant in _UNASSIGNED:
         client.set_tenant(tenant_of(caller, database).name)
 
 
 class AdmissionTicket:
-    """An admitted request's share of a quota. Release it with ``with`` or ``close``.
+    """The share of a quota, such as bytes of memory, that one admitted request holds.
 
     Event loop only.
+
+    Release it with ``close``, or use the ticket as a context manager.
     """
 
     __slots__ = ("_amount", "_quota", "tenant")
 
     def __init__(self, quota: FairQuota, tenant: Tenant, amount: int) -> None:
-        """Take ``amount`` from the quota.
+        """Take ``amount`` from ``quota`` on behalf of ``tenant``, a pair of user and database.
 
         Raises TooManyRequests if the tenant's share is used up.
         """
@@ -73,21 +79,29 @@ class AdmissionTicket:
 
 
 class ResultMemory:
-    """An account of the memory that the results of one request hold. Thread-safe.
+    """A counter of the memory that one request's results hold, which is charged to a shared quota.
 
-    Small results are not charged to the quota, so they never fail and never need the disk.
+    Thread-safe.
+
+    The first 16 KiB are not charged, so a small result is never refused or spilled to disk.
     """
 
     __slots__ = ("_charged_bytes", "_held_bytes", "_is_closed", "_lock", "_quota", "_tenant")
 
     def __init__(self, quota: FairQuota, lock: threading.Lock, tenant: Tenant) -> None:
-        """``lock`` guards ``quota``."""
+        """Create an empty counter that charges ``tenant`` in ``quota``.
+
+        ``lock`` guards the quota, which threads share.
+        """
         self._quota, self._lock, self._tenant = quota, lock, tenant
         self._held_bytes = self._charged_bytes = 0
         self._is_closed = False
 
     def try_reserve(self, size_bytes: int) -> bool:
-        """Reserve more memory; return False if the tenant has used up its share."""
+        """Reserve ``size_bytes`` more for the request's results.
+
+        Return False if the memory quota of the request's user and database is used up.
+        """
         with self._lock:
             held_bytes = self._held_bytes + size_bytes
             due_bytes = held_bytes - SMALL_RESULT_BYTES - self._charged_bytes
@@ -119,7 +133,9 @@ class ResultMemory:
         self.release(self._held_bytes)
 
     def close(self) -> None:
-        """Release all reserved memory, and refuse further charges by a thread that still runs."""
+        """Release all reserved memory, and refuse further reservations, because the request's
+        thread may still be running.
+        """
         with self._lock:
             self._is_closed = True
         if self._charged_bytes:
@@ -139,18 +155,32 @@ class SqlAdmission:
         self._lock = threading.Lock()
 
     def admit(self, caller: Caller | None, database: str, size_bytes: int) -> AdmissionTicket:
-        """Admit a request of this size. Raises TooManyRequests, which clients may retry."""
+        """Reserve memory for an SQL request of ``size_bytes``, and return a ticket that releases
+        it.
+
+        Raises TooManyRequests, which clients may retry.
+        """
         amount = size_bytes + REQUEST_OVERHEAD_BYTES
         return AdmissionTicket(self.request_quota, tenant_of(caller, database), amount)
 
     def admit_feed(self, caller: Caller | None, database: str) -> AdmissionTicket:
-        """Admit a change feed. Raises TooManyRequests if the tenant has too many open feeds."""
+        """Count a new change feed against this member's limit, and return a ticket that releases
+        it.
+
+        Raises TooManyRequests if this user has too many open feeds on the database.
+        """
         return AdmissionTicket(self.feed_quota, tenant_of(caller, database), 1)
 
     def memory_for_write(self, tenant: Tenant) -> ResultMemory:
-        """Return the account for the result of one write; the caller closes it."""
+        """Return a counter that charges the result of one write to the memory quota.
+
+        The caller must close it.
+        """
         return ResultMemory(self.write_result_quota, self._lock, tenant)
 
     def memory_for_rows(self, tenant: Tenant) -> ResultMemory:
-        """Return the account for the buffered rows of one query; the caller closes it."""
+        """Return a counter that charges the buffered rows of one query to the memory quota.
+
+        The caller must close it.
+        """
         return ResultMemory(self.buffered_row_quota, self._lock, tenant)

@@ -31,7 +31,10 @@ class ClientLiveness:
     """
 
     def __init__(self, replica: ReplicaPort, new_id: Callable[[int], bytes]) -> None:
-        """``new_id(n)`` returns ``n`` random bytes."""
+        """Create an empty registry, and serve the leader's polls of it.
+
+        ``new_id(n)`` must return ``n`` random bytes.
+        """
         self._replica = replica
         self._new_id = new_id
         self._connected: set[bytes] = set()
@@ -43,8 +46,9 @@ class ClientLiveness:
         return self._new_id(_RANDOM_BYTES) + member_id
 
     def set_connected(self, transaction_id: bytes, is_connected: bool) -> None:
-        """Record whether a transaction's client is waiting for a response or may send more
-        requests.
+        """Record whether the client of a transaction is still connected to this member.
+
+        A client counts as connected while it waits for a response or may send more requests.
         """
         (self._connected.add if is_connected else self._connected.discard)(transaction_id)
 
@@ -53,12 +57,19 @@ class ClientLiveness:
         return packed
 
     def proxy_member_id(self, transaction_id: bytes) -> int:
-        """Return the member that a transaction came through, or 0 if this one or unknown."""
+        """Return the ID of the member that the transaction's client is connected to.
+
+        Return 0 if that is this member, or if the transaction ID does not name a member.
+        """
         member_id = int.from_bytes(transaction_id[_RANDOM_BYTES:], "big")
         return 0 if member_id == self._replica.member_id else member_id
 
     async def find_disconnected(self, member_id: int, transaction_ids: Sequence[bytes]) -> list[bytes]:
-        """Return those of a member's transactions whose clients are known to have disconnected."""
+        """Ask another member which of these transactions have lost their clients, and return their
+        IDs.
+
+        If the member stays unreachable for about a second, all of them count as lost.
+        """
         payload = msgpack.packb(transaction_ids)
         for _ in range(round(MEMBER_LOST_AFTER_S / POLL_INTERVAL_S)):
             try:
@@ -78,10 +89,11 @@ class ClientLiveness:
 
 
 class PollWhileWaiting:
-    """A context manager that calls ``poll`` periodically while any of its blocks is still waiting.
+    """A context manager that calls ``poll`` periodically as long as any task is inside its ``with``
+    block.
 
-    Most blocks finish before the first poll is due, and there are thousands per second, so all of
-    them share one timer. Event loop only.
+    Thousands of tasks per second enter the block, and most leave before the first poll is due, so
+    they all share one timer. Event loop only.
     """
 
     def __init__(self, poll: Callable[[], Awaitable[None]]) -> None:
@@ -97,7 +109,10 @@ class PollWhileWaiting:
             self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._start_polling)
 
     def __exit__(self, *_: object) -> None:
-        """Unregister a waiter. The last one stops the polling and raises its exception, if any."""
+        """Unregister a waiter.
+
+        If it was the last one, stop polling, and raise any exception that ``poll`` has raised.
+        """
         self._waiting -= 1
         if not self._waiting and self._task is not None:
             task, self._task = self._task, None

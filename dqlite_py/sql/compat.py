@@ -1,9 +1,12 @@
-"""Compatibility with leaders of the first release, which ignore a client's connection state.
+"""Compatibility with leaders that run the first release, which ignores a client's connection state.
 
-Such a leader always enforces foreign keys, so it would cascade deletes even though the program has
-switched them off. A request with connection state is therefore forwarded under a call name that the
-first release does not know. If the leader rejects that name, a request that would behave
-identically is sent again under the old name, and any other request is refused.
+The connection state consists of pragmas such as ``foreign_keys`` and counters such as
+``last_insert_rowid()``. An old leader always enforces foreign keys, for example, so it would
+cascade deletes even though the program has switched them off.
+
+A request with connection state is therefore forwarded under a new RPC name, which an old leader
+rejects. After a rejection, the request is sent again under the old name if the state makes no
+difference to it. Otherwise it is refused.
 """
 
 from __future__ import annotations
@@ -36,19 +39,28 @@ _RESULT_BYTES: Final = 1 << 10
 
 
 class LegacyLeaderGuard:
-    """A check that one client's statements behave correctly on a leader of the first release."""
+    """A check that refuses statements which depend on a client's pragmas or change counters.
+
+    It is used when the leader runs the first release, which ignores both.
+    """
 
     def __init__(self, name: str, connection: pb.Connection, *, foreign_keys_off: bool) -> None:
-        """``foreign_keys_off`` means that the client has disabled foreign keys and none exist."""
+        """Create a guard for the leader called ``name`` and for a client with the state
+        ``connection``.
+
+        ``foreign_keys_off`` means that the client has disabled foreign keys. Statements that
+        declare a foreign key are then refused.
+        """
         self._name = name
         self._connection = connection
         self._foreign_keys_off = foreign_keys_off
         self._has_run = False  # after one statement the leader has its own counters
 
     def require_supported(self, statements: Iterable[str], connection: pb.Connection | None = None) -> None:
-        """Raise StatementError if the leader would ignore state that the statements depend on.
+        """Raise StatementError if the statements depend on pragmas or change counters, which the
+        old leader would ignore.
 
-        ``connection`` is the client's new connection state, if that has changed.
+        ``connection`` holds the client's new pragmas and counters, if they have changed.
         """
         self._connection = connection or self._connection
         for name in BOOLEAN_PRAGMAS:
@@ -76,10 +88,11 @@ async def call_with_connection_state(
     connection: pb.Connection,
     statements: Iterable[str] = (),
 ) -> tuple[bytes, LegacyLeaderGuard | None]:
-    """Forward a call that carries connection state to the leader.
+    """Forward a request to the leader, together with the client's pragmas and change counters.
 
-    Return the response, and a guard for later statements if the leader runs the first release.
-    Raises StatementError, without any effect, if such a leader would run the statements
+    Return a pair: the response, and a ``LegacyLeaderGuard`` or None. The guard is returned if the
+    leader runs the first release, which ignores that state; the caller checks later statements with
+    it. Raises StatementError, without any effect, if such a leader would run ``statements``
     incorrectly.
     """
     try:
@@ -99,7 +112,9 @@ async def call_with_connection_state(
 
 
 def _foreign_key_state(connection: pb.Connection, session: SqlConnection) -> tuple[bool, bool]:
-    """(reader) Return whether the connection enforces foreign keys, and whether any exist."""
+    """(reader) Return a pair: whether the client's connection enforces foreign keys, and whether
+    the schema declares any.
+    """
     state = values.decode_connection_state(connection)
     run = StatementRunner(session, is_late=bool, max_result_bytes=_RESULT_BYTES, state=state).run
     ((hold,),), ((declared,),) = (run(sql, [()]).rows for sql in ("PRAGMA foreign_keys", _HAS_FOREIGN_KEYS))

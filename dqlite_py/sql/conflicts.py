@@ -1,4 +1,4 @@
-"""The last write index of each table, for optimistic conflict detection.
+"""Optimistic conflict detection, based on the index of the log entry that last wrote each table.
 
 The leader tracks only the writes that it has executed itself. It treats every table as written at
 the moment when its leadership began.

@@ -1,12 +1,13 @@
 """The change feed of a database: every committed transaction, exactly once and in order.
 
-The leader records changes in a hidden table of that database (``sqlite/user/change_log``). Every
-member therefore has the changes as soon as it has the rows, and a client can resume on any member
-from the last position that it received. Nothing is buffered for a client: the next chunk is read
-only after the previous one was sent.
+The leader records changes in the change log, a hidden table of that database
+(``sqlite/user/change_log``). Every member therefore has the changes as soon as it has the rows, and
+a client can resume on any member from the last position that it received. Nothing is buffered for a
+client: the next chunk is read only after the previous one was sent.
 
-A member's own copy may be stale, so it proves neither that a position is invalid nor that nothing
-has changed. That is why ``FeedReader.catch_up`` precedes a feed's first read and each heartbeat.
+A member that lags behind could wrongly reject a position, or wrongly report that nothing has
+changed. So it catches up with the leader (``FeedReader.catch_up``) before a feed's first read and
+before each heartbeat.
 """
 
 from __future__ import annotations
@@ -55,7 +56,11 @@ class UnknownPosition(RequestRefused):
 
 
 class NotKept(RequestRefused):
-    """The changes after the requested position have expired. ``position`` is the newest one."""
+    """The change log no longer holds the changes after the position from which a feed should
+    resume.
+
+    The field ``position`` is the newest position in the change log.
+    """
 
     FIELDS = ("position",)
     position: str
@@ -85,12 +90,16 @@ class ChangeFeeds:
         self._prefix = f"{replica.cluster_id & 0xFFFFFFFF:08x}-"
 
     def format_position(self, number: int, *, mid_transaction: bool = False) -> str:
-        """Format a change log position for clients. Positions of one cluster sort as strings."""
+        """Format a position in the change log as the string with which clients resume a feed.
+
+        Within one cluster, these strings sort in the order of their positions.
+        """
         suffix = _MID_TRANSACTION_SUFFIX if mid_transaction else ""
         return f"{self._prefix}{number:0{_DIGITS}x}{suffix}"
 
     def parse_position(self, position: str) -> tuple[int, bool]:
-        """Return the number in a position string, and whether it lies inside a transaction.
+        """Parse a client's resume position into a pair: the position in the change log, and whether
+        it lies in the middle of a transaction.
 
         Raises UnknownPosition if the string is malformed or comes from another cluster.
         """
@@ -122,9 +131,10 @@ class FeedReader:
     """The server-side cursor of one client's change feed. It returns events in batches."""
 
     def __init__(self, feeds: ChangeFeeds, database: str, tables: Collection[str], since: str) -> None:
-        """Follow ``tables`` (all if empty) from position ``since`` (the newest if empty).
+        """Create a reader for the changes to ``tables``, or to all tables if that is empty.
 
-        Raises UnknownPosition.
+        It starts after the position ``since``, or at the newest change if that is empty. Raises
+        UnknownPosition.
         """
         self._feeds = feeds
         self._database = database
@@ -204,7 +214,11 @@ class FeedReader:
         return feeds.is_stopped or feeds.replica.databases.last_write_index(self._database) != self._seen_index
 
     async def _read(self) -> tuple[list[FeedEvent], _FeedPosition, int]:
-        """Return the next events, the position after them, and the last position in the log."""
+        """Read the next part of the change log on a reader thread.
+
+        Return a triple: the events, the feed's position after them, and the newest position in the
+        change log.
+        """
         databases, place = self._feeds.replica.databases, self._position
         self._seen_index = databases.last_write_index(self._database)
 
@@ -273,10 +287,11 @@ def decode_changes(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change
 
 
 def _renamed_into(sql: str, names: Sequence[str], wanted: Collection[str]) -> str:
-    """Return the new name if ``sql`` renames an unfollowed table to a followed name, else "".
+    """Return the new table name if ``sql`` renames a table outside the feed's filter ``wanted`` to
+    a name inside it.
 
-    Migrations rebuild a table this way. The feed has filtered out the rows that were copied into
-    the new table, so the client must read that table again.
+    Return "" otherwise. Migrations rebuild a table by filling a copy and renaming it. The feed has
+    filtered out the rows of the copy, so the client must read that table again.
     """
     words = [token.group().strip("'\"`[]").lower() for token in sqltext.tokens(sql)]
     match [word for word in words if word != ";"]:

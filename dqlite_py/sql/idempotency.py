@@ -1,12 +1,13 @@
 """Idempotency keys: a request that is retried under the same key takes effect only once.
 
-The record of a request is written in the same savepoint as its effect (invariant "atomic
-idempotency keys"). A key begins with a version of the database that the client knew before it first
-sent the request. A key whose record may have been deleted is therefore recognized by its age, and
-refused.
+For each key, a record with the response is written in the same savepoint as the request's changes
+(invariant "atomic idempotency keys"). Old records are deleted eventually. To keep that safe, each
+key begins with a database version that the client knew before it first sent the request. If that
+version is so old that the record may have been deleted, the key is refused.
 
-A sequenced key, ``VERSION:seq:CLIENT:NUMBER``, replaces the previous record of its client. Any
-other key has a record of its own. ``idempotency_table`` bounds the total size of the records.
+A key of the form ``VERSION:seq:CLIENT:NUMBER`` is called sequenced; its record replaces the
+previous record of the same client. Any other key has a record of its own. ``idempotency_table``
+bounds the total size of the records.
 """
 
 from __future__ import annotations
@@ -49,17 +50,20 @@ def record_owner(state: AuthState, caller: Caller | None) -> str:
 
 
 def fingerprint(request: bytes) -> bytes:
-    """Return a digest of a request, to detect a different request that reuses the same key."""
+    """Return a digest of a request, to detect a different request that reuses the same idempotency
+    key.
+    """
     return sha256(request).digest()
 
 
 def find_record(
     session: SqliteConnection, key: str, expected_fingerprint: bytes, user: str = ""
 ) -> tuple[int, bytes] | None:
-    """Look up an idempotency key. Return None if its request has not run yet.
+    """Look up an idempotency key, and return None if its request has not run yet.
 
-    Otherwise return the index of the last entry before the request ran, and the stored response.
-    ``user`` is empty if authentication is off. Raises InvalidKey or KeyForgotten.
+    Otherwise return a pair: the index of the last log entry that had changed the database before
+    the request ran, and the stored response. ``user`` is empty if authentication is off. Raises
+    InvalidKey or KeyForgotten.
     """
     version, colon, _ = key.partition(":")
     if not colon or not version.isdecimal() or len(version) > MAX_VERSION_DIGITS:
@@ -91,9 +95,12 @@ def find_record(
 
 
 def _lookup(session: SqliteConnection, key: str, *, sequenced: bool) -> list[Any] | None:
-    """Return the record of a key, or the newest record of its client; None if there is no table.
+    """Return a list with the stored record for an idempotency key, or an empty list if there is
+    none.
 
-    ``store_record`` creates the table, after the quota has been checked.
+    For a key with a client ID and a sequence number, this is the newest record of that client.
+    Return None if the idempotency table does not exist yet; ``store_record`` creates it, after the
+    quota has been checked.
     """
     query = (_NEWEST_OF_CLIENT, idempotency_table.client_key_range(key)) if sequenced else (_RECORD, (key,))
     try:
@@ -112,10 +119,12 @@ def store_record(
     *,
     run_cleanup: bool = True,
 ) -> None:
-    """Record a request that ``find_record`` has reported as new, in the same transaction.
+    """Store a request's response under its idempotency key, in the same transaction as the
+    request's changes.
 
-    ``last_index`` is the index of the last entry that changed the database. ``run_cleanup`` adds
-    one cleanup step, which should happen once per log entry.
+    ``find_record`` must have reported the key as new. ``last_index`` is the index of the last log
+    entry that changed the database. With ``run_cleanup``, a bounded number of old records is also
+    deleted, which should happen once per log entry.
     """
     table = _load_table(session)
     table.put(key, last_index, request_fingerprint, response, user)
@@ -124,7 +133,10 @@ def store_record(
 
 
 def migrate_table(session: SqliteConnection) -> bool:
-    """Migrate the records that an earlier release has written; return whether the table exists."""
+    """Upgrade the idempotency table if an earlier release has written to it.
+
+    Return whether the table exists.
+    """
     if not session.execute("SELECT 1 FROM sqlite_schema WHERE name = '_dqlite_requests'").fetchall():
         return False
     _load_table(session)
@@ -132,13 +144,20 @@ def migrate_table(session: SqliteConnection) -> bool:
 
 
 def prepare_table_for_copy(session: SqliteConnection) -> None:
-    """Make the next write measure the table again, because a copy of its rows needs fewer pages."""
+    """Prepare the idempotency table for being copied into a restored database.
+
+    The copy may need fewer pages than the original, so the next write is told to measure the
+    table's size again.
+    """
     if migrate_table(session):
         _load_table(session).schedule_cleanup()
 
 
 def stored_bytes(session: SqliteConnection) -> int:
-    """Return the size of the pages that hold idempotency records, which the quota excludes."""
+    """Return the bytes that the idempotency table occupies in the database file.
+
+    They do not count against the database's quota.
+    """
     return IdempotencyTable.load_read_only(session)[0].file_bytes
 
 

@@ -1,8 +1,9 @@
 """The hidden table of idempotency records: its schema, its size limits, and eviction.
 
-Servers of earlier releases read and write the same table, so it keeps their columns, and a trigger
-applies the rules that they do not know. All accounting is in one row of the table, so it is rolled
-back, replicated and restored together with the records. See "Idempotency keys" in DESIGN.md.
+Servers of earlier releases read and write the same table. It therefore keeps their columns, and a
+trigger enforces the newer rules on their writes. The size counters are stored in a special row of
+the table, so they are rolled back, replicated and restored together with the records. See
+"Idempotency keys" in DESIGN.md.
 """
 
 from __future__ import annotations
@@ -71,13 +72,20 @@ def is_sequenced(key: str) -> bool:
 
 
 def client_key_range(key: str) -> tuple[str, str]:
-    """Return the exclusive lower and upper bounds of all keys of a sequenced key's client."""
+    """Return the exclusive lower and upper bounds of all idempotency keys that differ from ``key``
+    only in the sequence number.
+    """
     prefix = key[:-SEQUENCE_DIGITS]
     return prefix, prefix + "~"
 
 
 class EvictionPoolId(NamedTuple):
-    """The identity of a pool: records or responses that are counted and evicted together."""
+    """The identifier of an eviction pool: a group of idempotency records or stored responses whose
+    sizes are summed.
+
+    There is one pool for each kind of content, kind of key, and user. When the table is full, the
+    largest pool loses its oldest item.
+    """
 
     content: str  # "records", "responses" or "large responses"
     sequenced: bool
@@ -85,7 +93,9 @@ class EvictionPoolId(NamedTuple):
 
 
 class IdempotencyRecord(NamedTuple):
-    """The properties of an idempotency record that determine its size and its eviction pools."""
+    """The properties of an idempotency record that determine its size and the order in which it is
+    evicted.
+    """
 
     key: str
     log_index: int  # the last entry that had changed the database when the request ran
@@ -94,11 +104,13 @@ class IdempotencyRecord(NamedTuple):
     owner: str  # the user; empty if it is unknown or authentication was off
 
     def bytes_by_pool(self) -> dict[EvictionPoolId, int]:
-        """Return the number of bytes that this record adds to each eviction pool.
+        """Return how many bytes this idempotency record adds to each eviction pool (a group of
+        records with a common size counter).
 
-        The record of an interactive commit belongs to no pool and is never evicted, because a
-        leader of an earlier release would then report the transaction as not committed. A log entry
-        holds at most one such commit, so expiry bounds their number.
+        The record for the commit of an interactive transaction belongs to no pool, and is never
+        evicted. Without it, a leader of an earlier release would report the transaction as not
+        committed. Such records still expire with age, and each log entry adds at most one, so their
+        number is bounded.
         """
         if not self.fingerprint_bytes and len(self.key) <= _MAX_COMMIT_KEY_CHARACTERS:
             return {}
@@ -136,15 +148,18 @@ class IdempotencyTable:
 
     @property
     def file_bytes(self) -> int:
-        """The bytes that the table adds to the file: its pages and their pointer map entries."""
+        """The bytes that the idempotency table adds to the database file: its pages, and their
+        entries in SQLite's pointer map.
+        """
         return self.size_bytes + self.size_bytes // self.page_bytes * _POINTER_BYTES
 
     # --- loading and saving ---------------------------------------------------------------------
     @classmethod
     def load_read_only(cls, session: SqliteConnection) -> tuple[IdempotencyTable, bool]:
-        """Return the table with its saved accounting, and whether that is current.
+        """Load the idempotency table's saved size counters, without writing to the database.
 
-        Writes nothing.
+        Return a pair: the table object, and whether the counters are up to date. They are not if
+        the table is missing or an earlier release has written to it.
         """
         try:
             rows = session.execute(_STATE).fetchall()
@@ -160,7 +175,10 @@ class IdempotencyTable:
 
     @classmethod
     def load(cls, session: SqliteConnection, retained_entries: int) -> IdempotencyTable:
-        """Return the table, after creating it or migrating an earlier release's rows if needed."""
+        """Load the idempotency table's size counters.
+
+        First create the table, or upgrade it from an earlier release, if needed.
+        """
         table, is_current = cls.load_read_only(session)
         if not is_current:
             table.migrate(retained_entries)
@@ -213,9 +231,12 @@ class IdempotencyTable:
         self.session.execute(replace, (self.min_valid_index,))
 
     def min_valid_index_for(self, sequenced: bool | None, user: str) -> int:
-        """Return the log index below which records of this kind of key and user may be missing.
+        """Return the log index below which idempotency records may already have expired or been
+        evicted.
 
-        If ``sequenced`` is None, both kinds of keys count. If ``user`` is empty, all users count.
+        Only the records of ``user`` are considered, or those of all users if it is empty.
+        ``sequenced`` selects keys with a sequence number (True), keys without one (False), or both
+        (None).
         """
         floor = self.min_valid_index
         for name, pool in self.pools.items():
@@ -226,7 +247,9 @@ class IdempotencyTable:
 
     # --- adding a record ------------------------------------------------------------------------
     def put(self, key: str, entry: int, fingerprint: bytes, response: bytes, owner: str) -> None:
-        """Add a record, which replaces the previous one of the same client if the key is sequenced.
+        """Store an idempotency record.
+
+        If its key has a sequence number, it replaces the previous record of the same client.
 
         If a size limit is exceeded, about as many bytes are evicted as the new record adds.
         """
@@ -255,7 +278,11 @@ class IdempotencyTable:
 
     # --- cleanup ----------------------------------------------------------------------------------
     def run_cleanup_step(self, newest: int, retained_entries: int) -> None:
-        """Run one bounded step of expiry, eviction and file shrinking, if any of them is due."""
+        """Do a bounded amount of cleanup in the idempotency table, if any is due.
+
+        The step deletes expired records, evicts records over the size limits, and shrinks the file
+        by the freed pages.
+        """
         expires = newest >= self.next_expiry_index
         is_over = self._excess_bytes(records=True) > 0 or self._excess_bytes(records=False) > 0
         if not (expires or is_over or self.freed_pages):
@@ -277,10 +304,13 @@ class IdempotencyTable:
         self._save()
 
     def _expire(self, before: int) -> bool:
-        """Delete one batch of records older than entry ``before``; return whether none remain.
+        """Delete one batch of idempotency records whose log index is below ``before``.
 
-        The newest of these records are retained. A record stores the index of the entry before its
-        request, so the request itself may have been committed much later, possibly just now.
+        Return whether this was the last batch.
+
+        Among these records, those with the highest log index are kept, because they may be recent.
+        A record carries the log index of the database's previous write, which can be much older
+        than the request itself.
         """
         rows = self.session.execute(_RECORDS + _EXPIRED, (before, _STEP_RECORDS))
         expired = [IdempotencyRecord(*row) for row in rows]
@@ -292,7 +322,11 @@ class IdempotencyTable:
 
     # --- eviction -------------------------------------------------------------------------------
     def _sizes(self, *, records: bool) -> dict[EvictionPoolId, int]:
-        """Return the sizes of the pools of records, or else those of the pools of responses."""
+        """Return the size in bytes of each eviction pool.
+
+        If ``records`` is true, the pools of idempotency records are listed, and otherwise the pools
+        of stored responses.
+        """
         pools = self.pools.items()
         return {name: p.size_bytes for name, p in pools if (name.content == "records") == records}
 
@@ -301,7 +335,13 @@ class IdempotencyTable:
         return sum(self._sizes(records=records).values()) - limit_bytes
 
     def _evict(self, *, records: bool, max_bytes: int = 1 << 62, max_records: int = -1, spared: str = "") -> None:
-        """While a limit is exceeded, evict the oldest record or response of the largest pool."""
+        """Evict idempotency records (or only their stored responses) until their total size is
+        within its limit.
+
+        Records are grouped into pools by user and kind of key. Each step evicts the oldest item of
+        the largest pool. Eviction stops early after ``max_bytes`` or ``max_records``, and never
+        removes the key ``spared``.
+        """
         while max_bytes > 0 and max_records != 0 and self._excess_bytes(records=records) > 0:
             sizes = self._sizes(records=records)
             name = max(sizes, key=sizes.__getitem__)
@@ -325,9 +365,12 @@ class IdempotencyTable:
         return None
 
     def _hides_another(self, name: EvictionPoolId, record: IdempotencyRecord) -> bool:
-        """Return whether deleting a record would make an older one its client's newest.
+        """Return whether the same client has another idempotency record with a lower sequence
+        number.
 
-        An earlier release adds a row for each request of a client. Such rows expire in order.
+        If so, ``record`` must not be evicted, because the older record would then pass for the
+        client's latest request. Only earlier releases leave several records per client, and those
+        expire oldest first.
         """
         if not (name.sequenced and name.content == "records"):
             return False
@@ -347,7 +390,9 @@ class IdempotencyTable:
         return int(number)
 
     def _used_pages(self) -> int:
-        """Return the number of pages that are neither free nor pointer maps."""
+        """Return the number of database pages that hold data, which excludes free pages and
+        SQLite's pointer map pages.
+        """
         pages = self._query_int("PRAGMA page_count")
         pointer_maps = (pages - 2) // (self.page_bytes // _POINTER_BYTES + 1) + 1
         return pages - pointer_maps - self._query_int("PRAGMA freelist_count")
@@ -357,14 +402,21 @@ class IdempotencyTable:
         self.size_bytes = self._query_int(_PAGES) * self.page_bytes
 
     def _account_pages(self, pages_before: int) -> int:
-        """Attribute the change in used pages to the table, and return it."""
+        """Add the pages allocated since ``pages_before`` was measured to the idempotency table's
+        size.
+
+        Return the number of added pages, which is negative if pages were freed.
+        """
         added_pages = self._used_pages() - pages_before
         self.size_bytes += added_pages * self.page_bytes
         self.freed_pages = max(0, self.freed_pages - added_pages)
         return added_pages
 
     def _shrink_file(self) -> None:
-        """Remove freed pages from the file; otherwise they would count against the quota."""
+        """Truncate the database file by the pages that deleted idempotency records have freed.
+
+        Otherwise these pages would count against the database's quota.
+        """
         self.freed_pages = min(self.freed_pages, self._query_int("PRAGMA freelist_count"))
         if pages := min(self.freed_pages, _STEP_PAGES):
             self.session.execute(f"PRAGMA incremental_vacuum({pages})").fetchall()

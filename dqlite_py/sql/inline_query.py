@@ -1,12 +1,13 @@
 """The fast path that runs short queries inline on the event loop, to avoid a thread handoff.
 
-The text of a query does not show whether it is short. So each query must first pass a trial run on
-a reader thread, once per database and again whenever that database has doubled in size. It loses
-its eligibility if it runs long on the event loop, where SQLite stops it after about half a
-millisecond and refuses large values. Unusual requests always go to the reader threads.
+The text of a query does not show whether it is short. So each query must first finish quickly on a
+reader thread (a trial run), once per database and again whenever that database has doubled in size.
+On the event loop, SQLite stops a query after about half a millisecond and refuses large values.
+Such a query goes back to the reader threads until it has passed further trial runs. Requests with
+uncommon options always go to the reader threads.
 
-A query can still be slow on the event loop, for example when SQLite has to parse a large new
-schema. All queries then go to the threads for a multiple of the time that it took.
+A query can still stall the event loop, for example when SQLite has to parse a large new schema. The
+fast path is then disabled for 50 times the duration of the stall.
 """
 
 from __future__ import annotations
@@ -73,7 +74,11 @@ class InlineQueryRunner:
     """
 
     def __init__(self, replica: Replica, now_s: Callable[[], float], is_auth_off: Callable[[], bool]) -> None:
-        """``is_auth_off`` returns whether authentication is off, so that every client may read."""
+        """Create a runner.
+
+        ``is_auth_off`` must return whether authentication is disabled, which inline queries
+        require.
+        """
         self._replica = replica
         self._is_auth_off = is_auth_off
         self._now_s = now_s
@@ -89,7 +94,10 @@ class InlineQueryRunner:
         self._pack: Callable[[Any], bytes] = msgpack.Packer().pack
 
     def record_short_run(self, request: pb.QueryRequest) -> None:
-        """Record that a query has finished quickly on a reader thread, which is its trial run."""
+        """Record that a query has finished quickly on a reader thread.
+
+        After enough such runs it may run on the event loop.
+        """
         profiles, key = self._profiles, (request.database, request.statement.sql)
         if len(key[1]) > MAX_SQL_CHARS or "data_version" in key[1].lower():
             return  # this path does not pass the version to SQLite
@@ -101,7 +109,11 @@ class InlineQueryRunner:
             del profiles[next(iter(profiles))]
 
     def _check_growth(self, profile: _QueryProfile, name: str) -> None:
-        """Require a new trial run if the database has doubled, because count(*) grows with it."""
+        """If the database has doubled in size, require the query to prove on a reader thread again
+        that it is fast.
+
+        Queries such as count(*) get slower as the database grows.
+        """
         magnitude = self._replica.databases.size_bytes(name).bit_length()
         if magnitude != profile.size_bits:
             profile.size_bits, profile.trials_left = magnitude, max(TRIAL_RUNS, profile.trials_left)
@@ -118,10 +130,11 @@ class InlineQueryRunner:
         return not profile.trials_left
 
     def try_run_now(self, request: pb.QueryRequest) -> bytes | None:
-        """Run a local read immediately and return the encoded response, or None if it must wait.
+        """Run a query with local consistency immediately on the event loop, and return the
+        serialized response.
 
-        Queries that run long enough to reach SQLite's progress handler may use at most half of the
-        event loop's time this way.
+        Return None if it cannot run now; the caller must then queue it. Queries that take long
+        enough to trigger SQLite's progress handler are limited to half of the event loop's time.
         """
         now_s = self._now_s()
         self._used_s = max(0.0, self._used_s - (now_s - self._accounted_at_s) / 2)
@@ -138,9 +151,10 @@ class InlineQueryRunner:
         return head + rest
 
     def _run_now(self, request: pb.QueryRequest, began_s: float) -> tuple[tuple[bytes, bytes], int] | None:
-        """Return the encoded response header and rows, and the log index that the query read.
+        """Run a query on the event loop, or return None if it needs a reader thread.
 
-        Return None if the query needs a reader thread.
+        The result is ``((header, rows), index)``: the serialized columns, the serialized rows, and
+        the index of the last log entry that had changed the database.
         """
         if began_s < self._backoff_until_s:
             return None
@@ -166,11 +180,12 @@ class InlineQueryRunner:
         barrier: Promise[None] | None,
         fallback: Callable[[], Awaitable[pb.QueryResponse]],
     ) -> Promise[pb.QueryResponse]:
-        """Queue a query and return a promise of its response.
+        """Queue a query to run on the event loop, and return a promise of its response.
 
-        ``fallback`` produces the response if the query needs a reader thread. With ``barrier``, the
-        query runs while the quorum round is still in flight. Its result is valid if the database is
-        unchanged when the barrier completes, because the query could then have run at that moment.
+        ``fallback`` produces the response if the query turns out to need a reader thread.
+        ``barrier`` is the pending ReadIndex round of a linearizable read. The query does not wait
+        for it, but the response does. If the database has changed by the time the barrier
+        completes, the result is discarded and ``fallback`` is used.
         """
         promise: Promise[pb.QueryResponse] = Promise()
         promise.retry_on((NeedsReaderThread,), fallback)
@@ -278,9 +293,9 @@ def _resolve(promise: Promise[pb.QueryResponse], outcome: pb.QueryResponse | Bas
 
 @lru_cache(maxsize=256)
 def _encoded_header(columns: tuple[tuple[str, str | None, *tuple[None, ...]], ...], reads: TableSet) -> bytes:
-    """Return the encoded columns and tables of a response.
+    """Serialize the part of a query response that lists its columns and the tables that it read.
 
-    Encoding costs more than a row lookup.
+    The result is cached, because serializing it takes longer than looking up a row.
     """
     described = [(name, declared or "") for name, declared, *_ in columns]
     response = pb.QueryResponse(columns=values.encode_columns(described), tables=values.encode_tables(reads))

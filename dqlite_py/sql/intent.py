@@ -1,4 +1,6 @@
-"""Classification of a transaction's statements, so that a full disk still admits deletions."""
+"""Tracking of whether a transaction only deletes data, so that deletions are still allowed when the
+disk is full.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,8 @@ _HAS_DELETE_TRIGGER: Final = """SELECT EXISTS(SELECT 1 FROM sqlite_schema
 class SqlWriteIntent:
     """A record of whether the current transaction may add data to its database, or only deletes.
 
-    It implements the replica's ``WriteIntent`` protocol. Writer thread only.
+    The replica consults it (as a ``WriteIntent``) to allow deletions on a full disk. Writer thread
+    only.
     """
 
     def __init__(self, *, has_quota: bool) -> None:
@@ -52,16 +55,20 @@ class SqlWriteIntent:
 
     @property
     def quota_exempt_bytes(self) -> int:
-        """An upper bound for the growth that does not count against the quota."""
+        """An upper bound for the bytes that do not count against the database's quota: idempotency
+        records, and this transaction's additions to the change log.
+        """
         records_bytes = self._stored_bytes + _RECORDS_BYTES
         if self._statements is None or not self._logs_changes:
             return records_bytes
         return records_bytes + self._statements.change_log_growth_bytes + change_log.MAX_STATEMENT_CHANGE_BYTES
 
     def before_statement(self, session: SqlConnection, statements: StatementRunner, sql: str) -> None:
-        """Classify a statement that is about to run; an empty ``sql`` stands for any other write.
+        """Record whether the statement that is about to run may add data to the database.
 
-        A trigger can make a DELETE write anything, so it then counts as an ordinary write.
+        An empty ``sql`` stands for a write that is not a statement, such as a blob write. A DELETE
+        counts as adding data if the schema has a DELETE trigger, because the trigger can write
+        anything.
         """
         self._has_added |= self._may_add
         if self.has_quota and self._statements is None:

@@ -59,11 +59,11 @@ class KeyspaceTables:
     async def read(
         self, query: Callable[[Mapping[str, VirtualTableSource]], T], state: AuthState, caller: Caller | None
     ) -> tuple[T, int]:
-        """Call ``query`` with the tables that the caller may see; return its result and the
-        revision.
+        """Call ``query`` with virtual tables over the etcd data that the caller may read.
 
-        Raises Compacted or FutureRevision if the argument of ``kv_at`` is out of range, or
-        RequestTimeout.
+        Return a pair: the result of ``query``, and the etcd revision that it saw. Raises
+        RequestTimeout, or Compacted or FutureRevision if the SQL function ``kv_at`` is called with
+        a revision that is out of range.
         """
         state.require_user(caller)
         tenant = Tenant(caller.name if caller else "", KEYSPACE_DATABASE)
@@ -93,7 +93,9 @@ class KeyspaceTables:
             return await self._reader.read(run, inline=False, gated=True)
 
     async def execute_index_statement(self, sql: str, caller: Caller | None) -> int:
-        """Run CREATE INDEX or DROP INDEX on the keyspace, and return the unchanged revision.
+        """Run CREATE INDEX or DROP INDEX on the SQL view of etcd's keys.
+
+        Return the etcd revision, which this does not change.
 
         Raises StatementError for any other statement, NoSpace, an AuthRefusal unless the caller is
         root, or OutcomeUnknown.
@@ -142,7 +144,12 @@ class _KeysTable:
                 yield (_text(key), _text(value), json_text, *metadata, *map(_indexed_text, index_values))
 
     def _select(self, wanted: TableScanRequest) -> tuple[str, list[Value]]:
-        """Return the query on etcd's tables, and its parameters after the first (the ID bound)."""
+        """Build the SELECT on the internal table ``revisions`` that serves one scan of this virtual
+        table.
+
+        Return the SQL and all its parameters except the first. The caller supplies that one: the
+        upper bound for row IDs, which selects the revision.
+        """
         needs_value = not wanted.columns.isdisjoint(("value", "json"))
         fields = [_FIELDS, "row.value" if needs_value else "NULL"]
         for index, expression in self.indexes.items():
@@ -195,7 +202,9 @@ class _HistoryTable(_KeysTable):
 
 
 class _PlainTable:
-    """A table without parameters, key ranges or indexes. Every scan calls ``read_rows``."""
+    """A simple virtual table, such as ``members``, whose every scan returns all rows from
+    ``read_rows``.
+    """
 
     parameters: tuple[str, ...] = ()
     keyed = False
@@ -240,7 +249,10 @@ def _text(value: bytes | None) -> Value:
 
 
 def _indexed_text(value: Value) -> Value:
-    """Return the value of an indexed expression, decoding text that the index stores as bytes."""
+    """Convert a value from an SQL index on etcd's keyspace to a column value.
+
+    Such indexes store text as bytes, so bytes are decoded.
+    """
     return value.decode(errors="replace") if isinstance(value, bytes) else value
 
 

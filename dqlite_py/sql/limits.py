@@ -42,13 +42,16 @@ def _current_thread() -> tuple[int, int]:
 class CpuDeadline:
     """A limit on the CPU time that a thread spends on statements, with a flag to cancel them.
 
-    The methods that the executing thread calls may block until its tenant gets the next time slice.
+    ``start``, ``start_lazily`` and ``is_expired`` also share the CPU among tenants (pairs of a user
+    and a database). They may block the calling thread until its tenant gets the next time slice.
     """
 
     __slots__ = ("_ends_s", "_limit_s", "_tenant", "_thread", "stopped")
 
     def __init__(self, requested_ms: int, limit_s: float, *, tenant: str = "") -> None:
-        """``requested_ms`` is the client's own limit, or 0 for none; ``limit_s`` caps it."""
+        """Create a CPU time limit of ``limit_s`` seconds, or of the client's ``requested_ms`` if
+        that is lower and not 0.
+        """
         self._limit_s = min(requested_ms / 1000 or limit_s, limit_s)
         self._tenant = tenant
         self._ends_s: float | None = 0.0
@@ -62,10 +65,11 @@ class CpuDeadline:
         self._ends_s = time.thread_time() + self._limit_s
 
     def start_lazily(self) -> None:
-        """Start counting at the first call of ``is_expired``, which SQLite makes after a few ms.
+        """Start counting CPU time only at the first call of ``is_expired``, which SQLite makes
+        after a few milliseconds.
 
-        Most requests finish earlier and avoid the system call that reads the CPU clock, which is a
-        noticeable part of the cost of a small write.
+        Most requests finish earlier. They avoid the system call that reads the CPU clock, which
+        takes a noticeable part of the time of a small write.
         """
         wait_for_slice(self._tenant, self._is_cancelled)
         self._thread = _current_thread()
@@ -84,9 +88,10 @@ class CpuDeadline:
         return self.stopped or STATEMENT_SUPERVISOR.is_interrupted(self) or is_read_cancelled()
 
     def is_overdue(self) -> bool:
-        """(watchdog) Check the deadline like ``is_expired``, but from another thread.
+        """(watchdog) Return whether the statements have used up their CPU time or have been
+        cancelled.
 
-        Never blocks.
+        Unlike ``is_expired``, this may be called from another thread, and never blocks.
         """
         clock_id, thread_id = self._thread
         if self.stopped or not thread_id:
@@ -104,7 +109,11 @@ class CpuDeadline:
         return page_faults(self._thread[1])
 
     def client_error(self, error: StatementError) -> StatementError:
-        """Return the error to send to the client: a plain "interrupted" if it was cancelled."""
+        """Return the error to send to the client for a failed statement.
+
+        If the statement was cancelled through ``stopped``, the message becomes just "interrupted".
+        Other errors are unchanged.
+        """
         if self.stopped and error.code == SQLITE_INTERRUPT:
             return StatementError(code=SQLITE_INTERRUPT, message="interrupted", statement=error.statement, offset=-1)
         return error

@@ -93,19 +93,22 @@ class SqlOutcome:
 
 
 class SqlMachine:
-    """The state machine of a user database. It implements the replica's machine protocol.
+    """The replicated state machine of one user database, which executes its write requests.
 
-    The version of a database is twice the index of the last entry that changed it. Several requests
-    share one entry, so a request that other writes followed in the same entry receives the odd
-    number below. No state of the database ever has an odd version, so a client that relies on it
-    learns that the database has changed since.
+    Each response carries a version of the database: twice the index of the last log entry that
+    changed it. One entry can hold several requests. If a later request of the same entry also
+    writes, the earlier request receives that version minus 1. A committed state never has an odd
+    version, so a client that presents one is told that the database has changed since.
     """
 
     validates_before_writing = False
     has_derived_state = False
 
     def __init__(self, quota_bytes: int) -> None:
-        """``quota_bytes`` limits the database's size, including free pages; 0 means no limit."""
+        """Create the state machine.
+
+        ``quota_bytes`` limits the database's size, including free pages; 0 means no limit.
+        """
         self._quota_bytes = quota_bytes
         self._last_index = 0  # the entry on which the current batch builds
         # Whether requests of the current batch may have written anything, and which tables.
@@ -117,15 +120,18 @@ class SqlMachine:
         self._next_change: asyncio.Future[None] | None = None
 
     def can_run_inline(self, command: SqlCommand) -> bool:  # noqa: ARG002 (the contract's shape)
-        """Return False, because the cost of a user's statement cannot be predicted."""
+        """Return False: a user's write never runs on the event loop, because its run time cannot be
+        predicted.
+        """
         return False
 
     def open(self, session: SqlConnection, newest: bytes = b"") -> None:
         """Prepare the database for this leader's first write.
 
-        Indexes are rebuilt if another version of SQLite may have filled them. Releases that write
-        no entry metadata leave no version stamp in the schema and record no changes, so after one
-        of them the change log starts over.
+        ``newest`` is the metadata of the database's last log entry: the SQLite version of the
+        leader that wrote it, or empty if that is unknown. SQL indexes are rebuilt if another
+        version of SQLite may have built them. If ``newest`` is empty, the change log behind change
+        feeds is reset too, because releases that write no metadata do not record changes either.
         """
         self._is_first_batch, self.write_intent.is_subject_to_budget = True, False
         if newest != _ENTRY_METADATA or not has_current_version_stamp(session):
@@ -137,7 +143,11 @@ class SqlMachine:
         self._stamped_schema = schema_token(session)
 
     def stamp_schema_if_changed(self, session: SqlConnection) -> None:
-        """Record the SQLite version in the schema if a new index may depend on that version."""
+        """If the schema has changed, record the current SQLite version in it.
+
+        The content of a new SQL index may depend on that version, so a leader with another version
+        must know to rebuild it.
+        """
         if schema_token(session) != self._stamped_schema:
             write_version_stamp(session)
             self._stamped_schema = schema_token(session)
@@ -188,7 +198,11 @@ class SqlMachine:
         return outcome
 
     def _version(self) -> int:
-        """Return the version that the next request sees; odd after a write in this batch."""
+        """Return the database version that the next request sees.
+
+        It is twice the index of the last log entry that changed the database, plus 1 if an earlier
+        request of the current batch has written.
+        """
         return 2 * self._last_index + self._written[0]
 
     def _require_unchanged(self, command: pb.ExecuteRequest) -> None:
@@ -249,22 +263,30 @@ class SqlMachine:
         return SqlOutcome(response, writes, tables)
 
     def save_counters(self) -> tuple[bool, TableSet]:
-        """Return what the batch has written so far, so that it can be restored after a rollback."""
+        """Return a snapshot of which tables the current batch of requests has written.
+
+        ``restore_counters`` returns to this snapshot if the next request is rolled back.
+        """
         return self._written
 
     def restore_counters(self, mark: tuple[bool, TableSet]) -> None:
-        """Forget the writes of a request that was rolled back."""
+        """Restore a snapshot from ``save_counters``, to forget the writes of a request that was
+        rolled back.
+        """
         self._written = mark
 
     def entry_metadata(self) -> bytes:
-        """Return the entry metadata: the SQLite version.
-
-        Followers need nothing else but the pages.
+        """Return the metadata to store in each log entry besides the changed pages: the leader's
+        SQLite version.
         """
         return _ENTRY_METADATA
 
     def on_results(self, results: Sequence[Any], index: int, own: bool) -> None:
-        """Assign versions to the outcomes of a batch, and record its log index."""
+        """Set the database version in each response of a batch of requests, now that the batch's
+        log ``index`` is known.
+
+        The tables that the requests wrote are also recorded, for conflict detection.
+        """
         self._last_index, self._written = index, (False, NO_TABLES)
         if self._is_first_batch:
             self._is_first_batch = False
@@ -279,7 +301,9 @@ class SqlMachine:
                     self.write_history.record_write(index, outcome.tables)
 
     def before_apply(self, note: bytes) -> None:
-        """Do nothing, because this machine caches no table contents."""
+        """Do nothing before a log entry is applied, because this state machine has no cached data
+        to invalidate.
+        """
 
     def on_applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (the contract's shape)
         """Wake the change feeds that wait for this database."""
@@ -298,7 +322,7 @@ class SqlMachine:
             changed.set_result(None)
 
     def reload_state(self, session: SqlConnection) -> None:
-        """Do nothing, because this machine caches no table contents."""
+        """Do nothing, because this state machine has no in-memory copy of the database to reload."""
 
     def set_quota(self, quota_bytes: int) -> None:
         """Apply a new quota, starting with the next request."""
@@ -326,7 +350,11 @@ def report_bug(error: Exception) -> StatementError:
 
 
 def catch_bugs(job: Callable[..., T], *arguments: object) -> T:
-    """Run a job on a client's SQL or file. If it meets a bug, fail the request, not the server."""
+    """Call ``job``, which processes a client's SQL or uploaded file, and return its result.
+
+    An exception that indicates a bug is logged and turned into a StatementError, so that only the
+    request fails and the server keeps running.
+    """
     try:
         return job(*arguments)
     except BUG_EXCEPTIONS as error:
@@ -344,8 +372,9 @@ def enforce_quota(
 ) -> None:
     """Raise StatementError if the database exceeds its quota and has grown beyond ``before_bytes``.
 
-    Idempotency records do not count. The change feed may exceed the quota by FEED_ALLOWANCE_BYTES,
-    and by more if the transaction only ``deletes``, so that a full database can be emptied.
+    Idempotency records do not count. If only the change log (the table behind change feeds) has
+    grown, the database may exceed its quota by FEED_ALLOWANCE_BYTES. That limit is waived if the
+    transaction only ``deletes``, so that a full database can be emptied.
     """
     if not quota_bytes or (after_bytes := database_size_bytes(session)) <= max(quota_bytes, before_bytes):
         return

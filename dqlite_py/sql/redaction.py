@@ -34,7 +34,12 @@ _MAX_MESSAGE_CHARS: Final = 1000  # bounds the time that matching takes
 
 
 def redact(errors: Iterable[pb.StatementError], statements: Iterable[pb.Statement]) -> None:
-    """Replace the messages that may quote stored values. Result codes stay as they are."""
+    """Replace, in place, every error message that might quote data from the database.
+
+    Result codes stay as they are.
+
+    This is applied to the errors of users who may write the database but not read it.
+    """
     sql = [statement.sql for statement in statements]
     for error in errors:
         # The position is exact for Execute. A transaction reports 0 for a whole batch.

@@ -1,8 +1,9 @@
 """Restore on the server: a client uploads a SQLite file, whose pages replace those of a database.
 
 ``RestoreProxy`` runs on the member that the client is connected to, and forwards the file chunk by
-chunk to ``RestoreService`` on the leader. The leader spools the file, has it checked and rebuilt,
-and commits its pages as one ordinary transaction. Other writes wait only for that last step.
+chunk to ``RestoreService`` on the leader. The leader stores the upload in a temporary file, checks
+it, and rebuilds it. It then commits the pages as one ordinary transaction. Other writes wait only
+for that last step.
 """
 
 from __future__ import annotations
@@ -103,7 +104,11 @@ class RestoreService:
         new_id: Callable[[int], bytes],
         request_timeout_s: float,
     ) -> None:
-        """``waiting`` is entered while a restore waits for the writer of a database."""
+        """Create the service, and register its handlers for calls from other members.
+
+        ``waiting`` is a context manager that is entered while a restore waits for a database's
+        write lock. It ends the transactions of disconnected clients meanwhile.
+        """
         self._replica = replica
         self._auth_cache = auth_cache
         self._limits = limits
@@ -120,7 +125,10 @@ class RestoreService:
         return RestoreProxy(self._replica, self._new_id(_ID_BYTES), self._timeout_s, longest_s)
 
     async def _serve_step(self, payload: bytes) -> bytes:
-        """Return this member's id, its applied index and the response to one request."""
+        """Handle one forwarded request of a restore: its begin, a chunk of data, or its commit.
+
+        Return this member's ID, its applied log index and the response, packed with MessagePack.
+        """
         caller, upload_id, data = msgpack.unpackb(payload)
         request = pb.RestoreRequest.FromString(data)
         try:
@@ -220,7 +228,10 @@ class RestoreService:
         return version
 
     async def _acquire_writer(self, name: str) -> InteractiveTransaction:
-        """Acquire a database's write lock, waiting as long as an idle transaction may hold it."""
+        """Acquire a database's write lock for a restore.
+
+        The wait is long enough for an idle transaction that holds the lock to time out.
+        """
         for _ in range(1 + math.ceil(self._limits.transaction_idle_s / self._timeout_s)):
             try:
                 with self._waiting:
@@ -248,7 +259,12 @@ def _replacement(
     cpu_deadline: CpuDeadline,
     session: SqlConnection,
 ) -> tuple[SqlOutcome, ReplacementSource | None]:
-    """(writer) Return the outcome and the new pages; no pages if this restore has run before."""
+    """(writer) Run the last checks of a restore, and return its outcome and the source of the
+    database's new pages.
+
+    The source is None if a restore with the same idempotency key has already been committed. Raises
+    StatementError if, for example, the new database exceeds its quota.
+    """
     database, key = transaction.database, upload.begin.idempotency_key
     newest = database.last_write_index
     if key:
@@ -280,7 +296,11 @@ class RestoreProxy:
     """A proxy that forwards the requests of one restore to the leader. Event loop only."""
 
     def __init__(self, replica: Replica, upload_id: bytes, timeout_s: float, commit_timeout_s: float) -> None:
-        """A commit may take ``commit_timeout_s``, and longer for a large file."""
+        """Create the proxy for one upload.
+
+        ``timeout_s`` limits the call that begins the restore. ``commit_timeout_s`` limits the
+        commit, and is extended in proportion to the file's size.
+        """
         self._replica = replica
         self._id = upload_id
         self._timeout_s = timeout_s

@@ -1,13 +1,14 @@
 """Streaming of a query's rows to a client while SQLite is still producing them.
 
-The reader thread waits briefly for the client (backpressure), so that unwanted rows are not read
-and the first rows do not compete with later ones for the CPU. After that it runs ahead: unsent rows
-stay in memory while they fit, and are spooled to a file otherwise. A query therefore finishes
-quickly and does not pin pages in the WAL, however slow its client is. The reader thread encodes
-each row, so the event loop does no work per row.
+At first the reader thread pauses when the client falls behind (backpressure). This avoids reading
+rows that the client never fetches, and leaves the CPU to the delivery of the first rows. After two
+seconds of pauses the thread stops waiting: unsent rows stay in memory while they fit, and go to a
+temporary file otherwise. A query therefore finishes quickly and does not pin pages in the WAL,
+however slow its client is. The reader thread encodes each row, so the event loop does no work per
+row.
 
-The memory is charged to the query's tenant (see ``admission``). When the tenant's share is used up,
-rows go through the file in small chunks.
+The memory counts against a quota for the query's user and database (see ``admission``). When that
+is used up, rows go through the file in small chunks.
 """
 
 from __future__ import annotations
@@ -80,9 +81,11 @@ class ResultStream:
         admission: SqlAdmission,
         ticket: AdmissionTicket,
     ) -> None:
-        """``pause`` makes the reader thread sleep. ``limit_s`` is ``SqlLimits.query_cpu_s``.
+        """Create an empty stream for the rows of ``request``.
 
-        The stream takes ownership of ``ticket`` and releases it in ``close``.
+        ``spool`` is the temporary file for rows that do not fit in memory. ``pause`` makes the
+        reader thread sleep. ``limit_s`` is the CPU time that the query may use between rows.
+        ``ticket`` holds the request's memory reservation, which ``close`` releases.
         """
         self.tenant = tenant = ticket.tenant
         self._ticket = ticket
@@ -123,9 +126,12 @@ class ResultStream:
 
     # --- on a reader thread -----------------------------------------------------------------
     def run_query(self, session: object, flow: StreamingQuery | None = None, sql: str = "") -> None:
-        """Run the query, and queue its rows or its error. A second call restarts the query.
+        """Run the query on a reader thread, and queue its rows or its error.
 
-        Without ``flow``, no row is sent before the query ends. ``sql`` replaces the request's
+        A second call restarts the query.
+
+        ``flow`` tells the stream when rows may be sent while the query is still running. Without
+        it, no row is sent before the query ends. ``sql``, if given, replaces the request's
         statement.
         """
         self._restart()
@@ -175,7 +181,11 @@ class ResultStream:
                 raise _RowLimitReached
 
     def _tables_of(self, statements: StatementRunner) -> TableSet:
-        """Return the tables that the query reads. Raises NotCapable if the leader must run it."""
+        """Return the tables that the query reads.
+
+        Raises NotCapable if the query must be forwarded to the leader, because it uses an SQL index
+        that another SQLite version has built.
+        """
         touched = statements.table_access()
         if touched.needs_leader and not self._ignores_version:
             raise NotCapable
@@ -195,7 +205,12 @@ class ResultStream:
         self._last_flush_s = -math.inf
 
     def _is_late(self) -> bool:
-        """Flush waiting rows and return whether to stop. SQLite calls this every few ms."""
+        """Return whether SQLite must stop the query, because the stream is closed or the CPU time
+        is used up.
+
+        SQLite's progress handler calls this every few milliseconds, so it also passes rows that
+        have waited too long on to the client.
+        """
         now_s = self._now_s()
         if self._closed:
             return True
@@ -216,7 +231,9 @@ class ResultStream:
         self._notify_consumer()
 
     def _enqueue_chunk(self) -> None:
-        """Join the pending rows into a chunk and queue it, in memory or in the spool file."""
+        """Join the pending rows into a chunk and queue it: in memory if it fits, and otherwise in a
+        temporary file.
+        """
         if self._closed:
             raise ReadInterrupted
         rows = self._pending_rows
@@ -245,7 +262,10 @@ class ResultStream:
         self._file_bytes += size_bytes
 
     def _fits_in_memory(self, size_bytes: int) -> bool:
-        """Return whether a chunk may stay in memory. It may not while spooled chunks are unsent."""
+        """Return whether a chunk of rows may be queued in memory instead of in the temporary file.
+
+        It must fit into the query's buffer, and no earlier chunk may still be waiting in the file.
+        """
         held_bytes = self._put_bytes - self._taken_bytes
         return self._put_files == self._taken_files and held_bytes + size_bytes <= MAX_BUFFER_BYTES
 
@@ -270,8 +290,8 @@ class ResultStream:
     async def start(self, query: Coroutine[Any, Any, int]) -> None:
         """Start ``query``, and wait until its first rows may be sent or it has ended.
 
-        ``query`` is a coroutine that calls ``run_query`` on a reader thread and returns the log
-        index that it read. Its exceptions propagate.
+        ``query`` is a coroutine that calls ``run_query`` on a reader thread. It returns the log
+        index that its snapshot of the database reflects. Its exceptions propagate.
         """
         with charged_to(self.tenant):
             self._query = asyncio.ensure_future(query)
@@ -292,7 +312,12 @@ class ResultStream:
         self._leader_response = response
 
     async def start_ignoring_version(self, query: Coroutine[Any, Any, int]) -> None:
-        """Like ``start``, but run the query even if another SQLite version filled its indexes."""
+        """Start ``query`` on this member even if it uses an SQL index that another SQLite version
+        has built.
+
+        Such a query is normally forwarded to the leader. This is the fallback if the leader is too
+        old to accept it. Waits until the first rows may be sent or the query has ended.
+        """
         self._ignores_version = True
         self._progress.clear()
         await self.start(query)
@@ -356,7 +381,10 @@ class ResultStream:
                 await self._progress.wait()
 
     async def _unspool(self, offset: int, size_bytes: int) -> bytes:
-        """Read a chunk back from the spool file. A large chunk first waits for free memory."""
+        """Read a chunk of rows back from the temporary file.
+
+        For a large chunk, first wait until the memory quota has capacity.
+        """
         if size_bytes > _LARGE_CHUNK_BYTES:
             await self._unspooled.acquire(self.tenant, size_bytes)
             self._unspooled_bytes = size_bytes
@@ -370,9 +398,10 @@ class ResultStream:
             self._unspooled.release(self.tenant, size_bytes)
 
     def _interrupted(self) -> StatementError | None:
-        """Return the error if the query was aborted after sending rows.
+        """Return the error for the client if the server aborted the query after some rows were
+        sent, else None.
 
-        Other failures are raised.
+        Any other exception of such a query is raised.
         """
         if self._query is not None and self._flow is not None and self._flow.has_sent_rows:
             try:
@@ -382,7 +411,7 @@ class ResultStream:
         return None
 
     def close(self) -> None:
-        """Release the stream's memory, file and ticket.
+        """Release the stream's memory, its temporary file and its share of the request quota.
 
         A query that is still running stops soon.
         """

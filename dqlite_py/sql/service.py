@@ -81,7 +81,11 @@ class SqlService:
         limits: SqlLimits | None = None,
         pause: Callable[[float], None] = time.sleep,
     ) -> None:
-        """``new_id(n)`` returns ``n`` random bytes. ``pause`` makes a reader thread sleep."""
+        """Create the service, and register its handlers for calls from other members.
+
+        ``new_id(n)`` must return ``n`` random bytes. ``pause`` is the function with which a reader
+        thread sleeps while it waits for a slow client.
+        """
         self._replica = replica
         self._auth_cache = auth_cache
         self._keyspace = keyspace
@@ -217,7 +221,10 @@ class SqlService:
         return response
 
     async def _submit_fairly(self, tenant: Tenant, command: SqlCommand, size_bytes: int) -> SqlOutcome:
-        """Submit a request, and resubmit it whenever it is postponed for another user."""
+        """Submit a write to the database's writer thread, and return its outcome.
+
+        If the writer postpones it so that another user can go first, submit it again.
+        """
         with self._shares.claim_writer(tenant) as command.writer_claim:
             while True:
                 with suppress(Postponed):
@@ -225,7 +232,11 @@ class SqlService:
                     return outcome
 
     def _requested_change_log_bytes(self, statements: Sequence[pb.Statement]) -> int | None:
-        """Return the size that a ``PRAGMA change_log`` request sets; None for other requests."""
+        """If the request consists of ``PRAGMA change_log = SIZE``, return how many bytes of changes
+        it asks to retain.
+
+        Return None for any other request.
+        """
         if len(statements) != 1:
             return None
         try:
@@ -307,9 +318,12 @@ class SqlService:
         return self._inline.submit(request, barrier, fallback)
 
     def query_unary_encoded(self, message: bytes, _call: object = None) -> bytes | Awaitable[pb.QueryResponse]:
-        """The fast path of ``query_unary`` for an encoded request. Authentication must be off.
+        """Run a short query from a serialized request.
 
-        A local read that can run immediately returns the encoded response instead of an awaitable.
+        This fast path may be used only while authentication is off.
+
+        If the query has local consistency and can run immediately, return the serialized response.
+        Otherwise return an awaitable of the response message, as ``query_unary`` does.
         """
         request = pb.QueryRequest.FromString(message)
         if request.consistency == pb.LOCAL:
@@ -322,7 +336,11 @@ class SqlService:
     async def _read(
         self, request: pb.QueryRequest, caller: Caller | None, catch_up: Callable[[], Awaitable[None] | None]
     ) -> pb.QueryResponse:
-        """Run a short query on a reader thread, after ``catch_up`` has ensured its consistency."""
+        """Run a short query on a reader thread, and return its response.
+
+        ``catch_up`` is called first, to wait until this member is as up to date as the query's
+        consistency level requires.
+        """
         with self.admission.admit(caller, request.database, request.ByteSize()) as tenant:
             if (fresh := catch_up()) is not None:
                 await fresh
@@ -349,7 +367,11 @@ class SqlService:
         return response
 
     def _version(self, name: str) -> int:
-        """Return the committed version of a database on this member; 0 if it does not exist."""
+        """Return a database's version on this member: twice the index of the last log entry that
+        changed it.
+
+        Return 0 if the database does not exist.
+        """
         return 2 * max(0, self._replica.databases.last_write_index(name))
 
     async def _wait_for_consistency(self, request: pb.QueryRequest) -> None:
@@ -375,7 +397,12 @@ class SqlService:
         require_query_permission(await self._auth_cache.committed_state(), caller, request)
 
     async def _forward_query(self, request: pb.QueryRequest, caller: Caller | None, stream: ResultStream) -> None:
-        """Forward a query that uses an index which the leader's other SQLite version has filled."""
+        """Run a query on the leader instead of on this member, and put the response into
+        ``stream``.
+
+        This is needed if the query uses an SQL index that was built by a SQLite version other than
+        this member's. If the leader is too old to accept the query, it runs here anyway.
+        """
         payload = msgpack.packb([caller, request.SerializeToString()])
         try:
             timeout_s = self._timeout_s + self._limits.query_cpu_s

@@ -1,4 +1,6 @@
-"""The client's end of an interactive transaction, on the member that the client is connected to."""
+"""Forwarding of an interactive transaction to the leader, from the member that its client is
+connected to.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,11 @@ class TransactionProxy:
         timeout_s: float,
         statements_s: float,
     ) -> None:
-        """A call may take ``timeout_s``, plus ``statements_s`` if it runs statements."""
+        """Create the proxy for one transaction.
+
+        ``timeout_s`` limits each call to the leader. Calls that follow the begin get
+        ``statements_s`` more seconds, to run their statements.
+        """
         self._replica = replica
         self._liveness = liveness
         self._admission = admission
@@ -99,10 +105,12 @@ class TransactionProxy:
         return reply
 
     async def forward(self, request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:
-        """Forward a request that follows ``begin``, and return the leader's response.
+        """Forward a statement, commit or rollback of the open transaction, and return the leader's
+        response.
 
-        Raises PermissionDenied if a revocation has rolled the transaction back. Otherwise only a
-        commit raises: OutcomeUnknown, or an AuthRefusal, after which the commit may be retried.
+        Raises PermissionDenied if the transaction was rolled back because its user lost a
+        permission. A commit may also raise OutcomeUnknown, or an AuthRefusal. After an AuthRefusal
+        the commit may be retried. Other failures are reported in the response.
         """
         commits = request.HasField("commit")
         if self._legacy_guard is not None and request.HasField("execute"):

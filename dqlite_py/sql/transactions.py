@@ -81,7 +81,12 @@ class _OpenTransaction:
     tables: TableSet = NO_TABLES  # the tables that may have changed
 
     def take_connection_state(self, request: pb.TransactRequest) -> ConnectionState | None:
-        """Return the client's connection state if it is new with this request, else None."""
+        """Return the client's pragmas and change counters if they must be applied before this
+        request, else None.
+
+        They must be applied for the transaction's first statement, and whenever a request carries
+        new values.
+        """
         state, self.state = self.state, None
         if request.HasField("connection"):
             return values.decode_connection_state(request.connection, self.version)
@@ -94,10 +99,11 @@ class _OpenTransaction:
 
 
 class ReplayPriority:
-    """Priority for the replay of the transaction that was open when the leader changed.
+    """A short delay of new transactions after a leader change, so that a client can first replay
+    the transaction that it lost.
 
-    New transactions wait briefly. Otherwise they could change the data that the lost transaction
-    has read, and its client could not replay it transparently.
+    Otherwise a new transaction could change the data that the lost one had read, and the replay
+    would fail.
     """
 
     def __init__(self) -> None:
@@ -105,16 +111,24 @@ class ReplayPriority:
         self._replayed: dict[str, asyncio.Event] = {}  # by database; set once the replay has begun
 
     def leadership_started(self, term: int) -> None:  # noqa: ARG002 (the contract's shape)
-        """Start the period in which replayed transactions have priority."""
+        """Start the short period after an election in which new transactions wait, so that clients
+        can first replay lost ones.
+        """
         self._ends_s = asyncio.get_running_loop().time() + REPLAY_PRIORITY_S
         self._replayed.clear()
 
     def leadership_stopped(self) -> None:
-        """End the period in which replayed transactions have priority."""
+        """End the period in which new transactions wait for clients to replay lost ones, because
+        this member no longer leads.
+        """
         self._ends_s = 0.0
 
     async def wait_for_replay(self, name: str) -> None:
-        """Wait until the database's replayed transaction has begun or its priority has ended."""
+        """Delay a new transaction on database ``name`` shortly after an election.
+
+        The wait ends when a client has begun to replay the transaction that it lost in the leader
+        change, or when the priority period is over.
+        """
         left_s = self._ends_s - asyncio.get_running_loop().time()
         if left_s > 0:
             with suppress(TimeoutError):
@@ -122,7 +136,9 @@ class ReplayPriority:
                     await self._replayed.setdefault(name, asyncio.Event()).wait()
 
     def mark_replayed(self, name: str) -> None:
-        """Release the transactions that wait for the replay on this database."""
+        """Record that a client has begun to replay its lost transaction on database ``name``, so
+        that new transactions may proceed.
+        """
         if asyncio.get_running_loop().time() < self._ends_s:  # otherwise none is waiting
             self._replayed.setdefault(name, asyncio.Event()).set()
 
@@ -186,7 +202,10 @@ class LeaderTransactions:
             transaction.grant.close()
 
     async def _serve_begin(self, payload: bytes) -> bytes:
-        """Begin a transaction for a proxy. Return this member's ID and the response, encoded."""
+        """Handle a forwarded request to begin a transaction.
+
+        Return this member's ID and the response, packed with MessagePack.
+        """
         caller, transaction_id, data = msgpack.unpackb(payload)
         begin = pb.TransactRequest.Begin.FromString(data)
         self._queued.add(transaction_id)  # before any await: the client may abort meanwhile
@@ -267,7 +286,10 @@ class LeaderTransactions:
         return pb.TransactResponse(version=2 * newest, open=True, reads_hold=holds)
 
     async def _serve_step(self, payload: bytes) -> bytes:
-        """Run one request of an open transaction. Return the applied index and the response."""
+        """Handle a forwarded statement, commit or rollback of an open transaction.
+
+        Return the serialized response, prefixed with this member's applied log index.
+        """
         caller, transaction_id, data = msgpack.unpackb(payload)
         request = pb.TransactRequest.FromString(data)
         transaction = self._open.get(transaction_id)
@@ -397,9 +419,10 @@ def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.
 def _run_batch(
     session: SqlConnection, transaction: _OpenTransaction, request: pb.TransactRequest, results: list[pb.Result]
 ) -> None:
-    """(writer) Run a batch of statements and append their results, until these get too large.
+    """(writer) Run a batch of statements, and append the result of each to ``results``.
 
-    Raises StatementError at the first statement that fails.
+    The batch stops early once the results exceed a size limit; the client then sends the remaining
+    statements again. Raises StatementError at the first statement that fails.
     """
     connection = request.connection if request.HasField("connection") else None
     size_bytes = 0

@@ -29,11 +29,12 @@ NEEDS_LEADER_ERROR: Final = request_error(
 def run_short_query(
     session: object, request: pb.QueryRequest, version: int, tenant: str
 ) -> tuple[pb.QueryResponse, bool]:
-    """(reader) Run a query, and return its response and whether it finished within the time limit.
+    """(reader) Run a query within small limits on time and result size.
 
-    The response is marked ``unfinished`` if the query is too slow, too large, or must run on the
-    leader; the client then requests a stream. A query can finish late, because SQLite cannot always
-    be interrupted, for example during count(*).
+    Return a pair: the response, and whether the query was fast enough to run on the event loop in
+    future. A query can succeed without being fast enough, because SQLite cannot always be
+    interrupted, for example during count(*). The response is marked ``unfinished`` if the query was
+    stopped by a limit or must run on the leader. The client then repeats it as a streaming call.
     """
     cpu_deadline = CpuDeadline(0, MAX_SHORT_CPU_S, tenant=tenant)
     cpu_deadline.start()
@@ -46,9 +47,10 @@ def run_short_query(
 def run_query_batch(
     session: object, request: pb.QueryRequest, version: int, tenant: str, limit_s: float
 ) -> tuple[pb.QueryResponse, bool]:
-    """(reader) Run all queries of a request on the same snapshot, and return one combined response.
+    """(reader) Run all queries of a request on the same snapshot.
 
-    The second value is always False: a batch never qualifies for running inline.
+    Return a pair: the combined response, and False. As in ``run_short_query``, the flag says
+    whether the request may run on the event loop in future, which a batch never may.
     """
     cpu_deadline, left_bytes = (CpuDeadline(request.timeout_ms, limit_s, tenant=tenant), MAX_BATCH_RESULT_BYTES)
     cpu_deadline.start()
@@ -67,9 +69,11 @@ def run_query_batch(
 def run_buffered_query(
     session: object, request: pb.QueryRequest, version: int, max_bytes: int, deadline: CpuDeadline
 ) -> pb.QueryResponse | None:
-    """(reader) Run a query and return its complete response, or None if the leader must run it.
+    """(reader) Run a query and return all its rows in one response.
 
-    ``version`` is the database's version, sampled before the snapshot, for PRAGMA data_version.
+    Return None if the query must run on the leader, because it uses an SQL index that another
+    SQLite version has built. ``version`` is the database version from which ``PRAGMA data_version``
+    is computed. The caller reads it before taking the snapshot.
     """
     statements = StatementRunner(
         session,

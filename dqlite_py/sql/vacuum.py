@@ -1,8 +1,9 @@
-"""VACUUM on a full disk: many small transactions in place of one that does not fit.
+"""VACUUM on a nearly full disk, as many small transactions instead of one that does not fit.
 
-SQLite dirties every page that it cuts off. Those that leave its cache before the commit are logged,
-so one VACUUM needs about twice the space that it frees. A step that fits the cache logs only the
-pages that it moves. VACUUM changes no row, so it need not be atomic.
+When SQLite shrinks a file, it marks every removed page as dirty. Dirty pages that overflow the page
+cache before the commit are written to the log, so one large VACUUM needs about twice the space that
+it frees. A small step fits into the cache, and logs only the pages that it moves. VACUUM changes no
+row, so it need not be atomic.
 """
 
 from __future__ import annotations
@@ -27,10 +28,11 @@ def is_vacuum(request: pb.ExecuteRequest) -> bool:
 
 
 async def vacuum_in_steps(submit: SubmitCommand, command: SqlCommand) -> SqlOutcome:
-    """Free pages in small transactions, then run the VACUUM ``command``, which has little left to
-    do.
+    """Run the VACUUM ``command`` on a nearly full disk, by first removing the free pages in small
+    transactions.
 
-    Exceptions of ``submit`` propagate.
+    The VACUUM itself then has little left to do. ``submit`` commits one command; its exceptions
+    propagate.
     """
     step_pages = _MAX_STEP_PAGES
     left_pages = await _step(submit, command)

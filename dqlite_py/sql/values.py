@@ -25,7 +25,9 @@ ROWS_PER_PACKED_CHUNK: Final = 1000  # packing holds the GIL, which blocks all o
 
 
 def decode_parameters(statement: pb.Statement) -> list[Parameters]:
-    """Return the parameters for each execution of a statement, either by position or by name."""
+    """Decode a statement's parameter sets, one for each execution: a tuple if they are positional,
+    or a dict if they are named.
+    """
     runs: list[Parameters] = []
     for run in statement.parameters:
         positional = run.positional
@@ -37,7 +39,11 @@ def decode_parameters(statement: pb.Statement) -> list[Parameters]:
 
 
 def _named_values(run: pb.Parameters) -> dict[str, Value]:
-    """Return named parameters as a dict. Many take milliseconds, so this renews the time slice."""
+    """Decode named SQL parameters into a dict.
+
+    Decoding thousands of them takes milliseconds, so the thread periodically lets the scheduler run
+    other users' statements.
+    """
     named = {}
     for count, (name, value) in enumerate(run.named.items(), 1):
         named[name] = _value(value)
@@ -53,7 +59,10 @@ def _value(message: pb.Value) -> Value:
 
 
 def decode_connection_state(connection: pb.Connection, version: int = 0) -> ConnectionState:
-    """Return the state of the client's connection, for a database at ``version``."""
+    """Decode a client's pragmas and change counters from their protobuf message.
+
+    ``version`` is the database's current version, from which ``PRAGMA data_version`` is computed.
+    """
     if not connection.ByteSize():
         return ConnectionState(data_version=version) if version else DEFAULT_CONNECTION_STATE
     return ConnectionState(
@@ -72,7 +81,10 @@ def decode_connection_state(connection: pb.Connection, version: int = 0) -> Conn
 def decode_write_connection_state(
     request: pb.ExecuteRequest | pb.TransactRequest.Begin, version: int
 ) -> ConnectionState:
-    """Return the connection state of a write request. Older drivers send none."""
+    """Decode the client's pragmas and change counters from a write request.
+
+    Older drivers send none; they get default values and are marked as legacy clients.
+    """
     if request.HasField("connection"):
         return decode_connection_state(request.connection, version)
     return ConnectionState(data_version=version, is_legacy_client=True)
@@ -91,7 +103,8 @@ def encode_columns(described: Iterable[tuple[str, str]]) -> list[pb.Column]:
 def encode_row_into(message: pb.Row, row: Row) -> int:
     """Encode a row into an empty ``message``, and return its approximate size in bytes.
 
-    This takes most of a scan's time, so it works in place and tests for the exact types of SQLite.
+    A large query spends most of its time here. For speed, the function fills the message in place
+    and compares exact types instead of calling ``isinstance``.
     """
     add = message.values.add
     size_bytes = 8 * len(row)

@@ -1,7 +1,7 @@
-"""A thread that stops user statements which exceed their time or the memory budget.
+"""A thread that stops user statements which exceed their time limit or the memory budget.
 
-SQLite's progress handler runs on the statement's own thread, and only after many steps. Steps can
-be slow, and compilation has none, so the limits are also enforced from outside.
+SQLite's progress handler alone cannot enforce these limits. It runs only after many bytecode
+instructions, a single instruction can be slow, and it does not run while a statement is compiled.
 """
 
 from __future__ import annotations
@@ -104,10 +104,11 @@ _owners_lock = threading.Lock()
 
 @contextmanager
 def run_watchdog(budget_bytes: int, *, owns_process: bool) -> Iterator[None]:
-    """Supervise user statements while a server runs; ``budget_bytes`` is 0 for the default.
+    """Enforce the time and memory limits of user statements for the duration of the ``with`` block.
 
-    A server inside another program leaves SQLite's process-wide heap limit alone unless it is
-    given a budget. Several servers in one process share the settings of the first.
+    ``budget_bytes`` is the memory budget, or 0 for the default. If the server is embedded in
+    another program (``owns_process`` is false), SQLite's process-wide heap limit is set only if a
+    budget is given. Several servers in one process share the settings of the first.
     """
     with _owners_lock:
         if not _owners:

@@ -26,7 +26,9 @@ class Postponed(TooManyRequests):
 
 @dataclass(eq=False, slots=True)
 class _Account:
-    """The writer time and the outstanding requests of one user in one database."""
+    """One user's usage of a database's writer thread: the seconds used so far, and the requests
+    without a response.
+    """
 
     used_s: float  # changed by the writer's thread only
     outstanding_count: int = 0  # requests without a response
@@ -34,7 +36,11 @@ class _Account:
 
 
 class WriterClaim:
-    """One request's claim on the writer. The writer thread runs the request inside ``with``."""
+    """A context manager that charges the run time of one write request to its user.
+
+    The writer thread runs the request inside the ``with`` block. Entering raises Postponed if
+    another user must go first.
+    """
 
     __slots__ = ("_account", "_accounts", "_began_s", "_now_s")
 
@@ -43,7 +49,11 @@ class WriterClaim:
         self._began_s = 0.0
 
     def __enter__(self) -> None:
-        """Raise Postponed if the user has had much more writer time than a waiting user."""
+        """Start timing the request.
+
+        Raise Postponed instead if its user has used the writer thread much longer than another user
+        who is waiting.
+        """
         account = self._account
         if len(self._accounts) > 1 and self in account.waiting:
             others = [one.used_s for one in list(self._accounts.values()) if one.waiting]
@@ -57,10 +67,17 @@ class WriterClaim:
 
 
 class WriterFairness:
-    """The accounting of writer time for all users with outstanding writes. Event loop only."""
+    """A record of how long each user has occupied each database's writer thread, so that users
+    share it fairly.
+
+    Only users with outstanding writes are tracked. Event loop only.
+    """
 
     def __init__(self, now_s: Callable[[], float], timeout_s: float) -> None:
-        """``timeout_s`` is how long a transaction waits for the writer."""
+        """Start with no users.
+
+        ``timeout_s`` is how long a new transaction may wait for a database's write lock.
+        """
         self._now_s = now_s
         self._timeout_s = timeout_s
         self._accounts: dict[str, dict[str, _Account]] = {}  # by database and user
@@ -68,9 +85,10 @@ class WriterFairness:
 
     @contextmanager
     def claim_writer(self, tenant: Tenant) -> Iterator[WriterClaim]:
-        """Yield a request's claim on the writer.
+        """Register a write request as waiting, and yield the ``WriterClaim`` that charges its run
+        time to its user.
 
-        Keep the block open until the response is known.
+        Keep the ``with`` block open until the response is known.
         """
         accounts = self._accounts.setdefault(tenant.database, {})
         account = accounts.get(tenant.user)
@@ -92,9 +110,11 @@ class WriterFairness:
 
     @asynccontextmanager
     async def transaction_queue_slot(self, tenant: Tenant) -> AsyncIterator[None]:
-        """Let one transaction per user at a time wait for the writer, so that users alternate.
+        """Let only one transaction per user wait for a database's write lock at a time, so that
+        users take turns.
 
-        Raises RequestTimeout if waiting here and inside the block take too long together.
+        The caller acquires the write lock inside the ``async with`` block. Raises RequestTimeout if
+        entering and running the block together exceed the timeout.
         """
         lock, callers = self._gates.get(tenant) or (asyncio.Lock(), 0)
         self._gates[tenant] = lock, callers + 1

@@ -22,7 +22,10 @@ from dqlite_py.client.transport import run_blocking
 
 
 class BufferedCursor(Cursor):
-    """A cursor that buffers all rows in ``execute``, for fetching outside the greenlet."""
+    """A cursor that receives all rows during ``execute``.
+
+    SQLAlchemy fetches rows outside its greenlet, where the driver cannot wait for the network.
+    """
 
     def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:
         """Run a statement and wait until all its rows have arrived."""
@@ -38,7 +41,9 @@ class BufferedCursor(Cursor):
         return self
 
     async def _async_soft_close(self) -> None:
-        """Do nothing, because a buffered cursor holds no stream."""
+        """Do nothing. SQLAlchemy calls this hook to release a cursor's resources, but a buffered
+        cursor holds none.
+        """
 
 
 class GreenletConnection(AdaptedConnection, Connection):

@@ -67,7 +67,11 @@ class DqliteDialect(SQLiteDialect):
         return [own], {}
 
     def on_connect(self) -> Callable[[Any], None]:
-        """Return a hook that keeps ``begin_nested()`` inside the enclosing transaction."""
+        """Return a hook for new connections that stops RELEASE of the outermost savepoint from
+        committing.
+
+        A savepoint from ``begin_nested()`` then stays part of SQLAlchemy's enclosing transaction.
+        """
 
         def configure(dbapi_connection: Any) -> None:
             dbapi_connection.session.commits_on_release = False
@@ -155,9 +159,10 @@ class SqliteNamedDialect(DqliteDialect):
         return arguments, {"factory": FunctionIgnoringConnection}
 
     def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
-        """Run a statement, but turn an assignment to ``PRAGMA case_sensitive_like`` into a read.
+        """Run a statement, but replace an assignment to ``PRAGMA case_sensitive_like`` with a query
+        of that pragma.
 
-        After that assignment SQLite refuses LIKE in indexes and generated columns, and on a server
+        After such an assignment SQLite refuses LIKE in indexes and generated columns. On a server
         this would affect all clients.
         """
         if CASE_SENSITIVE_LIKE in statement and statement_verb(statement) == "PRAGMA":
