@@ -36,7 +36,10 @@ class AdminHandlers:
     get_overview: Callable[[bool], Awaitable[dict[str, Any]]]
 
     def routes(self) -> list[Route]:
-        """Return the routes of the service. Each works on a learner and without a quorum."""
+        """Return the routes of the Admin service.
+
+        A learner serves them too, and none needs a quorum.
+        """
         return [
             make_route(f"/dqlite.v1.Admin/{name}", handler, access, allowed_on_learner=True)
             for name, handler, access in (
@@ -48,7 +51,9 @@ class AdminHandlers:
         ]
 
     async def _describe(self, _request: pb.DescribeRequest, call: CallContext) -> pb.DescribeResponse:
-        """Return the state of this member for which etcd's Status has no fields."""
+        """Return details of this member that etcd's Status call lacks, such as its peer
+        connections, certificates, backups and disk space.
+        """
         replica = self.replica
         described = pb.DescribeResponse(
             version=PRODUCT_VERSION,
@@ -71,7 +76,9 @@ class AdminHandlers:
         return described
 
     async def _overview(self, _request: pb.OverviewRequest, call: CallContext) -> pb.OverviewResponse:
-        """Return the data of the status page, for display in a terminal."""
+        """Return the cluster overview that the web status page shows, as JSON for display in a
+        terminal.
+        """
         return pb.OverviewResponse(json=json.dumps(await self.get_overview(not call.is_restricted)))
 
     async def _check(self, request: pb.CheckRequest, _call: CallContext) -> pb.CheckResponse:
@@ -103,7 +110,10 @@ class AdminHandlers:
         )
 
     async def _snapshot(self, _request: pb.SnapshotRequest, send: SendResponse, _call: CallContext) -> None:
-        """Stream a snapshot of all databases. Raises NotRead if the client stalls."""
+        """Stream a snapshot of all databases.
+
+        Raises NotRead if the client stops reading for a minute.
+        """
         await send(pb.SnapshotResponse(member=self.member_name))
         async with aclosing(self.saver.stream_snapshot()) as chunks:
             async for chunk in chunks:
@@ -127,7 +137,9 @@ def _disk_messages(replica: Replica) -> list[pb.DiskSpace]:
 
 
 def _peer_messages(replica: Replica) -> list[pb.SeenMember]:
-    """Return the other members as this one sees them, ordered by id."""
+    """Return one message for each other member, with its versions and whether this member is
+    connected to it.
+    """
     versions, connected = replica.member_versions(), replica.stats.connected_peers()
     sqlite, timeouts_ms = (replica.sqlite_versions(), replica.stats.recommended_election_timeouts_ms())
     return [

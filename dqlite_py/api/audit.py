@@ -39,7 +39,10 @@ class AuditEvent(NamedTuple):
 
 
 def _copy_fields(**names: str) -> Callable[[Any], AuditFields]:
-    """Return a selector that copies request fields, given as ``log_field="request_field"``."""
+    """Return a function that extracts the fields to log from a request.
+
+    Each keyword argument has the form ``name_in_the_log="name_in_the_request"``.
+    """
     return lambda request: {logged: getattr(request, own) for logged, own in names.items()}
 
 
@@ -49,7 +52,9 @@ def _key_range(message: Any) -> AuditFields:
 
 
 def _enum_name(enum: Any, number: int) -> str:
-    """Return the lower-case name of a protobuf enum's value; a client may send any number."""
+    """Return the lower-case name of a protobuf enum value, or "invalid" if the enum has no such
+    number.
+    """
     return str(enum.Name(number)).lower() if number in enum.values() else "invalid"
 
 
@@ -143,7 +148,10 @@ LOAD_EVENT: Final = AuditEvent("database.load")
 
 
 class AuditTrail:
-    """The audit record of one call. The access gate adds the authenticated user to it."""
+    """Writes the audit log lines of one call, and holds the call's user and client address.
+
+    The authorization check sets ``user`` once it has authenticated the caller.
+    """
 
     __slots__ = ("_audit", "_auth_cache", "_client", "_denial", "_path", "has_own_event", "request", "user")
 
@@ -158,7 +166,11 @@ class AuditTrail:
         self.has_own_event = False  # the call is logged whatever its outcome
 
     def record_denial(self, error: BaseException) -> None:
-        """Log ``error`` if it is an access denial that no other audit line covers."""
+        """Write ``error`` to the audit log if it is an access denial.
+
+        Nothing is written if the denial was already logged, or if the call gets an audit line
+        anyway when it ends.
+        """
         if self.has_own_event or error is self._denial or self.outcome_of_error(error) is not AuditOutcome.DENIED:
             return
         self._denial = error
@@ -188,9 +200,11 @@ class AuditTrail:
     def record_end(
         self, event: AuditEvent, fields: AuditFields, outcome: AuditOutcome | None, error: BaseException | None
     ) -> None:
-        """Log the end of an audited call.
+        """Write the audit log line of a call that has ended.
 
-        ``outcome`` is the outcome that a response determined, if any.
+        ``outcome`` is the success or failure that the call's response reported, if any, and
+        ``error`` is the exception that ended the call, if any. The error decides the logged
+        outcome, unless the response had already reported success.
         """
         if error is not None and outcome is not AuditOutcome.OK:
             outcome, fields = self.outcome_of_error(error), {**fields, "reason": _reason(error)}
@@ -224,23 +238,31 @@ def _reason(error: BaseException) -> str:
 
 
 def audit_event_for(route: Route) -> AuditEvent | None:
-    """Return the audit event of a route, or None if only the route's denials are logged."""
+    """Return the description of how a route's calls appear in the audit log.
+
+    Returns None for a route whose calls are logged only when access is denied.
+    """
     method = _method(route.path)
     fallback = AuditEvent("admin", lambda _request: {"method": method})
     return AUDIT_EVENTS.get(method, fallback if route.access in ROOT_LEVELS else None)
 
 
 def needs_audit_trail(route: Route) -> bool:
-    """Return whether a route's handler must be wrapped by `with_audit`.
+    """Return whether a route's handler must be wrapped for audit logging by `with_audit`.
 
-    Ordinary unary calls stay unwrapped, for speed: the access gate logs their denials itself.
+    Streams and administrative calls are wrapped. Ordinary unary calls are not, for speed; the
+    authorization check itself logs their denials.
     """
     is_listed = _method(route.path) in AUDIT_EVENTS
     return is_listed or route.kind is not MethodKind.UNARY or audit_event_for(route) is not None
 
 
 def with_audit(route: Route, handler: Handler, audit: AuditLog, auth_cache: AuthCache) -> Handler:
-    """Wrap a handler so that each call gets an `AuditTrail` and is logged when it ends."""
+    """Wrap a route's handler for audit logging.
+
+    Access denials are always logged. If the route has an audit event, each call is also logged when
+    it ends.
+    """
     event = audit_event_for(route)
 
     async def handle(*arguments: Any) -> Any:
@@ -272,7 +294,10 @@ class _AuditedCall:
         self._outcome: AuditOutcome | None = None
 
     async def run(self, kind: MethodKind, handler: Handler, request: Any, *rest: Any) -> Any:
-        """Call the handler. For a bidirectional call, ``request`` is an iterator of requests."""
+        """Call the handler and return its result, writing the audit log line when the call ends.
+
+        For a bidirectional call, ``request`` is an iterator of requests.
+        """
         if kind is not MethodKind.BIDI:
             self._on_request(request)
         elif self._event is not None:

@@ -19,7 +19,10 @@ AuthOperation = Callable[[Any, Caller | None], Awaitable[Any]]
 
 
 def routes(service: AuthService, headers: HeaderFiller) -> list[Route]:
-    """Return the routes of the Auth service. The handlers raise the errors of ``service``."""
+    """Return the routes of etcd's Auth service.
+
+    Errors that ``service`` raises pass through the handlers unchanged.
+    """
 
     async def authenticate(request: rpc.AuthenticateRequest, call: CallContext) -> Any:
         return headers.fill(await service.authenticate(request, call.client_address))

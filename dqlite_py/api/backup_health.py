@@ -35,10 +35,11 @@ def assess_backups(backups: BackupHealth, replica: Replica) -> list[BackupDestin
 
 
 def assess_backups_at(backups: BackupHealth, data_bytes: int, now_unix_s: float) -> list[BackupDestination]:
-    """Return the state of each backup destination at the given time.
+    """Return the state of each backup destination at the given time, including whether a backup is
+    overdue.
 
-    ``data_bytes`` is the total size of the databases; a larger cluster gets more time for a
-    snapshot.
+    ``data_bytes`` is the total size of the databases. The more data there is, the later a snapshot
+    counts as overdue.
     """
     return [
         _assess(setting, health, data_bytes, now_unix_s)
@@ -66,7 +67,11 @@ def _assess(setting: str, health: DestinationHealth, data_bytes: int, now_unix_s
 
 
 def _encodable(text: str) -> str:
-    """Truncate and escape ``text`` for protobuf; a file name may not be valid UTF-8."""
+    """Return ``text`` truncated, and with invalid characters escaped, so that it fits a protobuf
+    string field.
+
+    The text may contain a file name that is not valid UTF-8.
+    """
     return text[:MAX_TEXT_LENGTH].encode(errors="backslashreplace").decode()
 
 

@@ -34,9 +34,11 @@ Handler = Callable[[KeyspaceClient, Any], Awaitable[Any]]
 
 
 def routes(route_table: RouteTable) -> list[Route]:
-    """Return the Lock and Election routes, which call the routes in ``route_table``.
+    """Return the routes of etcd's Lock and Election services.
 
-    Errors of those inner calls get the code UNKNOWN, unless it is UNAVAILABLE or INTERNAL.
+    Their handlers work by calling the KV, Lease and Watch routes in ``route_table``. If such an
+    inner call fails, the client gets the gRPC code UNKNOWN, as in etcd. Only the codes UNAVAILABLE
+    and INTERNAL are passed on unchanged.
     """
     wait_queue = LockWaitQueue()
     locks, elections = LockService(wait_queue), ElectionService(wait_queue)
@@ -76,14 +78,18 @@ def _to_client_error(error: DqliteError) -> Exception:
 
 
 class _StopWatch(Exception):
-    """Raised to end an inner watch once it has seen the awaited event."""
+    """Raised to end the watch of a waiting Lock or Election call, once the awaited event has
+    arrived.
+    """
 
 
 class InProcessClient:
-    """Calls this server's own routes with the credentials of one client.
+    """Calls this server's own KV, Lease and Watch handlers on behalf of a client's Lock or Election
+    call.
 
-    The ``hasleader`` metadata was checked when the outer call began and is not passed on. As in
-    etcd, the inner watches of a waiting client therefore survive the loss of the leader.
+    The inner calls use that client's credentials. They do not inherit its ``hasleader`` metadata,
+    which was checked when the client's call began. As in etcd, a client that waits for a lock
+    therefore keeps waiting when the cluster loses its leader.
     """
 
     def __init__(self, route_table: Mapping[str, Route], caller: CallContext) -> None:
@@ -114,9 +120,8 @@ class InProcessClient:
         return response
 
     async def watch(self, create: rpc.WatchCreateRequest, on_response: WatchCallback) -> None:
-        """Watch until the callback returns true for a response.
-
-        If the callback raises, the watch ends too.
+        """Watch a range of keys and pass each response to ``on_response``, until that callback
+        returns true or raises.
         """
 
         async def requests() -> AsyncIterator[rpc.WatchRequest]:

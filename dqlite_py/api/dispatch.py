@@ -1,8 +1,8 @@
 """Error mapping, metrics and slow-call logging, shared by gRPC and HTTP calls.
 
-Counting a call only increments an integer that is looked up by method path, because it happens on
-every call. The text is formatted when Prometheus scrapes. The metric families are those of
-grpc-ecosystem's interceptors, as in etcd.
+Every call is counted, so counting only increments an integer. The metrics are formatted as text
+only when Prometheus scrapes them. As in etcd, they are the metrics of go-grpc-prometheus, such as
+``grpc_server_handled_total``.
 """
 
 from __future__ import annotations
@@ -48,10 +48,15 @@ MAX_SLOW_CALL_LOGS_PER_S = 10
 
 
 class CallDispatcher:
-    """Runs and counts the calls of one server, by method path. Use only on the event loop.
+    """Keeps the per-method metrics of a server's calls, and converts handler errors to gRPC
+    statuses.
 
-    ``failed`` is called with each internal error, which the client does not see. Every method's
-    counters are exported from the start, so that Prometheus sees the first call as an increase.
+    The dispatcher also runs the handlers of calls that arrive over plain HTTP. Use it only on the
+    event loop.
+
+    The callback ``failed`` receives each internal error, whose details are hidden from the client.
+    Every method's counters are exported from the start, so that Prometheus sees the first call as
+    an increase.
     """
 
     shutdown_error = GrpcError(*grpc_status_of(ServerStopped()))
@@ -132,7 +137,10 @@ class CallDispatcher:
         return result
 
     def to_grpc_error(self, path: str, error: Exception) -> GrpcError:
-        """Convert a handler's error to a gRPC status, and report it if it is internal."""
+        """Convert a handler's error to a gRPC status.
+
+        An unexpected (INTERNAL) error is also passed to the ``failed`` callback.
+        """
         if isinstance(error, GrpcError):
             return error
         code, message = grpc_status_of(error)

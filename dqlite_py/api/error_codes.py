@@ -1,8 +1,8 @@
 """The table that maps errors to gRPC status codes and etcd's exact messages.
 
-Clients compare the message as well as the code. To a client, UNAVAILABLE means that the outcome is
-unknown. A request that certainly had no effect therefore gets UNAVAILABLE only where etcd does the
-same.
+Clients compare the message as well as the code. A client takes UNAVAILABLE to mean that its request
+may or may not have taken effect. That code is therefore avoided for a request that certainly had no
+effect, except where etcd itself returns it.
 """
 
 from __future__ import annotations

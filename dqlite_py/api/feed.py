@@ -18,17 +18,18 @@ LEADER_CHECK_INTERVAL_S: Final = 2.0
 
 
 class ChangesHandler:
-    """Handler of the Changes call."""
+    """Handler of the gRPC call Changes, which streams the committed row changes of a SQL database."""
 
     def __init__(self, feeds: ChangeFeeds, as_caller: RunAsCaller) -> None:
         self._feeds = feeds
         self._as_caller = as_caller
 
     async def stream_changes(self, request: pb.ChangesRequest, send: SendResponse, call: CallContext) -> None:
-        """Stream changes until the client disconnects.
+        """Stream a database's committed row changes until the client disconnects.
 
-        Raises NoLeader or RequestTimeout when this member cannot confirm that it is current, and
-        NotRead when the client has not read for a minute. See ``FeedReader.read`` for the refusals.
+        Raises NoLeader or RequestTimeout if this member cannot confirm that its data is up to date,
+        and NotRead if the client has not read for a minute. ``FeedReader.read`` lists the errors
+        for a request that cannot be served.
         """
         reader = self._feeds.open_reader(request.database, request.tables, request.since)
         try:
@@ -43,9 +44,12 @@ class ChangesHandler:
             reader.close()
 
     async def _stream_interval(self, reader: FeedReader, send: SendResponse, call: CallContext) -> None:
-        """Send changes for ``HEARTBEAT_INTERVAL_S``, or until this member loses its leader.
+        """Send the database's changes to the client for one heartbeat interval, or until this
+        member loses its leader.
 
-        The member has just caught up, so only the first read may result in a heartbeat.
+        The member catches up with the leader just before each interval. If it has no changes to
+        send then, it sends a heartbeat, which tells the client that it is up to date. Later in the
+        interval the member cannot be sure of that, so it sends no further heartbeat.
         """
         replica, now_s = self._feeds.replica, asyncio.get_running_loop().time
         end_s = now_s() + HEARTBEAT_INTERVAL_S

@@ -3,10 +3,9 @@
 The gate first applies etcd's preconditions. The client-api-version metadata must be valid UTF-8,
 ``hasleader: true`` requires a member that knows a leader, and a learner serves only a few calls.
 
-If authentication is on, the gate then identifies the caller and enforces the route's ``Access``
-level. Permissions on individual keys are checked where the request is executed: in the leader's
-writer, the reader or the watch stream. Denials and administrative calls go to the audit log; see
-``audit``.
+If authentication is on, the gate then identifies the caller and enforces the route's access level,
+such as "any user" or "root". Permissions on individual keys are checked later, by the code that
+executes the write, read or watch. Denials and administrative calls are written to the audit log.
 """
 
 from __future__ import annotations
@@ -64,11 +63,10 @@ class AccessGate:
         return self._auth.certificate_user(call.metadata, call.certificate_name)
 
     async def run_as_caller(self, call: CallContext, work: Callable[[Caller | None], Awaitable[T]]) -> T:
-        """Authenticate the call and run ``work`` with the caller.
+        """Authenticate the call, then run ``work`` with the authenticated user as its argument.
 
-        This is for services that authorize each message of a stream.
-
-        The caller is None while authentication is off. Raises InvalidAuthToken.
+        Streaming handlers use this to authorize each message separately. The argument is None while
+        authentication is off. Raises InvalidAuthToken.
         """
         if self._auth.cache.is_auth_disabled:
             return await work(None)
@@ -76,14 +74,15 @@ class AccessGate:
         return await self._run_with_auth_retry(call, Access.SERVICE_AUTHORIZES, lambda known: work(known.caller), trail)
 
     def guard_routes(self, routes: Iterable[Route]) -> list[Route]:
-        """Return the routes with the gate's checks in front of each handler.
+        """Return the routes with the access checks in front of each handler.
 
-        The handler finds the authenticated user in ``CallContext.caller``.
+        The preconditions are checked first, and raise InvalidClientApiVersion,
+        NotSupportedForLearner or NoLeader. Authentication follows, and raises InvalidAuthToken,
+        UserEmpty, UserNotFound or PermissionDenied. The handler finds the authenticated user in
+        ``CallContext.caller``.
 
-        A rejected call raises InvalidClientApiVersion, NotSupportedForLearner or NoLeader.
-        Authentication follows, and raises InvalidAuthToken, UserEmpty, UserNotFound or
-        PermissionDenied. A stream that requires a leader ends with NoLeader once no leader has been
-        known for three election timeouts.
+        A stream whose client requires a leader ends with NoLeader once no leader has been known for
+        three election timeouts.
         """
         return [
             replace(
@@ -104,7 +103,11 @@ class AccessGate:
         return AuditTrail(self._auth.audit, self._auth.cache, path, call.client_address)
 
     def _guard_fast_path(self, fast_path: FastPathHandler) -> FastPathHandler:
-        """Restrict a route's fast path to calls that need none of the gate's checks."""
+        """Wrap a route's fast-path handler so that it serves only calls that need no access checks.
+
+        If the call has metadata, authentication is on, or this member is a learner, the wrapper
+        returns None. The regular handler then serves the call.
+        """
         replica, auth_cache, versions = (self._replica, self._auth.cache, self.unary_calls_by_api_version)
 
         def admitted(message: bytes, call: CallContext) -> bytes | Awaitable[Any] | None:
@@ -191,11 +194,13 @@ class AccessGate:
     async def _run_with_auth_retry(
         self, call: CallContext, access: Access, work: Callable[[CallContext], Awaitable[T]], trail: AuditTrail
     ) -> T:
-        """Authorize the call and run ``work``; retry if this member's auth state was stale.
+        """Authorize the call and run ``work``; retry if this member's copy of the users and roles
+        was out of date.
 
-        ``work`` has had no effect when it raises AuthOldRevision or UserEmpty. Unlike with etcd, a
-        client therefore never sees AuthOldRevision for a token that is still valid. A retry cannot
-        help a token that embeds its revision, or a call without a token, so those errors propagate.
+        ``work`` signals that case by raising AuthOldRevision or UserEmpty, and has then had no
+        effect. Unlike with etcd, a client therefore never sees AuthOldRevision for a token that is
+        still valid. The error does reach the client if a retry cannot help: when the call has no
+        token, or a JWT that contains an old auth revision.
         """
         last: Caller | None = ANONYMOUS_CALLER
         try:
@@ -214,7 +219,9 @@ class AccessGate:
         raise AuthOldRevision
 
     async def _authorize(self, call: CallContext, access: Access, trail: AuditTrail) -> CallContext:
-        """Return the call with its authenticated caller; raise if access is denied."""
+        """Check that the caller has the ``access`` level, and return the call context with the
+        authenticated user filled in. Raises if access is denied.
+        """
         auth = self._auth
         known = await (
             auth.state_for_authorizing_change() if access is Access.ROOT_GATE_ONLY else auth.cache.committed_state()
@@ -241,7 +248,11 @@ class AccessGate:
 
 
 class _LeaderMonitor:
-    """Ends the streams that require a leader when it is lost, with one timer for all streams."""
+    """Ends streams that were opened with etcd's require-leader option when this member loses its
+    leader.
+
+    One timer serves all such streams.
+    """
 
     def __init__(self, has_leader: Callable[[], bool], election_timeout_s: float) -> None:
         self._has_leader = has_leader
@@ -252,7 +263,10 @@ class _LeaderMonitor:
         self._timer: asyncio.TimerHandle | None = None
 
     async def run_while_leader_known(self, handling: Awaitable[None]) -> None:
-        """Run a stream's handler; raise NoLeader after three leaderless election timeouts."""
+        """Run a stream's handler.
+
+        Cancel it and raise NoLeader if no leader is known for three election timeouts.
+        """
         task = asyncio.current_task()
         assert task is not None
         self._streams[task] = False
@@ -287,7 +301,9 @@ class _LeaderMonitor:
 
 
 def _requirement(access: Access, request: object) -> PermissionCheck:
-    """Return the permission that a stream needs for as long as it runs."""
+    """Return the permission check that a stream's user must keep passing for as long as the stream
+    runs.
+    """
     if access in ROOT_LEVELS:
         return AuthState.require_root
     if isinstance(request, RangeRequest):

@@ -172,7 +172,10 @@ class JsonGateway:
         return path.startswith((GATEWAY_PREFIX, LEGACY_GATEWAY_PREFIX))
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Serve one HTTP request; see ``WebHandler``. Raises BodyReadError."""
+        """Serve one HTTP request by calling the gRPC method that its path names.
+
+        Raises BodyReadError if the request body cannot be read.
+        """
         path = request.path
         if path.startswith(LEGACY_GATEWAY_PREFIX):
             path = GATEWAY_PREFIX + path.removeprefix(LEGACY_GATEWAY_PREFIX)
@@ -243,13 +246,19 @@ class JsonGateway:
 
 
 class _Offloader:
-    """Runs large JSON conversions in one worker thread, leaving the event loop half the CPU."""
+    """Runs large JSON conversions in a worker thread, so that they do not block the event loop.
+
+    There is only one worker, so the event loop still gets the GIL about half of the time.
+    """
 
     def __init__(self) -> None:
         self._executor = BoundedExecutor(1)
 
     async def run(self, size_bytes: int, work: Callable[..., T], *arguments: Any) -> T:
-        """Return the result of ``work``, run inline if small and in the worker otherwise."""
+        """Run a JSON conversion and return its result.
+
+        It runs inline if ``size_bytes`` is small, and otherwise in the worker thread.
+        """
         if size_bytes < OFFLOAD_THRESHOLD_BYTES:
             return work(*arguments)
         return await self._executor.run(work, *arguments)
@@ -303,7 +312,10 @@ async def _split_objects(request: WebRequest, max_bytes: int) -> AsyncIterator[s
 
 
 class _BudgetShare:
-    """One stream's share of the server-wide memory budget for incomplete requests."""
+    """Accounts for the memory that one stream uses to buffer a partly received request.
+
+    All streams of a server draw on one budget, which can evict a stream to free memory.
+    """
 
     def __init__(self, budget: RequestMemoryBudget | None, splitter: JsonObjectSplitter) -> None:
         self._budget = budget
@@ -312,7 +324,9 @@ class _BudgetShare:
         self._is_evicted = False
 
     def reserve(self) -> None:
-        """Charge the buffered bytes to the budget; raise BodyReadError if it is exhausted."""
+        """Charge this stream's buffered bytes to the server's memory budget for requests; raise
+        BodyReadError if the budget is exhausted.
+        """
         more_bytes = self._splitter.buffered_bytes - self._held_bytes
         if self._budget is not None:
             self._is_evicted = not self._budget.reserve(more_bytes, self)
@@ -320,19 +334,22 @@ class _BudgetShare:
             self._held_bytes += more_bytes
 
     def raise_if_evicted(self) -> None:
-        """Raise BodyReadError if the budget has evicted this stream."""
+        """Raise BodyReadError if the server has discarded this stream's buffer to free memory."""
         if self._is_evicted:
             raise BodyReadError(503, BUDGET_EXHAUSTED_MESSAGE)
 
     def release(self) -> None:
-        """Return all of this stream's bytes to the budget."""
+        """Release the memory that this stream has reserved, so that other requests can use it."""
         if self._budget is not None:
             self._budget.reserve(-self._held_bytes, self)
             self._budget.remove_holder(self)
         self._held_bytes = 0
 
     def evict(self) -> None:
-        """Discard the buffer to free memory; the stream then fails on its next chunk."""
+        """Discard the stream's partly received request to free memory.
+
+        The stream fails when more data arrives.
+        """
         self.release()
         self._splitter.discard_buffer()
         self._is_evicted = True

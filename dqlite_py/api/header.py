@@ -23,9 +23,10 @@ class HeaderFiller:
         self._bound_fill = self.fill  # bound once, because every response needs it
 
     def fill_when_done(self, work: Awaitable[R]) -> Awaitable[R]:
-        """Fill the header of the response that ``work`` produces.
+        """Return an awaitable for the response of ``work``, with the cluster id, member id and term
+        set in its header.
 
-        If ``work`` is a Promise, so is the result.
+        If ``work`` is a Promise (this project's lightweight future), the result is a Promise too.
         """
         return work.then(self._bound_fill) if isinstance(work, Promise) else self._fill_later(work)
 

@@ -10,9 +10,10 @@ from dqlite_py.pb import health_pb2
 
 
 def routes() -> list[Route]:
-    """Return the routes of the health service; only the service name "" is known.
+    """Return the routes of the standard gRPC health service.
 
-    Check raises UnknownService for another name. Watch sends the status once and stays open.
+    Only the empty service name, which stands for the whole server, is known; Check raises
+    UnknownService for any other name. Watch sends the status once and then stays open.
     """
 
     async def check(request: health_pb2.HealthCheckRequest, _call: CallContext) -> health_pb2.HealthCheckResponse:

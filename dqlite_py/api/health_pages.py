@@ -28,9 +28,10 @@ HealthCheck = Callable[[], Awaitable[str]]  # returns the problem, or "" if heal
 
 
 class HealthCheckStats:
-    """Results of the /livez and /readyz checks.
+    """The latest result and the totals of each /livez and /readyz check, for export as metrics.
 
-    Each key starts with ("livez" or "readyz", check name).
+    Each dictionary key is a tuple that starts with the page ("livez" or "readyz") and the name of
+    the check.
     """
 
     def __init__(self) -> None:
@@ -107,9 +108,10 @@ class HealthPages:
         return PageResponse(json.dumps(versions, separators=(",", ":")).encode(), 200, JSON_CONTENT_TYPE)
 
     async def _cacerts(self, _query: QueryParams) -> PageResponse:
-        """Serve the CA bundle of this port's certificate.
+        """Serve the CA bundle that verifies the client port's TLS certificate.
 
-        Joiners verify it against their token, as in k3s.
+        As in k3s, a joining server downloads the bundle and checks it against the hash in its
+        cluster token.
         """
         bundle = self._ca_bundle()
         if not bundle:
@@ -185,7 +187,9 @@ def _check_pages(root: str, checks: Mapping[str, HealthCheck], counts: HealthChe
 async def _run_checks(
     checks: Mapping[str, HealthCheck], query: QueryParams, record: Callable[[str, str], None]
 ) -> PageResponse:
-    """Run the checks. If any fails, the response lists every result (as since etcd 3.5.11)."""
+    """Run the health checks and return the HTTP response: "ok", or a 503 that lists every check's
+    result (as since etcd 3.5.11).
+    """
     lines, failed = [], False
     for name, check in checks.items():
         problem = await check()

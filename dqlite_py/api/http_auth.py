@@ -43,16 +43,20 @@ class _CachedLogin:
 
 
 class HttpAuthenticator:
-    """Turns an HTTP request's credentials into a ``CallContext`` for the access gate.
+    """Turns an HTTP request's credentials into the ``CallContext`` with which the gRPC handlers are
+    called.
 
-    A password is verified once. Its token is then cached under an HMAC of the credentials, with a
-    key that is private to this process.
+    A password is verified only once, and exchanged for an auth token. The token is then cached
+    under an HMAC of the user name and password. The HMAC key is random and never leaves this
+    process.
     """
 
     def __init__(self, auth_service: AuthService, origins: Collection[str], hosts: Collection[str] = ()) -> None:
-        """``origins`` are the sites whose pages may send requests; "*" allows only gateway reads.
+        """Create an authenticator that accepts browser requests from the web origins in
+        ``origins``.
 
-        ``hosts`` are this server's host names, in lower case.
+        The origin "*" lets any web page send read-only requests to etcd's JSON gateway, and nothing
+        else. ``hosts`` are this server's host names, in lower case.
         """
         self.auth_service = auth_service
         self._origins = frozenset(origins) - {"*"}
@@ -89,11 +93,14 @@ class HttpAuthenticator:
             raise GrpcError(Code.PERMISSION_DENIED, message)
 
     def check_gateway_origin(self, request: WebRequest, *, only_reads: bool) -> None:
-        """Apply ``reject_cross_origin`` to a request for etcd's JSON gateway, with two exceptions.
+        """Raise GrpcError if a request to etcd's JSON gateway comes from a web page of another
+        site.
 
-        As in etcd, any page may read while --cors is "*", and may send any request over TLS. The
-        second exception does not apply with a client certificate, which a browser presents for
-        every page.
+        There are two exceptions, as in etcd:
+
+        - Any page may send read-only requests while --cors is "*".
+        - Any page may send any request over TLS, unless the connection has a client certificate. A
+          browser presents its certificate whichever page makes the request.
         """
         if request.secure and request.certificate_name is None:
             return
@@ -101,12 +108,16 @@ class HttpAuthenticator:
             self.reject_cross_origin(request)
 
     def _may_be_dns_rebinding(self, request: WebRequest) -> bool:
-        """Return whether the request may come from a page that uses DNS rebinding.
+        """Return whether a request with an Accept-Language header may come from a web page that
+        uses DNS rebinding.
 
-        A browser normally names the requesting page's site in Origin or Sec-Fetch-Site, but not
-        when a page reads from its own site without TLS. Such a request always has Accept-Language,
-        which a page cannot remove, and no Sec- header, which a page cannot add. Few other programs
-        send Accept-Language.
+        That is assumed if the request has no TLS, has no Sec-Fetch-Mode header, and names a host
+        that this server does not know.
+
+        A rebinding page seems to read from its own site, so the browser sends neither Origin nor,
+        without TLS, any Sec-Fetch header. Only Accept-Language then reveals the browser: a page
+        cannot remove that header, and few other programs send it. A page cannot add a Sec-Fetch
+        header either.
         """
         if request.secure or "sec-fetch-mode" in request.headers:
             return False
@@ -123,11 +134,11 @@ class HttpAuthenticator:
         return host in self._hosts or _is_address(host)
 
     def _is_own_origin(self, request: WebRequest, origin: str) -> bool:
-        """Return whether a page with this origin was served by this server.
+        """Return whether the request's Origin header names a page that this server itself served.
 
-        The owner of a domain can point it at our address after a browser has loaded their page (DNS
-        rebinding). That is not possible with an IP address, or with TLS, where the certificate must
-        match the name.
+        Matching the Host header is not enough: the owner of a domain can point it at this server
+        after a browser has loaded their page (DNS rebinding). The origin must therefore also use an
+        IP address, a configured name of this server, or TLS.
         """
         try:
             parts = urlsplit(origin)
@@ -139,9 +150,10 @@ class HttpAuthenticator:
         return parts.scheme == "https" or self._is_own_host(host)
 
     async def make_call(self, request: WebRequest, remaining_s: float | None = None) -> CallContext:
-        """Build a ``CallContext`` with the request's credentials; a password becomes a token.
+        """Build a ``CallContext`` with the HTTP request's credentials.
 
-        Raises the errors of ``AuthService.authenticate``.
+        A Basic user name and password are exchanged for an auth token. Raises the errors of
+        ``AuthService.authenticate`` if that login fails.
         """
         header = request.headers.get("authorization", "")
         metadata: dict[str, str | bytes] = {}
@@ -156,7 +168,10 @@ class HttpAuthenticator:
         return CallContext(metadata, remaining_s, request.certificate_name, request.client_address)
 
     async def resolve_caller(self, call: CallContext) -> Caller | None:
-        """Return the user of a call, or None; the gate refuses an invalid token later."""
+        """Return the authenticated user of a call, or None if there is none.
+
+        An invalid token also gives None; it is rejected later, when the call is authorized.
+        """
         with suppress(InvalidAuthToken):
             return await self.auth_service.identify_caller(call.metadata, call.certificate_name)
         return None

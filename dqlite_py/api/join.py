@@ -9,7 +9,10 @@ JOIN_PATH_PREFIX = "/dqlite.v1.Join/"
 
 
 def join_routes(service: JoinService) -> list[Route]:
-    """Return the Join routes. A learner serves them too, because the leader makes the decision."""
+    """Return the routes through which new servers join the cluster.
+
+    A learner serves them too, because the leader decides on each join.
+    """
     # No login is needed: a joiner proves that it knows the cluster token instead.
     return [
         make_route(JOIN_PATH_PREFIX + "Challenge", service.challenge, Access.PUBLIC, allowed_on_learner=True),

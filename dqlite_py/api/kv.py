@@ -19,7 +19,10 @@ MAX_FAST_PATH_RESPONSE_BYTES = 16_000
 
 
 def routes(service: KvService, headers: HeaderFiller) -> list[Route]:
-    """Return the routes of the KV service. The handlers raise the errors of ``service``."""
+    """Return the routes of etcd's KV service.
+
+    Errors that ``service`` raises pass through the handlers unchanged.
+    """
 
     def put(request: rpc.PutRequest, call: CallContext) -> Awaitable[rpc.PutResponse]:
         return headers.fill_when_done(service.put(request, call.caller))
@@ -56,7 +59,12 @@ def _range(path: str, service: KvService, headers: HeaderFiller) -> Route:
         return headers.fill_when_done(service.range(request, call.caller))
 
     def read_single_key(message: bytes, _call: CallContext) -> bytes | Awaitable[rpc.RangeResponse] | None:
-        """Fast path for a Range of one key while authentication is off; synchronous if possible."""
+        """Serve a Range request for a single key on the fast path, which is used while
+        authentication is off.
+
+        Returns the encoded response if it is small and ready at once, and otherwise an awaitable
+        response. Returns None for a request that covers a range of keys.
+        """
         request = rpc.RangeRequest.FromString(message)
         if request.range_end:
             return None

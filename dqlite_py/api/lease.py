@@ -22,7 +22,9 @@ RenewalResult = rpc.LeaseKeepAliveResponse | DqliteError
 
 
 class _PendingRenewal(NamedTuple):
-    """A renewal in flight, whose response must be sent after those of earlier requests."""
+    """A lease renewal in flight, whose response must be sent after those of earlier requests on the
+    stream.
+    """
 
     lease: int
     revision: int
@@ -57,9 +59,9 @@ async def _completed_batches(renewals: asyncio.Queue[_PendingRenewal | None]) ->
 
 
 def run_without_auth(_call: CallContext, work: Callable[[Caller | None], Awaitable[Any]]) -> Awaitable[Any]:
-    """Run ``work`` with no caller.
+    """Run ``work`` without an authenticated user, by passing it None.
 
-    This replaces ``AccessGate.run_as_caller`` where there is no authentication.
+    This is the default for routes that are built without access checks.
     """
     return work(None)
 
@@ -118,9 +120,12 @@ class _KeepAliveHandler:
 
 
 def routes(service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller = run_without_auth) -> list[Route]:
-    """Return the routes of the Lease service. The handlers raise the errors of ``service``.
+    """Return the routes of etcd's Lease service.
 
-    ``as_caller`` authenticates each renewal separately, because a stream may outlive its token.
+    Errors that ``service`` raises pass through the handlers unchanged.
+
+    ``as_caller`` authenticates each renewal separately, because a keep-alive stream may outlive its
+    auth token.
     """
     keep_alive = _KeepAliveHandler(service, headers, as_caller).keep_alive
 

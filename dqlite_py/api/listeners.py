@@ -37,10 +37,12 @@ TLS_HANDSHAKE_TIMEOUT_S = 10.0
 
 
 class ClientPortServer:
-    """Serves the client port: the routes over gRPC, and all other requests through ``web``.
+    """The listener on the client port.
 
-    Methods that are not in the route table are UNIMPLEMENTED. ``ended`` is called with a short
-    reason whenever the server closes a connection.
+    It serves gRPC calls from ``routes``, and passes other HTTP requests to the handler ``web``.
+
+    A call of an unknown method gets UNIMPLEMENTED. The callback ``ended`` receives a short reason
+    whenever the server closes a connection.
     """
 
     def __init__(
@@ -78,8 +80,9 @@ class ClientPortServer:
     async def start(self, endpoints: Sequence[Endpoint], tls: ssl.SSLContext | None, setting: str) -> list[int]:
         """Listen on every endpoint, and return the port numbers that were bound.
 
-        Secure endpoints use ``tls``. Raises StartRefused, naming the flag ``setting``, if an
-        address cannot be bound.
+        HTTPS endpoints use the context ``tls``. Raises StartRefused if an address cannot be bound;
+        ``setting`` is the name of the command-line flag that the error tells the operator to
+        change.
         """
         places = [(item.host, item.port) for item in endpoints if not item.is_unix]
         binds: list[ListenerConfig] = []
@@ -131,11 +134,12 @@ def connection_limits(files: int, memory_bytes: int) -> ConnectionLimits:
 
 
 class HttpServer:
-    """Serves ``handler`` over HTTP/1.1 on ports without gRPC, such as the metrics port.
+    """An HTTP/1.1 server for the ports that have no gRPC, such as the metrics port.
 
-    If the handler raises, ``report`` is called with the path and the error, and the client gets a
-    500 without details. Beyond MAX_HTTP_CONNECTIONS, a new connection evicts an idle one.
-    ``setting`` is the flag to name in errors, and ``reuse_port`` sets SO_REUSEPORT.
+    ``handler`` serves the requests. If it raises, ``report`` is called with the path and the error,
+    and the client gets a 500 without details. Beyond MAX_HTTP_CONNECTIONS, a new connection evicts
+    an idle one. ``setting`` is the command-line flag that error messages mention, and
+    ``reuse_port`` sets SO_REUSEPORT.
     """
 
     def __init__(

@@ -44,7 +44,7 @@ class MaintenanceHandlers:
     quota_bytes: int
 
     def routes(self) -> list[Route]:
-        """Return the routes of the Maintenance service. Status reports ``quota_bytes``.
+        """Return the routes of etcd's Maintenance service.
 
         MoveLeader raises NotLeader unless this member is the leader, and TransferTimeout if the
         target does not take over in time.
@@ -117,7 +117,8 @@ class MaintenanceHandlers:
         return self.headers.fill(await self.maintenance.downgrade(request))
 
     async def _snapshot(self, _request: rpc.SnapshotRequest, send: SendResponse, _call: CallContext) -> None:
-        """Stream the keyspace's database file in chunks, then its SHA-256 (as in etcd 3.6).
+        """Stream a snapshot of the etcd keyspace: its SQLite file in chunks, followed by the file's
+        SHA-256 (as in etcd 3.6).
 
         Raises NotRead if the client reads no chunk for a minute.
         """

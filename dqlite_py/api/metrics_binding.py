@@ -1,4 +1,7 @@
-"""The binding of each series in ``metrics.catalogue`` to the component that has its value."""
+"""The functions that read the current value of each Prometheus metric from the server's components.
+
+The metrics themselves are declared in ``metrics.catalogue``.
+"""
 
 from __future__ import annotations
 
@@ -269,7 +272,11 @@ def _snapshots(stats: ReplicaStats) -> MetricGetters:
 
 
 def _scheduled_snapshots(backups: BackupHealth) -> MetricGetters:
-    """Return the unlabelled snapshot series, for the destination with the oldest snapshot."""
+    """Return the getters of the metrics about scheduled backup snapshots.
+
+    These metrics have no destination label, so they describe the destination whose latest snapshot
+    is oldest. Failures are summed over all destinations.
+    """
 
     def stalest() -> DestinationHealth:
         return min(
@@ -288,9 +295,10 @@ def _scheduled_snapshots(backups: BackupHealth) -> MetricGetters:
 
 
 def _backups(backups: BackupHealth, replica: Replica) -> MetricGetters:
-    """Return the backup series of each destination.
+    """Return the getters of the backup metrics, which have one value for each backup destination.
 
-    Metrics are public, so the label is the name of the setting, not the path or bucket.
+    Anyone can read metrics, so a destination is labelled with the name of its flag, such as
+    "snapshot-dir", not with its path or bucket.
     """
 
     def assessed() -> list[BackupDestination]:

@@ -1,8 +1,8 @@
 """gRPC server reflection (v1 and v1alpha), for tools such as grpcurl.
 
-etcd has no reflection, but the descriptors contain only public information. The descriptor files
-have this project's names. Packages, services and messages have etcd's names, because those appear
-on the wire.
+etcd does not offer reflection. It is safe to offer here, because the protobuf descriptors contain
+only public information. The .proto file names in them are this project's own. Packages, services
+and messages have etcd's names, because those appear on the wire.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ PROTO_BY_VERSION: dict[str, ModuleType] = {"v1": reflection_v1_pb2, "v1alpha": r
 
 
 def routes(paths: Iterable[str]) -> list[Route]:
-    """Return the reflection routes, which describe the methods in ``paths`` and themselves.
+    """Return the routes of gRPC server reflection.
+
+    They describe the services of the methods in ``paths``, and the reflection service itself.
 
     A request for an unknown symbol gets an error response, and the stream continues.
     """

@@ -45,14 +45,19 @@ STALL_TIMEOUT_S: Final = 60.0  # how long a client may leave a message of a stre
 
 
 class RunAsCaller(Protocol):
-    """The signature of ``gate.AccessGate.run_as_caller``."""
+    """A function that authenticates a call and then runs some work as the authenticated user.
+
+    ``gate.AccessGate.run_as_caller`` implements it.
+    """
 
     def __call__(self, call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /) -> Awaitable[Any]:
         """Run ``work`` as the authenticated caller; retry if users or roles changed meanwhile."""
 
 
 class Access(Enum):
-    """The access level that a route requires while authentication is on; see `gate.AccessGate`."""
+    """The kind of user that may call a route while authentication is on, such as any user or only
+    root.
+    """
 
     PUBLIC = "no check at the gate; a stream's service may authorize each message itself"
     SERVICE_AUTHORIZES = "any authenticated caller; the service authorizes the request"
@@ -115,7 +120,8 @@ def make_route(
 
 
 async def send_with_timeout(send: SendResponse, message: Message) -> None:
-    """Send one message of a stream; raise NotRead if the client stalls for ``STALL_TIMEOUT_S``.
+    """Send one message of a stream; raise NotRead if the client does not read it within
+    ``STALL_TIMEOUT_S``.
 
     Handlers use this while they hold a scarce resource, such as a copy of a database.
     """

@@ -73,7 +73,7 @@ class _SqlHandlers:
     async def query(self, request: pb.QueryRequest, send: SendResponse, call: CallContext) -> None:
         """Stream a query's result as fast as the client reads it.
 
-        Raises NotRead if the client stalls.
+        Raises NotRead if the client stops reading for a minute.
         """
         await self._as_caller(call, partial(self._query, request, send))
 
@@ -101,7 +101,9 @@ class _SqlHandlers:
     async def transact(
         self, requests: AsyncIterator[pb.TransactRequest], send: SendResponse, call: CallContext
     ) -> None:
-        """Respond to each request in order, until the transaction ends or the client leaves."""
+        """Serve one interactive SQL transaction: respond to each request of the stream in order,
+        until the transaction ends or the client disconnects.
+        """
         transaction, database = self._service.create_transaction_proxy(), ""
 
         async def step(request: pb.TransactRequest, caller: Caller | None) -> pb.TransactResponse:
@@ -123,9 +125,9 @@ class _SqlHandlers:
             await transaction.abort()
 
     async def backup(self, request: pb.BackupRequest, send: SendResponse, call: CallContext) -> None:
-        """Stream a database file in chunks, with its SHA-256 in the last.
+        """Stream a database file in chunks. The last chunk carries the SHA-256 of the whole file.
 
-        Raises NotRead if the client stalls.
+        Raises NotRead if the client stops reading for a minute.
         """
         require = partial(require_read_permission, database=request.database)
 
@@ -144,7 +146,10 @@ class _SqlHandlers:
         await self._as_caller(call, download)
 
     async def restore(self, requests: AsyncIterator[pb.RestoreRequest], send: SendResponse, call: CallContext) -> None:
-        """Respond to each request in order, until the restore ends or the client disconnects."""
+        """Replace a database with a file that the client uploads in a stream.
+
+        Each request gets a response, in order, until the restore ends or the client disconnects.
+        """
         upload, auth_cache = self._service.restores.create_proxy(), self._service.auth_cache
         is_committing = False
 
@@ -190,10 +195,10 @@ class _SqlHandlers:
 
 
 def embedded_routes(service: SqlService, audit: AuditLog) -> dict[str, Route]:
-    """Return the SQL routes for the program that embeds this member.
+    """Return the SQL routes for an application that runs this member inside its own process.
 
-    They bypass the access gate and trust ``CallContext.caller``, but administrative calls are still
-    audited.
+    These routes skip authentication and trust the user in ``CallContext.caller``. Administrative
+    calls are still written to the audit log.
     """
 
     async def as_named_caller(call: CallContext, work: Callable[[Caller | None], Awaitable[Any]], /) -> Any:
@@ -208,7 +213,11 @@ def embedded_routes(service: SqlService, audit: AuditLog) -> dict[str, Route]:
 
 
 def routes(service: SqlService, as_caller: RunAsCaller) -> list[Route]:
-    """Return the routes of dqlite.v1.SQL. Streaming handlers authenticate through ``as_caller``."""
+    """Return the routes of the SQL service, dqlite.v1.SQL.
+
+    The streaming handlers authenticate their clients themselves, by calling the function
+    ``as_caller``.
+    """
     handlers = _SqlHandlers(service, as_caller)
     # Streams are PUBLIC at the gate, because the service authorizes them itself, perhaps
     # repeatedly.

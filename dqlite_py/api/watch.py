@@ -17,7 +17,9 @@ SMALLEST_KEY = b"\x00"  # etcd treats an empty key in a watch as this key
 
 
 def routes(hub: WatchHub, make_authorizer: Callable[[CallContext], WatchAuthorizer] | None = None) -> list[Route]:
-    """Return the route of the Watch service, which sends responses that are already serialized.
+    """Return the route of etcd's Watch service.
+
+    Its handler sends responses as bytes that are already serialized.
 
     ``make_authorizer`` creates the permission check for a stream. Without it, every watch is
     allowed.
@@ -66,7 +68,10 @@ class WatchAuthorizer:
         self._reason = ""
 
     async def authorize(self, request: rpc.WatchCreateRequest) -> None:
-        """Authenticate and authorize a new watcher, and store the verdict for ``denial_reason``."""
+        """Check whether the client may create the requested watcher.
+
+        A denial is not raised, but stored for ``denial_reason`` to return.
+        """
 
         async def check(caller: Caller | None) -> None:
             if caller is not None:
@@ -83,11 +88,12 @@ class WatchAuthorizer:
             self._reason = _format_refusal(refusal)
 
     def denial_reason(self, request: rpc.WatchCreateRequest) -> str:
-        """Return etcd's message for why a watcher is not permitted, or an empty string if it is.
+        """Return etcd's error message if the client may not watch the requested keys, and otherwise
+        an empty string.
 
-        A request that ``authorize`` accepted is checked again. It may have waited for a slow
-        client, and a permission change during that wait would otherwise go unnoticed, because the
-        watcher did not exist yet.
+        The permission is checked again even if ``authorize`` has accepted the request. The request
+        may have been queued since then, and a permission that was revoked in that time would
+        otherwise go unnoticed.
         """
         if request is self._last_request and self._reason:
             return self._reason

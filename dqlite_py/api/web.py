@@ -48,15 +48,16 @@ class PathHandler(Protocol):
 
 
 class WebApp:
-    """The ``WebHandler`` of a port, which routes each request to a path handler or a page.
+    """The top-level HTTP handler of a port, which routes each request by its URL path.
 
-    A page serves GET and HEAD for one exact path. An error that a page raises propagates to the
-    HTTP server.
+    A request goes to the JSON gateway, to SQL over HTTP, or to one of the simple ``pages`` such as
+    /health. A page serves GET and HEAD for one exact path. An error that a page raises propagates
+    to the HTTP server.
 
     ``origins`` are the web origins whose scripts may read responses (etcd's --cors; "*" is any). If
-    it is empty, as on the metrics port, no CORS headers are sent. ``hosts`` are the host names that
-    a request without TLS may address (etcd's --host-whitelist; "*" is any), as a defence against
-    DNS rebinding.
+    there are none, as on the metrics port, no CORS headers are sent. ``hosts`` are the host names
+    that a request without TLS may address (etcd's --host-whitelist; "*" is any), as a defence
+    against DNS rebinding.
     """
 
     def __init__(
@@ -74,7 +75,9 @@ class WebApp:
         self._hosts = frozenset(hosts)
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Serve one HTTP request; see ``WebHandler``."""
+        """Serve one HTTP request: check its Host header, add the CORS headers, and pass it to the
+        handler of its path.
+        """
         if not request.secure and not self._is_allowed_host(request):
             await request.read(MAX_PAGE_BODY_BYTES)
             await send_page(response, error_page(421, UNKNOWN_HOST_MESSAGE))

@@ -81,11 +81,13 @@ class Node:
         self._member: MemberThread | None = None
 
     def start(self, timeout_s: float = 60.0) -> Self:
-        """Start the member and wait until it serves clients. It may not have a leader yet.
+        """Start the member and wait until it serves clients.
 
-        Use ``ready`` to wait for a leader. Raises StartRefused or a subclass such as DataDirInUse,
-        also after ``timeout_s``, and Fatal if the member's data is damaged. A stopped node can be
-        started again.
+        The cluster may not have a leader yet; use ``ready`` to wait for one.
+
+        Raises StartRefused, or a subclass such as DataDirInUse, if the member cannot start or has
+        not started within ``timeout_s``. Raises Fatal if the member's data is damaged. A stopped
+        node can be started again.
         """
         self._raise_failure()
         if self._member is not None:
@@ -114,8 +116,8 @@ class Node:
         self._raise_failure()
 
     def ready(self, timeout_s: float = 0.0) -> bool:
-        """Return whether the member is a voter in a cluster with a leader; wait up to
-        ``timeout_s``.
+        """Wait up to ``timeout_s`` for the member to become a voter in a cluster with a leader, and
+        return whether it has.
         """
         self._raise_failure()
         if self._member is None:

@@ -27,7 +27,10 @@ class PendingCall(Generic[T]):
         self._callbacks: list[Callable[[PendingCall[T]], object]] = []
 
     def start(self, work: Coroutine[Any, Any, T]) -> None:
-        """Schedule ``work`` on the loop."""
+        """Schedule the coroutine ``work`` on the member's event loop.
+
+        May be called from any thread.
+        """
         self._loop.call_soon_threadsafe(self._create_task, work)
 
     def result(self, timeout_s: float | None = None) -> T:

@@ -1,4 +1,8 @@
-"""The driver's sessions on an embedded member. The blocking one runs most reads by itself."""
+"""The SQL driver's sessions for a member that is embedded in the application's process.
+
+The synchronous session runs most reads in the calling thread. The asyncio session passes every
+statement to the member.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +41,9 @@ NATIVE_CONTAINER_TYPES: Final = frozenset((tuple, list, dict))
 
 
 class InProcessSession(DriverSession):
-    """A session that runs most reads outside a transaction directly in the caller's thread.
+    """A SQL driver session on an embedded member, which runs most queries in the calling thread.
 
-    All other statements go to the member through the in-process transport.
+    Writes, transactions and the remaining queries are passed to the member's own thread.
     """
 
     def __init__(self, settings: Settings, member: MemberThread) -> None:
@@ -50,7 +54,11 @@ class InProcessSession(DriverSession):
         self.app_functions = AppFunctions()
 
     async def execute(self, sql: str, values: ParameterValues, consistency: str | None = None) -> ResultSet:
-        """Run one statement, directly if it is an eligible read, else through the member."""
+        """Run one SQL statement and return its result.
+
+        A read-only statement outside a transaction runs in the calling thread if possible. Any
+        other statement is passed to the member's thread.
+        """
         level = consistency or self.settings.consistency
         if not (
             type(values) in NATIVE_CONTAINER_TYPES
@@ -76,7 +84,12 @@ class InProcessSession(DriverSession):
         return await super().execute(sql, values, consistency)
 
     async def _read_directly(self, sql: str, values: ParameterValues) -> DirectQueryResult | None:
-        """Run a query in this thread, with the program's Python functions. None if that fails."""
+        """Run a query in the calling thread, with the SQL functions that the application has
+        defined in Python.
+
+        Returns None if the query could not run here; the caller then passes it to the member's
+        thread.
+        """
         names = self.app_functions.names
         message = self.session_state.state_for_query(sql)  # a view may read the counters
         connection_state = DEFAULT_CONNECTION_STATE if message is None else decode_connection_state(message)
@@ -142,6 +155,6 @@ def _convert_parameters(convert: Callable[[Any], Any], sql: str, values: Paramet
 def open_async_session(settings: Settings, member: MemberThread) -> DriverSession:
     """Return an asyncio session on an embedded member.
 
-    It never runs SQLite on the caller's loop.
+    Its statements run on the member's threads, so they never block the application's event loop.
     """
     return DriverSession(settings, FailoverClient(settings, lambda _address: AsyncInProcessTransport(member)))

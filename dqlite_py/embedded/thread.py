@@ -37,7 +37,10 @@ class MemberThread:
     """
 
     def __init__(self, config: ServerConfig, failed: Callable[[BaseException], None]) -> None:
-        """``failed`` is called on the member's thread if the member fails after it has started."""
+        """Prepare the member's thread without starting it.
+
+        The callback ``failed`` is called on that thread if the member fails after it has started.
+        """
         self._config = config
         self._failed = failed
         self._thread = threading.Thread(target=self._run, name=f"{config.member.name}-member")
@@ -56,12 +59,19 @@ class MemberThread:
         forks.register_fork_listener(self)
 
     def leave_behind(self) -> None:
-        """In a forked child, leave the member and its files to the parent process."""
+        """Mark the member as belonging to the parent process. Called in the child after a fork.
+
+        The object is never freed in the child, so that the child does not close the member's files.
+        """
         forks.leak_reference(self)
         self.is_in_parent_process = True
 
     def start(self) -> None:
-        """Start the thread. ``server_future`` and ``ready_future`` report the member's progress."""
+        """Start the member's thread and return at once.
+
+        ``server_future`` completes when the member serves clients, and ``ready_future`` when it is
+        also a voter.
+        """
         self._thread.start()
 
     def stop(self, timeout_s: float) -> bool:
@@ -153,7 +163,10 @@ class MemberThread:
 
 
 async def _stop_at_exit(stop: asyncio.Event) -> None:
-    """Set ``stop`` when the main thread has ended, because Python then waits for this thread."""
+    """Set the ``stop`` event once the program's main thread has ended.
+
+    Python waits for the member's thread before it exits, so the member must then stop by itself.
+    """
     while threading.main_thread().is_alive():  # noqa: ASYNC110 - it sets no event
         await asyncio.sleep(EXIT_POLL_S)
     stop.set()

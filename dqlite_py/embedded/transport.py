@@ -1,4 +1,7 @@
-"""The driver's transport to a member in the same process, which calls the handlers directly."""
+"""The SQL driver's transport to a member in the same process.
+
+It calls the member's request handlers directly, without a network connection.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +40,9 @@ MAX_QUEUED_REQUESTS: Final = 16  # the driver sends at most two at a time
 class InProcessStream:
     """A streaming call to the member in this process. It is cancelled when garbage collected.
 
-    As with gRPC, an interrupted ``send`` or ``receive`` also cancels the call. The message may
-    already have been transferred, so later responses would be matched with the wrong requests.
+    As with gRPC, interrupting ``send`` or ``receive`` also cancels the call. It is then unknown
+    whether the message was transferred, so continuing could match responses with the wrong
+    requests.
     """
 
     handler_call: PendingCall[None] | None = None
@@ -139,7 +143,11 @@ class InProcessTransport:
         return await self._wait(answered(), timeout_s, reads=method in READ_METHODS)
 
     async def repeat_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
-        """Return None, so that the caller uses ``call_unary``. This transport has no fast path."""
+        """Return None, which tells the caller to use ``call_unary`` instead.
+
+        The network transport uses this method as a fast path for requests that are already encoded.
+        The in-process transport has no such path.
+        """
 
     async def open_bidi_stream(
         self, method: RpcMethod, requests: Sequence[Message], metadata: CallMetadata
@@ -183,9 +191,9 @@ class InProcessTransport:
             raise CallFailed("FAILED_PRECONDITION", why) from None
 
     async def _wait(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, reads: bool = False) -> T:
-        """Run ``work`` on the member's loop and return its result.
+        """Run the coroutine ``work`` on the member's event loop, and wait for its result.
 
-        Cancel it if the wait ends early.
+        The coroutine is cancelled if the wait times out or is interrupted.
         """
         future = self._submit(work)
         if reads:

@@ -1,7 +1,7 @@
 """Validation of the backup settings before a server starts.
 
-A mistake that no retry can fix is refused. An unreachable destination is not such a mistake: the
-server must start without it, so only ``--check-config`` probes the destinations.
+A server refuses to start with settings that can never work. It must still start while a backup
+destination is unreachable, so only ``--check-config`` contacts the destinations.
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ def require_valid_backup_settings(config: ServerConfig) -> None:
 
 
 def probe_destinations(config: ServerConfig) -> list[str]:
-    """Probe each backup destination, with a timeout, and return a line for each fault."""
+    """Try to access each backup destination, with a timeout, and return a message for each one that
+    has a problem.
+    """
     faults = []
     for setting, place in _destinations(config).items() if _makes_backups(config) else ():
         try:
@@ -62,7 +64,9 @@ def _makes_backups(config: ServerConfig) -> bool:
 
 
 def _destinations(config: ServerConfig) -> dict[str, str]:
-    """Return the destinations by the names of their settings, the primary one first."""
+    """Return a mapping from flag name to backup location: "snapshot-dir" first, then
+    "snapshot-mirror" if it is set.
+    """
     places = {"snapshot-dir": config.snapshots.directory or f"{config.member.data_dir}-snapshots"}
     if config.snapshots.mirror:
         places["snapshot-mirror"] = config.snapshots.mirror

@@ -1,4 +1,6 @@
-"""The check that servers and witnesses never open each other's data directories."""
+"""The check that a full server never opens the data directory of a witness (a voter without
+databases), or the reverse.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +25,9 @@ def require_datadir_kind(datadir: DataDir, *, witness: bool) -> None:
 
 
 def store_datadir_kind(datadir: DataDir, *, witness: bool) -> None:
-    """Durably record whether the data directory is a witness's.
+    """Durably record whether the data directory belongs to a witness or to a full server.
 
-    Call this before storing the identity.
+    Call this before storing the member's identity file, which marks the directory as initialized.
     """
     if witness:
         datadir.store_state_file(WITNESS_FILE, {})

@@ -9,10 +9,12 @@ from contextlib import contextmanager
 
 @contextmanager
 def preserve_log_mtime(directory: str) -> Iterator[float]:
-    """Yield the Unix time of the log's last write, and restore that time on its files afterwards.
+    """A context manager that restores the modification time of the Raft log's files on exit.
 
-    Opening and closing a log both write to it. Restoring the time lets operators see until when a
-    surviving member was replicating, instead of when it was last started or stopped.
+    It yields that time, in Unix seconds.
+
+    Operators use the modification time to see when a member last received an entry. Merely opening
+    or closing the log also writes to it, which would otherwise overwrite that information.
     """
     written_s = max(map(os.path.getmtime, _segments(directory)), default=0.0)
     try:

@@ -42,7 +42,9 @@ IMPORT_FAILED_MESSAGE = "{0} can not be loaded: restart this server if its progr
 
 
 class LazySqlHttpHandler(PathHandler):
-    """Loads SQL over HTTP on the first request, because most servers never get one."""
+    """Imports the handler of SQL over HTTP only when the first request arrives, because most
+    servers never receive one.
+    """
 
     def __init__(
         self,
@@ -63,9 +65,10 @@ class LazySqlHttpHandler(PathHandler):
         return is_sql_path(path)
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Serve one request.
+        """Serve one request, importing the handler of SQL over HTTP first if necessary.
 
-        Raises BodyReadError if an upgrade has replaced the modules that are still to be imported.
+        Raises BodyReadError (status 503) if the import fails, which can happen if the package was
+        upgraded while this server was running.
         """
         if self._handler is None:
             # The import takes 0.3 s of CPU time, for which the event loop would send no heartbeat.
@@ -91,7 +94,9 @@ def _import_sql_http() -> type[SqlHttpHandler]:
 
 
 class ServerPorts:
-    """Owns all of a server's ports except the peer port, and binds the server's metrics."""
+    """Owns a server's client, HTTP and metrics listeners (but not the peer port), and registers the
+    metrics that the server exports.
+    """
 
     def __init__(
         self,
@@ -147,7 +152,10 @@ class ServerPorts:
         return HttpAuthenticator(users, serving.cors_origins, names.union(map(str.lower, serving.allowed_hosts)))
 
     def _build_web_apps(self, pages: HealthPages, authenticator: HttpAuthenticator) -> WebApp:
-        """Build the metrics and HTTP-only servers; return the client port's HTTP handler."""
+        """Create the HTTP servers for the metrics port and for ``--listen-client-http-urls``.
+
+        Returns the handler for plain HTTP requests on the client port.
+        """
         serving, table = self._config.serving, pages.pages_by_path()
         metrics = WebApp(table, self._status)
         self._metrics = HttpServer(metrics, _call_failed, reuse_port=serving.reuse_port)

@@ -1,4 +1,8 @@
-"""``--cluster-reset`` and ``--force-new-cluster``: the checks before a reset, and its report."""
+"""The flags ``--cluster-reset`` and ``--force-new-cluster``, which turn a surviving member into a
+single-member cluster.
+
+This module runs the safety checks and the reset, and builds the report for the operator.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,9 @@ from dqlite_py.system.network import TcpNetwork
 def _report_lines(
     survivor: SurvivingMember, log_written_s: float, cluster_id: int, probes: Sequence[MemberProbeResult]
 ) -> list[str]:
-    """Return the operator's report, one paragraph per line."""
+    """Return the paragraphs that tell the operator which log entries a cluster reset kept and which
+    members it removed.
+    """
     own = survivor.identity
     first = survivor.committed_index + 1
     kept = (
@@ -49,12 +55,16 @@ def _report_lines(
 
 
 def format_utc(unix_s: float) -> str:
-    """Format a time for a report."""
+    """Format a Unix time as ``YYYY-MM-DD HH:MM:SS UTC``."""
     return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def require_member_data(config: ServerConfig, disk: Disk) -> None:
-    """Raise StartRefused if the data directory has no member to reset; it is not created."""
+    """Raise StartRefused if the data directory holds no member's data, so that there is nothing to
+    reset.
+
+    This check does not create a missing directory.
+    """
     directory, source = config.member.data_dir, config.reset.restore_path
     if DataDir.has_identity(disk, directory):
         return
@@ -67,10 +77,11 @@ def require_member_data(config: ServerConfig, disk: Disk) -> None:
 async def reset_if_safe(
     config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls
 ) -> list[str]:
-    """Make the member in ``datadir`` a cluster of its own, unless probes show that is unsafe.
+    """Turn the member in ``datadir`` into a single-member cluster, unless probing the other members
+    shows that this is unsafe.
 
-    Returns the report for the operator. Raises StartRefused, in which case nothing has changed, or
-    a storage error such as CorruptFile.
+    Returns the lines of a report for the operator. Raises StartRefused, in which case nothing has
+    changed, or a storage error such as CorruptFile.
     """
     with preserve_log_mtime(datadir.raft_path) as written_s:
         survivor = resets.inspect_survivor(datadir, disk)
@@ -90,9 +101,11 @@ async def reset_if_safe(
 async def probe_other_members(
     config: ServerConfig, datadir: DataDir, others: Sequence[Member], token: ClusterToken, security: ServerTls
 ) -> list[MemberProbeResult]:
-    """Probe the other members, and apply ``--cluster-reset-ignore`` to the results.
+    """Try to connect to the other members, and return for each whether it is still running.
 
-    Raises InvalidSetting if that flag names no other member.
+    A member that is listed in ``--cluster-reset-ignore`` counts as unreachable if its address
+    accepts connections but the handshake fails. Raises InvalidSetting if that flag lists an unknown
+    member.
     """
     assert datadir.identity is not None
     ids = {key: member.id for member in others for key in (member.name, f"{member.id:x}")}

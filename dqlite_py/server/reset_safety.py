@@ -1,8 +1,8 @@
-"""Probes of the other members before a reset or a rollback, and the decision whether it is safe.
+"""The safety checks before a cluster is reset to one member or rolled back to a backup.
 
-A member counts as lost only if nothing accepts a TCP connection at any of its peer URLs. A failed
-TLS or peer handshake proves the opposite: a process is running there, possibly in a healthy
-cluster.
+The checks probe whether the other members are still running. A member counts as lost only if
+nothing accepts a TCP connection at any of its peer URLs. If a connection is accepted but the TLS or
+peer handshake fails, a process is running there, possibly in a healthy cluster.
 """
 
 from __future__ import annotations
@@ -34,7 +34,11 @@ _CALL_ID: Final = 1
 
 
 class ProbeOutcome(Enum):
-    """The outcome of a probe. If a member has several URLs, the highest value counts."""
+    """The outcome of an attempt to connect to another member.
+
+    Higher values are stronger evidence that the member is running. If a member has several URLs,
+    the highest outcome counts.
+    """
 
     UNREACHABLE = 0  # nothing accepts connections
     UNIDENTIFIED = 1  # a process accepts connections, but the handshake fails
@@ -64,7 +68,11 @@ def member_label(member: Member) -> str:
 
 
 class MemberProber:
-    """Connects to other members with the identity and the token of a stopped member."""
+    """Checks whether other members are running, by connecting to their peer ports.
+
+    The prober authenticates as the local member, which is stopped, using that member's id and the
+    cluster token.
+    """
 
     def __init__(self, identity: MemberIdentity, token: ClusterToken, network: Network) -> None:
         self._network = network
@@ -80,7 +88,11 @@ class MemberProber:
     async def probe_all(
         self, members: Iterable[Member], more_urls: Mapping[str, Sequence[str]]
     ) -> list[MemberProbeResult]:
-        """Probe members concurrently, at their recorded URLs and at ``more_urls`` (by name)."""
+        """Try to connect to all ``members`` concurrently, and return one result for each.
+
+        Each member is tried at its recorded peer URLs, and at any further URLs that ``more_urls``
+        lists under its name.
+        """
 
         async def probe(member: Member) -> MemberProbeResult:
             urls = dict.fromkeys((*member.peer_urls, *more_urls.get(member.name, ())))
@@ -114,7 +126,10 @@ class MemberProber:
 
 
 async def _request_extent(stream: Stream) -> LogExtent | None:
-    """Return the extent of the peer's log; None if its version does not know the call."""
+    """Ask a peer for the index and term at which its Raft log starts and ends.
+
+    Returns None if the peer's release does not support the request.
+    """
     stream.write(encode_frame([FrameKind.CALL.value, _CALL_ID, log_extent.LOG_EXTENT_CALL, b""]))
     while True:  # other frames may come first; the caller bounds the time
         match decode_frame_body(await read_frame_body(stream, TransportLimits().max_frame_bytes)):
@@ -126,7 +141,9 @@ async def _request_extent(stream: Stream) -> LogExtent | None:
 
 # --- the decision ---------------------------------------------------------------------------------
 def rollback_refusal_reason(probes: Sequence[MemberProbeResult]) -> str:
-    """Return why the cluster must not be rolled back now; empty if no other member is alive."""
+    """Return why the cluster must not be rolled back to a backup now, or an empty string if no
+    other member is running.
+    """
     alive = [
         f"{probe.label} at {probe.url}" + (f" ({probe.error})" if probe.error else "")
         for probe in probes
@@ -141,7 +158,11 @@ def rollback_refusal_reason(probes: Sequence[MemberProbeResult]) -> str:
 
 
 def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbeResult]) -> str:
-    """Return why ``survivor`` must not be reset, and the safe next step; empty if it may be."""
+    """Return why ``survivor`` must not be reset to a single-member cluster, with the safe next step
+    for the operator.
+
+    Returns an empty string if the reset is safe.
+    """
     for probe in probes:
         if probe.state is ProbeOutcome.REPORTS_REMOVAL:
             return (
@@ -169,10 +190,11 @@ def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbe
 
 
 def _can_catch_up(server: LogExtent, witness: LogExtent) -> bool:
-    """Return whether the witness still has every entry that the server lacks.
+    """Return whether the witness's Raft log still has every entry that the server needs to catch
+    up.
 
-    If the server's log ends in an older term than the witness's log starts in, the server's tail
-    has diverged.
+    The result is also False if the server's last term is older than the term at the start of the
+    witness's log. The end of the server's log has then diverged.
     """
     return server.last_index >= witness.start_index and server.last_term >= witness.start_term
 

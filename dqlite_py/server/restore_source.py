@@ -1,4 +1,4 @@
-"""The backup that a server's restore flags select."""
+"""Resolution of a server's restore flags into a backup location and a point in time."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from dqlite_py.errors import InvalidSetting
 
 
 def resolve_backup(config: ServerConfig, path: str) -> RestoreSource:
-    """Return the backup at ``path`` with the point in time to restore.
-
-    Raises InvalidSetting and SnapshotRefused.
+    """Return the source of a restore: the backup at ``path``, the point in time to restore, and any
+    decryption keys.
 
     As in k3s, a bare file name that is not in the working directory refers to that file in
-    ``--snapshot-dir``.
+    ``--snapshot-dir``. Raises InvalidSetting or SnapshotRefused if the flags or the location are
+    unusable.
     """
     storage.require_usable_location(path)
     if not os.path.dirname(path) and not os.path.exists(path):

@@ -1,4 +1,7 @@
-"""``--cluster-reset-restore-path``: the checks before a rollback, and its report."""
+"""The flag ``--cluster-reset-restore-path``, which rolls a cluster back to a backup.
+
+This module runs the safety checks and the rollback, and builds the report for the operator.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +38,13 @@ log = logging.getLogger(__name__)
 async def roll_back_to_backup(
     config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls
 ) -> list[str]:
-    """Replace the member's data with a backup, as a new cluster, and return a report.
+    """Replace the member's data with a backup, making it the only member of a new cluster.
 
-    Blocks the event loop, which has nothing else to do. After StartRefused or any other error the
-    member is unchanged, except after DiskFailed; the command can then be repeated.
+    Returns the lines of a report for the operator.
+
+    This blocks the event loop, which is harmless because the server is not serving. After
+    DiskFailed the rollback may be incomplete, and the command can be repeated. After any other
+    error, such as StartRefused, the member is unchanged.
     """
     assert datadir.identity is not None
     backup = resolve_backup(config, config.reset.restore_path)
@@ -72,7 +78,11 @@ async def roll_back_to_backup(
 
 
 def _members(datadir: DataDir, disk: Disk) -> Sequence[Member]:
-    """Return the old cluster's members, from the start of the log if the log is damaged."""
+    """Return the members of the cluster as it was before the rollback.
+
+    If the Raft log is damaged, the list comes from the member's last checkpoint, and may lack
+    recently added members.
+    """
     catalog = catalogs.decode(resets.load_manifest(datadir, disk).payload)
     try:
         with preserve_log_mtime(datadir.raft_path):
@@ -88,9 +98,10 @@ def _members(datadir: DataDir, disk: Disk) -> Sequence[Member]:
 def _initial_state(
     config: ServerConfig, datadir: DataDir, members: Sequence[Member], token: ClusterToken
 ) -> InitialState:
-    """Return the initial state of a new cluster that consists of this member.
+    """Return the initial state of a new cluster whose only member is this one.
 
-    The member keeps its id: the old members dial that id, and so learn that they were removed.
+    The member keeps its id. If the former members come back, they can therefore still connect to
+    it, and learn that they were removed.
     """
     assert datadir.identity is not None
     member_id, own = datadir.identity.member_id, config.member
@@ -106,7 +117,11 @@ def _initial_state(
 
 
 def _fingerprint(manifest: SnapshotManifest, revisions: RevisionBump) -> str:
-    """Return a hash of the state that a rollback produces, to recognize a repeated command."""
+    """Return a hash that identifies the data that a rollback restores.
+
+    The hash is stored, so that running the same rollback command again is recognized and does
+    nothing.
+    """
     databases = [(database.name, database.sha256, database.quota_bytes) for database in manifest.databases]
     facts = manifest.origin.cluster_id, manifest.origin.index, databases, revisions.amount
     return sha256(repr(facts).encode()).hexdigest()

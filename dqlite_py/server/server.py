@@ -231,7 +231,8 @@ class Server:
                 future.cancel()
 
     async def _publish(self) -> None:
-        """Publish this member's name and URLs, and signal readiness once it is a voter.
+        """Record this member's name and URLs in the cluster's member list, and signal readiness
+        once the member is a voter.
 
         A learner serves almost no calls (etcd behaviour), so a new member is not ready until it is
         promoted.
@@ -255,7 +256,10 @@ class Server:
         await self._publish_addresses()
 
     async def _try_publish(self) -> bool:
-        """Update this member's entry in the member list; return whether it is ready to serve."""
+        """Try once to update this member's name and URLs in the member list.
+
+        Return whether that succeeded and the member is ready for clients.
+        """
         own, replica = self.config.member, self.replica
         try:
             await replica.peer_url_publisher.publish()
@@ -273,10 +277,10 @@ class Server:
         return not replica.is_learner or record.stays_learner
 
     async def _publish_addresses(self) -> None:
-        """Retry until the member list has this member's current peer URLs.
+        """Record this member's current peer URLs in the member list, retrying until that succeeds.
 
-        The URLs may still be listed for another member that has also moved and has not published
-        its own yet.
+        An attempt fails while the list still assigns one of these URLs to another member, for
+        example after two members have swapped addresses.
         """
         while True:
             try:
@@ -289,7 +293,9 @@ class Server:
             await asyncio.sleep(ADDRESS_PUBLISH_RETRY_S)
 
     async def _log_while_not_ready(self) -> None:
-        """Until this member is ready, log what it is waiting for whenever that changes."""
+        """Periodically check why this member is not ready yet, and log the reason whenever it
+        changes.
+        """
         logged = None
         while True:
             await asyncio.sleep(NOT_READY_LOG_INTERVAL_S)

@@ -98,14 +98,19 @@ class ServerServices:
         self._serve_admin(membership.tls.renewal.expiry_monitor)
 
     def guarded_routes(self) -> dict[str, Route]:
-        """Return the route table for clients, with every handler behind the access gate."""
+        """Return the route table for clients, in which every handler first checks authentication
+        and permissions.
+        """
         guard = self.gate.guard_routes
         served = routes_by_path(guard(self._routes))
         served |= routes_by_path(guard(concurrency.routes(served)))
         return served | routes_by_path(guard(reflection.routes(served)))
 
     def unguarded_handlers(self) -> dict[str, Callable[..., Any]]:
-        """Return the handlers by path without the access gate, for the server's own calls."""
+        """Return the request handlers by gRPC path, without authentication or permission checks.
+
+        They are for the server's internal calls.
+        """
         return {route.path: route.handler for route in self._routes}
 
     def _serve_users(self, signing: SigningKeys | None) -> AuthService:
@@ -180,7 +185,8 @@ class ServerServices:
     def _serve_watches(self) -> None:
         """Build the Watch service.
 
-        The server runs the hub itself, so that it can stop it before draining calls.
+        The task that delivers watch events is not added to ``background_tasks``. The server runs it
+        separately, so that on shutdown it can end all watches before it waits for the other calls.
         """
         config, machine = self._config, self._machine
         limits = WatchLimits(
@@ -199,7 +205,9 @@ class ServerServices:
             await self.watch_hub.reauthorize_watchers()
 
     def _serve_members(self, membership: ClusterMembership) -> None:
-        """Build the Cluster and Join services, the peer probe service and the learner promoter."""
+        """Build the services that manage membership: etcd's Cluster service, joining, responses to
+        servers that are not members yet, and automatic promotion of learners.
+        """
         config, replica, random_bytes = self._config, self._replica, self._world.random.randbytes
         token = membership.token
         joins = JoinService(replica, token, self._world.clock, random_bytes)
@@ -247,7 +255,10 @@ class ServerServices:
             self.background_tasks.append(self._backup.run)
 
     async def flush_backups(self, timeout_s: float) -> None:
-        """Archive the last changes, after clients are disconnected and before the replica stops."""
+        """Write the latest committed changes to the backup archive, if there is one.
+
+        This is called during shutdown, after clients are disconnected and before the replica stops.
+        """
         if self._backup is not None:
             await self._backup.flush(timeout_s)
 

@@ -33,7 +33,9 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ClusterMembership:
-    """The result of startup: a member's open data directory, with its token and TLS settings."""
+    """The result of startup: a member's open data directory, with the cluster token and the TLS
+    settings.
+    """
 
     datadir: DataDir
     token: ClusterToken
@@ -49,15 +51,18 @@ async def open_or_join_cluster(
     on_tls_failure: Callable[[str], None] | None = None,
     stop: asyncio.Event | None = None,
 ) -> ClusterMembership:
-    """Open the data directory, and create or join a cluster if it belongs to none.
+    """Open the data directory. If it does not belong to a cluster yet, create or join one.
 
     Existing data takes precedence over flags. Nothing is written before the ports are known to be
-    free. The identity is stored last, so that an interrupted start begins again from scratch.
+    free. The member's identity is stored last, so that an interrupted first start begins again from
+    scratch.
 
-    ``on_tls_failure`` is called for failed TLS handshakes; see ``load_server_tls``. If ``stop`` is
-    set while the server is waiting for others, this raises CancelledError. On any error, such as
-    StartRefused or InvalidSetting, the directory's lock is released. After those two, a directory
-    that this start created is also removed, unless it has bootstrap files.
+    ``on_tls_failure`` is called for each failed TLS handshake. If ``stop`` is set while the server
+    is waiting for other servers, this raises CancelledError.
+
+    Any error releases the lock on the directory. After StartRefused or InvalidSetting, a directory
+    that this call created is also removed, unless it holds the state of an unfinished cluster
+    bootstrap.
     """
     if config.reset.reset_and_serve:
         from dqlite_py.server.reset_command import require_member_data
@@ -94,7 +99,9 @@ async def open_or_join_cluster(
 
 
 def _ignored_flag_message(flag: str) -> str:
-    """Return the log message for a first-start flag that existing data makes irrelevant."""
+    """Return the log message which says that ``flag`` is ignored, because the data directory
+    already belongs to a cluster.
+    """
     if flag == "--server":  # see ``config.loading``
         return (
             "nobody is joined anew: the data directory belongs to a cluster; the flag still says "
@@ -104,9 +111,10 @@ def _ignored_flag_message(flag: str) -> str:
 
 
 async def join_as_witness(config: ServerConfig, disk: Disk) -> None:
-    """Join the cluster as a witness, unless the data directory already belongs to one.
+    """Join the cluster as a witness (a voter without databases), unless the data directory already
+    belongs to a cluster.
 
-    Raises the same errors as ``open_or_join_cluster``.
+    Raises StartRefused or InvalidSetting if the witness cannot join.
     """
     if config.reset.reset_and_serve or config.reset.reset_and_exit:
         raise StartRefused(reason="a witness has no data that a cluster could be made of")
@@ -114,7 +122,11 @@ async def join_as_witness(config: ServerConfig, disk: Disk) -> None:
 
 
 async def _resume(config: ServerConfig, datadir: DataDir, disk: Disk, token: ClusterToken, security: ServerTls) -> None:
-    """Complete an interrupted first start or reset, and apply ``--force-new-cluster``."""
+    """Prepare a data directory that already belongs to a cluster for another start.
+
+    This completes a first start or a cluster reset that was interrupted, and applies
+    ``--force-new-cluster`` if that flag is given.
+    """
     initial_state.remove_bootstrap_files(datadir)
     rollback.delete_record(datadir)
     resets.finish_interrupted_reset(datadir, disk)
@@ -125,11 +137,12 @@ async def _resume(config: ServerConfig, datadir: DataDir, disk: Disk, token: Clu
 
 
 async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
-    """Run ``--cluster-reset``: make this member a cluster of its own, and return a report.
+    """Run ``--cluster-reset``: turn this member into a single-member cluster, and return a report
+    for the operator.
 
-    With ``--cluster-reset-restore-path`` the new cluster gets the data of a backup. Raises
-    StartRefused, InvalidSetting or a storage error. A reset is refused if one was done since the
-    last normal start, because the flag may have been left in a unit file.
+    With ``--cluster-reset-restore-path``, the new cluster gets the data of a backup. A second reset
+    without a normal start in between is refused, because the flag may have been left in a systemd
+    unit by mistake. Raises StartRefused, InvalidSetting or a storage error.
     """
     # Imported late: rarely needed.
     from dqlite_py.server.reset_command import require_member_data, reset_if_safe
@@ -188,9 +201,9 @@ async def _force_new_cluster(
 async def _first_start(
     config: ServerConfig, datadir: DataDir, disk: Disk, security: ServerTls, mode: StartMode, stop: asyncio.Event | None
 ) -> InitialState:
-    """Create or join a cluster and store the initial state.
+    """Create or join a cluster, and store the member's initial state in the empty data directory.
 
-    A new cluster starts from ``--restore``, if given.
+    If ``--restore`` names a backup, a newly created cluster starts with the data of that backup.
     """
     if config.join.token and security.enrollment is not None:
         # The other servers of --initial-cluster need the CA before the cluster can be created.
@@ -219,7 +232,10 @@ async def _first_start(
 
 
 async def _stage_snapshot(config: ServerConfig, datadir: DataDir, disk: Disk) -> StagedDatabases | None:
-    """Unpack the snapshot of ``--restore`` into the data directory; None without that flag."""
+    """Unpack the backup that ``--restore`` names into a temporary place in the data directory.
+
+    Returns the unpacked databases, or None if the flag was not given.
+    """
     join = config.join
     if not join.restore:
         return None
@@ -236,7 +252,7 @@ async def _stage_snapshot(config: ServerConfig, datadir: DataDir, disk: Disk) ->
 async def _cancel_on_stop(stop: asyncio.Event | None, work: Coroutine[Any, Any, T]) -> T:
     """Await ``work`` and return its result.
 
-    If ``stop`` is set first, cancel it and raise CancelledError.
+    If the ``stop`` event is set first, cancel ``work`` and raise CancelledError.
     """
     working = asyncio.ensure_future(work)
     waiting: list[asyncio.Future[Any]] = [working]

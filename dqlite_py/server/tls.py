@@ -55,9 +55,10 @@ class ClientCaBundle:
         self._bundle = b""
 
     def pem(self) -> bytes:
-        """Return the bundle as PEM, empty if there is none.
+        """Return the CA bundle as PEM, or empty bytes if there is none.
 
-        While a file is unreadable, return the last bundle.
+        If a file cannot be read, for example during a renewal, the previously loaded bundle is
+        returned.
         """
         current = file_stamps(self._files.paths())
         if current != self._seen:
@@ -71,7 +72,10 @@ class ClientCaBundle:
 
 @dataclass(frozen=True, slots=True)
 class ServerTls:
-    """A server's TLS contexts and related keys. A context is None if its port does not use TLS."""
+    """A server's TLS contexts for the client and peer ports, and its keys for signing JWTs.
+
+    A context is None if its port does not use TLS.
+    """
 
     client_context: ssl.SSLContext | None
     client_ca: ClientCaBundle | None  # verifies the client port
@@ -82,9 +86,11 @@ class ServerTls:
     enrollment: EnrollmentService | None = None  # only with the certificates of install.sh
 
     def serve_enrollment(self, token: ClusterToken, member_info: RunningMemberInfo | None = None) -> None:
-        """Start serving enrollment requests that prove ``token``.
+        """Start serving enrollment requests, through which a machine that has only the cluster
+        ``token`` and no certificate yet can contact this member.
 
-        ``member_info`` is None until the member runs.
+        ``member_info`` describes this member, and is None until the member is running. Does nothing
+        unless the server uses the certificates that install.sh creates.
         """
         if self.enrollment is not None:
             self.enrollment.token, self.enrollment.member_info = token, member_info
@@ -138,9 +144,11 @@ def load_server_tls(
 def _periodic_work(
     clients: ssl.SSLContext | None, peers: NetworkTls | None, enrollment: EnrollmentService | None
 ) -> list[Callable[[], None]]:
-    """Return the periodic callbacks that close connections whose CA was removed.
+    """Return the callbacks that the certificate renewal task runs periodically.
 
-    Enrollment requests run them too.
+    They close connections whose certificate was signed by a CA that is no longer trusted. The
+    service that enrolls new machines, if there is one, also runs these callbacks for its requests.
+    The list then includes a callback that resets that service's rate limit for audit logging.
     """
     contexts = [clients] if peers is None else [clients, peers.server_context, peers.client_context]
     work = [context.close_untrusted for context in contexts if isinstance(context, ReloadingTlsContext)]
@@ -151,7 +159,9 @@ def _periodic_work(
 
 
 def _watched_files(port: str, side: TlsConfig, files: TlsFiles) -> list[expiry.WatchedTlsFile]:
-    """Return the files of one port that have an expiry date."""
+    """Return the certificate, CA and revocation list files of one port, whose expiry dates the
+    server monitors.
+    """
     every = (
         expiry.WatchedTlsFile(port, expiry.SERVER_CERT, files.certificate),
         expiry.WatchedTlsFile(port, expiry.CLIENT_CERT, side.client_cert_file),
@@ -205,21 +215,29 @@ def _peer_contexts(
 
 
 def join_tls_files(settings: SecurityConfig) -> TlsFiles:
-    """Return the certificate and the CAs that a joiner uses at a member's client port."""
+    """Return the certificate and the trusted CAs with which a joining server connects to an
+    existing member's client port.
+    """
     side = settings.client
     shown = TlsFiles(side.cert_file, side.key_file, side.trusted_ca_file)
     return _outgoing_tls_files(side, shown)
 
 
 def _outgoing_tls_files(side: TlsConfig, files: TlsFiles) -> TlsFiles:
-    """Return the TLS files for outgoing connections, preferring the client certificate."""
+    """Return the TLS files for outgoing connections: the separate client certificate if one is
+    configured, and otherwise the server certificate.
+    """
     if not side.client_cert_file:
         return TlsFiles(files.certificate, files.key, files.ca_bundle)
     return TlsFiles(side.client_cert_file, side.client_key_file, files.ca_bundle)
 
 
 def _self_signed_factories(config: ServerConfig, datadir: DataDir) -> dict[str, SelfSignedPairFactory]:
-    """Return a factory of self-signed key pairs for each port that uses auto TLS, by port name."""
+    """Return a mapping from port name ("client" or "peer") to a function that creates or renews the
+    port's self-signed certificate.
+
+    Only ports that use auto TLS are included.
+    """
     own, settings = config.member, config.security
     client_urls = (*own.listen_client_urls, *own.advertise_client_urls, *own.listen_metrics_urls)
     peer_urls = (*own.listen_peer_urls, *own.advertise_peer_urls)
@@ -250,7 +268,11 @@ def _ensure_pair(directory: str, port: str, urls: Sequence[str], validity_years:
 
 
 def _files(side: TlsConfig, own: SelfSignedPairFactory | None) -> TlsFiles:
-    """Return one port's TLS files: the self-signed pair of ``own``, or the configured pair."""
+    """Return the TLS files of one port.
+
+    If the function ``own`` is given, it supplies a self-signed certificate and key. Otherwise the
+    configured files are used.
+    """
     certificate, key = (side.cert_file, side.key_file) if own is None else own()
     return TlsFiles(certificate, key, side.trusted_ca_file, side.crl_file)
 
@@ -280,7 +302,10 @@ def _read_file(path: str) -> bytes:
 
 
 def _store_authority(disk: Disk, datadir: DataDir, bundle: bytes) -> None:
-    """Store the CA bundle for ``dqlite-py token``, or remove the file if the bundle is empty."""
+    """Write the CA bundle into the data directory, where the ``dqlite-py token`` command reads it.
+
+    An empty bundle removes the file.
+    """
     path = datadir.ca_bundle_path
     try:
         if bundle and disk.exists(path) and disk.read(path) == bundle:

@@ -1,7 +1,8 @@
-"""The witness process: a voting member without databases or clients, in 30 MB of memory.
+"""The witness process: a member that votes in Raft but has no databases and serves no clients.
 
-This module imports only what a witness runs: not SQLite, the gRPC messages or the command line.
-After joining the cluster, `cli/process.py` therefore starts a fresh process, which begins here.
+A witness should fit in 30 MB of memory, so this module does not import SQLite, the gRPC messages or
+the command-line parser. The process that joins the cluster has loaded much more code. After the
+join, `cli/process.py` therefore starts a fresh process, which begins in this module.
 """
 
 from __future__ import annotations
@@ -184,8 +185,8 @@ ROOT_PAGE_TEXT: Final = (
 class WitnessHealthServer:
     """A minimal HTTP server for a witness's /health, /livez, /readyz, /metrics and /version.
 
-    It serves one request per connection and never reads a body. The regular HTTP server would add a
-    tenth to the witness's memory.
+    It serves one request per connection and never reads a body. The regular HTTP server is not
+    used, because it would increase the witness's memory use by 10%.
     """
 
     def __init__(self, witness: Witness) -> None:

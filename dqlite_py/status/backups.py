@@ -1,4 +1,6 @@
-"""Findings about backups: failed attempts, overdue snapshots and archive lag."""
+"""Diagnosis of backup problems for the cluster status: failed attempts, overdue snapshots and a
+lagging change archive.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,10 @@ REDACTED_DETAILS_HINT: Final = "the server's log, or `dqlite-py status` as the c
 
 
 class _Problem(NamedTuple):
-    """A problem that several members may share; each has its own reason and delay."""
+    """A backup problem that one member reports.
+
+    Problems with the same ``summary`` are merged into one line of the status.
+    """
 
     summary: str
     remedy: str
@@ -25,9 +30,10 @@ class _Problem(NamedTuple):
 
 
 def backup_findings(members: Iterable[tuple[str, DescribeResponse]]) -> Iterator[str]:
-    """Yield one line per problem, with the names of all members that report it.
+    """Yield one line for each backup problem, with the names of all members that report it.
 
-    Error texts often differ only in a file name, so a line quotes just the first member's.
+    The members' error messages often differ only in a file name, so each line quotes only the first
+    member's message.
     """
     reports: dict[str, list[tuple[str, _Problem, float]]] = {}
     for name, described in members:

@@ -1,4 +1,4 @@
-"""The paths and dependencies that the modules of the status page share."""
+"""The URL paths and server components that the modules of the web status page share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The dashboard of the status page and of `top`: tiles built from the members' reports."""
+"""The dashboard that the web status page and `dqlite-py top` show.
+
+Each of its tiles displays one metric, computed from the members' reports.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,9 @@ class DashboardTile:
 
 
 class ClusterDashboard:
-    """Combines the reports of all members into tiles and warnings."""
+    """Computes the dashboard's tiles (one displayed metric each) and warnings from the status
+    reports of all members.
+    """
 
     def __init__(self, view: ClusterView, reports: Mapping[int, MemberReport], own: MemberReport, now_s: float) -> None:
         self._view = view
@@ -76,7 +81,9 @@ class ClusterDashboard:
         return abs(report.wall_s - self._own.wall_s) > MAX_CLOCK_SKEW_S
 
     def _series(self, report: MemberReport, name: str) -> TimeSeries:
-        """Return a member's last hour of a series, aligned with those of the other members."""
+        """Return one member's samples of the metric ``name`` for the last hour, shifted so that all
+        members' samples line up in time.
+        """
         series = report.history.get(name) or [None] * RETAINED_SAMPLES
         late = 0 if self._has_clock_skew(report) else min(self._newest - report.newest_sample, RETAINED_SAMPLES)
         return [*series[late:], *[None] * late]
@@ -90,7 +97,9 @@ class ClusterDashboard:
 
     # --- members ------------------------------------------------------------------------------
     def member_summary(self, member: rpc_pb2.Member) -> dict[str, Any]:
-        """Return a member's name, role, address, version and tiles, as JSON values."""
+        """Return a member's name, role, address, version and dashboard tiles, as a
+        JSON-serializable dictionary.
+        """
         server, report = self._view.report_of(member.ID), self._reports.get(member.ID)
         unreachable = self._view.failure_of(member)
         seen = next(iter(self._view.peer_observations(member.ID)), None)
@@ -132,7 +141,9 @@ class ClusterDashboard:
 
     # --- cluster tiles ----------------------------------------------------------------------------
     def cluster_tiles(self) -> Iterable[DashboardTile]:
-        """Yield the tiles that describe the cluster as a whole."""
+        """Yield the dashboard tiles for the cluster as a whole, such as write rate, data size and
+        alarms.
+        """
         write_rate = next((rate for rate in reversed(self._writes) if rate is not None), None)
         yield DashboardTile(
             "Writes",
@@ -176,7 +187,10 @@ class ClusterDashboard:
         yield from self._archive_lag()
 
     def _slow_calls(self) -> DashboardTile:
-        """Return the tile of slow calls, noting any member that restarted during the period."""
+        """Return the dashboard tile that counts the slow requests of the last hour.
+
+        Its note names any member that started during that hour.
+        """
         lines = {member_id: self._series(report, "slow_calls") for member_id, report in self._reports.items()}
         spans_s = {member_id: _span_s(line) for member_id, line in lines.items()}
         longest_s = max(spans_s.values())
@@ -215,7 +229,9 @@ class ClusterDashboard:
         )
 
     def _disk_space(self) -> Iterator[DashboardTile]:
-        """Yield the tile of the disk that will refuse writes first, if any is reported."""
+        """Yield the dashboard tile for free disk space, which shows the member that is closest to
+        refusing writes. Yields nothing if no member reports its disk.
+        """
         disks = self._view.disks.values()
         if disks:
             disk = min(disks, key=lambda each: each.available_bytes - each.sql_floor_bytes)
@@ -245,7 +261,9 @@ class ClusterDashboard:
         )
 
     def _certificates(self) -> DashboardTile:
-        """Return the tile of the certificate that expires first."""
+        """Return the dashboard tile that shows the days until the first TLS certificate in the
+        cluster expires.
+        """
         files = [
             (file.ends_s, file, member_name(self._view, report.server.member_id))
             for report in self._reports.values()
@@ -266,7 +284,9 @@ class ClusterDashboard:
         )
 
     def _snapshot(self) -> DashboardTile:
-        """Return the tile of the newest scheduled snapshot of any member."""
+        """Return the dashboard tile that shows the age of the newest scheduled backup snapshot in
+        the cluster.
+        """
         newest = max(self._reports.values(), key=lambda destination: destination.current.get("snapshot_s") or 0)
         saved_s = newest.current.get("snapshot_s") or 0
         destinations = self._destinations()
@@ -291,7 +311,11 @@ class ClusterDashboard:
         )
 
     def _archive_lag(self) -> Iterator[DashboardTile]:
-        """Yield the tile of the largest archive lag in the cluster, if changes are archived."""
+        """Yield the dashboard tile that shows how far the backup archive of changes lags behind, at
+        the worst destination.
+
+        Yields nothing if changes are not archived.
+        """
         archives = [destination for destination in self._destinations() if destination.archive_interval_s]
         if archives:
             worst = max(archives, key=lambda destination: destination.archive_lag_s)
@@ -371,7 +395,11 @@ def _role(member: rpc_pb2.Member, server: ServerReport | None, leader_id: int) -
 
 # --- time series ----------------------------------------------------------------------------------
 def _merge_series(lines: Iterable[TimeSeries], pick: Callable[[list[float]], float]) -> list[float | None]:
-    """Merge several series by applying ``pick`` to the known values of each sample."""
+    """Combine several time series into one.
+
+    At each point in time, ``pick`` (such as ``max`` or ``sum``) is applied to the values that are
+    not None.
+    """
     return [
         pick(known) if (known := [item for item in values if item is not None]) else None
         for values in zip(*lines, strict=True)
@@ -379,12 +407,16 @@ def _merge_series(lines: Iterable[TimeSeries], pick: Callable[[list[float]], flo
 
 
 def _with_current_value(line: TimeSeries, value: float | None) -> TimeSeries:
-    """Replace the last sample, which may be 15 s old, with the tile's current value."""
+    """Return a time series with its last sample, which may be 15 s old, replaced by the current
+    ``value``.
+    """
     return line if value is None else [*line[:-1], value]
 
 
 def _span_s(line: TimeSeries) -> int:
-    """Return the seconds between the first known sample of a series and its end."""
+    """Return the number of seconds that a time series covers, from its first sample that is not
+    None to its end.
+    """
     first = next((at for at, value in enumerate(line) if value is not None), RETAINED_SAMPLES - 1)
     return (RETAINED_SAMPLES - 1 - first) * SAMPLE_INTERVAL_S
 
@@ -394,7 +426,10 @@ def _rate(before: float | None, now: float | None) -> float | None:
 
 
 def _counter_deltas(line: TimeSeries) -> list[float | None]:
-    """Return a counter's increase in each interval. A decrease means a restart from 0."""
+    """Return a counter's increase between each pair of consecutive samples.
+
+    If the counter fell, it is taken to have restarted from 0.
+    """
     return [
         None,
         *(
@@ -409,7 +444,11 @@ def _counter_increase(line: TimeSeries) -> float:
 
 
 def _fsync_latency_ms(seconds: TimeSeries, counts: TimeSeries) -> list[float | None]:
-    """Return the mean fsync latency per interval, from counters of seconds and of fsyncs."""
+    """Return the mean fsync latency in each sampling interval, in milliseconds.
+
+    The arguments are the samples of two cumulative counters: the seconds spent in fsync, and the
+    number of fsyncs.
+    """
     return [
         round(1000 * taken / count, 2) if taken is not None and count else None
         for taken, count in zip(_counter_deltas(seconds), _counter_deltas(counts), strict=True)

@@ -1,7 +1,8 @@
-"""The status page's browser for keys and tables, with pagination and truncated values.
+"""The data browser of the web status page, which lists etcd keys and SQL tables page by page and
+truncates long values.
 
-All reads use the same routes as clients, so a user's permissions apply. They read this member's
-local state, so a cluster without a leader can still be browsed.
+It reads through the same handlers as any client, so the user's permissions apply. The reads use
+this member's local data, so a cluster without a leader can still be browsed.
 """
 
 from __future__ import annotations
@@ -40,9 +41,10 @@ Row = Sequence[Any]
 
 
 class DataBrowser:
-    """Reads keys and tables with the credentials of a ``CallContext``.
+    """Reads etcd keys and SQL tables for the web status page, with the permissions of the logged-in
+    user.
 
-    Every method raises GrpcError with the server's error.
+    Every method raises GrpcError if the server refuses the read.
     """
 
     def __init__(self, parts: StatusDependencies) -> None:
@@ -61,7 +63,10 @@ class DataBrowser:
         return [{"name": name, "kind": kind} for name, kind in rows]
 
     async def list_rows(self, call: CallContext, params: UrlParams) -> Any:
-        """Return one page of a table's rows from the offset "skip", up to MAX_COLUMNS wide."""
+        """Return one page of a table's rows, with at most MAX_COLUMNS columns.
+
+        The URL parameter "skip" is the number of rows to skip.
+        """
         database, table = params.get("database", ""), quote_identifier(params.get("table", ""))
         skipped = _parse_count(params.get("skip", "0"))
         columns, _ = await self._read(call, database, f"SELECT * FROM {table} LIMIT 0")  # noqa: S608
@@ -77,7 +82,11 @@ class DataBrowser:
         }
 
     async def list_keys(self, call: CallContext, params: UrlParams) -> Any:
-        """Return one page of the keys that start with "prefix" and sort after the key "after"."""
+        """Return one page of etcd keys with their values.
+
+        The URL parameter "prefix" filters the keys, and "after" is the last key of the previous
+        page.
+        """
         prefix, after = params.get("prefix", ""), _decode_key(params.get("after", ""))
         select = TEXT_KEYS_SQL if prefix else TEXT_KEYS_SQL + BINARY_KEYS_SQL
         sql = f"{select} LIMIT {ROWS_PER_PAGE + 1}".format(value=_truncated_column_sql("value"))
@@ -90,7 +99,7 @@ class DataBrowser:
         return {"keys": entries, "more": len(rows) > ROWS_PER_PAGE}
 
     async def get_value(self, call: CallContext, params: UrlParams) -> Any:
-        """Return one key with its value, revisions and lease."""
+        """Return the value, revisions and lease of the etcd key in the URL parameter "key"."""
         key = _decode_key(params.get("key", ""))
         _, rows = await self._read(
             call, "etcd", SINGLE_KEY_SQL.format(value=_truncated_column_sql("value", MAX_VALUE_BYTES)), key
@@ -144,7 +153,11 @@ def _truncated_column_sql(column: str, max_bytes: int = MAX_CELL_BYTES) -> str:
 
 
 def _cell(kind: str, value: Any, length: int | None) -> list[Any]:
-    """Return a value as [kind, displayed text, full length if truncated or else 0]."""
+    """Format a SQL value for display, as a list of three items: its type, the text to show, and a
+    length.
+
+    The length is the value's full size in bytes if the text is truncated, and otherwise 0.
+    """
     if not isinstance(value, bytes):
         return [kind, "NULL" if value is None else str(value), 0]
     full_length = length if length and length > len(value) else 0
@@ -166,7 +179,10 @@ def _encode_key(key: str | bytes) -> str:
 
 
 def _decode_key(named: str) -> str | bytes:
-    """Decode a key that ``_encode_key`` encoded. Raises GrpcError for invalid input."""
+    """Decode an etcd key from a URL parameter: "t" followed by text, or "x" followed by hex digits.
+
+    Raises GrpcError for invalid hex.
+    """
     try:
         return bytes.fromhex(named[1:]) if named.startswith("x") else named[1:]
     except ValueError:

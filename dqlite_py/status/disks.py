@@ -1,4 +1,4 @@
-"""Findings about the members' free disk space."""
+"""Diagnosis of low disk space on the members, for the cluster status."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ _FULL_FACTOR: Final = 1.125
 
 
 def disk_space_by_member(servers: Iterable[tuple[int, DescribeResponse]]) -> dict[int, DiskSpace]:
-    """Return each member's disk space, preferring its own report to another server's."""
+    """Return each member's disk space by member id.
+
+    Servers also report the disks of their peers. A member's own report takes precedence over those.
+    """
     disks: dict[int, DiskSpace] = {}
     for server_id, described in servers:
         for disk in described.disks:
@@ -31,12 +34,17 @@ def is_low_on_space(disk: DiskSpace) -> bool:
 
 
 def is_too_full_for_puts(disk: DiskSpace) -> bool:
-    """Return whether a disk is full enough to explain its member's NOSPACE alarm."""
+    """Return whether a disk is so full that etcd puts are refused.
+
+    A NOSPACE alarm of that member is then due to the disk.
+    """
     return disk.available_bytes < _FULL_FACTOR * disk.keys_floor_bytes
 
 
 def disk_finding(name: str, disk: DiskSpace, *, is_learner: bool) -> str:
-    """Return the finding about a disk that is low on space, with its effect and remedy."""
+    """Return the status message for a disk that is low on space: how much is left, what stops
+    working, and the remedy.
+    """
     state = f"nearly full, and SQL writes stop at {format_size(disk.sql_floor_bytes)}"
     if is_learner:
         state = "nearly full, and this learner will fall behind"

@@ -67,7 +67,12 @@ class UnreachableServer:
 
     @property
     def may_be_lost(self) -> bool:
-        """Whether nothing accepted a connection. A TLS error or a hang means a running process."""
+        """Whether the server may be gone for good, because nothing accepted a connection at its
+        address.
+
+        A TLS error or a missing response does not count, because it shows that a process is running
+        there.
+        """
         return self.reason.startswith((CONNECTION_REFUSED_REASON, NO_CONNECTION_REASON, NO_SUCH_HOST_REASON))
 
 
@@ -94,7 +99,9 @@ class ClusterView:
         return disk_space_by_member((report.member_id, report.description) for report in self.reports)
 
     def server_name(self, report: ServerReport) -> str:
-        """Return a server's name from its own or the newest member list; empty if unknown."""
+        """Return the name of the server that sent ``report``, or an empty string if no member list
+        has it.
+        """
         known = (*report.members, *self.members)
         return next((one.name for one in known if report.member_id == one.ID), "")
 
@@ -103,7 +110,9 @@ class ClusterView:
         return next((report for report in self.reports if report.member_id == member_id), None)
 
     def peer_observations(self, member_id: int) -> list[admin_pb2.SeenMember]:
-        """Return what each responding server reports about its peer ``member_id``."""
+        """Return what the responding servers report about the member ``member_id``, such as its
+        version and whether they are connected to it.
+        """
         return [seen for report in self.reports for seen in report.description.others if seen.id == member_id]
 
     def is_connected(self, member_id: int) -> bool:
@@ -111,7 +120,9 @@ class ClusterView:
         return any(observation.connected for observation in self.peer_observations(member_id))
 
     def is_permanent_learner(self, member_id: int) -> bool:
-        """Return whether a member is a learner on purpose, which is not promoted automatically."""
+        """Return whether a member is configured to stay a learner, instead of being promoted to a
+        voter automatically.
+        """
         return any(member_id in report.description.standing_learners for report in self.reports)
 
     def failure_of(self, member: rpc_pb2.Member) -> UnreachableServer | None:
@@ -121,7 +132,7 @@ class ClusterView:
 
 
 def client_addresses(member: rpc_pb2.Member) -> list[str]:
-    """Return a member's client URLs as addresses, in the format of a displayed target."""
+    """Return the address (such as ``host:port``) of each of a member's client URLs."""
     return [Endpoint.parse("client-urls", url).address for url in member.clientURLs]
 
 
@@ -154,9 +165,10 @@ class Finding:
 
 
 def diagnose_cluster(before: ClusterView, now: ClusterView, now_s: float) -> list[Finding]:
-    """Return the problems in the view ``now``, at Unix time ``now_s``.
+    """Return the problems of the cluster, each with a remedy.
 
-    ``before`` is an earlier view, which shows whether lagging members are catching up.
+    ``now`` holds the servers' current status reports, and ``now_s`` is the Unix time. ``before``
+    holds earlier reports, which show whether lagging members are catching up.
     """
     result = [_unreachable_finding(now, one) for one in now.unreachable]
     clusters = cluster_ids(now)
@@ -184,7 +196,10 @@ def member_name(view: ClusterView, member_id: int) -> str:
 
 
 def sqlite_versions(view: ClusterView) -> dict[str, list[str]]:
-    """Return the names of the members by the SQLite version that they run, where that is known."""
+    """Return a mapping from each SQLite version to the names of the members that run it.
+
+    Members whose version is unknown are omitted.
+    """
     names_by_version: dict[str, list[str]] = {}
     for member in view.members:
         report = view.report_of(member.ID)
@@ -201,7 +216,10 @@ def max_commit_index(view: ClusterView) -> int:
 
 
 def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -> Iterator[Finding]:
-    """Yield the findings about a set of servers that share one cluster id."""
+    """Yield the problems of one cluster, such as a missing leader or lagging members.
+
+    All given reports must have the same cluster id.
+    """
     by_leader: dict[int, ServerReport] = {}  # by leader id: its own report, else a follower's
     for report in sorted(now.reports, key=lambda report: report.is_leader):
         if report.status.leader:
@@ -238,7 +256,10 @@ def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Findin
 
 
 def _remedy_with_removal(first_step: str, now: ClusterView, member: rpc_pb2.Member, afterwards: str = "") -> str:
-    """Return a remedy for a missing member, which offers its removal only if that can commit."""
+    """Return the advice for a member that is down, starting with ``first_step``.
+
+    The advice suggests removing the member only if the cluster is able to commit that change.
+    """
     leaders = {one.status.leader for one in now.reports}
     if any(one.isWitness and one.ID in leaders for one in now.members):
         return f"{first_step}; members cannot be removed while the witness is the leader"
@@ -248,10 +269,10 @@ def _remedy_with_removal(first_step: str, now: ClusterView, member: rpc_pb2.Memb
 
 
 def _has_quorum(now: ClusterView) -> bool:
-    """Return whether a leader and a majority of the voters are available.
+    """Return whether the leader and a majority of the voters are available.
 
-    A known leader is not enough: servers keep naming one for an election timeout after it, or its
-    quorum, is gone.
+    It is not enough that the servers name a leader. They keep doing so for an election timeout
+    after the leader has failed or lost its quorum.
     """
     voters = [one for one in now.members if not one.isLearner]
     available = {one.ID for one in voters if _is_available(now, one)}
@@ -260,7 +281,12 @@ def _has_quorum(now: ClusterView) -> bool:
 
 
 def _is_available(now: ClusterView, member: rpc_pb2.Member) -> bool:
-    """Return whether a member responded or, if it was not queried, nothing shows it to be down."""
+    """Return whether a member appears to be running.
+
+    A member that was queried must have responded. For any other member, the peer connections of the
+    responding servers decide. If they report nothing about it, the member counts as running if it
+    has ever started.
+    """
     if _was_queried(now, member):
         return now.report_of(member.ID) is not None
     if now.peer_observations(member.ID):
@@ -281,11 +307,10 @@ def _different_clusters_finding(now: ClusterView, clusters: Sequence[int]) -> Fi
 
 
 def _two_leaders(now: ClusterView, by_leader: Sequence[ServerReport]) -> Finding:
-    """Return the finding for servers that name different leaders.
+    """Return the problem to report when the servers disagree about which member is the leader.
 
-    Either one leader is stale, or two clusters have the same id.
-
-    ``by_leader`` has one report for each leader, ordered by term.
+    Either one leader is stale, or two separate clusters have the same id. ``by_leader`` has one
+    server's report for each claimed leader, ordered by term.
     """
     names = _names_with_addresses(now, by_leader)
     lists = {frozenset(member.ID for member in report.members) for report in by_leader if report.members}
@@ -360,7 +385,11 @@ def _explain_no_leader(now: ClusterView, voters: Sequence[rpc_pb2.Member], now_s
 
 
 def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: float) -> str:
-    """Return how to regain a quorum. A reset is offered only if the missing voters may be lost."""
+    """Return advice on how to regain a quorum.
+
+    The advice suggests ``--cluster-reset`` only if none of the missing voters shows any sign of
+    still running.
+    """
     files = (file for report in now.reports for file in report.description.files)
     if any(file.port == "peer" and file.ends_s < now_s for file in files):
         return "renew the expired peer certificate, which keeps the members from connecting"
@@ -392,7 +421,11 @@ def _unlisted(now: ClusterView) -> Iterator[Finding]:
 
 
 def _not_started(now: ClusterView) -> Iterator[Finding]:
-    """Yield findings for members that never started, and for learners that were not queried."""
+    """Yield a finding (a problem with its remedy) for each member that was added but has never
+    started.
+
+    A learner that awaits promotion is also reported, if its own status was not queried.
+    """
     for member in now.members:
         name = member_name(now, member.ID)
         if not (member.clientURLs or member.isWitness) and now.report_of(member.ID) is None:
@@ -415,9 +448,11 @@ def _was_queried(now: ClusterView, member: rpc_pb2.Member) -> bool:
 
 
 def _behind(before: ClusterView, now: ClusterView) -> Iterator[Finding]:
-    """Yield findings for lagging servers, and for learners that are ready for promotion.
+    """Yield a finding (a problem with its remedy) for each server that lags behind, and for each
+    learner that is ready for promotion.
 
-    A server lags if it has not applied what was already committed in ``before``.
+    ``before`` holds earlier status reports. A server lags if it has still not applied the entries
+    that were committed by then.
     """
     goal, newest = max_commit_index(before), max_commit_index(now)
     for report in now.reports:
@@ -464,9 +499,11 @@ def _low_disks(now: ClusterView) -> Iterator[Finding]:
 
 
 def _alarms(now: ClusterView) -> Iterator[Finding]:
-    """Yield each alarm once, and any other errors in the servers' Status responses.
+    """Yield a finding (a problem with its remedy) for each kind of active etcd alarm, and for any
+    other error in the servers' Status responses.
 
-    The alarm of a full disk is left to the finding about that disk, because it needs no disarming.
+    A NOSPACE alarm that is caused by a full disk is skipped. The full disk is reported separately,
+    and that alarm clears by itself.
     """
     full = {member_id for member_id, disk in now.disks.items() if is_too_full_for_puts(disk)}
     errors = dict.fromkeys(line for report in now.reports for line in report.status.errors)
@@ -502,7 +539,11 @@ def _alarm_remedy(kind: str, revision: int) -> str:
 
 
 def _unconnected(now: ClusterView) -> Iterator[Finding]:
-    """Yield a finding for each unqueried member that no queried server is connected to."""
+    """Yield a finding (a problem with its remedy) for each member that appears to be down, although
+    its own status was not queried.
+
+    The evidence is that none of the responding servers has a peer connection to it.
+    """
     for member in now.members:
         seen = now.peer_observations(member.ID)
 
@@ -597,7 +638,10 @@ def _label(view: ClusterView, report: ServerReport) -> str:
 
 
 def _names_with_addresses(view: ClusterView, reports: Iterable[ServerReport]) -> str:
-    """Return servers as "name at address", for cases in which their names may be equal."""
+    """Return a comma-separated list of servers, each as "name at address".
+
+    The address distinguishes servers that have the same name.
+    """
     return _joined(f"{printable(view.server_name(report)) or 'one'} at {report.target}" for report in reports)
 
 

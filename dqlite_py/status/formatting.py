@@ -37,7 +37,10 @@ def format_measurement(value: float) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration in the largest unit of which it has at least two, such as ``90 min``."""
+    """Format a duration as a whole number of days, hours, minutes or seconds.
+
+    The largest unit that gives a number of at least 2 is used, so 1.5 hours becomes ``90 min``.
+    """
     for unit, length_s in (("days", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length_s:
             return f"{round(seconds / length_s)} {unit}"

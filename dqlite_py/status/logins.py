@@ -1,8 +1,9 @@
-"""Login for the status page's data browser, which shows keys and rows.
+"""Login for the data browser of the web status page, which shows keys and rows.
 
-The metrics port has no authentication, so the page has its own. If authentication is on, users log
-in and get their usual permissions. Otherwise the cluster token is the password, because anyone who
-has it could join as a member and read everything anyway.
+The page is served on the metrics port, which has no authentication of its own. If etcd
+authentication is on, users log in with their password and get their usual permissions. If it is
+off, the cluster's join token serves as the password: anyone who has that token could join as a
+member and read everything anyway.
 """
 
 from __future__ import annotations
@@ -48,7 +49,12 @@ class StatusPageLogins:
         self._last_used_s: dict[str, float] = {}  # by session, least recently used first
 
     def login_requirements(self, request: WebRequest) -> dict[str, Any]:
-        """Return whether login needs a user or the cluster token, and why it is closed, if so."""
+        """Return what the login form needs to know, as a dictionary.
+
+        "users" is true if login takes a user name and password, and false if it takes the cluster
+        token. "closed" is the reason why login is not possible on this connection, or an empty
+        string.
+        """
         users = not self._auth_cache.is_auth_disabled
         return {"users": users, "closed": "" if users or _is_private(request) else PLAINTEXT_MESSAGE}
 
@@ -101,7 +107,10 @@ class StatusPageLogins:
         return CallContext(client_address=request.client_address)
 
     async def _require_token(self, given: str, client: str) -> None:
-        """Raise GrpcError unless ``given`` is the cluster's token; audit the attempt."""
+        """Raise GrpcError unless ``given`` is the cluster's join token.
+
+        The attempt is written to the audit log.
+        """
         users = self._authenticator.auth_service
         try:
             is_valid = await users.passwords.run_credential_check(partial(self._is_token, given), client)

@@ -1,6 +1,7 @@
-"""The cluster overview: findings, members and tiles, which one member collects from all.
+"""The cluster overview: the current problems, the members and the dashboard metrics.
 
-The status page and `dqlite-py top` both render this data.
+The member that receives the request builds the overview from the reports of all members. The web
+status page and `dqlite-py top` both display it.
 """
 
 from __future__ import annotations
@@ -80,9 +81,10 @@ class OverviewCollector:
         return ClusterView(taken_s, servers, tuple(unreachable)), reports
 
     async def _fetch_report(self, member_id: int) -> bytes | str:
-        """Return a member's encoded report, or a string with the reason for the failure.
+        """Request a member's status report over the peer connection.
 
-        The string is empty if the member runs a version without reports.
+        Returns the encoded report as bytes, or the reason for a failure as a string. The string is
+        empty if the member runs a release that does not support the request.
         """
         try:
             return await self._replica.call_member(member_id, REPORT_PEER_CALL, b"", REPORT_TIMEOUT_S)
@@ -97,9 +99,12 @@ class OverviewCollector:
 def build_overview(
     before: ClusterView, now: ClusterView, reports: Mapping[int, MemberReport], own_id: int, now_s: float
 ) -> dict[str, Any]:
-    """Build the overview as seen by the member ``own_id`` at Unix time ``now_s``.
+    """Build the cluster overview (problems, members and dashboard metrics) as a JSON-serializable
+    dictionary.
 
-    ``before`` is an earlier view, which shows whether lagging members are catching up.
+    ``own_id`` is this member's id, and ``now_s`` is the Unix time. ``now`` holds the servers'
+    current status reports. ``before`` holds earlier ones, which show whether lagging members are
+    catching up.
     """
     dashboard = ClusterDashboard(now, reports, reports[own_id], now_s)
     texts = [*(one.text for one in diagnose_cluster(before, now, now_s)), *dashboard.warnings()]
@@ -115,6 +120,6 @@ def build_overview(
 
 
 def _split_finding(text: str) -> dict[str, str]:
-    """Split a finding's text into the problem and the remedy."""
+    """Split a message of the form "problem: remedy" into its two parts."""
     what, _, remedy = text.rpartition(": ")
     return {"what": what or remedy, "remedy": remedy if what else ""}

@@ -42,7 +42,10 @@ SECURITY_HEADERS: Final = (
 
 
 class StatusPages:
-    """Serves the paths of the status page. Keys and rows require a login."""
+    """Serves the web status page and its JSON endpoints.
+
+    Browsing etcd keys and table rows requires a login.
+    """
 
     def __init__(
         self, dependencies: StatusDependencies, logins: StatusPageLogins, authenticator: HttpAuthenticator

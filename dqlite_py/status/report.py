@@ -1,4 +1,7 @@
-"""The report that a member sends to the member that builds the cluster overview."""
+"""The report of one member's status and metrics.
+
+The member that serves the status page requests one from every member.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ CURRENT_ONLY_SERIES: Final[Mapping[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class MemberReport:
-    """One member's status and current metrics, with its last hour of samples."""
+    """One member's status, the current values of its metrics, and their history for the last hour."""
 
     server: ServerReport
     current: Mapping[str, float | None]  # keyed like ``SAMPLED_SERIES`` and ``CURRENT_ONLY_SERIES``
@@ -38,9 +41,9 @@ class MemberReport:
 
 
 async def encode_report(handlers: HandlersByPath, metrics: MetricsRegistry, samples: MetricHistory) -> bytes:
-    """Return this member's report as msgpack.
+    """Return this member's status and recent metrics, encoded as msgpack.
 
-    ``handlers`` are its own handlers, without the access gate.
+    ``handlers`` are this member's gRPC handlers without access checks, which supply the status.
     """
     status = await handlers["/etcdserverpb.Maintenance/Status"](rpc_pb2.StatusRequest(), CallContext())
     listed = await handlers["/etcdserverpb.Cluster/MemberList"](rpc_pb2.MemberListRequest(), CallContext())
@@ -61,7 +64,10 @@ async def encode_report(handlers: HandlersByPath, metrics: MetricsRegistry, samp
 
 
 def decode_report(packed: bytes, address: str) -> MemberReport:
-    """Decode the report of the member that serves clients at ``address``."""
+    """Decode a member's status report from msgpack.
+
+    ``address`` is the member's client address, which is used in messages.
+    """
     fields = msgpack.unpackb(packed)
     server = ServerReport(
         address,

@@ -48,7 +48,7 @@ class MetricHistory:
         self.newest_sample = 0  # counted in intervals since 1970
 
     async def run(self) -> None:
-        """Take a sample at every multiple of the interval, until cancelled."""
+        """Sample the metrics every 15 seconds, aligned to the wall clock, until cancelled."""
         while True:
             await asyncio.sleep(SAMPLE_INTERVAL_S - self._wall_s() % SAMPLE_INTERVAL_S)
             self.take_sample()
@@ -68,16 +68,15 @@ class MetricHistory:
         self.newest_sample = number
 
     def last_hour(self) -> dict[str, list[float | None]]:
-        """Return each metric's samples, oldest first, ending at ``newest_sample``.
-
-        Unknown samples are None.
-        """
+        """Return the last hour of samples for each metric, oldest first. A missing sample is None."""
         at = (self.newest_sample + 1) % RETAINED_SAMPLES
         return {name: [*map(_to_wire, ring[at:] + ring[:at])] for name, ring in self._rings.items()}
 
 
 def _to_wire(value: float) -> float | None:
-    """Convert a sample for msgpack: NaN to None, and whole numbers to shorter integers."""
+    """Convert a sample for msgpack encoding: NaN becomes None, and a whole number becomes an int,
+    which takes fewer bytes.
+    """
     if isnan(value):
         return None
     return int(value) if value.is_integer() else value

@@ -1,6 +1,9 @@
-"""The entry point of the status page, and of the peer call that supplies its data.
+"""The entry point of the web status page.
 
-A server imports this module at start. The rendering modules are imported on the first request.
+It also serves the requests of other members for this member's status report.
+
+A server imports this module at start. The modules that render the page are imported on the first
+request.
 """
 
 from __future__ import annotations
@@ -29,7 +32,12 @@ if TYPE_CHECKING:
 
 
 def lazy_overview(replica: Replica) -> Callable[[bool], Awaitable[dict[str, Any]]]:
-    """Return a function that builds the cluster overview, with or without details for root."""
+    """Return a function that builds the cluster overview for `dqlite-py top`, importing the
+    necessary modules on first use.
+
+    The function's argument says whether to include backup locations and errors, which only the root
+    user may see.
+    """
 
     @cache
     def create(detailed: bool) -> OverviewCollector:

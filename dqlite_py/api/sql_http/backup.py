@@ -30,9 +30,10 @@ _TABLES: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view')
 async def send_backup(
     run: RouteCaller, options: UrlOptions, http_response: BufferedResponse, scratch: RequestTempFiles
 ) -> None:
-    """Send the backup that the URL options describe.
+    """Send a database to the HTTP client, as a SQLite file or as a SQL dump according to the URL
+    options.
 
-    An error after the first byte aborts the response.
+    An error after the first byte has been sent aborts the response.
     """
     form = options.params.get("fmt", "").lower()
     tables = [name for table in options.params.get("tables", "").split(",") if (name := table.strip())]
@@ -63,7 +64,11 @@ async def download_database(run: RouteCaller, request: pb.BackupRequest, scratch
 
 
 class _BackupBody:
-    """Writes a backup response's body, with optional gzip and change of journal mode."""
+    """Writes the body of a backup response.
+
+    It can compress the body with gzip, and can change a SQLite file's header from WAL mode to
+    rollback journal mode.
+    """
 
     def __init__(self, response: BufferedResponse, scratch: RequestTempFiles, *, compress: bool, no_wal: bool) -> None:
         self._response = response
@@ -72,7 +77,11 @@ class _BackupBody:
         self._changes_header = no_wal
 
     async def write(self, data: bytes) -> None:
-        """Send a chunk. The first chunk of a SQLite file must hold the whole header."""
+        """Send one chunk of the backup.
+
+        The first chunk of a SQLite file must hold the file's whole header, because the journal mode
+        may be rewritten there.
+        """
         if self._changes_header:
             self._changes_header = False
             after = _JOURNAL_OFFSET + len(_ROLLBACK_JOURNAL)

@@ -1,4 +1,6 @@
-"""An in-process client for a bidirectional route, used as a sequence of requests and responses."""
+"""An in-process client for bidirectional streaming calls, which sends one request at a time and
+waits for its response.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,10 @@ class InProcessBidiCall:
 
 @asynccontextmanager
 async def open_bidi_call(run: RouteCaller, path: str) -> AsyncIterator[InProcessBidiCall]:
-    """Start a bidirectional call of the route at ``path``, and end it with the block."""
+    """Start an in-process call of the bidirectional gRPC method at ``path``.
+
+    The call ends when the ``async with`` block exits.
+    """
     stream, failure = InProcessBidiCall(), None
     async with asyncio.TaskGroup() as tasks:
         handler = tasks.create_task(stream.run_handler(run, path))

@@ -32,7 +32,9 @@ STALE_LOGIN_ERRORS: Final = (AuthOldRevision, InvalidAuthToken, UserEmpty)
 
 
 class ChangeFeedHandler:
-    """Streams the responses of the Changes call, one per line, until the client disconnects."""
+    """Serves GET /db/changes: streams a database's committed row changes as JSON, until the client
+    disconnects.
+    """
 
     def __init__(
         self, routes: Mapping[str, Route], dispatcher: CallDispatcher, authenticator: HttpAuthenticator
@@ -72,11 +74,11 @@ class ChangeFeedHandler:
             await feed_writer.end(strip_error_prefix(refused.text), is_retryable=is_retryable)
 
     async def _follow(self, request: WebRequest, changes_request: pb.ChangesRequest, feed_writer: _FeedWriter) -> None:
-        """Run the Changes call. Raises GrpcError.
+        """Log in, and stream the database's changes to the HTTP client. Raises GrpcError.
 
-        A password is exchanged for a token before the call lets this member catch up. If the member
-        then learns that authentication is on or that users have changed, this method logs in again
-        and retries once.
+        The login happens before this member catches up with the leader, so it may rely on outdated
+        users and roles. If the stream is refused for that reason before anything was sent, this
+        method logs in again and retries once.
         """
         try:
             await self._dispatcher.run(self._route, await self._log_in(request), changes_request, feed_writer.send)
@@ -94,7 +96,10 @@ class ChangeFeedHandler:
 
 
 class _FeedWriter:
-    """Writes feed responses as JSON lines, or as server-sent events with the position as ``id``."""
+    """Writes a change feed to an HTTP response, as JSON lines or as server-sent events.
+
+    The ``id`` of an event is its position in the feed, from which a client can resume.
+    """
 
     def __init__(self, response: WebResponse, *, is_event_stream: bool) -> None:
         self.has_started = False
@@ -103,7 +108,7 @@ class _FeedWriter:
         self._json = JsonWriter(pretty=False, blob_array=False)
 
     async def send(self, changes: pb.ChangesResponse) -> None:
-        """Write one response of the Changes call."""
+        """Write one message of the change feed: its position, and the row changes if it has any."""
         line: dict[str, Any] = {"position": changes.position}
         if changes.packed_changes:
             line["changes"] = msgpack.unpackb(changes.packed_changes)

@@ -15,7 +15,11 @@ NodeInfo = Mapping[str, Any]
 
 
 async def list_nodes(run: RouteCaller) -> list[NodeInfo]:
-    """Return the members as rqlite nodes. ``reachable`` reflects this member's peer connections."""
+    """Return the cluster's members in the format of rqlite's /nodes.
+
+    A node counts as ``reachable`` if it is this member, or if this member has a peer connection to
+    it.
+    """
     listed = await run("/etcdserverpb.Cluster/MemberList", rpc.MemberListRequest())
     status = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())
     described = await run("/dqlite.v1.Admin/Describe", admin_pb2.DescribeRequest())
@@ -35,7 +39,7 @@ async def list_nodes(run: RouteCaller) -> list[NodeInfo]:
 
 
 async def find_leader(run: RouteCaller) -> NodeInfo:
-    """Return the leader's entry of ``list_nodes``; raise GrpcError if no leader is known."""
+    """Return the leader in the format of rqlite's /nodes; raise GrpcError if no leader is known."""
     for node in await list_nodes(run):
         if node["leader"]:
             return node

@@ -96,7 +96,12 @@ class SqlHttpHandler:
         assert self._endpoints.keys() == ALLOWED_METHODS.keys()
 
     async def __call__(self, request: WebRequest, response: WebResponse) -> None:
-        """Serve one HTTP request; see ``WebHandler``. Raises BodyReadError."""
+        """Serve one HTTP request to an rqlite-compatible endpoint, and send any refusal as a JSON
+        error.
+
+        Raises BodyReadError if the body cannot be read, or to abort a response that has already
+        started.
+        """
         buffered = BufferedResponse(response)
         try:
             self._authenticator.reject_cross_origin(request)
@@ -252,7 +257,10 @@ class SqlHttpHandler:
                     await load.run_dump(upload, self._max_message_bytes)
 
     async def _backup(self, context: _RequestContext) -> None:
-        """Serve /db/backup, watching for revoked permissions until the whole dump is sent."""
+        """Serve /db/backup.
+
+        The download is aborted if the user's read permission is revoked before it ends.
+        """
         auth_cache = self._authenticator.auth_service.cache
         caller = await self._authenticator.resolve_caller(context.call)
         require = partial(require_read_permission, database=context.options.database)
@@ -288,7 +296,9 @@ class _RequestContext(NamedTuple):
     call: CallContext
 
     def statements(self, results: ResultsWriter) -> HttpStatementRunner:
-        """Return a runner for this request's single statements, which writes to ``results``."""
+        """Return an object that runs this request's SQL statements and writes their results to
+        ``results``.
+        """
         return HttpStatementRunner(self.run, self.options, results, self.executor)
 
     async def send_json(self, value: Any) -> None:
@@ -299,7 +309,11 @@ class _RequestContext(NamedTuple):
 
 
 async def _respond(context: _RequestContext, count: int, run: Callable[[ResultsWriter], Awaitable[None]]) -> None:
-    """Call ``run`` to write the results of ``count`` SQL strings, then end the response."""
+    """Send the HTTP response for a request with ``count`` SQL strings.
+
+    ``run`` executes the SQL and writes the results. If it raises GrpcError after it has changed the
+    database or started the response, the remaining strings get that error as their result.
+    """
     results = ResultsWriter(context.response, context.options)
     try:
         await run(results)
@@ -319,7 +333,11 @@ async def _respond_to_statements(
 async def _respond_to_script(
     context: _RequestContext, run_singles: SingleStatementRunner, strings: Sequence[pb.Statement]
 ) -> None:
-    """Respond to a script that may write."""
+    """Run a script that may write, and send its results.
+
+    A script is a request that contains transaction control, or several statements in one SQL
+    string.
+    """
     steps = script_parser.split_into_steps(strings)
     is_atomic = context.options.is_enabled("transaction")
     if is_atomic:
@@ -333,7 +351,11 @@ async def _respond_to_script(
 
 
 async def _respond_to_read_script(context: _RequestContext, strings: Sequence[pb.Statement]) -> None:
-    """Respond to a script that may only read."""
+    """Run a read-only script on one snapshot of the database, and send its results.
+
+    A script is a request that contains transaction control, or several statements in one SQL
+    string.
+    """
     steps: list[script_parser.ScriptStep] = await context.executor.run(list, script_parser.split_into_steps(strings))
     await _respond(
         context, len(strings), lambda results: scripts.run_read_only_script(context.statements(results), results, steps)
@@ -341,7 +363,9 @@ async def _respond_to_read_script(context: _RequestContext, strings: Sequence[pb
 
 
 async def _confirm_leader(context: _RequestContext) -> None:
-    """Enforce linearizable_timeout: raise GrpcError unless a quorum confirms the leader in time."""
+    """Enforce the URL option `linearizable_timeout`, if given: raise GrpcError unless a quorum
+    confirms the leader within that time.
+    """
     options = context.options
     if not options.linearizable_timeout_ms or options.consistency != pb.LINEARIZABLE:
         return
@@ -354,7 +378,11 @@ async def _confirm_leader(context: _RequestContext) -> None:
 
 
 async def _redirect_to_leader(context: _RequestContext) -> bool:
-    """Redirect to the leader if this is a follower and the URL has `redirect`; True if so."""
+    """Redirect the client to the leader if this member is a follower and the URL has the option
+    `redirect`.
+
+    Returns whether a redirect was sent.
+    """
     if not context.options.is_enabled("redirect"):
         return False
     status = await context.run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())

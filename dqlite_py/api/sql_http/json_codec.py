@@ -56,8 +56,8 @@ _TEXT_OR_INFINITE: Final = re.compile(r'"(?>[^"\\]++|\\.)*+"|-?Infinity')
 def parse_statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Statement]:
     """Parse a request body into statements; raise GrpcError if it is malformed.
 
-    A body that is not JSON is treated as SQL text. The statements are stored in one parent message,
-    because a separate protobuf message takes nearly a kilobyte.
+    A body that is not JSON is treated as SQL text. To save memory, the statements are items of one
+    repeated protobuf field: a standalone message would take nearly a kilobyte each.
     """
     first_byte = body.lstrip()[:1]
     if not first_byte:
@@ -82,10 +82,10 @@ def parse_statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Sta
 
 
 def parse_sql_body(body: bytes) -> Sequence[pb.Statement]:
-    """Split a body of SQL text into statements, each of which gets its own result.
+    """Split a body of plain SQL text into statements, each of which gets its own result.
 
-    A script with transaction control stays one string, so that it stops at its first error instead
-    of going on to COMMIT.
+    Text that contains transaction control, such as BEGIN, is returned unsplit as a single item. It
+    then stops at its first error instead of going on to COMMIT.
     """
     try:
         text = body.decode()
@@ -202,10 +202,11 @@ def _blob_to_array(value: Any, max_bytes: int = BLOB_ARRAY_CHUNK_BYTES) -> list[
 
 
 def expand_blob_arrays(text: bytes) -> Iterator[bytes]:
-    """Yield JSON in chunks, replacing each marked long blob with an array of byte values.
+    """Yield the JSON ``text`` in chunks, with its long blobs rewritten as arrays of byte values.
 
-    The encoder writes long blobs as marked hex strings, because building the array inside it would
-    hold the GIL for too long.
+    The JSON encoder writes a long blob as a hex string behind a random marker, because building the
+    whole array at once would hold the GIL for too long. This function replaces those strings a
+    chunk at a time.
     """
     before, *rest = text.split(_LONG_BLOB_PREFIX)
     yield before
@@ -220,11 +221,10 @@ def expand_blob_arrays(text: bytes) -> Iterator[bytes]:
 
 
 class JsonWriter:
-    """Encodes results as compact or ``pretty`` JSON.
+    """Encodes SQL results as compact or indented JSON.
 
-    A ``depth`` argument is the value's nesting level.
-
-    Instances are shared; get one from ``get_json_writer``.
+    The ``depth`` argument of the methods is the nesting level of the value, which determines its
+    indentation. Instances are shared; get one from ``get_json_writer``.
     """
 
     def __init__(self, *, pretty: bool, blob_array: bool) -> None:
@@ -255,9 +255,10 @@ class JsonWriter:
         return f'{self.line_break(depth + 1)}"{name}"{self.colon}{self.encode_value(value, depth + 1)}'
 
     def encode_rows(self, rows: Sequence[Sequence[Any]], names: Sequence[str], depth: int) -> bytes:
-        """Return the rows of an array at nesting level ``depth``, without the array's brackets.
+        """Return rows as the comma-separated items of a JSON array, without the enclosing brackets.
 
-        If ``names`` is not empty, each row is an object with these keys.
+        ``depth`` is the nesting level of the array. Each row is an array of values or, if column
+        ``names`` are given, an object with those keys.
         """
         shown = [dict(zip(names, row, strict=True)) for row in rows] if names else rows
         if self._pretty:
@@ -279,7 +280,9 @@ def get_json_writer(*, pretty: bool = False, blob_array: bool = False) -> JsonWr
 
 
 class RowsWriter:
-    """Encodes one result in steps: call ``encode_rows`` repeatedly, then ``encode_end``."""
+    """Encodes the result of one query as JSON, incrementally: call ``encode_rows`` for each batch
+    of rows, then ``encode_end``.
+    """
 
     RESULT_DEPTH: Final = 2  # the nesting level of an item of "results"
 

@@ -76,7 +76,11 @@ _SAVEPOINT: Final = '"transaction of the dump"'
 
 
 class _NeedsCopy(Exception):
-    """The dump has a statement that a replicated database cannot run."""
+    """Raised if a SQL dump has a statement that cannot run on a replicated database.
+
+    The loader then applies the dump to a local copy of the database, and replaces the database with
+    that copy.
+    """
 
 
 class UploadedBody:
@@ -133,7 +137,12 @@ class UploadedBody:
             yield text.strip()
 
     def _reserve(self, size_bytes: int) -> None:
-        """Reserve memory for the copies of a long statement, until ``release_memory``."""
+        """Count a long statement of the dump against the memory limit that all uploads share.
+
+        Raises GrpcError if the limit is exceeded.
+
+        The reservation lasts until ``release_memory`` is called.
+        """
         if size_bytes <= _longest_bytes.get(self, _UNCOUNTED_BYTES):
             return
         bytes_max = STATEMENT_SUPERVISOR.budget_bytes // 2
@@ -145,7 +154,7 @@ class UploadedBody:
             raise GrpcError(Code.RESOURCE_EXHAUSTED, TOO_MANY_LOADS_MESSAGE)
 
     def release_memory(self) -> None:
-        """Give up the memory that was reserved for long statements. Idempotent."""
+        """Release this upload's share of the memory limit for long SQL statements. Idempotent."""
         _longest_bytes.pop(self, None)
 
 
@@ -192,8 +201,8 @@ class DatabaseLoader:
     async def restore_file(self, upload: UploadedBody, expected_version: int | None = None) -> None:
         """Replace the database with an uploaded SQLite file.
 
-        Every failure becomes an HTTP error status, because rqlite's clients read no results for a
-        file.
+        Every failure is reported as an HTTP error status, because rqlite's clients ignore the
+        response body after uploading a file.
         """
         async with self._ensured_database():
             await self._replace(upload, expected_version)
@@ -217,10 +226,11 @@ class DatabaseLoader:
         self._results.observe_version(response.version)
 
     async def run_dump(self, upload: UploadedBody, itemized_bytes_max: int) -> None:
-        """Add a dump to the database.
+        """Run the statements of an uploaded SQL dump on the database, atomically.
 
-        A dump of up to ``itemized_bytes_max`` gets a result for each statement, a larger one a
-        single result. A dump that fails gets its error as the only result.
+        If the dump is at most ``itemized_bytes_max`` bytes long, the response has one result for
+        each statement. A larger dump gets a single result. If the dump fails, its error is the only
+        result.
         """
         scratch = self._scratch
         size_bytes = len(await scratch.run(upload.peek, itemized_bytes_max + 1))
@@ -238,7 +248,11 @@ class DatabaseLoader:
             await self._results.add_result({})
 
     async def _run_on_copy(self, upload: UploadedBody) -> None:
-        """Apply a dump to a copy, then restore the copy unless the database has changed."""
+        """Apply a SQL dump to a temporary copy of the database, then replace the database with that
+        copy.
+
+        Raises GrpcError if another client has written to the database in the meantime.
+        """
         scratch, database = self._scratch, self._options.database
         query = pb.QueryRequest(database=database, statement=pb.Statement(sql="SELECT 1"))
         version = (await self._run(READ_PATH, query)).version
@@ -258,7 +272,12 @@ class DatabaseLoader:
 
     @asynccontextmanager
     async def _ensured_database(self) -> AsyncIterator[None]:
-        """Create a missing database, and drop it again if the load fails and it is still unused."""
+        """A context manager for loading a file or dump, which first creates the target database if
+        it is missing.
+
+        If the load fails, a database that was created here is dropped again, unless a client has
+        written to it.
+        """
         name = self._options.database
         is_created = not self._exists and await create_database(self._run, name)
         try:
@@ -280,7 +299,10 @@ def _require_accepted(response: pb.RestoreResponse) -> None:
 
 
 def _steps(upload: UploadedBody, *, itemized: bool) -> Iterator[ScriptStep]:
-    """Yield the steps of a dump. Its transactions become savepoints of the load's transaction."""
+    """Yield the statements of a SQL dump, adapted to run inside one enclosing transaction.
+
+    The dump's own transactions become savepoints.
+    """
     nesting, is_empty = TransactionNesting(), True
     for sql in upload.statements() if itemized else inserts.merge_inserts(upload.statements()):
         is_empty = False
@@ -309,7 +331,11 @@ def _steps(upload: UploadedBody, *, itemized: bool) -> Iterator[ScriptStep]:
 
 
 def _require_replicable(steps: Iterator[ScriptStep]) -> Iterator[ScriptStep]:
-    """Yield the steps; raise _NeedsCopy for one that enables writable_schema or is too long."""
+    """Yield the statements of a dump unchanged, but raise _NeedsCopy at one that cannot run on a
+    replicated database.
+
+    Such a statement either enables PRAGMA writable_schema or exceeds the size limit.
+    """
     for step in steps:
         if WRITABLE_SCHEMA_PRAGMA.fullmatch(step.sql) or len(step.sql.encode()) > MAX_STATEMENT_BYTES:
             raise _NeedsCopy

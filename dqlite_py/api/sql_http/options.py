@@ -100,7 +100,9 @@ class UrlOptions:
 
     @property
     def error_format(self) -> str:
-        """The error format that the client selected, "v1" or "v2"; empty if both are to be sent."""
+        """The rqlite error format that the client selected: "v1" (a message), "v2" (an object with
+        codes), or empty for both.
+        """
         return self.params.get("errors", "").lower()
 
     @property
@@ -110,7 +112,9 @@ class UrlOptions:
 
 
 def _check_names(params: Mapping[str, str], supported: frozenset[str]) -> None:
-    """Reject every option that the endpoint does not implement; rqlite would ignore it."""
+    """Raise GrpcError for a URL option that the endpoint does not support. (rqlite ignores such
+    options.)
+    """
     if "db" in params:
         raise GrpcError(Code.INVALID_ARGUMENT, "a database is named by database=NAME, not db")
     for name in params:

@@ -94,9 +94,10 @@ class BufferedResponse:
         await self._response.write(body)
 
     async def send_refusal(self, refused: GrpcError) -> None:
-        """Send the HTTP error for a request that changed nothing.
+        """Send a gRPC error as the corresponding HTTP error status, for a request that changed
+        nothing.
 
-        Raises BodyReadError if the response has already started.
+        If the response has already started, this raises BodyReadError to abort it.
         """
         if self.has_started:
             raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, refused.text)  # aborts the response
@@ -140,7 +141,11 @@ class ResultsWriter:
         self._version = 0  # the newest version of the database that the request wrote or read
 
     def observe_version(self, version: int) -> None:
-        """Record the version of the database that a statement wrote or read."""
+        """Record the database version (a number that grows with each commit) that a statement wrote
+        or read.
+
+        The highest version supplies rqlite's response fields "raft_index" and "sequence_number".
+        """
         self._version = max(self._version, version)
 
     async def add_result(self, fields: Mapping[str, Any]) -> None:
@@ -165,9 +170,9 @@ class ResultsWriter:
         await self.write(self._begin_result().encode() + writer.encode_rows(rows) + writer.encode_end(fields))
 
     async def begin_rows(self, columns: Iterable[pb.Column]) -> RowsWriter:
-        """Start a result whose rows are streamed.
+        """Start the result of a query whose rows are streamed, and return an encoder for the rows.
 
-        Pass the output of the returned writer to ``write``.
+        Pass the encoder's output to ``write``.
         """
         await self.write(self._begin_result().encode())
         return self.new_rows_writer(columns)
@@ -177,7 +182,11 @@ class ResultsWriter:
         return RowsWriter(self._writer, columns, associative=self._options.is_enabled("associative"))
 
     async def write(self, text: bytes) -> None:
-        """Write encoded JSON to the response, expanding long blobs if `blob_array` is set."""
+        """Write encoded JSON to the response.
+
+        With the URL option `blob_array`, long blobs are converted to arrays of byte values on the
+        way.
+        """
         if not self._blobs_as_arrays:
             await self._response.write(text)
             return
@@ -186,11 +195,15 @@ class ResultsWriter:
             await asyncio.sleep(0)
 
     def timing_fields(self, started_s: float) -> dict[str, float]:
-        """Return the "time" field for a statement, or no field unless the URL has `timings`."""
+        """Return ``{"time": seconds since started_s}`` if the URL has the option `timings`, and
+        otherwise an empty dictionary.
+        """
         return {"time": _elapsed_s(started_s)} if self._has_timings else {}
 
     async def end(self) -> None:
-        """Close the results array, add the request-level fields, and finish the response."""
+        """Close the JSON array of results, add top-level fields such as "time", and finish the
+        response.
+        """
         write = self._writer
         text = f"{write.line_break(1)}]" if self._count else self._head() + "]"
         fields = self.timing_fields(self._started_s)
@@ -204,10 +217,14 @@ class ResultsWriter:
         await self._response.end()
 
     async def end_with_refusal(self, refused: GrpcError, count: int) -> None:
-        """Finish the response after a gRPC error, repeating it until there are ``count`` results.
+        """Finish the response after the gRPC error ``refused`` has stopped the request.
 
-        Re-raises ``refused`` if nothing has been written or sent, so that it becomes an HTTP error
-        status. Some clients then retry on the next server.
+        ``count`` is the number of SQL strings in the request. Each one that has no result yet gets
+        the error as its result.
+
+        If the request has certainly not changed the database and the response has not started, the
+        error is re-raised instead. It then becomes an HTTP error status, after which some clients
+        retry on the next server.
         """
         is_unknown = self.writes_in_flight and is_outcome_unknown(refused)
         if not (is_unknown or self.has_written or self._response.has_started):
@@ -220,7 +237,9 @@ class ResultsWriter:
         await self.end()
 
     def error_fields(self, text: str) -> dict[str, Any]:
-        """Return the fields of an error that has no SQLite result code."""
+        """Return the JSON fields that report an error without a SQLite result code, in the format
+        that the client selected.
+        """
         return {"error_v2": {"message": text}} if self._options.error_format == "v2" else {"error": text}
 
     def _begin_result(self) -> str:

@@ -39,7 +39,7 @@ class ScriptStep(NamedTuple):
     error: pb.StatementError | None = None  # if set, the step fails with it instead of running
 
     def to_statement(self) -> pb.Statement:
-        """Return the step as a Statement message."""
+        """Return this statement and its parameters as a protobuf Statement message."""
         return pb.Statement(sql=self.sql, parameters=self.parameters)
 
 
@@ -49,9 +49,10 @@ def statement_error(message: str, code: int = SQLITE_ERROR) -> pb.StatementError
 
 
 def parse_placeholders(sql: str) -> tuple[int, dict[int, str]]:
-    """Return the number of a statement's parameters, and the names of the named ones by position.
+    """Return the number of parameters of a SQL statement, and a mapping from position to name for
+    its named parameters.
 
-    Positions start at 0 and follow SQLite's numbering. Names are returned without their prefix
+    Positions are assigned as in SQLite, but start at 0. Names are returned without their prefix
     character.
     """
     count = 0
@@ -69,9 +70,11 @@ def parse_placeholders(sql: str) -> tuple[int, dict[int, str]]:
 
 
 def is_script(strings: Iterable[pb.Statement]) -> bool:
-    """Return whether any string holds transaction control or is more than a single statement.
+    """Return whether a request must run as a script, rather than as independent single statements.
 
-    PRAGMA foreign_keys counts too, if another statement follows to which it applies.
+    That is the case if one of its SQL strings holds transaction control or several statements. It
+    is also the case if PRAGMA foreign_keys is followed by a statement to which the setting must
+    apply.
     """
     has_setting = False
     for string in strings:
@@ -86,7 +89,10 @@ def is_script(strings: Iterable[pb.Statement]) -> bool:
 
 
 def split_into_steps(strings: Iterable[pb.Statement]) -> Iterator[ScriptStep]:
-    """Split SQL strings into steps. Each string yields at least one step."""
+    """Split a request's SQL strings into single statements (steps), each with its parameters.
+
+    Every string yields at least one step.
+    """
     for string in strings:
         parts = list(sqltext.split_statements(string.sql)) or [""]
         given = string.parameters[0] if string.parameters else pb.Parameters()
@@ -112,7 +118,12 @@ def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> Sc
 
 
 def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterator[ScriptStep]:
-    """Give each statement as many of the positional values as it has placeholders."""
+    """Yield the statements of one SQL string, and distribute the string's positional values among
+    them.
+
+    Each statement takes as many values as it has placeholders. If the totals differ, a single
+    failing step is yielded instead.
+    """
     counts = [parse_placeholders(sql)[0] for sql in parts]
     if sum(counts) != len(values):
         message = f"parameters do not fit: {sum(counts)} placeholders, but {len(values)} values"
@@ -139,7 +150,10 @@ class TransactionNesting:
         return self._began or bool(self._savepoints)
 
     def apply(self, control: TransactionControl) -> pb.StatementError | None:
-        """Apply a transaction control statement, or return SQLite's error if it is invalid."""
+        """Update the tracked state for a statement such as BEGIN, COMMIT or SAVEPOINT.
+
+        Return SQLite's error if the statement is invalid in this state, else None.
+        """
         verb = control.verb
         if verb == "BEGIN":
             if self.is_open:

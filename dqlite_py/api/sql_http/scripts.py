@@ -1,6 +1,7 @@
-"""Execution of scripts: requests with transaction control or with multi-statement strings.
+"""Execution of scripts: HTTP requests that contain transaction control, or several statements in
+one SQL string.
 
-Outside a transaction, statements use the same calls as in any other request. A transaction is one
+Statements outside a transaction run as in any other request. Each transaction runs in one streaming
 Transact call. Its results are buffered until it has ended, so that the response never reports
 success for a write that was lost.
 """
@@ -59,7 +60,10 @@ _UNKNOWN_REQUEST: Final = "a transaction begins once, and a request says what it
 
 
 class StepQueue:
-    """The remaining steps of a request. A worker thread parses them, one batch at a time."""
+    """The statements (steps) of a request that have not run yet.
+
+    A worker thread parses them on demand, one batch at a time.
+    """
 
     def __init__(self, source: Iterator[ScriptStep], executor: BoundedExecutor) -> None:
         self._source = source
@@ -67,27 +71,42 @@ class StepQueue:
         self.parsed: deque[ScriptStep] = deque()
 
     async def peek(self) -> ScriptStep | None:
-        """Return the next step without removing it, parsing more if necessary; None at the end."""
+        """Return the next SQL statement without removing it from the queue, or None at the end.
+
+        Parses more of the request if necessary.
+        """
         if not self.parsed:
             self.parsed.extend(await self._executor.run(self._parse_batch))
         return self.parsed[0] if self.parsed else None
 
     def leading_plain_steps(self) -> Iterator[ScriptStep]:
-        """Yield the parsed steps up to the first that has an error or is transaction control."""
+        """Yield the ordinary SQL statements at the head of the queue, without removing them.
+
+        Stops before the first statement that is transaction control or is already known to be
+        invalid.
+        """
         return takewhile(lambda step: step.control is None and step.error is None, self.parsed)
 
     def leading_steps_before_pragma(self) -> Iterator[ScriptStep]:
-        """Like ``leading_plain_steps``, but also stop at PRAGMA foreign_keys."""
+        """Yield the ordinary SQL statements at the head of the queue, without removing them.
+
+        Stops before the first statement that sets PRAGMA foreign_keys, is transaction control, or
+        is already known to be invalid.
+        """
         return takewhile(
             lambda step: not script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql), self.leading_plain_steps()
         )
 
     def pop_statements(self, steps: Iterable[ScriptStep]) -> list[pb.Statement]:
-        """Remove the given leading steps from the queue, and return them as Statement messages."""
+        """Remove the given statements from the head of the queue, and return them as protobuf
+        Statement messages.
+        """
         return [self.parsed.popleft().to_statement() for _ in list(steps)]
 
     async def skip_rest_of_string(self) -> None:
-        """Drop the remaining steps of the current SQL string."""
+        """Discard the remaining statements of the current SQL string, which is one item of the
+        request's array.
+        """
         while await self.peek() is not None and not self.parsed.popleft().ends_string:
             pass
 
@@ -117,9 +136,11 @@ class _Aborted(Exception):
 
 
 class HttpScriptRunner:
-    """Runs the steps of one script.
+    """Runs a script: an HTTP request that contains transaction control, or several statements in
+    one SQL string.
 
-    Every method may raise GrpcError; see ``ResultsWriter.end_with_refusal``.
+    Every method may raise GrpcError. The caller reports it to the client with
+    ``ResultsWriter.end_with_refusal``.
     """
 
     def __init__(
@@ -147,7 +168,9 @@ class HttpScriptRunner:
 
     # --- without `transaction` in the URL ---------------------------------------------------
     async def run(self, run_singles: SingleStatementRunner) -> None:
-        """Run the steps as a SQLite connection in autocommit mode does."""
+        """Run the script's statements like a SQLite connection in autocommit mode: each commits by
+        itself unless the script has opened a transaction.
+        """
         while (step := await self._steps.peek()) is not None:
             self._started_s = time.perf_counter()
             nesting, error = TransactionNesting(), step.error
@@ -177,7 +200,9 @@ class HttpScriptRunner:
                     await self._results.add_error(error, self._timing())
 
     async def _explicit_transaction(self) -> None:
-        """Run the transaction that the next step begins, and report its results."""
+        """Run the script's next transaction, from its BEGIN or SAVEPOINT to its end, and add the
+        results to the response.
+        """
         try:
             await self._in_transaction(self._until_transaction_ends)
         except _Aborted as aborted:
@@ -223,10 +248,10 @@ class HttpScriptRunner:
 
     # --- with `transaction` in the URL ------------------------------------------------------
     async def run_atomically(self, *, error_alone: bool = False) -> None:
-        """Run all steps in one transaction. The results end with the first error.
+        """Run all statements of the script in one transaction, stopping at the first error.
 
-        With ``error_alone``, the error is the only result of a failed transaction. The steps must
-        have no ``control``; see ``adapt_to_url_transaction``.
+        That error is the last result in the response or, with ``error_alone``, the only one. The
+        script must not begin or end transactions itself; ``adapt_to_url_transaction`` ensures that.
         """
         try:
             await self._in_transaction(self._run_until_error)
@@ -267,7 +292,11 @@ class HttpScriptRunner:
             await self._create_database()
 
     async def _create_database(self) -> None:
-        """Create the missing database, unless the first steps would fail on an empty database."""
+        """Create the database that the request addresses, which does not exist yet.
+
+        The script's first statements are tried on an empty database beforehand. If one fails,
+        nothing is created and _Aborted is raised.
+        """
         await self._steps.peek()
         request = pb.ExecuteRequest()
         for step in self._steps.leading_plain_steps():
@@ -285,11 +314,12 @@ class HttpScriptRunner:
     async def _execute(
         self, stream: bidi_call.InProcessBidiCall, steps: Iterable[ScriptStep]
     ) -> tuple[pb.StatementError | None, bool]:
-        """Run a batch of the next steps, and buffer the results of those that succeed.
+        """Run the next batch of statements in the open transaction, and buffer the results of those
+        that succeed.
 
-        Returns the error of the step that failed, if any, and whether the transaction is still
-        open. A failed step stays at the head of the queue. Raises _Aborted if anything but a
-        constraint violation ended the transaction.
+        Returns a pair: the error of the statement that failed or None, and whether the transaction
+        is still open. A failed statement stays at the head of the queue. Raises _Aborted if
+        anything but a constraint violation ended the transaction.
         """
         # SQLite ignores PRAGMA foreign_keys inside a transaction, and migrations rely on that.
         statements = [
@@ -310,7 +340,11 @@ class HttpScriptRunner:
         return response.error, response.open
 
     async def _send(self, stream: bidi_call.InProcessBidiCall, statements: list[pb.Statement]) -> pb.TransactResponse:
-        """Send a batch. An older leader runs only its first statement."""
+        """Send a batch of statements to the open transaction, and return the response.
+
+        A leader that runs an earlier release does not accept batches. Only the first statement is
+        then run.
+        """
         if self._sends_batches:
             batch = pb.TransactRequest.Batch(statements=statements)
             response = await self._timed_exchange(stream, pb.TransactRequest(batch=batch))
@@ -338,7 +372,11 @@ class HttpScriptRunner:
         return response
 
     async def _commit(self, stream: bidi_call.InProcessBidiCall, results: int) -> None:
-        """Commit; ``results`` is how many results of the response depend on the outcome."""
+        """Commit the open transaction.
+
+        ``results`` is the number of results in the HTTP response that belong to this transaction.
+        If the commit times out, they are all reported as having an unknown outcome.
+        """
         self._started_s = time.perf_counter()
         self._results.writes_in_flight = max(1, results)
         response = await stream.exchange(pb.TransactRequest(commit=pb.TransactRequest.Commit()))
@@ -349,7 +387,12 @@ class HttpScriptRunner:
 
     # --- results that are buffered until their transaction ends -----------------------------------
     def _buffer_result(self, result: pb.Result) -> None:
-        """Remove the step that just succeeded, and buffer its result if it ends a SQL string."""
+        """Remove the statement that just succeeded from the queue, and buffer its result until the
+        transaction ends.
+
+        A SQL string with several statements reports only the result of its last one, so the other
+        results are dropped.
+        """
         step = self._steps.parsed[0]
         self._string_changes = result.rows_affected or self._string_changes
         if step.ends_string:
@@ -369,7 +412,9 @@ class HttpScriptRunner:
         self._buffered.append(_BufferedResult(error, self._timing()))
 
     def _void_buffered(self) -> None:
-        """Empty the buffered results of a failed transaction, since it changed nothing."""
+        """Replace the buffered results of successful statements with empty results, because their
+        transaction was rolled back.
+        """
         self._replace_successes(pb.Result())
 
     def _fail_buffered(self, message: str) -> None:
@@ -395,7 +440,11 @@ class HttpScriptRunner:
 
 
 def _require_success(response: pb.TransactResponse) -> None:
-    """Raise for the error of a response that has ended the transaction without a commit."""
+    """Raise if a response reports that the transaction failed.
+
+    The exception is GrpcError (UNAVAILABLE) if sending the request again may succeed, and otherwise
+    _Aborted.
+    """
     # The same request may succeed if it is sent again.
     if response.error.code == SQLITE_ABORT_ROLLBACK:
         raise GrpcError(Code.UNAVAILABLE, response.error.message)
@@ -404,7 +453,8 @@ def _require_success(response: pb.TransactResponse) -> None:
 
 
 def adapt_to_url_transaction(steps: Iterable[ScriptStep]) -> Iterator[ScriptStep]:
-    """Adapt steps to run inside the transaction that the URL option `transaction` opens.
+    """Adapt a script's statements to the URL option `transaction`, which wraps the whole request in
+    one transaction.
 
     BEGIN, COMMIT and ROLLBACK become errors. Savepoint statements run as ordinary statements.
     """
@@ -419,9 +469,10 @@ def adapt_to_url_transaction(steps: Iterable[ScriptStep]) -> Iterator[ScriptStep
 
 
 def is_read_only_script(steps: Iterable[ScriptStep], is_atomic: bool) -> bool:
-    """Return whether a script only reads.
+    """Return whether all statements of a script are read-only.
 
-    Transaction control counts as reading unless ``is_atomic``.
+    Transaction control such as BEGIN counts as read-only, unless ``is_atomic`` says that the URL
+    option `transaction` already wraps the request in a transaction.
     """
     return all(not is_atomic if step.control else sqltext.first_word(step.sql) in READ_ONLY_KEYWORDS for step in steps)
 
@@ -429,7 +480,12 @@ def is_read_only_script(steps: Iterable[ScriptStep], is_atomic: bool) -> bool:
 async def run_read_only_script(
     statements: HttpStatementRunner, results: ResultsWriter, steps: Sequence[ScriptStep]
 ) -> None:
-    """Run a read-only script on one snapshot, which also isolates any transaction in it."""
+    """Run all queries of a read-only script on one snapshot of the database, and write their
+    results.
+
+    BEGIN and COMMIT are only checked for correct nesting, because the snapshot already provides the
+    isolation.
+    """
     started_s, nesting = time.perf_counter(), TransactionNesting()
     queries = (step.to_statement() for step in steps if step.control is None)
     responses = iter(await statements.query_snapshot(queries))

@@ -1,4 +1,6 @@
-"""Execution of a request's single statements as calls of dqlite.v1.SQL."""
+"""Execution of the SQL statements of an HTTP request, by in-process calls of the gRPC service
+dqlite.v1.SQL.
+"""
 
 from __future__ import annotations
 
@@ -47,19 +49,28 @@ CREATE_DENIED_MESSAGE: Final = "there is no database {0}, and only root makes on
 
 
 class RouteCaller(Protocol):
-    """Calls a route of the route table with the credentials of the HTTP client."""
+    """A function that calls one of this server's gRPC methods in process, with the credentials of
+    the HTTP client.
+    """
 
     async def __call__(self, path: str, *arguments: Any) -> Any:
-        """Return the route's response. Raises GrpcError, with the handler's error as its cause."""
+        """Call the gRPC method at ``path`` and return its response.
+
+        Raises GrpcError, with the handler's error as its cause.
+        """
 
 
 async def write_one(
     run: RouteCaller, options: UrlOptions, answer: BufferedResponse, statements: Sequence[pb.Statement]
 ) -> RouteCaller | None:
-    """Fast path for the most common request, a single write: run it and send the response.
+    """Run a request that consists of one write statement, and send the response.
 
-    Returns None if the response was sent. Otherwise the write failed or returned rows, and the
-    result is a ``RouteCaller`` whose next call replays that outcome for the general path.
+    This is the fast path for the most common request.
+
+    Returns None if the response was sent. If the write failed or returned rows, nothing is sent,
+    and the caller must fall back to the general code. The return value is then a replacement for
+    ``run``: its first call returns or raises the saved outcome, so that the write does not run
+    twice.
     """
     request = _request(statements, options, options.connection)
     outcome: pb.ExecuteResponse | GrpcError
@@ -103,7 +114,11 @@ def _request(
 
 
 class HttpStatementRunner:
-    """Runs the single statements of one request in order, and writes their results."""
+    """Runs the SQL statements of one HTTP request in order, and writes their results to the
+    response.
+
+    Transaction control and strings with several statements are handled by ``HttpScriptRunner``.
+    """
 
     def __init__(
         self, run: RouteCaller, options: UrlOptions, results: ResultsWriter, executor: BoundedExecutor
@@ -117,7 +132,9 @@ class HttpStatementRunner:
         self.connection.CopyFrom(options.connection)
 
     def update_counters(self, statement: pb.Statement, result: pb.Result) -> None:
-        """Update last_insert_rowid(), changes() and total_changes() after a statement."""
+        """Record a statement's effect on SQLite's last_insert_rowid(), changes() and
+        total_changes(), so that later statements of the request see it.
+        """
         connection = self.connection
         connection.last_insert_rowid = result.last_insert_rowid
         connection.total_changes += result.total_changes
@@ -128,10 +145,11 @@ class HttpStatementRunner:
     async def write_each(self, statements: Sequence[pb.Statement]) -> None:
         """Run writes as if each were its own transaction: one failure does not stop the rest.
 
-        The statements go to the leader as one batch, which costs about as much as one statement. If
-        one fails, the batch has no effect, and the statements before it are resent without it. More
-        failures are then likely, so later batches tell the leader to continue after errors. An
-        older leader ignores that request, so the batches also become small.
+        For speed, the statements go to the leader as one batch. If a statement fails, the whole
+        batch is rolled back, and the statements that preceded the failed one are sent again. More
+        failures are then likely, so later batches ask the leader to continue after errors. Those
+        batches are also smaller, because a leader that runs an earlier release cannot continue
+        after an error.
         """
         if len(statements) == 1:
             await self.write_atomically(statements)
@@ -157,9 +175,11 @@ class HttpStatementRunner:
                 batch_size = failed
 
     async def write_without_results(self, leading: Sequence[pb.Statement]) -> pb.StatementError | None:
-        """Run statements that are not the last of their SQL string, and so produce no result.
+        """Run the statements that precede the last one in a multi-statement SQL string.
 
-        Returns the first error. As in SQLite, the statements before the error stay committed.
+        They add no results to the response, because a string reports only the result of its last
+        statement. Returns the first error, or None. As in SQLite, the statements before the error
+        stay committed.
         """
         at, batch_size = 0, 1 if self.connection.foreign_keys else len(leading)
         while at < len(leading):
@@ -189,9 +209,11 @@ class HttpStatementRunner:
     async def _execute(
         self, statements: Sequence[pb.Statement], *, each: bool = False, results: int | None = None
     ) -> pb.ExecuteResponse:
-        """Send one Execute call.
+        """Run write statements on the leader with one Execute call, and return its response.
 
-        ``results`` is how many results depend on it, by default one per statement.
+        ``results`` is the number of results in the HTTP response that belong to this call, by
+        default one per statement. If the call times out, they are all reported as having an unknown
+        outcome.
         """
         request = _request(statements, self._options, self.connection, each=each)
         self._results.writes_in_flight = results or len(statements)
@@ -347,9 +369,12 @@ class HttpStatementRunner:
 
     # --- databases --------------------------------------------------------------------------
     async def _call_creating_database(self, path: str, request: Any) -> Any:
-        """Call a route. If the database is missing, create it and retry.
+        """Call the gRPC method at ``path``.
 
-        The database is not created for a request that would fail on an empty database.
+        If the database is missing and the request may create it, create it and retry.
+
+        A request that would fail on an empty database gets that error instead, and no database is
+        created.
         """
         try:
             return await self._run(path, request)
@@ -362,7 +387,11 @@ class HttpStatementRunner:
 
 
 def require_creatable_database(refused: GrpcError, options: UrlOptions) -> None:
-    """Re-raise unless the call failed because of a missing database that the request may create."""
+    """Check that the error ``refused`` can be resolved by creating the database.
+
+    Returns normally if the database is missing and the URL options allow creating it. Otherwise
+    raises GrpcError.
+    """
     if not isinstance(refused.__cause__, DatabaseNotFound):
         raise refused
     if not options.may_create_database:
@@ -383,13 +412,21 @@ async def create_database(run: RouteCaller, name: str) -> bool:
 
 
 def _leading_batch(statements: Sequence[pb.Statement]) -> Sequence[pb.Statement]:
-    """Return the leading statements that can share one call; at least the first."""
+    """Return the longest prefix of ``statements`` that can be sent as one batch.
+
+    PRAGMA and VACUUM must run alone. The prefix always includes the first statement.
+    """
     alone = (number for number, statement in enumerate(statements) if UNBATCHABLE_PATTERN.match(statement.sql))
     return statements[: max(1, next(alone, len(statements)))]
 
 
 def dry_run_request(request: pb.ExecuteRequest | pb.QueryRequest) -> pb.ExecuteResponse | pb.QueryResponse | None:
-    """Return the error response of an empty database to ``request``, or None. Blocks."""
+    """Try ``request`` on an empty scratch database.
+
+    Return the error response if it fails there, and otherwise None.
+
+    This function blocks, so call it in a worker thread.
+    """
     statements: Sequence[pb.Statement]
     if isinstance(request, pb.QueryRequest):
         if request.more:  # each query gets its own result

@@ -25,7 +25,11 @@ NO_SPACE_MESSAGE: Final = (
 
 
 class RequestTempFiles:
-    """The temporary files of one request. Call the blocking methods through ``run``."""
+    """The temporary files of one HTTP request.
+
+    The synchronous methods block on disk I/O. Pass them to ``run``, which calls them in a worker
+    thread.
+    """
 
     def __init__(self, directory: str, long_jobs: asyncio.Semaphore) -> None:
         self._directory = Path(directory)
@@ -45,7 +49,10 @@ class RequestTempFiles:
             raise
 
     async def run_long(self, job: Callable[..., T], *arguments: Any) -> T:
-        """Run a job that takes time in proportion to the database; only a few run at once."""
+        """Run a slow job, such as vacuuming a copy of a database, in a worker thread.
+
+        Only a few such jobs run at once on a server.
+        """
         async with self._long_jobs:
             return await self.run(job, *arguments)
 
@@ -71,7 +78,10 @@ class RequestTempFiles:
         self._cleanup.callback(close)
 
     def append(self, file: IO[bytes], data: bytes) -> None:
-        """Write to a file. Raises GrpcError rather than use the space reserved for the Raft log."""
+        """Append data to a temporary file.
+
+        Raises GrpcError if that would use disk space that is reserved for the Raft log.
+        """
         if file.tell() + len(data) > CHUNK_BYTES:
             self.require_space(len(data))
         rest = memoryview(data)
@@ -80,14 +90,18 @@ class RequestTempFiles:
         file.flush()
 
     def require_space(self, size_bytes: int) -> int:
-        """Return the space usable for temporary files; raise GrpcError if below ``size_bytes``."""
+        """Return the number of bytes that are free for temporary files; raise GrpcError if that is
+        less than ``size_bytes``.
+        """
         usable_bytes = available_temporary_bytes(OsDisk(), str(self._directory))
         if usable_bytes < size_bytes:
             raise GrpcError(Code.RESOURCE_EXHAUSTED, NO_SPACE_MESSAGE)
         return usable_bytes
 
     async def close(self) -> None:
-        """Remove all files, once the job that may still be running has ended."""
+        """Wait for any job that is still running in the worker thread, then remove the request's
+        temporary files.
+        """
         self.is_closed = True
         await self.executor.run(self._cleanup.close)
 
@@ -101,7 +115,9 @@ class TempFileSpace:
 
     @asynccontextmanager
     async def for_request(self) -> AsyncIterator[RequestTempFiles]:
-        """Yield the files of one request, and remove them afterwards."""
+        """Provide the temporary files of one request as a context manager, which removes them on
+        exit.
+        """
         scratch = RequestTempFiles(self._directory, self._long_jobs)
         try:
             yield scratch
