@@ -1,4 +1,4 @@
-"""The in-memory auth state: the leader's speculative copy and every member's committed copy."""
+"""The in-memory copies of users and roles: the leader's uncommitted copy, and the committed one."""
 
 from __future__ import annotations
 
@@ -16,12 +16,16 @@ RELOAD_TIMEOUT_S = 7.0  # etcd's request timeout at its default election timeout
 
 
 class AuthCache:
-    """Caches users and roles twice: the writer's speculative state, and the committed state.
+    """Holds two in-memory copies of the users and roles: the writer's state and the committed
+    state.
 
-    The writer's state runs ahead of the commit and may be rolled back. The committed state follows
-    the auth version in the metadata of applied entries. If this member wrote the entry, it already
-    has the new state. Otherwise the committed state is *stale* until it has been reloaded from the
-    tables, and callers of ``committed_state`` wait for the reload.
+    The writer's state is used by the leader's writer thread. It includes changes that are not
+    committed yet and may be rolled back.
+
+    The committed state is kept on every member. A log entry that changes users or roles names the
+    version of the new state. If this member wrote the entry, it already has that state in memory.
+    Otherwise the committed state is *stale* until it has been reloaded from the tables, and callers
+    of ``committed_state`` wait for the reload.
     """
 
     def __init__(self) -> None:
@@ -46,19 +50,28 @@ class AuthCache:
 
     # --- writer --------------------------------------------------------------------------------
     def load_writer_state(self, session: SqlConnection) -> None:
-        """Create the auth tables if they are missing, and load the writer's state from them."""
+        """Load users and roles from the tables into the copy that the leader's writer thread uses.
+
+        The auth tables are created first if they are missing.
+        """
         tables.create_tables(session)
         self.writer_state = self.last_published_state = tables.load_state(session)
         self._prepared = {}
 
     def apply_change(self, session: SqlConnection, request: object) -> None:
-        """Apply a change of users or roles to the writer's state; see ``tables.apply_change``."""
+        """Write a change of users or roles to the tables and to the leader's uncommitted copy of
+        them.
+
+        Raises an AuthRefusal before anything is written.
+        """
         self.writer_state = tables.apply_change(session, self.writer_state, request)
 
     def store_token(self, session: SqlConnection, caller: Caller | None, sha256: bytes) -> None:
-        """Store a login token for the caller, whose password was verified at ``caller.revision``.
+        """Store the hash of a new login token for the caller.
 
-        Raises AuthNotEnabled, or AuthOldRevision if users or roles have changed since then.
+        ``caller.revision`` is the auth revision at which the password was verified. Raises
+        AuthOldRevision if users or roles have changed since then, and AuthNotEnabled if
+        authentication is off.
         """
         if not self.writer_state.enabled:
             raise AuthNotEnabled
@@ -67,7 +80,12 @@ class AuthCache:
         tables.add_token(session, sha256, caller.name)
 
     def publish_version(self) -> bytes | None:
-        """End a batch: return the auth version for its entry metadata, or None if unchanged."""
+        """Return the version of the users and roles to record in the log entry of a finished write
+        batch.
+
+        Returns None if the batch did not change them. The new state stays in memory until the entry
+        is applied, so that this member need not reload it.
+        """
         state = self.writer_state
         if state is self.last_published_state:
             return None
@@ -76,7 +94,11 @@ class AuthCache:
 
     # --- loop ----------------------------------------------------------------------------------
     def on_applied(self, version: bytes) -> None:
-        """Handle a committed batch that changed the auth state to ``version``."""
+        """Update the cached users and roles after a log entry that changed them has been applied.
+
+        If this member wrote the entry, the state with this ``version`` is already in memory and is
+        installed. Otherwise the cache is marked stale until it is reloaded from the tables.
+        """
         self._change_count += 1
         prepared = self._prepared.pop(version, None)
         if prepared is not None:
@@ -89,14 +111,15 @@ class AuthCache:
             self._reload_needed.set()
 
     def reload(self, session: SqlConnection) -> None:
-        """Load the committed state from the tables, after startup or a snapshot install."""
+        """Load the committed users and roles from the tables, after startup or a snapshot install."""
         self._change_count += 1
         self._install(tables.load_state(session))
 
     async def committed_state(self) -> AuthState:
-        """Return the committed state, once it is as new as the last applied batch.
+        """Return the committed users and roles, including the changes of all applied log entries.
 
-        Raises RequestTimeout if the reload takes longer than ``RELOAD_TIMEOUT_S``.
+        If the cache is stale, this waits until it has been reloaded from the tables. Raises
+        RequestTimeout if that takes longer than ``RELOAD_TIMEOUT_S``.
         """
         if self._stale:
             try:
@@ -108,21 +131,37 @@ class AuthCache:
         return self.state
 
     async def wait_until_stale(self) -> int:
-        """Wait until the committed state is stale; return the counter for ``finish_reload``."""
+        """Wait until the cached users and roles are out of date and must be reloaded from the
+        tables.
+
+        Returns the number of changes seen so far. Pass it to ``finish_reload``, which uses it to
+        detect a further change during the reload.
+        """
         await self._reload_needed.wait()
         return self._change_count
 
     def finish_reload(self, serial: int, state: AuthState) -> None:
-        """Install a reloaded state, unless it changed again since ``wait_until_stale`` returned."""
+        """Put users and roles that were reloaded from the tables into the cache.
+
+        ``serial`` is the change count that ``wait_until_stale`` returned before the reload. If
+        another change has been applied since then, ``state`` may be out of date and is discarded.
+        """
         if serial == self._change_count and self._stale:
             self._install(state)
 
     def subscribe(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` synchronously whenever an auth change is applied, before any reload."""
+        """Register ``callback`` to be called whenever a change of users or roles is applied.
+
+        The call is synchronous, and happens before the cache holds the new state.
+        """
         self._listeners.append(callback)
 
     async def wait_for_change(self) -> None:
-        """Wait until the state has changed since the last call and is loaded. One waiter only."""
+        """Wait until users or roles have changed since the previous call and the cache has the
+        change.
+
+        Only one task may wait at a time.
+        """
         while not self._state_changed.is_set():
             await self._state_changed.wait()
         self._state_changed.clear()

@@ -1,4 +1,4 @@
-"""A bounded queue that serves groups of waiters in rotation, at every level of a hierarchy."""
+"""A bounded wait queue that serves groups of waiters, such as clients and users, round-robin."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ GroupPath = tuple[Hashable, ...]
 
 
 class _Group:
-    """The waiters whose paths share a prefix. The last level holds one waiter each."""
+    """A node in the fair queue's tree: the waiters that share, say, one client address or one user.
+
+    Its children are the subgroups. Each leaf is a single waiter.
+    """
 
     __slots__ = ("children", "rank", "size")
 
@@ -27,11 +30,14 @@ class _Group:
 
 
 class FairQueue:
-    """Hands out a fixed number of slots. Event loop only.
+    """A semaphore that shares its slots fairly among groups of waiters.
 
-    A waiter names its groups from the widest to the narrowest, such as an address and then a user.
-    Sibling groups take turns however many waiters each has, and a group that was just served goes
-    last. When the queue is full, the newest waiter of the largest group is refused.
+    Use it only on the event loop.
+
+    Groups are nested. Each waiter gives a path of group names from the widest to the narrowest,
+    such as (client address, user). Groups with the same parent are served round-robin, regardless
+    of how many waiters each has. When the queue is full, the newest waiter of the largest group is
+    refused.
     """
 
     def __init__(self, slots: int, max_waiting: int) -> None:
@@ -52,7 +58,11 @@ class FairQueue:
         return self._free == self._slots
 
     async def acquire(self, path: GroupPath) -> None:
-        """Wait for a slot, which the caller must release. Raises TooManyRequests."""
+        """Wait for a slot as a member of the groups in ``path``. The caller must release the slot.
+
+        Raises TooManyRequests if the queue overflows and this is the newest waiter of the largest
+        group.
+        """
         granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._insert((*path, granted))
         if self._root.size > self._max_waiting:
@@ -74,7 +84,11 @@ class FairQueue:
         self._dispatch()
 
     def penalize(self, path: GroupPath) -> None:
-        """Make the groups on ``path`` yield to others for a few rounds, even after they empty."""
+        """Lower the priority of the waiter groups in ``path``, such as a client address and a user.
+
+        For the next few rounds, other groups are served first. The penalty is remembered even while
+        a group has no waiters.
+        """
         parent: _Group | None = self._root
         for depth, key in enumerate(path, 1):
             rank = self._clock + 1 + PENALTY_ROUNDS * (len(parent.children) if parent else 0)

@@ -1,4 +1,4 @@
-"""Revocation for operations that outlast their permission check, such as open transactions."""
+"""Stopping long operations, such as open transactions, when their user loses permission."""
 
 from __future__ import annotations
 
@@ -15,17 +15,25 @@ PermissionCheck = Callable[[AuthState, Caller | None], None]
 
 
 class RevocableGrant:
-    """The permission on which a running operation depends. Event loop only.
+    """Detects when a long-running operation loses the permission it needs. Event loop only.
 
-    It is revoked when a committed change removes the permission or changes the user's password.
-    Unrelated changes and expired tokens do not revoke it. A grant does not replace the initial
-    check: on a lagging member, it takes effect with the first state that permits the operation.
+    The grant is revoked when a committed change removes the permission or changes the user's
+    password. Unrelated changes and expired tokens do not revoke it.
+
+    The operation must still be authorized when it starts. A lagging member may not know of the
+    permission yet, so the grant can be revoked only after this member has seen a state that permits
+    the operation.
     """
 
     def __init__(
         self, auth_cache: AuthCache, caller: Caller | None, require: PermissionCheck, on_revoked: Callable[[], None]
     ) -> None:
-        """``on_revoked`` runs once, soon after the revocation, unless the grant is closed first."""
+        """Start to check the caller's permission with ``require`` after each change of users or
+        roles.
+
+        ``on_revoked`` is called once, soon after the permission is lost, unless the grant is closed
+        first.
+        """
         self.is_revoked = False
         self._auth_cache = auth_cache
         self._name = "" if caller is None else caller.name
@@ -42,7 +50,7 @@ class RevocableGrant:
             raise PermissionDenied
 
     def close(self) -> None:
-        """Stop following changes. May be called more than once."""
+        """Stop checking the permission when users or roles change. May be called more than once."""
         self._auth_cache.observers.pop(self._observe, None)
         if self._notification is not None:
             self._notification.cancel()
@@ -74,7 +82,10 @@ class RevocableGrant:
 async def cancel_on_revocation(
     auth_cache: AuthCache, caller: Caller | None, require: PermissionCheck
 ) -> AsyncIterator[None]:
-    """Cancel the block and raise PermissionDenied if the caller loses the required permission."""
+    """Run an ``async with`` block that is cancelled if the caller loses the required permission.
+
+    PermissionDenied is raised in that case.
+    """
     scope = asyncio.timeout(None)
     try:
         async with scope:

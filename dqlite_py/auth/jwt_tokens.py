@@ -43,13 +43,17 @@ class SigningKeys(NamedTuple):
 
 
 class JwtTokens:
-    """Tokens as with etcd's ``--auth-token jwt``, valid until they expire or users or roles change.
+    """Issues and verifies JWT login tokens, like etcd's ``--auth-token jwt``.
 
-    With only a public key, the member accepts tokens that were signed elsewhere and issues none.
+    A token is valid until it expires, or until any user or role changes. A member that has only a
+    public key accepts tokens that were signed elsewhere, and issues none.
     """
 
     def __init__(self, keys: SigningKeys, *, ttl_s: float, wall_s: Callable[[], float]) -> None:
-        """``wall_s`` returns the current Unix time."""
+        """Set up tokens that are valid for ``ttl_s`` seconds.
+
+        ``wall_s`` returns the current Unix time.
+        """
         self._method, self._sign_key, self._verify_key = keys
         self._ttl_s = ttl_s
         self._wall_s = wall_s
@@ -62,7 +66,10 @@ class JwtTokens:
         return jwt.encode(claims, self._sign_key, algorithm=self._method)
 
     async def identify_caller(self, token: str) -> Caller:
-        """Return the token's user and the auth revision at its issue. Raises InvalidAuthToken."""
+        """Verify a JWT, and return its user and the auth revision at which it was issued.
+
+        Raises InvalidAuthToken.
+        """
         try:
             claims: dict[str, Any] = jwt.decode(
                 token,
@@ -95,9 +102,10 @@ def _finite_number(value: Any) -> float | None:
 
 
 def load_signing_keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKeys:
-    """Parse PEM keys. For HMAC, ``private_pem`` is the secret itself. Raises InvalidSigningKey.
+    """Parse the PEM keys with which JWTs are signed and verified. Raises InvalidSigningKey.
 
-    The keys are tested with the method, so that a mismatch is found before the first login.
+    For an HMAC method, ``private_pem`` is the secret itself. The keys are tried with the signing
+    method, so that a mismatch is found before the first login.
     """
     keys = _parse_keys(method, private_pem, public_pem)
     try:

@@ -33,10 +33,11 @@ _HOST_BITS: Final = 64  # of an IPv6 address; one machine can use them all
 
 
 class PasswordHasher:
-    """Runs bcrypt at one cost. Event loop only.
+    """Hashes and verifies passwords with bcrypt on worker threads. Use it only on the event loop.
 
-    Checks wait in a `FairQueue` by client address, then user, then password. Every method raises
-    TooManyRequests if the queue is full and the caller belongs to its largest group.
+    ``cost`` is bcrypt's work factor for new hashes. Checks wait in a queue that is shared fairly
+    among client addresses, then among users, then among passwords. If the queue is full, every
+    method raises TooManyRequests for a caller in the group with the most waiters.
     """
 
     def __init__(self, cost: int = DEFAULT_BCRYPT_COST) -> None:
@@ -53,10 +54,11 @@ class PasswordHasher:
         return base64.b64encode(await self._run((None,), partial(self._hash, plain))).decode()
 
     async def check_password(self, stored: bytes | None, password: str, *, client: str, user: str) -> bool:
-        """Return whether ``password`` matches the stored hash of ``user``.
+        """Return whether ``password`` matches ``stored``, the bcrypt hash of the user's password.
 
-        ``stored`` is None if there is no such user. That check takes as long as any other, and all
-        unknown names share one group, so inventing names gains a client nothing.
+        ``stored`` is None if there is no such user. The check then takes as long as for a real
+        user. All unknown user names count as one user in the fair queue, so a client cannot get
+        more checks by inventing names.
         """
         if stored is None:
             return await self.run_credential_check(self._reject_slowly, client=client)
@@ -66,7 +68,12 @@ class PasswordHasher:
     async def run_credential_check(
         self, check: Callable[[], bool], client: str, user: str = "", password: bytes = b""
     ) -> bool:
-        """Run a slow check of a credential. After a failure, other clients and users go first."""
+        """Run ``check``, a slow verification of a credential, on a worker thread and return its
+        result.
+
+        If the credential is wrong, this client address and user get a lower priority in the queue
+        for a while.
+        """
         account = _client_group(client), user
         is_valid = await self._run((*account, password), check)
         if not is_valid:
@@ -83,7 +90,11 @@ class PasswordHasher:
         return bcrypt.hashpw(plain, bcrypt.gensalt(self._cost, b"2a"))
 
     async def _run(self, path: GroupPath, work: Callable[[], T]) -> T:
-        """Work that has begun keeps its slot until it ends, even if the caller is cancelled."""
+        """Wait for a slot in the fair queue, then run ``work`` on a worker thread and return its
+        result.
+
+        Work that has begun keeps its slot until it ends, even if the caller is cancelled.
+        """
         await self._queue.acquire(path)
         try:
             if self._executor is None:
@@ -96,7 +107,11 @@ class PasswordHasher:
         return await asyncio.shield(running)
 
     def _release_after_throttle(self, began_s: float, _finished: object) -> None:
-        """Release the slot. During a login flood on a busy machine, wait before releasing it."""
+        """Release the queue slot of a finished bcrypt computation.
+
+        If many logins are waiting and the machine is busy, the release is delayed, which leaves CPU
+        time for other work.
+        """
         if self._queue.waiter_count > _UNTHROTTLED_WAITING and TENANT_THROTTLE.record_activity():
             pause_s = TENANT_THROTTLE.pause_s(monotonic() - began_s)
             asyncio.get_running_loop().call_later(pause_s, self._release)
@@ -119,7 +134,10 @@ def _lower_priority() -> None:
 
 
 def _client_group(client: str) -> str | int:
-    """Return the key under which a client address waits: itself, or its /64 for IPv6."""
+    """Return the name by which the password queue groups a client's requests.
+
+    This is the client's address, or for IPv6 its /64 prefix.
+    """
     try:
         address = ip_address(client)
     except ValueError:  # a Unix socket

@@ -28,9 +28,9 @@ GATEWAY_METADATA_KEY = "grpcgateway-accept"
 class AuthService:
     """Logs clients in, identifies the caller of a request, and manages users and roles.
 
-    Changes go through the Raft log, and the leader authorizes each against the state on which it
-    executes. Reads are linearizable. Every method may raise an AuthRefusal or an error of the
-    replica. Only the revision is set in response headers.
+    Changes go through the Raft log, and the leader checks the caller's permission just before it
+    executes each change. Reads are linearizable. Every method may raise an AuthRefusal, or a
+    replication error such as NoLeader. Only the revision is set in response headers.
     """
 
     def __init__(
@@ -43,7 +43,11 @@ class AuthService:
         *,
         trusts_certificates: bool = False,
     ) -> None:
-        """With ``trusts_certificates``, a client certificate's common name identifies a user."""
+        """Set up the Auth service.
+
+        With ``trusts_certificates``, the common name in a client's TLS certificate is accepted as
+        its user name.
+        """
         self.cache = cache
         self.audit = AuditLog()
         self._replica = replica
@@ -53,7 +57,9 @@ class AuthService:
         self._trusts_certificates = trusts_certificates
 
     async def run(self) -> None:
-        """Maintain the committed state, tokens and the audit log until cancelled."""
+        """Run the background tasks until cancelled: reloading users and roles, token expiry and
+        auditing.
+        """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._reload_when_stale())
             group.create_task(self._tokens.run())
@@ -69,10 +75,10 @@ class AuthService:
 
     # --- identifying callers ----------------------------------------------------------------------
     async def identify_caller(self, metadata: Mapping[str, str | bytes], certificate_name: str | None) -> Caller | None:
-        """Return the caller of a request; None without credentials or with authentication off.
+        """Return the authenticated user of a request, from its token or its client certificate.
 
-        A token takes precedence over the name in a verified client certificate. Raises
-        InvalidAuthToken.
+        The token takes precedence. Returns None if the request has no credentials or authentication
+        is off. Raises InvalidAuthToken.
         """
         state = await self.cache.committed_state()
         if not state.enabled:
@@ -85,19 +91,20 @@ class AuthService:
         return None if name is None else Caller(name, state.revision)
 
     def certificate_user(self, metadata: Mapping[str, str | bytes], certificate_name: str | None) -> str | None:
-        """Return the user that a verified client certificate names, or None if it is not trusted.
+        """Return the user name from a verified client certificate, or None if it cannot be trusted.
 
-        A request through a gateway is never trusted, because the certificate is the gateway's own
-        (etcd behaviour).
+        The certificate of a request that came through a gRPC gateway is never trusted, because it
+        identifies the gateway, not the client (etcd behaviour).
         """
         trusted = self._trusts_certificates and GATEWAY_METADATA_KEY not in metadata
         return certificate_name or None if trusted else None
 
     async def authenticate(self, request: rpc.AuthenticateRequest, client: str = "") -> rpc.AuthenticateResponse:
-        """Return a token for a correct password, and audit the attempt from address ``client``.
+        """Log a user in: verify the password and return a token.
 
-        Raises AuthNotEnabled, NoPasswordUser, WrongPassword or TooManyRequests. If users or roles
-        change during the password check, the check is repeated.
+        The attempt is written to the audit log with ``client``, the client's address. If users or
+        roles change during the password check, the check is repeated. Raises AuthNotEnabled,
+        NoPasswordUser, WrongPassword or TooManyRequests.
         """
         try:
             response = await self._authenticate(request, client)
@@ -152,8 +159,8 @@ class AuthService:
     ) -> rpc.AuthUserChangePasswordResponse:
         """Change a user's password, which invalidates that user's tokens.
 
-        If the request has no password, its hash is stored instead. If it has neither, no password
-        will match (etcd behaviour).
+        If the request has no plaintext password, its ``hashedPassword`` field is stored as it is.
+        If both are empty, no password will match (etcd behaviour).
         """
         hashed = rpc.AuthUserChangePasswordRequest(name=request.name)
         hashed.hashedPassword = request.hashedPassword
@@ -228,11 +235,12 @@ class AuthService:
         return await self.cache.committed_state()
 
     async def state_for_authorizing_change(self) -> AuthState:
-        """Return an auth state recent enough to authorize a change that the leader will not check.
+        """Return users and roles that are recent enough to authorize a write on this member.
 
-        A follower needs a read barrier. The leader's own state suffices: it has acknowledged
-        nothing that it has not applied, and a deposed leader cannot commit the change. So the
-        leader can reject a change immediately, even without a quorum.
+        This is for writes that the leader does not authorize again when it executes them. A
+        follower first waits for a read barrier. The leader uses its local state, because it has
+        applied every change that it acknowledged, and because a deposed leader could not commit the
+        write anyway. The leader can therefore reject a write immediately, even without a quorum.
         """
         return await (self.cache.committed_state() if self._replica.is_leader else self.linearizable_state())
 

@@ -1,7 +1,7 @@
 """An immutable snapshot of users and roles, and the permission checks against it.
 
-Every change creates a new state. The leader's writer, its rollbacks and the readers of the
-committed state can therefore share states between threads without a lock.
+Every change creates a new snapshot. Threads can therefore share snapshots without a lock, and a
+rollback only has to return to an earlier one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,11 @@ READWRITE = auth_pb2.Permission.READWRITE
 
 
 class Caller(NamedTuple):
-    """The authenticated user of a request, and the auth revision at which it was authenticated."""
+    """The authenticated user of a request.
+
+    ``revision`` is etcd's auth revision, the version of users and roles, at the time of
+    authentication.
+    """
 
     name: str
     revision: int
@@ -46,7 +50,10 @@ class RangePermission(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A user account. ``password`` is a bcrypt hash, or empty if no password matches."""
+    """A user account: its password and its roles.
+
+    ``password`` is a bcrypt hash. If it is empty, every login with a password fails.
+    """
 
     password: bytes
     no_password: bool
@@ -57,9 +64,9 @@ class User:
 class AuthState:
     """All users and roles at one moment, and whether authentication is enabled.
 
-    ``version`` identifies the state: equal versions mean equal states on every member, even after
-    speculation was rolled back. ``revision`` is etcd's auth revision, which counts changes except
-    for enabling authentication.
+    ``version`` identifies the content: equal versions mean equal states on every member, even after
+    uncommitted changes were rolled back. ``revision`` is etcd's auth revision, a counter that every
+    change increments, except for enabling authentication.
     """
 
     version: bytes = b""
@@ -71,15 +78,19 @@ class AuthState:
     _key_sets: dict[str, tuple[KeySet, KeySet]] = field(default_factory=dict, compare=False)
 
     def require_read(self, caller: Caller | None, key: bytes, range_end: bytes) -> None:
-        """Raise unless the caller may read the key range; see ``require_write``."""
+        """Raise an AuthRefusal if authentication is on and the caller may not read the key range.
+
+        The error is UserEmpty for an anonymous caller, AuthOldRevision if users or roles have
+        changed since the caller was authenticated, and otherwise PermissionDenied.
+        """
         if self.enabled:
             self._require(caller, key, range_end, 0)
 
     def require_write(self, caller: Caller | None, key: bytes, range_end: bytes) -> None:
-        """Raise unless the caller may write the key range or authentication is disabled.
+        """Raise an AuthRefusal if authentication is on and the caller may not write the key range.
 
-        Raises UserEmpty, PermissionDenied, or AuthOldRevision if users or roles have changed since
-        the caller was authenticated. Source: etcd behaviour.
+        As in etcd, the error is UserEmpty for an anonymous caller, AuthOldRevision if users or
+        roles have changed since the caller was authenticated, and otherwise PermissionDenied.
         """
         if self.enabled:
             self._require(caller, key, range_end, 1)
@@ -104,7 +115,9 @@ class AuthState:
             raise PermissionDenied
 
     def require_same_read_access(self, earlier: AuthState, caller: Caller | None) -> None:
-        """Raise an AuthRefusal unless the caller can still read all that ``earlier`` allowed."""
+        """Raise an AuthRefusal if the caller has lost any read permission since the state
+        ``earlier``.
+        """
         self.require_user(caller)
         if earlier.is_root(caller):
             self.require_root(caller)
@@ -159,7 +172,11 @@ class KeySet:
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, intervals: Iterable[tuple[bytes, bytes]]) -> None:
-        """Merge ``(key, range_end)`` pairs. An empty end means one key, a zero byte no limit."""
+        """Build the set from ``(key, range_end)`` pairs in etcd's notation.
+
+        An empty ``range_end`` means a single key, and a zero byte means that there is no upper
+        limit.
+        """
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []  # None: to the end of the key space
         for start, end in sorted(map(_bounds, intervals), key=lambda bounds: bounds[0]):
@@ -172,8 +189,8 @@ class KeySet:
     def covers(self, key: bytes, range_end: bytes) -> bool:
         """Return whether every key of the range is in the set.
 
-        An empty range is covered if its start key is. etcd does the same, except that its search
-        among several permissions can miss the matching one.
+        An empty range counts as covered if its start key is in the set. etcd has the same rule, but
+        with several permissions it can overlook the one that contains the start key.
         """
         start, end = _bounds((key, range_end))
         at = bisect_right(self._starts, start) - 1
@@ -184,7 +201,7 @@ class KeySet:
 
 
 def is_valid_range(key: bytes, range_end: bytes) -> bool:
-    """Return whether the key range can contain a key, which a permission requires."""
+    """Return whether a key range is valid in a permission, that is, whether it can contain any key."""
     return bool(key) and (not range_end or range_end == UNBOUNDED_RANGE_END or key < range_end)
 
 

@@ -66,7 +66,7 @@ def tables_exist(session: SqlConnection) -> bool:
 
 
 def load_state(session: SqlConnection) -> AuthState:
-    """Read the auth state from the tables; return the initial state if it never changed."""
+    """Read the users and roles from the tables. A database that has none gives the initial state."""
     if not tables_exist(session):
         return AuthState()
     heads = list(session.execute("SELECT version, revision, enabled FROM auth"))
@@ -95,7 +95,10 @@ def load_state(session: SqlConnection) -> AuthState:
 
 
 def add_token(session: SqlConnection, sha256: bytes, user: str) -> None:
-    """Store a token's hash. If the user already has ``MAX_TOKENS_PER_USER``, evict one."""
+    """Store the hash of a user's login token.
+
+    If the user already has ``MAX_TOKENS_PER_USER`` tokens, a random one of them is deleted.
+    """
     query = "SELECT 1 FROM auth_tokens WHERE user=? LIMIT 1 OFFSET ?"
     if list(session.execute(query, (user, MAX_TOKENS_PER_USER - 1))):
         # The table records no ages. Hashes are random, so the next one is a random choice.

@@ -45,7 +45,7 @@ class TokenProvider(Protocol):
         """Return the user that the token belongs to. Raises InvalidAuthToken."""
 
     async def run(self) -> None:
-        """Run background maintenance until cancelled."""
+        """Run the provider's background work, such as deleting expired tokens, until cancelled."""
 
 
 class AuthCommands(Protocol):
@@ -53,7 +53,7 @@ class AuthCommands(Protocol):
 
     @property
     def revision(self) -> int:
-        """The store's committed revision on this member."""
+        """The key-value store's committed revision on this member."""
 
     def change(self, request: Any, caller: Caller | None) -> Awaitable[Any]:
         """Execute a change of users or roles on the leader, and return its response."""
@@ -62,7 +62,7 @@ class AuthCommands(Protocol):
         """Store a token. Raises AuthOldRevision if users or roles changed since the login began."""
 
     def expire(self, hashes: Sequence[bytes]) -> Awaitable[None]:
-        """Delete expired tokens. The command is never forwarded, so this member must lead."""
+        """Delete expired login tokens through the Raft log. Only the leader may call this."""
 
 
 class _CachedToken(NamedTuple):
@@ -72,11 +72,12 @@ class _CachedToken(NamedTuple):
 
 
 class SimpleTokens:
-    """Tokens as with etcd's ``--auth-token simple``: 16 letters, a dot and a log index.
+    """Issues and verifies random login tokens, like etcd's ``--auth-token simple``.
 
-    A token is valid for at least ``ttl_s`` after its last use on any member, and is deleted within
-    a further 30 % of that time. It stands for its user at the *current* auth revision (etcd
-    behaviour).
+    A token consists of 16 letters, a dot and a Raft log index. It is valid for at least ``ttl_s``
+    after its last use on any member, and is deleted at most 1.3 times ``ttl_s`` after that use.
+    Unlike a JWT, it always carries its user's current permissions and does not become outdated when
+    roles change (etcd behaviour).
     """
 
     def __init__(
@@ -104,7 +105,7 @@ class SimpleTokens:
 
     # --- tokens --------------------------------------------------------------------------------
     async def issue_token(self, caller: Caller) -> str:
-        """Return a new token, once it is committed."""
+        """Create a random login token, and return it once its hash is committed to the Raft log."""
         letters = "".join(
             string.ascii_letters[self._random.randrange(0, len(string.ascii_letters))]
             for _ in range(TOKEN_LETTER_COUNT)
@@ -113,7 +114,11 @@ class SimpleTokens:
         return f"{letters}.{self._replica.applied_index}"
 
     async def identify_caller(self, token: str) -> Caller:
-        """Return the token's user. A member that lags behind the token's index catches up first."""
+        """Return the user that a login token belongs to. Raises InvalidAuthToken.
+
+        The token ends with the Raft log index at which it was issued. If this member has not
+        applied that index yet, it catches up before it looks the token up.
+        """
         letters, _, index = token.partition(".")
         sha256 = _sha256(letters)
         state = await self._auth_cache.committed_state()
@@ -152,10 +157,11 @@ class SimpleTokens:
                 log.info("tokens not looked after", extra={"reason": str(failure)})
 
     async def report_usage_and_expire(self) -> None:
-        """Report the tokens used since the last call to the leader; if leading, expire tokens.
+        """Send the leader the list of login tokens that were used since the last report.
 
-        Raises the replica's errors. Tokens that could not be reported are included in the next
-        call.
+        If this member is the leader, it then deletes the expired tokens. Errors of the call to the
+        leader or of the deletion propagate. Tokens that could not be reported are included in the
+        next report.
         """
         used, self._used = self._used, set()
         if used:
@@ -169,11 +175,13 @@ class SimpleTokens:
             await self._expire()
 
     def leadership_started(self, term: int) -> None:  # noqa: ARG002 (the contract's shape)
-        """Give every token a full TTL, because a new leader does not know when it was last used."""
+        """Restart the TTL of every token, because a new leader does not know when they were last
+        used.
+        """
         self._deadlines_s.clear()
 
     def leadership_stopped(self) -> None:
-        """Forget all deadlines."""
+        """Forget the expiry times of all tokens, which only the leader tracks."""
         self._deadlines_s.clear()
 
     async def _serve_touch(self, payload: bytes) -> bytes:

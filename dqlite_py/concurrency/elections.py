@@ -22,12 +22,14 @@ class ElectionService:
     async def campaign(
         self, client: KeyspaceClient, request: election_pb2.CampaignRequest
     ) -> election_pb2.CampaignResponse:
-        """Enter the election and return once the caller is the leader.
+        """Enter the election and return once the caller is the election's leader.
 
-        The caller stays leader until its key is deleted or its lease ends. A lease that is already
-        a candidate keeps its position and takes the new value. The response has the header of the
-        transaction that entered the election (etcd behaviour). Raises LeaseNotFound. Raises
-        ElectionNotLeader if the lease ended during the wait, a case that etcd does not report.
+        The caller stays leader until its key is deleted or its lease ends. A second campaign with
+        the same lease keeps its position in the queue and replaces the value. The response carries
+        the header of the transaction with which this call joined the queue (etcd behaviour).
+
+        Raises LeaseNotFound. Raises ElectionNotLeader if the lease ended during the wait, a case
+        that etcd does not report.
         """
         contender = await locks.enqueue_contender(client, request.name, request.lease, request.value)
         try:

@@ -32,11 +32,10 @@ WatchCallback = Callable[[rpc.WatchResponse], Awaitable[bool]]
 
 
 class KeyspaceClient(Protocol):
-    """Access to the keyspace on this member, with the permissions of the client that wants the
-    lock.
+    """The key-value, lease and watch calls with which the lock and election services are built.
 
-    Responses have complete headers. Each method raises what the client would get from the same
-    call.
+    The calls run on this member, with the permissions of the client that requested the lock. They
+    return the same headers and raise the same errors as if that client had made them itself.
     """
 
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
@@ -52,7 +51,9 @@ class KeyspaceClient(Protocol):
         """Create a lease."""
 
     async def watch(self, create: rpc.WatchCreateRequest, on_response: WatchCallback) -> None:
-        """Pass each watch response to a callback, until the callback returns True or raises."""
+        """Create a watch and pass each response to ``on_response``, until that returns True or
+        raises.
+        """
 
 
 # --- requests on the keys of one lock or election -------------------------------------------------
@@ -62,12 +63,15 @@ def lock_key_prefix(name: bytes) -> bytes:
 
 
 def contender_key(name: bytes, lease: int) -> bytes:
-    """Return the key of the contender with this lease. As in etcd, a negative id keeps its sign."""
+    """Return the key, ``NAME/LEASE``, that represents a client in the queue of the lock ``name``.
+
+    The lease id is in hexadecimal. As in etcd, a negative id keeps its sign.
+    """
     return lock_key_prefix(name) + format(lease, "x").encode()
 
 
 def prefix_range_end(prefix: bytes) -> bytes:
-    """Return the exclusive range end that covers all keys with a ``lock_key_prefix``."""
+    """Return the exclusive range end that selects all keys that start with a lock's ``prefix``."""
     return prefix[:-1] + bytes((prefix[-1] + 1,))
 
 
@@ -100,7 +104,11 @@ def predecessor_request(prefix: bytes, revision: int) -> rpc.RangeRequest:
 
 
 def enqueue_txn(prefix: bytes, key: bytes, lease: int, value: bytes) -> rpc.TxnRequest:
-    """Build a transaction that creates ``key``, or reads it if it exists, and reads the owner."""
+    """Build the transaction with which a client joins the queue of a lock.
+
+    It creates the client's ``key``, or reads that key if it already exists. It also reads the
+    oldest key under ``prefix``, which belongs to the lock's owner.
+    """
     first = rpc.RequestOp(request_range=oldest_key_request(prefix, keys_only=True))
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
     get = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
@@ -136,7 +144,10 @@ def withdraw_txn(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
 
 
 def compare_create_revision(key: bytes, revision: int) -> rpc.Compare:
-    """Build a compare that holds if ``key`` was created at ``revision``; 0 means it is absent."""
+    """Build a transaction compare that is true if the create revision of ``key`` is ``revision``.
+
+    A ``revision`` of 0 tests that the key does not exist.
+    """
     return rpc.Compare(key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision)
 
 
@@ -156,14 +167,21 @@ class LockContender:
 
 @dataclass(slots=True)
 class _LocalWaiters:
-    """State shared by the calls on this member that wait on behalf of the same contender key."""
+    """Tracks the concurrent calls on this member that wait for the same lock with the same lease.
+
+    These calls share one key in the lock's queue, so a call that gives up must not delete the key
+    while another needs it.
+    """
 
     count: int = 0
     is_granted: bool = False  # one of the calls has already been given the lock
 
 
 async def ensure_lease(client: KeyspaceClient, lease: int) -> int:
-    """Return ``lease``, or if it is 0, grant a new lease that is never renewed (etcd behaviour)."""
+    """Return the id ``lease``, or the id of a newly granted lease if ``lease`` is 0.
+
+    The server never renews the new lease (etcd behaviour).
+    """
     if lease:
         return lease
     granted = await client.grant(rpc.LeaseGrantRequest(TTL=SESSION_TTL_S))
@@ -190,20 +208,28 @@ async def enqueue_contender(client: KeyspaceClient, name: bytes, lease: int, val
 
 
 class LockWaitQueue:
-    """Makes contenders wait until they own their lock. One instance serves a whole member."""
+    """Makes lock and election requests wait until they are first in their queue.
+
+    One instance serves all locks and elections on a member.
+    """
 
     def __init__(self) -> None:
         self._waiters: dict[tuple[bytes, int], _LocalWaiters] = {}
 
     async def wait_for_ownership(self, client: KeyspaceClient, contender: LockContender) -> rpc.ResponseHeader:
-        """Wait until all older contenders are gone, and return the header of the last read.
+        """Wait until the contender owns the lock, which is when all older contenders' keys are
+        deleted.
 
-        Raises SessionExpired if the contender's own key has been deleted.
+        Returns the response header of the read that confirmed the ownership. Raises SessionExpired
+        if the contender's own key has been deleted.
 
-        If the caller cancels or the wait fails, the key is deleted, provided that it has not been
-        recreated, has not become the owner, and no other call on this member waits for it or has
-        been given the lock. When the server stops, the key is kept so that the client can retry on
-        another member without losing its position.
+        If the caller cancels or the wait fails, the contender's key is deleted. The key is kept in
+        these cases:
+
+        - It has been recreated, or it owns the lock by now.
+        - Another call on this member waits with the same key, or has been given the lock.
+        - The server is stopping. The client can then retry on another member without losing its
+          position.
         """
         identity = (contender.key, contender.create_revision)
         waiters = self._waiters.setdefault(identity, _LocalWaiters())
@@ -252,7 +278,11 @@ async def _read_with_retry(client: KeyspaceClient, request: rpc.RangeRequest) ->
 
 
 async def _wait_for_deletion(client: KeyspaceClient, key: bytes, revision: int) -> None:
-    """Wait until ``key``, which exists at ``revision``, may have been deleted."""
+    """Watch ``key``, which exists at ``revision``, and return when it is deleted.
+
+    This also returns if compaction cancels the watch, so the caller must check whether the key
+    still exists.
+    """
 
     async def on_response(response: rpc.WatchResponse) -> bool:
         # If compaction cancels the watch, the caller reads the queue again.
@@ -265,7 +295,10 @@ async def _wait_for_deletion(client: KeyspaceClient, key: bytes, revision: int) 
 
 
 def is_watch_compacted(response: rpc.WatchResponse) -> bool:
-    """Return whether compaction canceled the watch; raise WatchCanceled for any other cause."""
+    """Return whether a watch response reports that the watch was canceled because of compaction.
+
+    Raises WatchCanceled if it was canceled for any other reason.
+    """
     if response.canceled and not response.compact_revision:
         raise errors.WatchCanceled
     return response.canceled

@@ -1,8 +1,8 @@
 """Fast path that makes SQLite encode many rows as protobuf and return them as one BLOB.
 
 This takes about half the time of encoding each row in Python, and SQLite releases the GIL
-meanwhile. It handles small rows, which nearly all rows are. For a batch with any other row the
-functions return None, and the caller encodes in Python.
+meanwhile. It works only for small rows, and nearly all rows are small. If a batch contains a large
+or unusual row, the functions return None and the caller encodes the batch in Python.
 
 SQLite's string operators preserve arbitrary bytes, and a final CAST marks the result as a BLOB.
 """
@@ -25,9 +25,10 @@ MAX_KEY_VALUE_BYTES: Final = 16_000
 
 
 def _varint_table(high_bit: int) -> bytes:
-    """Build a table with the two varint bytes of each 14-bit number.
+    """Build a lookup table that holds the two-byte protobuf varint of every 14-bit number.
 
-    ``high_bit`` is ORed into the second byte, where 0x80 means that the varint continues.
+    ``high_bit`` is ORed into the second byte of each entry. Pass 0x80 if more bytes of the varint
+    follow, otherwise 0.
     """
     table = bytearray(2 << 14)
     table[0::2] = bytes(range(0x80, 0x100)) * 0x80
@@ -42,14 +43,18 @@ _FINAL_VARINTS: Final = _ONE_BYTE + _varint_table(0)[len(_ONE_BYTE) :]
 
 
 def _short_varint_sql(number: str) -> str:
-    """Return SQL that encodes a 14-bit number as a varint. Parameter 1 is ``_FINAL_VARINTS``."""
+    """Return an SQL expression that encodes a 14-bit number as a protobuf varint.
+
+    The query must bind the lookup table ``_FINAL_VARINTS`` to its parameter ``?1``.
+    """
     return f"substr(?1, {number}*2+1, 1+({number}>127))"
 
 
 def _varint_sql(number: str, bits: int = 42) -> str:
-    """Return SQL that encodes a number of up to ``bits`` bits as a varint.
+    """Return an SQL expression that encodes a number of up to ``bits`` bits as a protobuf varint.
 
-    The default suffices for a revision. Parameter 2 must be ``_CONTINUED_VARINTS``.
+    The default of ``bits`` is enough for any revision. The query must bind the lookup tables
+    ``_FINAL_VARINTS`` and ``_CONTINUED_VARINTS`` to its parameters ``?1`` and ``?2``.
     """
     before, cases = "", []
     for shift in range(0, bits, 14):
@@ -63,10 +68,11 @@ def _varint_sql(number: str, bits: int = 42) -> str:
 
 
 def _key_value_sql(mod_revision: str) -> str:
-    """Return SQL that encodes a row as a KeyValue; ``mod_revision`` is SQL for that field's varint.
+    """Return an SQL expression that encodes a row of the key history as a protobuf KeyValue.
 
-    It uses ``||``, which is cheaper than a function call. For most rows the value is concatenated
-    last, because every later concatenation would copy it.
+    ``mod_revision`` is an SQL expression that yields the row's mod revision as a varint. The parts
+    are joined with ``||``, which is cheaper than a function call. For most rows the value is
+    appended last, because every later concatenation would copy it.
     """
     size = "length(row.value)"
     head = (
@@ -102,7 +108,7 @@ _RANGE_SQL = {
 
 
 class EncodedKeyValues(NamedTuple):
-    """A run of keys, serialized as the ``kvs`` fields of a RangeResponse."""
+    """Consecutive key-value pairs, serialized as the ``kvs`` fields of a RangeResponse."""
 
     key_count: int
     last_key: bytes
@@ -112,10 +118,11 @@ class EncodedKeyValues(NamedTuple):
 def encode_range(
     session: SqlConnection, key: bytes, range_end: bytes, bound: int, *, limit: int, max_bytes: int
 ) -> EncodedKeyValues | None:
-    """Return the live keys of a range, as ``store.select_range`` finds them, encoded by SQLite.
+    """Read up to ``limit`` keys of a range, and have SQLite encode them as RangeResponse fields.
 
-    Returns None if any row cannot be encoded in bulk. That includes a row whose key and value
-    exceed ``max_bytes``; such a value is not read.
+    Only history rows with ids below ``bound`` are considered, and deleted keys are left out.
+    Returns None if any row is too large or unusual for SQLite to encode. A row is too large if its
+    key and value together exceed ``max_bytes``; its value is then not read.
     """
     interval, bindings = store.range_condition(key, range_end)
     ((keys, last, are_encodable, fields),) = session.execute(
@@ -134,7 +141,7 @@ _BLOCK_REVISIONS: Final = 1 << 14
 
 @cache
 def _uint16_table() -> bytes:
-    """Build a table with the big-endian bytes of each 16-bit number."""
+    """Build a lookup table that holds the two big-endian bytes of every 16-bit number."""
     table = bytearray(2 << 16)
     table[0::2] = b"".join(bytes((high,)) * 0x100 for high in range(0x100))
     table[1::2] = bytes(range(0x100)) * 0x100
@@ -142,7 +149,10 @@ def _uint16_table() -> bytes:
 
 
 def _uint16_sql(number: str) -> str:
-    """Return SQL for the low two bytes of a number. Parameter 4 is ``_uint16_table()``."""
+    """Return an SQL expression that yields the low 16 bits of a number as two big-endian bytes.
+
+    The query must bind the lookup table ``_uint16_table()`` to its parameter ``?4``.
+    """
     return f"substr(?4, ({number}&65535)*2+1, 2)"
 
 
@@ -165,7 +175,7 @@ _NTH_ID_SQL = "SELECT id FROM revisions WHERE id>=? AND id<? ORDER BY id LIMIT 1
 
 
 class EncodedHistoryRows(NamedTuple):
-    """Consecutive history rows, encoded either for HashKV or as watch events."""
+    """Consecutive rows of the key history, serialized as input for HashKV or as watch events."""
 
     row_count: int
     data: bytes
@@ -181,11 +191,14 @@ def encode_rows_for_hash(
     max_bytes: int,
     superseded: Sequence[int] | None = None,
 ) -> EncodedHistoryRows | None:
-    """Return the next rows in etcd's storage encoding: the packed revision, then the KeyValue.
+    """Have SQLite encode up to ``limit`` history rows, from ``first_id`` on, as input for HashKV.
 
-    The result may have no rows. It is None if any row cannot be encoded in bulk; ``max_bytes`` is
-    as in ``encode_range``. If ``superseded``, a sorted list of row ids, is given, those rows and
-    all tombstones are counted but not encoded.
+    Each row is encoded as etcd stores it: the packed revision, then the KeyValue. The result may
+    contain no rows. Returns None if any row is unusual, or if its key and value together exceed
+    ``max_bytes``.
+
+    ``superseded`` is an optional sorted list of the ids of rows to skip. If it is given, tombstones
+    are skipped too. A skipped row is counted but adds no bytes.
     """
     block = first_id // (_BLOCK_REVISIONS << MAIN_REVISION_SHIFT)
     block_end = min(end_id, (block + 1) * (_BLOCK_REVISIONS << MAIN_REVISION_SHIFT))
@@ -237,9 +250,10 @@ _EVENTS_SQL = {
 def encode_watch_events(
     session: SqlConnection, interval: tuple[bytes, bytes], first_id: int, end_id: int, *, limit: int
 ) -> EncodedHistoryRows | None:
-    """Return the next changes in a key range, encoded as the ``events`` fields of a WatchResponse.
+    """Have SQLite encode up to ``limit`` changes of a key range as the events of a WatchResponse.
 
-    Returns None if any row cannot be encoded in bulk.
+    The changes are the history rows from ``first_id`` up to, but not including, ``end_id``. Returns
+    None if any row is too large or unusual for SQLite to encode.
     """
     condition, bindings = store.range_condition(*interval)
     ((rows, last_id, are_encodable, data),) = session.execute(

@@ -88,7 +88,10 @@ class ExpireTokensRequest(NamedTuple):
 
 
 class CompactRowsRequest(NamedTuple):
-    """The request of a COMPACT_ROWS command: rows that no read at ``revision`` or later needs."""
+    """The request of a COMPACT_ROWS command: the ids of history rows that compaction deletes.
+
+    No read at ``revision`` or later needs these rows.
+    """
 
     revision: int
     row_ids: Sequence[int]
@@ -106,10 +109,10 @@ CompareAndPut = tuple[rpc.Compare, rpc.PutRequest]
 
 
 def as_compare_and_put(request: rpc.TxnRequest) -> CompareAndPut | None:
-    """Return the compare and the put of a simple, valid transaction, or None for any other.
+    """Recognize a valid transaction that is a simple compare-and-put, and return those two parts.
 
-    Simple means one compare of a single key, one plain put on success, and at most one read of a
-    single key on failure.
+    Such a transaction has one compare of a single key, one plain put on success, and at most one
+    read of a single key on failure. Returns None for any other transaction.
     """
     compares, success, failure = request.compare, request.success, request.failure
     if len(compares) != 1 or len(success) != 1 or len(failure) > 1:
@@ -150,7 +153,11 @@ class KvCommand:
         size_bytes: int = 0,
         update: CompareAndPut | None = None,
     ) -> None:
-        """Pass ``size_bytes`` if the request's serialized size is already known."""
+        """Wrap ``request`` as a command of the given kind.
+
+        Pass ``size_bytes`` if the request's serialized size is already known. For a transaction
+        that is a simple compare-and-put, ``update`` is its compare and its put.
+        """
         self.kind = kind
         self.request = request
         self.guard = guard
@@ -230,15 +237,22 @@ _KIND_BY_RESPONSE_TYPE = {response: kind for kind, (_, response) in reversed(_ME
 
 
 def empty_response(kind: KvCommandKind) -> Any:
-    """Return an empty response message for a command kind that can be forwarded."""
+    """Return an empty protobuf response of the type that belongs to a kind of command.
+
+    This works only for the kinds that can be forwarded to the leader.
+    """
     return _MESSAGE_TYPES[kind][1]()
 
 
 def encode_command(command: KvCommand) -> bytes:
-    """Serialize a command for forwarding: the kind in one byte, the caller if any, the request.
+    """Serialize a command so that it can be forwarded to the leader.
 
-    Raises LeaderChanged for a leader-bound command such as an expiry. That command depends on this
-    member's clock and leadership, and another leader may have renewed the lease.
+    The format is one byte for the kind, then the authenticated user if there is one, then the
+    request.
+
+    Raises LeaderChanged for a command that must not be forwarded, such as a lease expiry. This
+    member decided on such a command while it was the leader, by its own clock, and the new leader
+    may have renewed the lease since.
     """
     if command.is_leader_bound:
         raise errors.LeaderChanged
@@ -328,7 +342,7 @@ ZERO_COUNTS = OperationCounts()
 
 
 def count_operations(operations: Sequence[int], leases: Sequence[tuple[int, int]]) -> OperationCounts:
-    """Return the operation counts of one batch.
+    """Count the puts, deletes, transactions and lease changes of one write batch, for metrics.
 
     Args:
         operations: the size in bytes of each put, or a marker for a delete or a transaction.
@@ -355,11 +369,12 @@ def has_multiple_operations(response: rpc.TxnResponse) -> bool:
 
 
 class KvEntryMetadata(NamedTuple):
-    """The metadata of a log entry of the key-value store: the state after the batch.
+    """A summary of the key-value store's state after a write batch, sent with its Raft log entry.
 
-    ``leases`` lists the lease changes in order, as (id, ttl_s or REVOKED_TTL). It is None if there
-    were too many to list. ``alarms`` is the complete set of alarms if that set changed, otherwise
-    None. ``downgrade_target`` is 0 unless a downgrade is in progress.
+    ``leases`` lists the batch's lease changes in order, each as (id, TTL in seconds); a revoked
+    lease has ``REVOKED_TTL``. It is None if there were too many to list. ``alarms`` is the complete
+    set of alarms if that set changed, otherwise None. ``downgrade_target`` is 0 unless a downgrade
+    is in progress.
     """
 
     revision: int
@@ -373,7 +388,7 @@ class KvEntryMetadata(NamedTuple):
 
 
 def encode_kv_metadata(metadata: KvEntryMetadata) -> bytes:
-    """Serialize entry metadata into at most 1 KiB."""
+    """Serialize the key-value store's metadata for a Raft log entry. The result is at most 1 KiB."""
     listed = metadata.leases or ()
     alarms = sorted(metadata.alarms) if metadata.alarms else ()
     parts = [

@@ -1,7 +1,8 @@
-"""Reads of the key-value store at the committed revision, which ignore uncommitted writes.
+"""Reads of the key-value store that see only committed writes.
 
-On the leader the database also contains speculation, that is, batches that are executed but not yet
-committed. The readers here exclude those rows by their ids.
+The leader executes writes before Raft has committed them, so its database can contain uncommitted
+rows. Row ids grow with the revision, and the readers here ignore all ids above the committed
+revision.
 """
 
 from __future__ import annotations
@@ -46,10 +47,13 @@ class CommittedReader:
     async def read(self, query: Callable[[RevisionView], T], *, inline: bool, gated: bool = False) -> T:
         """Run ``query`` on the committed state and return its result; its exceptions propagate.
 
-        With ``inline`` the query runs on the event loop, which suits queries of a few rows. Use
-        ``gated`` for a query that reads tables other than ``revisions``: they keep no old versions,
-        so the read must wait until the database contains no speculation. The query may run more
-        than once. Raises RequestTimeout if the member cannot provide a consistent state.
+        With ``inline`` the query runs on the event loop, which suits queries of a few rows. Set
+        ``gated`` if the query reads a table other than ``revisions``, the key history. Those tables
+        keep no old versions, so the read then waits until the database contains no uncommitted
+        writes.
+
+        The query may run more than once. Raises RequestTimeout if the member cannot provide a
+        consistent state.
         """
         for _ in range(_MAX_ATTEMPTS):
             if not self._machine.has_schema:
@@ -74,9 +78,11 @@ class CommittedReader:
         return query(self.open_view(revision, session))
 
     def open_view(self, revision: int, session: SqlConnection) -> RevisionView:
-        """Return a view of ``revision``, which must have been sampled before ``session`` began.
+        """Return a view through which ``session`` sees the key-value store as of ``revision``.
 
-        Raises CompactedDuringRead if compaction has deleted rows of that revision.
+        The caller must have obtained ``revision`` before the session's read transaction began, so
+        that the transaction sees all its rows. Raises CompactedDuringRead if compaction has deleted
+        some of them.
         """
         # The compact revision is sampled after this first query has fixed the snapshot, so it
         # covers every row that the snapshot may lack. The value in the table describes this very
@@ -109,7 +115,7 @@ _PendingRead = tuple[ViewQuery, Promise[Any], object | None]
 
 
 class InlineReadUnavailable(Exception):
-    """A read cannot run on the event loop right now; the caller must use the general read path."""
+    """A read cannot run on the event loop right now; the caller must retry it on a reader thread."""
 
 
 class PointReadBatcher:
@@ -137,15 +143,18 @@ class PointReadBatcher:
         *,
         allow_inline: bool = False,
     ) -> None:
-        """Queue ``query``, and resolve ``promise`` with its result or the RequestRefused it raises.
+        """Queue a read of a few rows for the next batch, and resolve ``promise`` with its result.
 
-        The query must touch only a few rows, and is not authorized. The promise therefore fails
-        with InlineReadUnavailable if authentication is on. It also does so if the database is
-        briefly unreadable, if the values are large, or if ``client`` has too many unread responses.
+        If ``query`` raises RequestRefused, the promise fails with that error. The promise fails
+        with InlineReadUnavailable, and the caller must then read on a thread, in these cases:
 
-        With ``allow_inline`` the query may run before this method returns. Do not set it in a
-        callback that runs while an entry is being applied, because the committed revision may not
-        have advanced yet.
+        - Authentication is on. This method does not check permissions.
+        - The database is briefly unreadable, or the values are large.
+        - ``client`` has too many unread responses.
+
+        With ``allow_inline`` the query may run before this method returns. Do not set that flag
+        while a log entry is being applied, because the committed revision may not have advanced
+        yet.
         """
         self._pending.append((query, promise, client))
         if not self._scheduled:
@@ -208,7 +217,11 @@ class PointReadBatcher:
     def _execute(
         self, batch: Sequence[_PendingRead], revision: int, session: SqlConnection
     ) -> list[tuple[Promise[Any], Any, Any]]:
-        """Run at least one read of the batch, and as many more as fit in the time slice."""
+        """Run the queued reads until ``BATCH_TIME_SLICE_S`` has passed, and return their outcomes.
+
+        At least one read is run. Each outcome is a tuple of the read's promise, its result and its
+        error.
+        """
         now_s = asyncio.get_running_loop().time
         end_s, busy_until_s = now_s() + BATCH_TIME_SLICE_S, time.thread_time() + BATCH_TIME_SLICE_S
         view = self._reader.open_view(revision, session)

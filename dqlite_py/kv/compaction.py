@@ -46,8 +46,10 @@ def set_compact_revision(session: SqlConnection, wanted: int, compact_revision: 
     """Record ``wanted`` as the compact revision; no rows are deleted yet.
 
     Raises Compacted if ``wanted`` is not above the last compact revision, and FutureRevision if it
-    is above ``revision``, the current one. The current revision is recorded too: deleting
-    tombstones may remove the newest row, and the revision must never decrease.
+    is above ``revision``, the store's current revision.
+
+    The current revision is saved too. It is normally derived from the newest row, but compaction
+    may delete that row if it is a tombstone, and the revision must never decrease.
     """
     if wanted <= compact_revision:
         raise errors.Compacted
@@ -59,9 +61,10 @@ def set_compact_revision(session: SqlConnection, wanted: int, compact_revision: 
 
 
 class CompactionStepSize:
-    """Adapts the number of rows per compaction step to the pages that the last step dirtied.
+    """Chooses how many history rows each step of a compaction examines.
 
-    Only the writer thread may use it.
+    The number shrinks if the previous step modified many database pages, and grows if it modified
+    few. Only the writer thread may use this object.
     """
 
     def __init__(self) -> None:
@@ -73,10 +76,12 @@ class CompactionStepSize:
         return MIN_STEP_ROWS * self._growth
 
     def adjust(self, scattered: int, adjacent: int) -> None:
-        """Adjust the step size to the numbers of rows that the last step deleted.
+        """Adjust the size of the next compaction step to the pages that the previous step modified.
 
-        A ``scattered`` row dirties a table page and an index page of its own. ``adjacent`` rows
-        share their table pages.
+        The size is halved after many pages and doubled after few. The pages are estimated from the
+        numbers of deleted rows. ``scattered`` counts rows that lie far apart, each of which
+        modifies one table page and one index page. ``adjacent`` counts rows that share table pages,
+        each of which modifies only an index page.
         """
         pages = 2 * scattered + adjacent
         if pages > 2 * MIN_STEP_ROWS:
@@ -86,10 +91,11 @@ class CompactionStepSize:
 
 
 def is_index_scan_cheaper(session: SqlConnection) -> bool:
-    """Return whether one scan of the whole key index is the cheaper way to find obsolete rows.
+    """Return whether compaction should find obsolete rows by scanning the whole SQL index on keys.
 
-    The alternative is an index lookup for each change since the last compaction. The scan wins if
-    the table has few rows per change. The number of changes is estimated from samples.
+    The alternative is one index lookup for each change since the last compaction. The scan is
+    cheaper if those changes make up a large part of the table. Their number is estimated from
+    samples.
     """
     first = get_meta(session, store.META_COMPACT_CURSOR, 0) >> MAIN_REVISION_SHIFT
     part = (store.current_revision(session) - first) / _SAMPLE_COUNT
@@ -106,7 +112,10 @@ def is_index_scan_cheaper(session: SqlConnection) -> bool:
 
 
 def _mark_started(session: SqlConnection, target: int) -> int:
-    """Record that rows below ``target`` may be missing, and return the row id to resume from."""
+    """Record that compaction has begun to delete rows below the revision ``target``.
+
+    Returns the id of the first history row that compaction still has to examine.
+    """
     started = get_meta(session, store.META_COMPACT_STARTED, store.NEVER_COMPACTED)
     cursor = get_meta(session, store.META_COMPACT_CURSOR, 0)
     if started < target:
@@ -124,10 +133,11 @@ def _mark_finished(session: SqlConnection, target: int) -> None:
 
 
 def delete_listed_rows(session: SqlConnection, request: CompactRowsRequest) -> None:
-    """Delete the rows that an index scan found to be obsolete; some may already be gone.
+    """Delete the obsolete history rows that a compaction request lists; some may already be gone.
 
-    The cursor advances only with the final batch. A new leader does not know the scan's result, so
-    it must examine all rows from the cursor again.
+    The compaction cursor, the stored row id from which compaction resumes, advances only with the
+    final request. A new leader does not know which rows its predecessor had listed, so it must
+    examine all rows from the cursor again.
     """
     if get_meta(session, store.META_COMPACT_FINISHED, store.NEVER_COMPACTED) < request.revision:
         _mark_started(session, request.revision)
@@ -142,17 +152,22 @@ def delete_listed_rows(session: SqlConnection, request: CompactRowsRequest) -> N
 
 
 def run_compaction_step(session: SqlConnection, target: int, step_size: CompactionStepSize) -> bool:
-    """Delete some rows that no read at ``target`` or later needs. Return True when none are left.
+    """Run one step of a compaction: delete some history rows that are obsolete at revision
+    ``target``.
 
-    For each key, the newest row at or below ``target`` is kept unless it is a tombstone. A
-    tombstone exactly at ``target`` is kept for watchers that start there (etcd behaviour). The
-    caller guarantees that a compact revision >= ``target`` is committed.
+    Returns True when no such rows are left. For each key, the newest row at or below ``target`` is
+    kept unless it is a tombstone. A tombstone exactly at ``target`` is kept for watchers that start
+    there (etcd behaviour). The caller guarantees that a compact revision >= ``target`` is
+    committed.
 
-    Rows are examined in id order, which is SQLite's storage order, so deleted rows are adjacent and
-    each page is dirtied once. Below the cursor each key has one row left, which is deleted when a
-    later row of that key is reached. The cost of a step therefore does not depend on the length of
-    the history. If many rows are deleted in that way, each from a different page, the index scan in
-    ``superseded`` is cheaper.
+    Rows are examined in id order, starting at a cursor that is stored in the database. This is
+    SQLite's storage order, so deleted rows are adjacent and each page is modified once. Below the
+    cursor each key has at most one row left, so the time for a step does not depend on the length
+    of the history.
+
+    That leftover row is deleted when the cursor reaches a later row of the same key. Leftover rows
+    lie on different pages, so if many must be deleted, the index scan in the module ``superseded``
+    is cheaper.
     """
     if get_meta(session, store.META_COMPACT_FINISHED, store.NEVER_COMPACTED) >= target:
         return True
@@ -183,7 +198,11 @@ def _delete_rows(session: SqlConnection, ids: Sequence[int]) -> None:
 
 
 def _next_step_start(session: SqlConnection, cursor: int, end: int, max_rows: int) -> int | None:
-    """Return the id of the row at which the next step starts, or None if there is no next."""
+    """Return the id of the history row at which the next compaction step starts.
+
+    The current step starts at ``cursor``, and examines at most ``max_rows`` rows and about
+    ``MAX_STEP_BYTES`` of values. Returns None if the current step reaches ``end``.
+    """
     size_bytes = 0
     for count, (row_id, value_bytes) in enumerate(list(session.execute(_NEXT_ROWS_SQL, (cursor, end, max_rows + 1)))):
         if count == max_rows or size_bytes >= MAX_STEP_BYTES:

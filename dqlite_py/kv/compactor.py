@@ -49,7 +49,7 @@ class Compactor:
         self._replica = replica
         self._machine = machine
         self._reader = CommittedReader(replica, machine)
-        # The hash has been dealt with up to this compact revision.
+        # Storing the checksum has been attempted up to this compact revision.
         self._hashed_revision = store.NEVER_COMPACTED
         # The wait for pinned range reads is over up to this compact revision.
         self._unpinned_revision = store.NEVER_COMPACTED
@@ -98,7 +98,11 @@ class Compactor:
             return False
 
     def _should_continue(self, revision: int) -> bool:
-        """Return whether this leader has rows left to delete and ``revision`` is the target."""
+        """Return whether to keep deleting rows for the compaction at ``revision``.
+
+        This is false once all rows are deleted, leadership is lost, or a later revision has been
+        compacted.
+        """
         return self._is_leader and self._has_pending_work() and revision == self._machine.compact_revision
 
     async def _run_cursor_steps(self, revision: int) -> None:
@@ -118,9 +122,10 @@ class Compactor:
         return True
 
     async def _delete_by_index_scan(self, revision: int) -> None:
-        """Find the obsolete rows with an index scan and delete them in batches.
+        """Delete a compaction's obsolete rows in batches, finding them by an index scan.
 
-        If this fails or is interrupted, ordinary compaction steps delete the rest.
+        The scan reads the SQL index on keys. If it fails or is interrupted, the ordinary compaction
+        steps, which go through the table in row id order, delete the rest.
         """
         slots, is_complete = asyncio.Semaphore(STEPS_IN_FLIGHT), True
 
@@ -152,8 +157,9 @@ class Compactor:
             await delete(CompactRowsRequest(revision, (), is_final=True))
 
     async def _store_hash(self, revision: int) -> None:
-        """Store the HashKV result for ``revision`` before any of the rows that it covers are
-        deleted.
+        """Compute and store the HashKV checksum at the compact revision ``revision``.
+
+        This must happen before compaction deletes any of the rows that the checksum covers.
         """
         try:
             response = await hashkv.hash_at_compaction(self._reader, revision)
@@ -176,12 +182,12 @@ class CompactionPolicy(Protocol):
         """The time between two evaluations of the policy, in seconds."""
 
     def sample_revision(self, revision: int) -> None:
-        """Record the store's current revision. Called at the start of each interval."""
+        """Record the store's current revision. Called every ``interval_s`` seconds on every member."""
 
     def target_revision(self, revision: int, now_s: float) -> int:
-        """Return the revision to compact at, or 0 for none.
+        """Return the revision to compact at, or 0 if no compaction is due.
 
-        The leader calls it after each interval.
+        The leader calls this every ``interval_s`` seconds.
         """
 
     def record_compaction(self, revision: int, now_s: float) -> None:
@@ -209,7 +215,11 @@ class PeriodicCompactionPolicy:
         self._samples.append(revision)
 
     def target_revision(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
-        """Return the oldest sampled revision, or 0 if it is too early or that one is compacted."""
+        """Return the revision that was current one retention period ago, as the revision to compact
+        at.
+
+        Returns 0 if the next compaction is not due yet, or if that revision is already compacted.
+        """
         oldest = self._samples[0]
         too_early = now_s - self._last_s < self._wait_s
         return 0 if too_early or oldest == self._last_revision else oldest
@@ -235,7 +245,11 @@ class RevisionCompactionPolicy:
         """Do nothing: this policy needs no samples of earlier revisions."""
 
     def target_revision(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
-        """Return the current revision minus the retention, or 0 if that is already compacted."""
+        """Return the revision to compact at: the current revision minus the number of retained
+        revisions.
+
+        Returns 0 if that revision is already compacted.
+        """
         target = max(revision - self._retention, 0)
         return 0 if target == self._last_revision else target
 
@@ -254,7 +268,7 @@ class AutoCompactor:
     now_s: Callable[[], float]
 
     async def run(self) -> None:
-        """Evaluate the policy once per interval and compact when it says so, until cancelled."""
+        """Check the policy periodically and request each compaction that is due, until cancelled."""
         policy = self.policy
         while True:
             policy.sample_revision(self.machine.revision)

@@ -17,7 +17,7 @@ MAX_CACHED_RANGES = 1000
 MIN_KEYS_TO_CACHE = 1000  # smaller ranges are just as fast to count again
 # Limit on the key plus the range end; requests may have longer ones.
 MAX_CACHED_RANGE_KEY_BYTES = 4096
-# worst-case cost of examining one change, relative to counting one key.
+# Worst-case cost of examining one change, relative to counting one key.
 CHANGE_TO_KEY_COST_RATIO = 4
 
 
@@ -30,9 +30,10 @@ class KeyCountCache:
         self._lock = Lock()
 
     def count_keys(self, view: RevisionView, key: bytes, range_end: bytes, bound: int) -> int:
-        """Return the number of live keys in a range as of row id ``bound``, and cache it.
+        """Return the number of live keys in a range, using and updating the cache.
 
-        ``bound`` must be readable in ``view``.
+        Only history rows with ids below ``bound`` are considered, which selects a revision. That
+        revision must be readable in ``view``.
         """
         cached = self._entries.get((key, range_end))
         size = None if cached is None else _adjusted_count(view, key, range_end, cached, bound)
@@ -42,7 +43,11 @@ class KeyCountCache:
         return size
 
     def put(self, key: bytes, range_end: bytes, bound: int, size: int) -> None:
-        """Cache that a range has ``size`` live keys as of row id ``bound``."""
+        """Cache ``size`` as the number of live keys in a range at one revision.
+
+        The revision is given as ``bound``, the first history row id after it. Small ranges are not
+        cached.
+        """
         with self._lock:
             self._entries.pop((key, range_end), None)
             if size >= MIN_KEYS_TO_CACHE and len(key) + len(range_end) <= MAX_CACHED_RANGE_KEY_BYTES:
@@ -64,9 +69,11 @@ class ResponseSizeCache:
         self._lock = Lock()
 
     def get(self, view: RevisionView, request: rpc_pb2.RangeRequest, revision: int) -> tuple[int, int] | None:
-        """Return the key count and encoded size at ``revision``, or None on a cache miss.
+        """Return the key count and encoded size of the response to a range request at ``revision``.
 
-        It is also a miss if the changes since the cached revision are compacted or too many.
+        They are derived from the values cached for another revision and the changes between the two
+        revisions. Returns None if the range is not cached, or if those changes are compacted or too
+        many.
         """
         key, range_end, with_value = request.key, request.range_end, not request.keys_only
         cached = self._entries.get((key, range_end, with_value))
@@ -98,10 +105,12 @@ class ResponseSizeCache:
 def _adjusted_count(
     view: RevisionView, key: bytes, range_end: bytes, cached: tuple[int, int], bound: int
 ) -> int | None:
-    """Adjust a cached key count to row id ``bound``.
+    """Derive a range's key count at one revision from the count cached for another revision.
 
-    Returns None if the history between the two is compacted, not in the view, or too long to be
-    worth it.
+    Each revision is given as the first history row id after it: ``bound`` for the wanted revision,
+    and the first item of ``cached`` for the cached one. Returns None if the changes between the two
+    revisions are compacted, are not visible in ``view``, or are so many that counting again is
+    faster.
     """
     known_bound, size = cached
     first, last = min(known_bound, bound), max(known_bound, bound)

@@ -72,11 +72,11 @@ logger = logging.getLogger(__name__)
 
 
 class _HashProgress(NamedTuple):
-    """The state of a HashKV computation between two reads.
+    """The state of a HashKV computation, which reads the key history in several transactions.
 
-    ``checksum`` covers all rows before ``next_id``. A row at or below the compact revision is
-    hashed only if it is its key's newest row below ``keep_bound``, so compaction cannot change the
-    checksum of those rows.
+    ``checksum`` covers all rows with ids below ``next_id``. A row at or below the compact revision
+    is hashed only if its key has no newer row with an id below ``keep_bound``. Compaction keeps
+    such rows, so it cannot change their checksum.
     """
 
     revision: int
@@ -97,25 +97,38 @@ class _HashProgress(NamedTuple):
 
     @property
     def section_end(self) -> int:
-        """The end id of the current section: the compacted rows, or the rows after them."""
+        """The exclusive end, as a row id, of the section of the history that is being hashed.
+
+        There are two sections: first the rows up to the compact revision, and then the later rows.
+        """
         end, compacted = store.row_id_bound(self.revision), self.compacted_end
         return compacted if self.next_id < compacted else end
 
     @property
     def second_chunk_start(self) -> int:
-        """The row id at which a second thread can hash concurrently, or 0 if it cannot."""
+        """The row id from which a second thread can hash while the first hashes the rows before it.
+
+        It is 0 if the work cannot be split at this point.
+        """
         middle = self.next_id + self.ids_per_chunk
         knows_rows = self.next_id >= self.compacted_end or self.superseded_ids is not None
         return middle if self.ids_per_chunk and knows_rows and middle < self.section_end else 0
 
     def response(self, requested_revision: int) -> rpc_pb2.HashKVResponse:
-        """Build the response for the requested revision, where 0 means the current revision."""
+        """Build the HashKVResponse with the checksum.
+
+        A ``requested_revision`` of 0 means the current one.
+        """
         revision = requested_revision or self.revision
         return _hash_response(self.checksum, self.compact_revision, revision, self.current_revision)
 
     @property
     def compacted_end(self) -> int:
-        """The first row id after the compact revision, limited to the requested revision."""
+        """The exclusive end, as a row id, of the compacted part of the history being hashed.
+
+        This is the first id after the compact revision, or after the requested revision if that is
+        lower.
+        """
         return min(store.row_id_bound(self.compact_revision), store.row_id_bound(self.revision))
 
 
@@ -141,11 +154,12 @@ async def hash_kv(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVRespo
 
 
 async def hash_at_compaction(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVResponse | None:
-    """Return the HashKV result that a compact revision had just before it was compacted.
+    """Return the HashKV checksum at ``revision`` as it was just before the compaction at
+    ``revision``.
 
-    Returns None if ``revision`` is not a recent compact revision, or if the result can no longer be
-    computed. The leader stores the result before it deletes the first row, so all members agree on
-    it.
+    The leader stores this checksum before it deletes the first row, so all members agree on it.
+    Returns None if no recent compaction was at ``revision``, or if the checksum was not stored and
+    can no longer be computed.
     """
 
     def chunk(current: _HashProgress | None, view: RevisionView) -> rpc_pb2.HashKVResponse | _HashProgress | None:
@@ -171,7 +185,11 @@ async def hash_at_compaction(reader: CommittedReader, revision: int) -> rpc_pb2.
 async def _hash_next_chunks(
     reader: CommittedReader, current: _HashProgress | None, chunk: Callable[[_HashProgress | None, RevisionView], T]
 ) -> T | _HashProgress:
-    """Hash the next chunk and, if possible, the following chunk on a second thread."""
+    """Add the next chunk of history rows to a HashKV computation, and return the new progress.
+
+    If possible, a second thread hashes the following chunk at the same time. If the function
+    ``chunk`` returns a final result instead of progress, that result is returned.
+    """
     if current is None or not current.second_chunk_start:
         return await reader.read(partial(chunk, current), inline=False)
     result, part = await gather_pair(
@@ -187,7 +205,10 @@ async def _hash_next_chunks(
 
 
 def _previous_compact_revision(view: RevisionView, revision: int) -> int | None:
-    """Return the compact revision that preceded ``revision``, or None if there is no record."""
+    """Return the revision of the compaction that preceded the compaction at ``revision``.
+
+    Returns None if there is no record of a compaction at ``revision``.
+    """
     if not 0 < revision <= view.compact_revision:
         return None
     name = store.compaction_meta_name(store.PREVIOUS_COMPACTION_PREFIX, revision)
@@ -222,7 +243,11 @@ def _initial_progress(view: RevisionView, revision: int, compact_revision: int) 
 
 
 def _resume_after_compaction(view: RevisionView, revision: int, current: _HashProgress) -> _HashProgress:
-    """Adjust the progress after a concurrent compaction, restarting the hash if necessary."""
+    """Return the point from which a HashKV computation continues after a concurrent compaction.
+
+    Rows that the compaction affects are hashed again. If necessary, the computation restarts from
+    the beginning.
+    """
     if view.compact_revision == current.compact_revision:
         return current
     if view.compact_revision > current.revision or current.keep_bound != store.row_id_bound(current.revision):
@@ -243,7 +268,10 @@ class _HashedRows(NamedTuple):
 
 
 def _advance(view: RevisionView, progress: _HashProgress) -> _HashProgress:
-    """Hash the next chunk, stopping at the row where the second thread starts, if there is one."""
+    """Add the next chunk of history rows to the HashKV checksum, and return the new progress.
+
+    If a second thread hashes the following chunk, this chunk ends where that one begins.
+    """
     if progress.next_id < progress.compacted_end and progress.superseded_ids is None:
         progress = progress._replace(superseded_ids=_find_superseded(view, progress))
     end = progress.second_chunk_start or progress.section_end
@@ -251,7 +279,10 @@ def _advance(view: RevisionView, progress: _HashProgress) -> _HashProgress:
 
 
 def _hash_second_chunk(progress: _HashProgress, view: RevisionView) -> _HashedRows | None:
-    """Hash the second thread's chunk. Returns None if a compaction has started to delete rows."""
+    """Hash the chunk of history rows that follows the chunk another thread is hashing concurrently.
+
+    Returns None if a newer compaction has started to delete rows.
+    """
     started = store.get_meta(view.session, store.META_COMPACT_STARTED, store.NEVER_COMPACTED)
     if started > progress.compact_revision:
         return None
@@ -260,7 +291,10 @@ def _hash_second_chunk(progress: _HashProgress, view: RevisionView) -> _HashedRo
 
 
 def _append_rows(progress: _HashProgress, part: _HashedRows) -> _HashProgress:
-    """Return the progress after the next run of hashed rows, with a new estimate of chunk width."""
+    """Return the progress of a HashKV computation, advanced past the newly hashed rows in ``part``.
+
+    This also estimates how many row ids the next read should span.
+    """
     if part.first_id < progress.compacted_end:
         progress = progress._replace(compacted_checksum=part.checksum)
     ids = (part.next_id - part.first_id) * _CHUNK_ROWS // max(part.rows, _CHUNK_ROWS // 4, 1)
@@ -272,7 +306,11 @@ def _append_rows(progress: _HashProgress, part: _HashedRows) -> _HashProgress:
 
 
 def _hash_rows(view: RevisionView, progress: _HashProgress, first_id: int, end: int, checksum: int) -> _HashedRows:
-    """Extend ``checksum`` with at most one chunk of the rows from ``first_id`` to ``end``."""
+    """Extend ``checksum`` with the history rows from the id ``first_id`` up to the id ``end``.
+
+    It stops early after ``_CHUNK_ROWS`` rows or ``_CHUNK_BYTES`` bytes. The result says where it
+    stopped.
+    """
     rows = size_bytes = 0
     next_id, limit = first_id, _BATCH_ROWS
     while next_id < end and rows < _CHUNK_ROWS and size_bytes < _CHUNK_BYTES:
@@ -293,7 +331,10 @@ def _hash_rows(view: RevisionView, progress: _HashProgress, first_id: int, end: 
 def _encode_rows(
     view: RevisionView, progress: _HashProgress, first_id: int, end: int, limit: int
 ) -> Iterable[EncodedHistoryRows]:
-    """Return the next rows in etcd's storage encoding. A skipped row contributes no bytes."""
+    """Encode up to ``limit`` history rows from ``first_id`` on as etcd stores them, for hashing.
+
+    Rows that compaction has made obsolete add no bytes.
+    """
     is_old, superseded = first_id < progress.compacted_end, progress.superseded_ids
     if is_old and superseded is None:
         rows = view.session.execute(_COMPACTED_SQL, (first_id, end, progress.keep_bound, limit))
@@ -314,9 +355,10 @@ def _encode_rows(
 def _encode_rows_in_python(
     rows: Iterable[tuple[Any, ...]], end: int, limit: int, superseded: frozenset[int] | None
 ) -> Iterable[EncodedHistoryRows]:
-    """Encode rows one at a time; the general path for rows that SQLite cannot encode in bulk.
+    """Encode history rows for hashing one at a time, when SQLite cannot encode them in bulk.
 
-    If ``superseded`` is not None, the rows in it and all tombstones are skipped.
+    ``superseded`` is None, or a set of the ids of rows to skip. If it is a set, tombstones are
+    skipped too.
     """
     count = 0
     for row_id, key, create_revision, version, lease, value in rows:
@@ -352,7 +394,7 @@ def _multiply(left: int, right: int) -> int:
 
 @cache
 def _power(exponent: int) -> int:
-    """Return x to the power of ``2**exponent``."""
+    """Return the polynomial ``x ** (2 ** exponent)`` modulo the CRC-32C polynomial."""
     return _multiply(_power(exponent - 1), _power(exponent - 1)) if exponent else _ONE >> 1
 
 
@@ -368,11 +410,11 @@ def combine_crc32c(checksum: int, second_checksum: int, size_bytes: int) -> int:
 
 
 def _find_superseded(view: RevisionView, progress: _HashProgress) -> Sequence[int] | None:
-    """Return the ids of rows up to the compact revision that a newer row has superseded.
+    """Return the ids of the rows at or below the compact revision whose key has a newer row.
 
-    After a finished compaction, these can only belong to keys that changed at or after the compact
-    revision, and finding those is faster than checking every key. Returns None if the compaction is
-    unfinished or there are too many changes.
+    HashKV skips these rows. After a finished compaction, only keys that changed at or after the
+    compact revision can have such rows, so only those keys are checked. Returns None if the
+    compaction is unfinished or there are too many changes.
     """
     session, compacted = view.session, progress.compact_revision
     if store.get_meta(session, store.META_COMPACT_FINISHED, store.NEVER_COMPACTED) < compacted:
@@ -392,7 +434,10 @@ class CorruptionChecker:
     """
 
     def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, *, interval_s: float) -> None:
-        """``interval_s`` is the time between the leader's periodic checks; 0 disables them."""
+        """Set up the checker.
+
+        The leader compares the members every ``interval_s`` seconds; 0 means never.
+        """
         self._replica = replica
         self._machine = machine
         self._reader = CommittedReader(replica, machine)
@@ -411,10 +456,13 @@ class CorruptionChecker:
                 logger.warning("members not compared", extra={"reason": str(failure)})
 
     async def compare_members(self) -> int:
-        """Compare all members once. Return the id of the member that got a CORRUPT alarm, or 0.
+        """Compare the HashKV checksums of all members once, and raise a CORRUPT alarm on a
+        mismatch.
 
-        The leader is checked against a second hash of its own data, and the other members against
-        the leader. A hash cannot show which of two members is right (etcd behaviour).
+        Returns the id of the member that the alarm names, or 0 if there is no mismatch. The leader
+        hashes its own data twice, and is blamed if the two results differ. Any other member is
+        blamed if it differs from the leader, although a checksum cannot show which of the two is
+        right (etcd behaviour).
         """
         before = await self._hash(0)
         others = await self._fetch_peer_hashes(before.hash_revision, attempts=1)
@@ -467,8 +515,10 @@ class CorruptionChecker:
         return None
 
     async def _hash(self, revision: int) -> rpc_pb2.HashKVResponse:
-        """Compute the local hash as a separate client of the read scheduler, to protect short
-        reads.
+        """Compute this member's HashKV checksum at ``revision``.
+
+        The scheduler of the reader threads treats these long reads as coming from a client of their
+        own, so they do not delay other clients' short reads.
         """
         before = CURRENT_CLIENT.set(self)
         try:

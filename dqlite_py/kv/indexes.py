@@ -1,13 +1,13 @@
 """User-defined indexes on expressions of keys and values, for SQL queries over the keyspace.
 
-The etcd API never uses them. An index is a table of (value, row id) that two triggers maintain, not
-a native SQLite index on ``revisions``. Another SQLite version might evaluate an expression
-differently. With a table that only loses an entry; a native index would be reported as corrupt,
-which stops the member.
+The etcd API never uses them. Each index is an ordinary table of (value, row id) that two triggers
+maintain, not a native SQLite index. The reason is that another SQLite version might evaluate an
+expression differently. SQLite would then report a native index as corrupt, which stops the member,
+whereas a table merely misses an entry.
 
-Only a small subset of SQL expressions is allowed, because every put evaluates them and a put must
-never fail for that. All allowed functions accept any text, and JSON paths are applied only to valid
-JSON. A value that is not JSON or lacks the field gives NULL.
+Only a small subset of SQL expressions is allowed, because every put evaluates them and an
+evaluation error would make the put fail. All allowed functions accept any text, and JSON paths are
+applied only to valid JSON. A value that is not JSON or lacks the field gives NULL.
 """
 
 from __future__ import annotations
@@ -74,12 +74,18 @@ class ExpressionIndex(NamedTuple):
 
     @property
     def table_name(self) -> str:
-        """The name of the table that maps the index's values to row ids of ``revisions``."""
+        """The name of the table that implements this index by mapping indexed values to history row
+        ids.
+        """
         return f"index_{self.name}"
 
 
 class IndexStatement(NamedTuple):
-    """A parsed CREATE INDEX or DROP INDEX statement. For DROP the target's expression is empty."""
+    """A parsed CREATE INDEX or DROP INDEX statement.
+
+    ``target`` is the index to create or drop. For DROP INDEX it has only a name, and its expression
+    is empty.
+    """
 
     target: ExpressionIndex
     is_conditional: bool  # the statement has IF NOT EXISTS or IF EXISTS
@@ -180,9 +186,10 @@ def statement_error(message: str, code: int = SQLITE_ERROR) -> StatementError:
 
 
 def compile_index_expression(expression: str, row: str) -> str:
-    """Translate a user's index expression into SQL over a row of ``revisions`` named ``row``.
+    """Translate the expression of a user's CREATE INDEX into SQL over a row of the key history.
 
-    Raises StatementError if the expression is not allowed in an index.
+    ``row`` is the name by which the SQL refers to that row, such as ``NEW`` in a trigger. Raises
+    StatementError if the expression is not allowed in an index.
     """
     if len(expression) > MAX_EXPRESSION_LENGTH:
         raise statement_error(f"an indexed expression has up to {MAX_EXPRESSION_LENGTH} characters")
@@ -197,10 +204,10 @@ def compile_index_expression(expression: str, row: str) -> str:
 
 
 def stored_value_sql(value: str) -> str:
-    """Return SQL that converts ``value`` to its stored form in an index.
+    """Return SQL that converts ``value`` to the form in which a user-defined index stores it.
 
-    Text is stored as a BLOB, which sorts the same way, because Python cannot read invalid UTF-8 as
-    text.
+    Text is cast to a BLOB, because it may be invalid UTF-8, which Python cannot read as text. The
+    BLOBs sort in the same order as the text.
     """
     return f"CASE typeof({value}) WHEN 'text' THEN CAST({value} AS BLOB) ELSE {value} END"
 

@@ -50,7 +50,7 @@ def lease_has_keys(session: SqlConnection, lease: int) -> bool:
 
 
 def first_key_batch(session: SqlConnection, lease: int) -> list[bytes]:
-    """Return the first keys attached to a lease: at most 1,000, and about 1 MiB in total."""
+    """Return a batch of a lease's keys, in key order: at most 1,000 keys and about 1 MiB."""
     query = "SELECT key FROM lease_keys WHERE lease=? ORDER BY key LIMIT ?"
     batch: list[bytes] = []
     size_bytes = 0
@@ -65,7 +65,7 @@ def first_key_batch(session: SqlConnection, lease: int) -> list[bytes]:
 def all_attached_keys(session: SqlConnection) -> Iterator[bytes]:
     """Yield every key that is attached to any lease, reading them in batches.
 
-    No statement is open between two keys, so the caller may stop iterating at any time.
+    No SQL statement is left open at a yield, so the caller may stop iterating at any time.
     """
     lease, key = -1 << 63, b""
     while True:
@@ -89,7 +89,7 @@ def delete_lease(session: SqlConnection, lease: int) -> None:
 
 
 def reattach_key(session: SqlConnection, key: bytes, old: int, new: int) -> None:
-    """Detach a key from lease ``old`` and attach it to the existing lease ``new``; 0 means none."""
+    """Move a key from the lease ``old`` to the existing lease ``new``. An id of 0 means no lease."""
     if old:
         list(session.execute("DELETE FROM lease_keys WHERE lease=? AND key=?", (old, key)))
     if new:

@@ -1,9 +1,9 @@
 """The replicated state machine of the etcd keyspace.
 
-It executes commands on the leader and tracks the committed state on every member, so it has two
-sets of counters. The writer's counters include speculation and belong to the writer thread. The
-committed counters advance on the event loop as entries are applied. Other threads may read those,
-because each is a single attribute.
+It executes commands on the leader and tracks the committed state on every member. It therefore
+keeps values such as the revision twice. One copy belongs to the leader's writer thread and includes
+writes that are not committed yet. The other copy advances on the event loop as log entries are
+applied. Any thread may read the committed values, because each is a single attribute.
 """
 
 from __future__ import annotations
@@ -134,10 +134,12 @@ class EtcdStateMachine:
         self._revision_listeners.append(callback)
 
     def subscribe_leases(self, callback: Callable[[LeaseChanges], None]) -> None:
-        """Call ``callback`` with each batch's committed lease changes: (id, ttl_s or REVOKED_TTL).
+        """Register ``callback`` to receive the lease grants and revocations of each applied log
+        entry.
 
-        The argument is None if the changes are not known individually; the subscriber must then
-        reload the lease table.
+        Its argument is a list of (lease id, TTL in seconds), in which a revoked lease has
+        ``REVOKED_TTL``. The argument is None if the changes are not known individually; the
+        subscriber must then reload the lease table.
         """
         self._lease_listeners.append(callback)
 
@@ -147,7 +149,11 @@ class EtcdStateMachine:
 
     # --- writer thread ----------------------------------------------------------------------------
     def open(self, session: SqlConnection, newest: bytes = b"") -> None:  # noqa: ARG002 (required by the interface)
-        """Create the tables if they are missing, and load the writer's counters from them."""
+        """Prepare to execute commands as the leader.
+
+        This creates any missing tables, and loads the writer thread's in-memory state from the
+        database: the revisions, the alarms, and the users and roles.
+        """
         store.create_tables(session)
         self._keys.reset(store.current_revision(session))
         self._compact_revision = get_meta(session, store.META_COMPACT_REVISION, NEVER_COMPACTED)
@@ -161,11 +167,12 @@ class EtcdStateMachine:
     def execute(self, session: SqlConnection, command: KvCommand) -> Any:
         """Execute one command on the leader and return its response.
 
-        RequestRefused is raised before any row or counter changes, except for a request with more
-        changes than one revision can hold. A command whose guard returns False does nothing.
+        A refused command raises RequestRefused before it changes anything. The only exception is a
+        request with more changes than one revision can hold, which fails partway. A lease expiry
+        does nothing if its ``guard`` callback returns False.
 
-        Alarms are enforced here, on the leader, so a request is refused even if another member
-        admitted it before it had applied the alarm.
+        Alarms are enforced here, on the leader, because the member that forwarded the request may
+        not have applied the alarm yet.
         """
         kind, request = command.kind, command.request
         if command.guard is not None and not self._should_expire(request.ID, command.guard):
@@ -184,11 +191,11 @@ class EtcdStateMachine:
         return self._execute[kind](session, request)
 
     def _should_expire(self, lease: int, guard: Callable[[], bool]) -> bool:
-        """Return whether a lease expiry is still valid, that is, the id was not granted again
-        since.
+        """Return whether a queued command to expire ``lease`` should still be executed.
 
-        The guard sees only applied state, so the batches that are not yet applied are checked
-        first.
+        It should not if a new lease has been granted with the same id in the meantime. The
+        ``guard`` callback knows only of applied log entries, so grants that are executed but not
+        yet applied are checked here first.
         """
         ahead = [changed for _, changed in tuple(self._unapplied_lease_changes)]
         for changed in (*ahead, self._lease_changes):
@@ -197,7 +204,11 @@ class EtcdStateMachine:
         return guard()
 
     def save_counters(self) -> WriterStateMark:
-        """Return a copy of the writer's counters for ``restore_counters``."""
+        """Return a copy of the writer thread's in-memory state, such as the revision and the
+        alarms.
+
+        If later writes are rolled back, ``restore_counters`` returns to this copy.
+        """
         keys = self._keys
         return (
             keys.revision,
@@ -212,7 +223,9 @@ class EtcdStateMachine:
         )
 
     def restore_counters(self, mark: WriterStateMark) -> None:
-        """Roll the writer's counters back to a saved mark."""
+        """Reset the writer thread's in-memory state to a copy from ``save_counters``, after a
+        rollback.
+        """
         keys = self._keys
         keys.revision, self._compact_revision, self._finished_compact_revision = mark[:3]
         del self._lease_changes[mark[3] :]
@@ -222,7 +235,12 @@ class EtcdStateMachine:
         keys.latest_rows.rollback_to(mark[8])
 
     def entry_metadata(self) -> bytes:
-        """Return the serialized entry metadata for the current batch, and start the next batch."""
+        """Finish the current write batch, and return the serialized metadata for its Raft log
+        entry.
+
+        From the metadata every member learns the new revision and the changes of leases, alarms and
+        users.
+        """
         keys = self._keys
         changed, self._lease_changes = self._lease_changes, []
         operations, keys.operations = keys.operations, []
@@ -301,7 +319,10 @@ class EtcdStateMachine:
             raise errors.FutureRevision
 
     def _compact_hash(self, session: SqlConnection, result: rpc_pb2.HashKVResponse) -> rpc_pb2.CompactionResponse:
-        """Store the HashKV result for the compact revision that the result names."""
+        """Store the HashKV checksum of a compact revision in the database.
+
+        The leader computes the checksum before compaction deletes any rows.
+        """
         revision = result.hash_revision
         store.set_compaction_meta(session, store.COMPACTION_HASH_PREFIX, revision, result.hash)
         return rpc_pb2.CompactionResponse(header=self._header())
@@ -327,9 +348,9 @@ class EtcdStateMachine:
     def _alarm(self, session: SqlConnection, request: rpc_pb2.AlarmRequest) -> rpc_pb2.AlarmResponse:
         """Activate or deactivate one alarm, and return the affected alarm in the response.
 
-        Activating an active alarm also returns it. Nothing changes for the type NONE (etcd
-        behaviour), for an unknown type (on which etcd exits), or if ``MAX_ALARMS`` alarms are
-        already active.
+        An alarm that was already active is returned too. Nothing changes for the type NONE (etcd
+        behaviour) or for an unknown type, on which etcd would exit. No alarm is activated if
+        ``MAX_ALARMS`` alarms are already active.
         """
         alarm, affected = (request.memberID, int(request.alarm)), AlarmSet()
         bindings = (request.memberID.to_bytes(8, "big"), alarm[1])
@@ -373,7 +394,11 @@ class EtcdStateMachine:
 
     # --- event loop -------------------------------------------------------------------------------
     def before_apply(self, note: bytes) -> None:
-        """Advance the compact revision before the entry's deletions become visible to readers."""
+        """Adopt the compact revision from a log entry's metadata, just before the entry is applied.
+
+        Readers must know the new compact revision before they can see that the entry has deleted
+        rows.
+        """
         self.compact_revision = max(self.compact_revision, decode_kv_metadata(note).compact_revision)
 
     def on_applied(self, index: int, note: bytes) -> None:  # noqa: ARG002 (required by the interface)
@@ -416,11 +441,18 @@ class EtcdStateMachine:
             listener(None)
 
     def set_full_members(self, member_ids: frozenset[int]) -> None:
-        """Set the members whose disk is full; each gets a NOSPACE alarm that is not stored."""
+        """Record which members have a full disk.
+
+        Each of them has a NOSPACE alarm for as long as it is in this set. These alarms are kept
+        only in memory.
+        """
         self._disk_alarms = frozenset((each, int(rpc_pb2.NOSPACE)) for each in member_ids)
 
     def set_quota(self, quota_bytes: int) -> None:
-        """Ignore the replicated quota: each member has its own quota setting for this database."""
+        """Do nothing: the etcd keyspace does not use the cluster-wide size limit of a database.
+
+        Each member enforces its own configured quota for the keyspace instead.
+        """
 
     def _advance(self, revision: int, compact_revision: int, compact_finished: int) -> None:
         compacting = compact_revision > compact_finished or compact_finished > self.finished_compact_revision
@@ -446,7 +478,7 @@ def alarm_messages(raised: AlarmSet) -> list[rpc_pb2.AlarmMember]:
 
 
 def parse_downgrade_target(version: str) -> int:
-    """Parse a version, X.Y or X.Y.Z, into an integer downgrade target. The patch level is ignored.
+    """Parse the version to downgrade to, X.Y or X.Y.Z, and pack X and Y into one integer.
 
     Raises WrongDowngradeVersion.
     """
@@ -457,5 +489,8 @@ def parse_downgrade_target(version: str) -> int:
 
 
 def format_downgrade_target(target: int) -> str:
-    """Format a downgrade target as "X.Y.0", or as an empty string if there is none."""
+    """Format a downgrade's target version, which is packed into an integer, as "X.Y.0".
+
+    Returns an empty string for 0, which means that no downgrade is in progress.
+    """
     return f"{target >> _MAJOR_SHIFT}.{target & (1 << _MAJOR_SHIFT) - 1}.0" if target else ""

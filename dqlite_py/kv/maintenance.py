@@ -32,10 +32,18 @@ _TABLES = """SELECT name FROM sqlite_schema WHERE type='table' AND name NOT LIKE
 
 
 class KeyspaceMaintenance:
-    """Implements Defragment, Downgrade and Hash. In response headers only the revision is set."""
+    """Implements etcd's Maintenance calls Defragment, Downgrade and Hash.
+
+    Only the revision is set in response headers.
+    """
 
     def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, *, cluster_version: str) -> None:
-        """``cluster_version`` is "X.Y.Z". A downgrade can go back only one minor version."""
+        """Set up the Maintenance calls for a cluster that reports the etcd version
+        ``cluster_version``.
+
+        The version has the form "X.Y.Z". The only valid target of a downgrade is the previous minor
+        version.
+        """
         self._replica = replica
         self._machine = machine
         self._reader = CommittedReader(replica, machine)
@@ -50,13 +58,13 @@ class KeyspaceMaintenance:
         return format_downgrade_target(self._machine.downgrade_target)
 
     async def defragment(self) -> None:
-        """Shrink the database file on all members by releasing its free pages, without blocking
+        """Shrink the database file on all members by releasing free pages, without blocking
         requests.
 
         SQLite's incremental vacuum moves pages from the end of the file into free pages and
         truncates the file. Each step is a small replicated transaction, so all members shrink
-        together. Pages that become free in the meantime are not released. Raises the errors of a
-        write; retrying is safe.
+        together. Pages that become free in the meantime are not released. The call can fail like
+        any replicated write, and retrying is safe.
         """
         async with self._defragmenting:
             status = self._replica.status()
@@ -126,7 +134,10 @@ def _tables_checksum(session: SqlConnection, checksum: int) -> int:
 
 
 def _encode_row(row: Iterable[Any]) -> Iterable[bytes]:
-    """Yield each value prefixed with its type and length, so that the encoding is unique."""
+    """Encode a table row for checksumming: yield each value preceded by its type and length.
+
+    The prefixes ensure that different rows have different encodings.
+    """
     for value in row:
         data = value if isinstance(value, bytes) else str(value).encode()
         yield f"{type(value).__name__}{len(data)}:".encode()

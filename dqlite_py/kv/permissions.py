@@ -1,7 +1,7 @@
-"""Authorization of key-value requests against one state of users and roles.
+"""Permission checks for key-value requests.
 
-The leader's writer authorizes a command against the same state on which it executes the command, so
-permissions cannot change in between. A read is authorized by the member that serves it, both before
+The leader checks a write immediately before it executes the write, on the same thread, so
+permissions cannot change in between. A read is checked by the member that serves it, both before
 and after reading.
 """
 
@@ -105,7 +105,11 @@ def authorize_lease_read(state: AuthState, caller: Caller | None, keys: Iterable
 
 
 def no_attached_keys(_lease: int) -> Iterable[bytes]:
-    """Return no keys: the lease lookup for read-only requests, which cannot name a lease."""
+    """Return an empty list of keys for any lease.
+
+    Authorizing a transaction needs a function that looks up the keys of a lease. This one is passed
+    for read-only transactions, which never refer to a lease.
+    """
     return ()
 
 

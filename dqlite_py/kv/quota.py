@@ -1,8 +1,8 @@
-"""The storage quota of the key-value store, and the estimated cost of each request.
+"""The storage quota of the key-value store, and estimates of the bytes that each request adds.
 
 This follows etcd 3.6. The member that receives a request compares the size of its own database,
-including free pages, with its own quota. If the quota is exceeded it raises the NOSPACE alarm,
-which makes all members refuse growing writes until an operator clears it.
+including free pages, with its own quota. If the quota is exceeded, the member raises the NOSPACE
+alarm. All members then refuse writes that add data, until an operator clears the alarm.
 """
 
 from __future__ import annotations
@@ -37,11 +37,12 @@ class StorageQuota:
         self._is_raising_alarm = False
 
     def has_space_for(self, cost_bytes: int) -> bool:
-        """Return whether a request of this cost fits in the quota. A cost of 0 always fits.
+        """Return whether the database can grow by ``cost_bytes`` bytes without exceeding the quota.
 
-        Requests that were admitted but are not yet applied do not count, so the quota can be
-        exceeded slightly (etcd behaviour). Writes through other members between two checks of the
-        size can also exceed it; see ``ALLOWANCE_DIVISOR``.
+        The result is always True for 0 bytes. The quota can be exceeded slightly, for two reasons.
+        Requests that were admitted but are not yet applied do not count (etcd behaviour). Also, the
+        database size is not read for every request, so writes through other members are noticed
+        late.
         """
         if cost_bytes <= self._allowance_bytes:
             self._allowance_bytes -= cost_bytes
@@ -84,7 +85,8 @@ def put_cost_bytes(request: rpc_pb2.PutRequest) -> int:
 def txn_cost_bytes(request: rpc_pb2.TxnRequest) -> int:
     """Estimate by how many bytes a transaction grows the database.
 
-    This is the cost of the puts in the more expensive branch, including nested transactions.
+    The puts of each branch are added up, including those in nested transactions, and the larger sum
+    is returned.
     """
     return max(_cost_bytes(request.success), _cost_bytes(request.failure))
 

@@ -1,7 +1,8 @@
 """Protobuf encoding of range responses on reader threads, which keeps the event loop free.
 
-Protobuf copies a message when it is nested in another. To avoid those copies, small rows are
-encoded many at a time, and a large value is appended to a hand-encoded field header as it was read.
+The protobuf library copies a message when it is nested in another. To avoid those copies, small
+rows are encoded many at a time. A large value bypasses the library: its field header is encoded by
+hand, and the value's bytes are appended unchanged.
 """
 
 from __future__ import annotations
@@ -65,10 +66,11 @@ def encode_key_value(
 
 
 class RangeEncoder:
-    """Builds an encoded RangeResponse incrementally from rows. Usable on any one thread.
+    """Builds a serialized RangeResponse incrementally from rows. It is not thread-safe.
 
-    ``chunks`` holds the rows that are already encoded. ``response`` holds the last small rows,
-    which are not encoded yet and belong after all chunks.
+    ``chunks`` holds the rows that are already serialized. The most recent small rows are collected
+    in the protobuf message ``response`` until enough have accumulated; in the result they follow
+    all chunks.
     """
 
     def __init__(self) -> None:
@@ -95,7 +97,7 @@ class RangeEncoder:
         self._account(len(row.key) + len(value) + ROW_OVERHEAD_BYTES)
 
     def add_encoded(self, fields: bytes) -> None:
-        """Append rows that ``bulk_encoding`` has already encoded as RangeResponse fields."""
+        """Append rows that SQLite has already serialized as the ``kvs`` fields of a RangeResponse."""
         self._encode_small_rows()
         self._parts.append(fields)
         self._account(len(fields))
@@ -108,18 +110,27 @@ class RangeEncoder:
             self._end_chunk()
 
     def finish(self) -> None:
-        """Close the last chunk. Call this after the last row has been added."""
+        """Join the remaining serialized rows into a final chunk.
+
+        Call this after adding the last row.
+        """
         if self._parts:
             self._end_chunk()
 
     def encode_all(self) -> ChunkedMessage:
-        """Encode the remaining rows and return all chunks, leaving ``response`` empty."""
+        """Serialize all rows that are still pending, and return the chunks of all added rows.
+
+        Afterwards the message ``response``, which collects pending rows, is empty.
+        """
         self._encode_small_rows()
         self.finish()
         return self.chunks
 
     def build_response(self, rest: rpc_pb2.RangeResponse) -> rpc_pb2.RangeResponse | EncodedRangeResponse:
-        """Return a response with the added rows and the fields of ``rest``, such as the header."""
+        """Return a RangeResponse with all added rows.
+
+        Its header and other fields are copied from ``rest``.
+        """
         self.response.MergeFrom(rest)
         return EncodedRangeResponse(self.response, self.chunks) if self.chunks else self.response
 
@@ -136,7 +147,7 @@ class RangeEncoder:
         self._parts += (field_header(_KVS_TAG, size_bytes) + head, value, lease)
 
     def _encode_small_rows(self) -> None:
-        """Encode the pending small rows, so that whatever is appended next follows them."""
+        """Serialize the small rows collected so far, so that bytes appended next come after them."""
         if self.response.kvs:
             self._parts.append(self.response.SerializeToString())
             self.response.Clear()
@@ -192,7 +203,11 @@ class LazyRangeResponse(EncodedRangeResponse):
     def __init__(
         self, response: rpc_pb2.RangeResponse, keys_bytes: int, read: Callable[[], AsyncGenerator[ChunkedMessage, None]]
     ) -> None:
-        """``read`` must yield the encoded keys, exactly ``keys_bytes`` bytes in total."""
+        """Create a response whose keys come from the generator function ``read``.
+
+        ``response`` holds all other fields. ``read`` must yield the serialized keys, exactly
+        ``keys_bytes`` bytes in total.
+        """
         super().__init__(response, ChunkedMessage())
         self._keys_bytes = keys_bytes
         self._read = read

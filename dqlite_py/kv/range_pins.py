@@ -1,8 +1,9 @@
-"""Pins with which a large range response delays the deletion of its rows by compaction.
+"""Pins, which keep compaction from deleting rows that a large range response still has to send.
 
-A compaction refuses new reads below its revision immediately, but deletes the rows later. A
-response in progress can continue in between. The member that sends it registers a pin with the
-leader and renews it periodically, and the leader's compactor waits a limited time for the pins.
+A compaction refuses new reads below its revision immediately, but deletes the rows only later, so a
+response in progress can continue until then. The member that sends the response registers a pin for
+its revision with the leader, and renews the pin periodically. Before the leader deletes rows, it
+waits a limited time for the pins to be released.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ logger = logging.getLogger(__name__)
 
 
 class RangePinRegistry:
-    """The leader's record of the revisions that range responses in progress have pinned.
+    """The leader's record of pins: revisions that large range responses in progress are still
+    reading.
 
-    Use it only on the event loop.
+    Compaction waits for these responses before it deletes rows. Use it only on the event loop.
     """
 
     def __init__(self) -> None:
@@ -39,9 +41,11 @@ class RangePinRegistry:
         self._released = asyncio.Event()
 
     async def handle_pin_call(self, payload: bytes) -> bytes:
-        """Handle a peer call that adds, renews or releases a pin.
+        """Handle a member's request to add, renew or release a pin, which delays compaction of a
+        revision.
 
-        A pin lasts for ``PIN_TTL_S``. New pins beyond ``MAX_PINS`` are ignored.
+        A pin expires after ``PIN_TTL_S`` unless it is renewed. New pins beyond ``MAX_PINS`` are
+        ignored.
         """
         revision, member, number, has_ended = _PIN_MESSAGE.unpack(payload)
         if has_ended:
@@ -53,7 +57,10 @@ class RangePinRegistry:
         return b""
 
     async def wait_for_release(self, revision: int, timeout_s: float) -> None:
-        """Wait until no pin below ``revision`` remains, or for at most ``timeout_s``."""
+        """Wait until no range response in progress reads a revision below ``revision``.
+
+        Returns after ``timeout_s`` at the latest.
+        """
         now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + timeout_s
         while (wait_s := min(self._latest_expiry_s(revision), deadline_s) - now_s()) > 0:
@@ -63,14 +70,22 @@ class RangePinRegistry:
                     await self._released.wait()
 
     def _latest_expiry_s(self, revision: int) -> float:
-        """Drop expired pins, and return when the last pin below ``revision`` expires."""
+        """Return the time until which compaction at ``revision`` should wait for range responses.
+
+        Each response in progress holds a pin on its revision, which expires unless it is renewed.
+        The result is the latest expiry of a pin below ``revision``, or 0 if there is none. Expired
+        pins are dropped.
+        """
         now_s = asyncio.get_running_loop().time()
         self._pins = {one: told for one, told in self._pins.items() if told[1] > now_s}
         return max((ends_s for of, ends_s in self._pins.values() if of < revision), default=0.0)
 
 
 class RangePin:
-    """The pin of one large range response that this member sends. Use it only on the event loop."""
+    """Asks the leader to delay compaction of the revision that one large range response is reading.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, replica: ReplicaPort) -> None:
         self._replica = replica
@@ -79,9 +94,10 @@ class RangePin:
         self._next_renewal_s = 0.0
 
     async def renew(self, revision: int) -> None:
-        """Register or renew the pin with the leader, if a renewal is due.
+        """Ask the leader not to delete the rows of ``revision`` for a few more seconds.
 
-        This is best effort: the response continues even if the leader cannot be reached.
+        Nothing is sent if the previous request was recent. This is best effort: the range response
+        continues even if the leader cannot be reached.
         """
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._next_renewal_s:
@@ -89,7 +105,12 @@ class RangePin:
             await self._notify_leader(has_ended=False)
 
     async def release(self) -> None:
-        """Release the pin if it was registered. A pin that is not released expires in seconds."""
+        """Notify the leader that the range response has ended, so that compaction need not wait for
+        it.
+
+        Nothing is sent if the pin was never registered. A pin that is not released expires within
+        seconds.
+        """
         if self._revision:
             await self._notify_leader(has_ended=True)
 

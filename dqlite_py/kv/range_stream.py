@@ -1,9 +1,9 @@
 """Streaming of range responses that are too large to hold in memory.
 
-Keys are read as the client consumes them, two parts at a time. All parts are at the same revision,
-which the first read fixes. Each part is a separate read transaction, so a slow client does not
-block checkpoints. For a unary Range call, whose length gRPC sends first, the response is measured
-beforehand.
+The range is split into parts, which are read as the client consumes them, two at a time. All parts
+are read at the revision of the first read. Each part uses a separate read transaction, so a slow
+client does not block checkpoints. For a unary Range call, gRPC must send the message length first,
+so the response's size is computed in an earlier pass.
 """
 
 from __future__ import annotations
@@ -43,7 +43,11 @@ class AuthorizedRangeRead(Protocol):
     async def __call__(
         self, query: Callable[[RevisionView], T], request: rpc_pb2.RangeRequest, caller: Caller | None
     ) -> T:
-        """Run ``query``. Raises AuthOldRevision if the caller's auth revision is out of date."""
+        """Check that the caller may read the key range of ``request``, then run ``query`` for its
+        result.
+
+        Raises AuthOldRevision if users or roles have changed since the caller was authenticated.
+        """
 
 
 class _RangeScan:
@@ -56,7 +60,11 @@ class _RangeScan:
         self.pin = RangePin(replica)
 
     def subrange(self, start: bytes, end: bytes) -> tuple[_Request, RangeCursor]:
-        """Return the request and the cursor that read only the keys from ``start`` to ``end``."""
+        """Return a copy of the range request and a cursor, narrowed to the keys from ``start`` to
+        ``end``.
+
+        ``end`` is exclusive.
+        """
         part = _Request()
         part.CopyFrom(self.request)
         part.range_end = end
@@ -76,7 +84,12 @@ class RangeStreamer:
         self._sizes = ResponseSizeCache()
 
     async def lazy_response(self, request: _Request, caller: Caller | None, start: RangeCursor) -> LazyRangeResponse:
-        """Measure a large response, and return an object that reads its keys on demand."""
+        """Return a range response that reads its keys from the database only as the client consumes
+        them.
+
+        The response's serialized size is computed first, because gRPC sends the length before the
+        content.
+        """
         response = rpc_pb2.RangeResponse()
         response.header.revision = start.header_revision
         scan = _RangeScan(request, caller, start, self._replica)
@@ -142,8 +155,10 @@ class RangeStreamer:
     async def _scan(
         self, scan: _RangeScan, work: Callable[[_Request, RangeCursor, RevisionView], P], stride: int
     ) -> AsyncGenerator[tuple[P, ...], None]:
-        """Apply ``work`` to the rest of the range, one or two parts at a time, and yield the
-        results.
+        """Read the rest of a key range in parts, and yield the result of ``work`` for each part.
+
+        ``work`` encodes or measures the rows of one part. Each yielded tuple holds the results of
+        one part, or of two parts that were read concurrently.
         """
         async with aclosing(self._scan_in_pairs(scan, work, stride)) as pairs:
             async for parts in pairs:
@@ -158,11 +173,13 @@ class RangeStreamer:
     async def _scan_in_pairs(
         self, scan: _RangeScan, work: Callable[[_Request, RangeCursor, RevisionView], P], stride: int
     ) -> AsyncGenerator[tuple[P, ...], None]:
-        """Apply ``work`` to two parts concurrently, as long as two full parts of the range remain.
+        """Read a key range two parts at a time on two threads, and yield the results of ``work`` on
+        them.
 
-        The boundaries of a part are ``stride`` history rows apart in the key index. Both results
-        are yielded together, because a result held back here would not count against any memory
-        limit.
+        A part spans ``stride`` rows of the key history, in key order. This stops when fewer than
+        two full parts remain, and does nothing for a request with a limit. The two results are
+        yielded together, because a result that waited here would use memory that no limit accounts
+        for.
         """
         ends: deque[bytes] = deque()
         usual = stride  # target number of keys per part; a key may have many history rows
@@ -193,7 +210,8 @@ class RangeStreamer:
             yield parts
 
     async def _read_authorized(self, scan: _RangeScan, query: Callable[[RevisionView], T]) -> T:
-        """Run the next read of a response that has already started.
+        """Check the caller's permission again, and run the next read of a range response in
+        progress.
 
         A concurrent change of users or roles ends the response only if the caller has lost read
         permission.
@@ -214,7 +232,11 @@ def _concat_chunks(parts: Iterable[EncodedRangeRows]) -> ChunkedMessage:
 
 
 def _stream_messages(parts: Sequence[EncodedRangeRows]) -> Iterator[EncodedRangeResponse]:
-    """Combine parts into one stream message, or yield them separately if it would be too large."""
+    """Yield RangeStream messages for batches of encoded rows.
+
+    The batches are combined into one message, unless that would be too large. Each batch then gets
+    its own message.
+    """
     message = EncodedRangeResponse(rpc_pb2.RangeResponse(), _concat_chunks(parts))
     if len(parts) > 1 and message.size_bytes > 2 * ranges.RANGE_CHUNK_BYTES:
         for part in parts:

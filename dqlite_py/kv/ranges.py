@@ -57,7 +57,10 @@ def execute_range(request: rpc_pb2.RangeRequest, view: RevisionView) -> rpc_pb2.
 
 
 def _select_rows(request: rpc_pb2.RangeRequest, view: RevisionView) -> tuple[rpc_pb2.RangeResponse, list[KeyRow]]:
-    """Return the response without its keys, and the rows that belong in it."""
+    """Run a range request and return a pair: a RangeResponse and a list of rows.
+
+    The response's ``kvs`` field is empty, and the caller fills it from the rows.
+    """
     session, bound = view.session, _id_bound(request, view)
     response = rpc_pb2.RangeResponse()
     response.header.revision = view.revision
@@ -81,11 +84,12 @@ def _select_rows(request: rpc_pb2.RangeRequest, view: RevisionView) -> tuple[rpc
 def execute_encoded_range(
     request: rpc_pb2.RangeRequest, view: RevisionView, counts: KeyCountCache, max_bytes: int = sys.maxsize
 ) -> rpc_pb2.RangeResponse | EncodedRangeResponse | RangeCursor:
-    """Execute a range request like ``execute_range``, but serialize a large response into chunks.
+    """Execute a range request, serializing the keys in advance if the response is large.
 
-    If the response would exceed ``max_bytes``, only a cursor to its start is returned, unless
-    sorting or filtering needs all rows in memory anyway. ``counts`` caches the key counts of
-    paginated lists.
+    If the response would exceed ``max_bytes``, a cursor at the start of the range is returned
+    instead, and the caller streams the response from there. Requests with sorting or filters always
+    get a response, because they need all rows in memory anyway. ``counts`` caches the key counts of
+    paginated requests.
     """
     if not _is_key_order_scan(request):
         response, rows = _select_rows(request, view)
@@ -157,7 +161,12 @@ def _check_rows_exist(view: RevisionView, revision: int) -> None:
 
 
 def _fetch(request: rpc_pb2.RangeRequest, session: SqlConnection, bound: int) -> tuple[list[KeyRow], int | None]:
-    """Return the rows that pass the filters, and the range's key count if all rows were read."""
+    """Read the rows for a range request, and return a pair: the rows that pass its filters, and a
+    count.
+
+    The count is the number of keys in the range before filtering. It is None if the request's limit
+    stopped the read early.
+    """
     filtered = _is_filtered(request)
     # etcd behaviour: without a sort order or a filter, the limit is applied in key order, even if a
     # sort target then reorders the result. One extra row shows whether there are more.
@@ -220,7 +229,10 @@ class RangeStreamChunk(NamedTuple):
 
 
 class _ScanResult(NamedTuple):
-    """The result of one scan: the encoded rows, the last key, and the total of keys sent so far."""
+    """The outcome of reading one part of a key range: the encoded rows, and where the read stopped.
+
+    ``keys_sent`` counts the keys of the whole response so far, including these rows.
+    """
 
     rows: RangeEncoder
     last_key: bytes
@@ -230,9 +242,10 @@ class _ScanResult(NamedTuple):
 
 
 def validate_range_stream(request: rpc_pb2.RangeRequest) -> None:
-    """Validate a RangeStream request.
+    """Raise an error if a RangeStream request is malformed or cannot be streamed.
 
-    Besides the errors of a Range, this raises StreamedOrder or StreamedFilter, as etcd 3.7 does.
+    The checks of a Range request apply. As in etcd 3.7, an explicit sort order other than ascending
+    by key raises StreamedOrder, and a revision filter raises StreamedFilter.
     """
     validation.validate_range(request)
     if request.sort_order == _Request.DESCEND or (
@@ -280,7 +293,9 @@ def read_stream_chunk(
 
 
 class EncodedRangeRows(NamedTuple):
-    """A run of fully encoded rows of a range response, and the cursor for the next run."""
+    """A batch of serialized rows of a range response, and the cursor at which the next batch
+    starts.
+    """
 
     chunks: ChunkedMessage
     keys_sent: int  # total for the response, including these rows
@@ -296,7 +311,11 @@ def read_next_rows(request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: Rev
 
 
 def find_split_keys(request: rpc_pb2.RangeRequest, cursor: RangeCursor, stride: int, view: RevisionView) -> list[bytes]:
-    """Return keys that split the rest of a range into parts of ``stride`` history rows each."""
+    """Return boundary keys that split the unread rest of a key range into parts of similar size.
+
+    Each part spans about ``stride`` rows of the key history. At most ``SPLIT_KEYS_PER_READ`` keys
+    are returned.
+    """
     split_keys, start = list[bytes](), cursor.start_key
     while len(split_keys) < SPLIT_KEYS_PER_READ:
         split_key = store.key_after_rows(view.session, start, request.range_end, stride)
@@ -310,9 +329,10 @@ def find_split_keys(request: rpc_pb2.RangeRequest, cursor: RangeCursor, stride: 
 def count_paged_range(
     request: rpc_pb2.RangeRequest, revision: int, end: RangeMeasurement, view: RevisionView, counts: KeyCountCache
 ) -> int:
-    """Return the key count of a paginated range at ``revision``, and cache it for the next page.
+    """Return the total number of keys in the range of a request with a limit, at ``revision``.
 
-    ``end`` is the measurement of the current page. Raises Compacted.
+    ``end`` holds the last key and the key count of the page being returned. The number of keys
+    after that page is cached, because the client will request the next page. Raises Compacted.
     """
     _check_rows_exist(view, revision)
     bound = store.row_id_bound(revision)
@@ -350,9 +370,11 @@ def _scan(
 def _scan_in_bulk(
     range_end: bytes, cursor: RangeCursor, view: RevisionView, end: int, max_bytes: int, rows: RangeEncoder
 ) -> tuple[bytes, int]:
-    """Add rows to the encoder through SQLite's bulk encoding, for as long as they qualify for it.
+    """Have SQLite serialize the next rows of a range, and add them to the encoder ``rows``.
 
-    Returns the last key added and the total of keys sent so far.
+    This fast path stops at a size or row limit, or near a row that is too large or unusual for
+    SQLite to serialize. Returns the last key added and the number of keys in the whole response so
+    far.
     """
     last, sent, batch, start = b"", cursor.keys_sent, MIN_BULK_ROWS, cursor.start_key
     max_batch, bound = MAX_BULK_ROWS, store.row_id_bound(cursor.revision)
@@ -379,7 +401,9 @@ def _scan_in_bulk(
 
 
 class RangeMeasurement(NamedTuple):
-    """The encoded size of a run of rows of a range response, and the cursor for the next run."""
+    """The serialized size of a batch of rows of a range response, and the cursor for the next
+    batch.
+    """
 
     size_bytes: int
     keys_sent: int  # total for the response, including these rows
@@ -390,7 +414,11 @@ class RangeMeasurement(NamedTuple):
 def measure_from_cache(
     request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView, sizes: ResponseSizeCache
 ) -> RangeMeasurement | None:
-    """Derive a response's size from a cached one; None on a cache miss. Raises Compacted."""
+    """Compute a range response's size from the cached size of an earlier response for the same
+    range.
+
+    Returns None on a cache miss. Raises Compacted.
+    """
     _check_rows_exist(view, cursor.revision)
     cached = sizes.get(view, request, cursor.revision) if request.limit <= 0 else None
     return None if cached is None else RangeMeasurement(cached[1], cached[0], b"", None)

@@ -98,7 +98,9 @@ class KvService:
     def _on_barrier(
         self, query: Callable[[RevisionView], T], promise: Promise[T], client: object | None, barrier: Promise[None]
     ) -> None:
-        """Queue a linearizable point read once its read barrier has completed, or pass on the
+        """Continue a linearizable single-key read after its read barrier (ReadIndex) has completed.
+
+        The read is queued for execution. If the barrier failed, ``promise`` fails with the same
         error.
         """
         error = barrier.exception()
@@ -126,10 +128,10 @@ class KvService:
     async def range_encoded(
         self, request: rpc_pb2.RangeRequest, caller: Caller | None = None, *, allow_lazy: bool = False
     ) -> rpc_pb2.RangeResponse | EncodedRangeResponse:
-        """Read a key range like ``range``, but return a large response already serialized.
+        """Read a key range, and serialize the keys of a large response on a reader thread.
 
-        With ``allow_lazy`` the result may be a LazyRangeResponse, which reads its keys only as the
-        client consumes them.
+        The read is linearizable unless ``serializable`` is set. With ``allow_lazy`` the result may
+        be a LazyRangeResponse, which reads its keys only as the client consumes them.
         """
         self.range_requests += 1
         validation.validate_range(request)
@@ -231,8 +233,8 @@ class KvService:
         """Return the checksum of this member's key history up to a revision (0 for the current
         one).
 
-        For a recent compact revision it is the checksum from before that compaction (etcd
-        behaviour).
+        If a recent compaction was at exactly that revision, the result is the checksum from just
+        before the compaction (etcd behaviour).
         """
         before = await hash_at_compaction(self._reader, request.revision) if request.revision > 0 else None
         return before or await hash_kv(self._reader, request.revision)
@@ -310,7 +312,7 @@ class AuthCommandWriter:
 
     @property
     def revision(self) -> int:
-        """The store's committed revision on this member."""
+        """The key-value store's committed revision on this member."""
         return self._machine.revision
 
     def change(self, request: Any, caller: Caller | None) -> Awaitable[Any]:
@@ -327,8 +329,9 @@ class AuthCommandWriter:
         await self._replica.write(KvCommand(KvCommandKind.AUTHENTICATE, request, caller=caller))
 
     async def expire(self, hashes: Sequence[bytes]) -> None:
-        """Delete expired tokens.
+        """Delete expired login tokens through the Raft log.
 
-        Raises LeaderChanged instead of forwarding if this is not the leader.
+        Only the leader may do this. On any other member the command is not forwarded, and
+        LeaderChanged is raised.
         """
         await self._replica.write(KvCommand(KvCommandKind.TOKEN_EXPIRE, commands.ExpireTokensRequest(tuple(hashes))))

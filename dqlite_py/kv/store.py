@@ -148,7 +148,10 @@ def row_id(main: int, sub: int, tombstone: int) -> int:
 
 
 def row_id_bound(revision: int) -> int:
-    """Return the first row id after ``revision``: rows with smaller ids form the state at it."""
+    """Return the lowest row id that a change after ``revision`` can have.
+
+    The history rows with smaller ids make up the store's state at ``revision``.
+    """
     return (revision + 1) << MAIN_REVISION_SHIFT
 
 
@@ -160,7 +163,10 @@ def create_tables(session: SqlConnection) -> None:
 
 
 def has_tables(session: SqlConnection) -> bool:
-    """Return whether the keyspace's tables exist. A new member has none until its first entry."""
+    """Return whether the keyspace's tables exist.
+
+    A new member has none until it applies a log entry.
+    """
     query = "SELECT 1 FROM sqlite_schema WHERE type='table' AND name='alarms'"
     return fetch_first_row(session, query) is not None
 
@@ -189,9 +195,10 @@ def set_meta(session: SqlConnection, name: str, value: int) -> None:
 
 
 def set_compaction_meta(session: SqlConnection, name: str, revision: int, value: int) -> None:
-    """Store a value for one compact revision under the prefix ``name`` in the ``meta`` table.
+    """Store a value that belongs to one compaction, such as its checksum, in the ``meta`` table.
 
-    Only the values of the ten latest compact revisions are kept.
+    The row's name is the prefix ``name`` followed by the compact revision. For each prefix, only
+    the values of the ten latest compactions are kept.
     """
     set_meta(session, compaction_meta_name(name, revision), value)
     end = name[:-1] + chr(ord(name[-1]) + 1)
@@ -199,7 +206,10 @@ def set_compaction_meta(session: SqlConnection, name: str, revision: int, value:
 
 
 def compaction_meta_name(name: str, revision: int) -> str:
-    """Return the name of the ``meta`` row for one compact revision under the prefix ``name``."""
+    """Return the name of a ``meta`` table row that belongs to one compaction.
+
+    The name is the prefix ``name`` followed by the zero-padded compact revision.
+    """
     return f"{name}{revision:020}"
 
 
@@ -212,7 +222,10 @@ def current_revision(session: SqlConnection) -> int:
 
 # --- reading keys ---------------------------------------------------------------------------------
 class KeyRow(NamedTuple):
-    """A live key as of some revision. ``value`` is None if the query did not fetch values."""
+    """One version of a key, as read from the history.
+
+    ``value`` is None if the query omitted values.
+    """
 
     key: bytes
     id: int
@@ -228,12 +241,13 @@ class KeyRow(NamedTuple):
 
 
 class LatestRowCache(dict[bytes, KeyRow]):
-    """A cache of the latest row, without its value, of recently written keys; saves a put a lookup.
+    """A cache of the latest row of each recently written key, which saves a put one database
+    lookup.
 
-    The cache is part of the writer's speculative state. It is updated with each row written, and
-    any rollback of rows must call ``rollback_to``. Compaction does not affect it, because
-    compaction never deletes the latest row of a live key. When the cache is full, the keys inserted
-    first are evicted.
+    Rows are cached without their values. The leader's writer thread updates the cache with every
+    row that it writes, before the row is committed, so any rollback of rows must call
+    ``rollback_to``. Compaction does not affect the cache, because it never deletes the latest row
+    of a live key. When the cache is full, the keys inserted first are evicted.
     """
 
     def __init__(self) -> None:
@@ -260,7 +274,11 @@ class LatestRowCache(dict[bytes, KeyRow]):
         self.pop(key, None)
 
     def rollback_to(self, changes: int) -> None:
-        """Roll ``change_count`` back, and clear the cache if any row was written since then."""
+        """Clear the cache after a database rollback, unless no rows were rolled back.
+
+        ``changes`` is the value that the write counter ``change_count`` had at the point to which
+        the database returned. The counter is reset to that value.
+        """
         if changes != self.change_count:
             self.clear()
             self.change_count = changes
@@ -269,10 +287,12 @@ class LatestRowCache(dict[bytes, KeyRow]):
 class RevisionView(NamedTuple):
     """A database session together with the revision at which a request sees the store.
 
-    Only rows below ``id_bound`` are visible. ``revision`` is reported in response headers, and
-    ``compact_revision`` is the oldest revision that can be requested. Readers are bounded by the
-    committed revision, so they never see speculation. The leader's writer uses ``UNBOUNDED_ID`` and
-    its ``latest_rows`` cache.
+    Only history rows with ids below ``id_bound`` are visible. ``revision`` is reported in response
+    headers, and ``compact_revision`` is the oldest revision that can be requested.
+
+    A reader's view ends at the committed revision, so it never sees uncommitted writes. The view of
+    the leader's writer thread includes all rows, and has ``latest_rows``, a cache of recently
+    written keys.
     """
 
     session: SqlConnection
@@ -283,7 +303,10 @@ class RevisionView(NamedTuple):
 
 
 def find_key(session: SqlConnection, key: bytes, bound: int, *, with_value: bool) -> KeyRow | None:
-    """Return the row of ``key`` as of row id ``bound``, or None if the key is absent or deleted."""
+    """Return the newest history row of ``key`` among the rows with ids below ``bound``.
+
+    Returns None if there is no such row or it is a tombstone.
+    """
     rows = list(session.execute(_NEWEST_WITH_VALUE if with_value else _NEWEST, (key, bound)))
     return None if not rows or rows[0][0] & TOMBSTONE_BIT else KeyRow(key, *rows[0])
 
@@ -291,8 +314,9 @@ def find_key(session: SqlConnection, key: bytes, bound: int, *, with_value: bool
 def select_range(
     session: SqlConnection, key: bytes, range_end: bytes, bound: int, *, limit: int = -1, with_value: bool
 ) -> Iterable[KeyRow]:
-    """Return the live keys of a range as of row id ``bound``, lazily and in key order.
+    """Return the newest row of each key in a range, lazily and in key order, omitting deleted keys.
 
+    Only history rows with ids below ``bound`` are considered, which selects a revision.
     ``range_end`` is as in etcd: empty selects the single key, one zero byte means no upper limit,
     and anything else is an exclusive end. A negative ``limit`` means no limit. The caller must
     exhaust or drop the iterator before it writes.
@@ -306,7 +330,10 @@ def select_range(
 
 
 def count_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: int) -> int:
-    """Count the live keys in a range as of row id ``bound``, using only the index."""
+    """Count the keys that exist in a range, considering only history rows with ids below ``bound``.
+
+    The query reads only the SQL index on keys, not the table.
+    """
     if not range_end:
         return 0 if find_key(session, key, bound, with_value=False) is None else 1
     interval, bindings = range_condition(key, range_end)
@@ -321,9 +348,10 @@ def has_min_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: in
 
 
 def key_after_rows(session: SqlConnection, key: bytes, range_end: bytes, changes: int) -> bytes | None:
-    """Return the key that lies ``changes`` history rows after ``key`` in the key index.
+    """Skip ``changes`` history rows after ``key``, in key order, and return the key that is
+    reached.
 
-    Returns None if the range ends before that.
+    Every stored version of a key counts as one row. Returns None if the range ends first.
     """
     interval, bindings = range_condition(key + b"\0", range_end)
     row = fetch_first_row(session, _NTH_KEY_SQL.format(interval=interval), (*bindings, changes - 1))
@@ -333,11 +361,11 @@ def key_after_rows(session: SqlConnection, key: bytes, range_end: bytes, changes
 def key_count_delta(
     session: SqlConnection, key: bytes, range_end: bytes, first: int, last: int, max_rows: int
 ) -> int | None:
-    """Return by how much a range's number of live keys changed between row ids ``first`` and
-    ``last``.
+    """Return the net change in the number of keys in a key range between two revisions.
 
-    Returns None if there are more than ``max_rows`` rows in between. None of them may have been
-    compacted.
+    The changes counted are the history rows with ids from ``first`` up to, but not including,
+    ``last``. The caller must ensure that compaction has deleted none of them. Returns None if there
+    are more than ``max_rows`` such rows.
     """
     interval, bindings = range_condition(key, range_end)
     row = _fetch_only_row(session, _GROWTHS[interval], (*bindings, first, last, max_rows + 1))
@@ -345,7 +373,7 @@ def key_count_delta(
 
 
 class EncodedSize(NamedTuple):
-    """The number of keys in a range and their total size as fields of a RangeResponse."""
+    """The number of keys in a range, the bytes they take in a RangeResponse, and the last key."""
 
     key_count: int
     size_bytes: int
@@ -362,10 +390,11 @@ def measure_range(
     with_value: bool,
     changed: tuple[int, int] | None = None,
 ) -> EncodedSize:
-    """Return the encoded size of the rows that ``select_range`` would return.
+    """Return the number of keys in a range, and the bytes they would take in a RangeResponse.
 
-    If ``changed``, a half-open range of row ids, is given, only keys with a change in it are
-    measured.
+    Only history rows with ids below ``bound`` are considered. ``changed`` is an optional pair of
+    row ids, a start and an exclusive end. If it is given, only keys that have a row between these
+    ids are measured.
     """
     interval, bindings = range_condition(key, range_end)
     if changed is not None:
@@ -409,7 +438,11 @@ class KeyWriter:
         self._next_sub = 0
 
     def reset(self, revision: int) -> None:
-        """Discard all speculative state and continue from tables that are at ``revision``."""
+        """Forget the cached rows and pending operation counts, and continue writing after
+        ``revision``.
+
+        ``revision`` must be the current revision of the database.
+        """
         self.revision = revision
         self.latest_rows.clear()
         self.operations = []
@@ -422,10 +455,11 @@ class KeyWriter:
     def put(
         self, session: SqlConnection, request: rpc_pb2.PutRequest, response: rpc_pb2.PutResponse | None = None
     ) -> rpc_pb2.PutResponse:
-        """Execute a PutRequest and return ``response``. In its header only the revision is set.
+        """Execute a PutRequest and return its response, in whose header only the revision is set.
 
-        Raises LeaseNotFound, or KeyNotFound for ``ignore_value`` or ``ignore_lease`` on an absent
-        key. Nothing has been changed in either case.
+        If ``response`` is given, that message is filled in. Raises LeaseNotFound, or KeyNotFound
+        for ``ignore_value`` or ``ignore_lease`` on an absent key. Nothing has been changed in
+        either case.
         """
         key, value, lease = request.key, request.value, request.lease
         response = rpc_pb2.PutResponse() if response is None else response
@@ -467,7 +501,8 @@ class KeyWriter:
     def delete_range(self, session: SqlConnection, request: rpc_pb2.DeleteRangeRequest) -> rpc_pb2.DeleteRangeResponse:
         """Delete the keys of a range in key order. The response header has only the revision."""
         key, end = request.key, request.range_end
-        # One row too many makes the request fail instead of being skipped.
+        # Read one row more than a revision can hold, so that such a request fails instead of
+        # skipping rows.
         limit = SUB_REVISION_LIMIT + 1
         rows = list(select_range(session, key, end, UNBOUNDED_ID, limit=limit, with_value=request.prev_kv))
         self.operations.append(DELETE_OP_MARKER)

@@ -1,13 +1,14 @@
-"""Finds the rows that a compaction deletes with one scan of the key index, and batches them.
+"""Finds the history rows that a compaction must delete, by one scan of the SQL index on keys.
 
 This is for compactions in which many keys have changed. Looking for a newer version of each row
-costs one random index lookup per row, whereas a scan sees all rows of a key together.
+would take one random index lookup per row, whereas a scan sees all rows of a key together.
 
-Rows that are deleted in one step should share pages, because every dirty page is replicated and
-written on every member. The table is ordered by row id and the index by key, and keys can change in
-any order. So the rows are first divided into bands of adjacent keys, and each step takes rows with
-adjacent ids from one band. Unless the database is very large, this deletes more rows per dirty page
-than either order alone.
+The rows are then grouped into batches, each of which is deleted in one transaction. A batch should
+modify few pages, because every modified page is replicated and written on every member. But the
+table is ordered by row id and the index by key, and the two orders are unrelated. So the rows are
+first divided into *bands* of adjacent keys, and each batch takes rows with adjacent ids from one
+band. Unless the database is very large, this deletes more rows per modified page than either order
+alone.
 """
 
 from __future__ import annotations
@@ -57,11 +58,12 @@ _INDEX_SAMPLE_SQL = """SELECT COUNT(*), TOTAL(length(key)) FROM (SELECT key FROM
 async def superseded_row_batches(
     reader: CommittedReader, target: int, max_pages: int, max_bytes: int
 ) -> AsyncGenerator[Sequence[int], None]:
-    """Yield batches of the ids of rows that no read at ``target`` or later needs.
+    """Yield the ids of the history rows that a compaction at revision ``target`` deletes, in
+    batches.
 
-    A batch touches about ``max_pages`` pages and has at most ``max_bytes`` of values. An id may be
-    yielded twice. ``compaction.run_compaction_step`` describes which rows are kept. Errors of
-    ``reader`` propagate.
+    Deleting one batch modifies about ``max_pages`` pages and frees at most ``max_bytes`` of values.
+    An id may be yielded twice. ``compaction.run_compaction_step`` describes which rows are kept.
+    Errors of ``reader`` propagate.
     """
     is_complete = False
     while not is_complete:
@@ -78,9 +80,11 @@ async def superseded_row_batches(
 
 
 async def _collect_ids(reader: CommittedReader, target: int) -> tuple[array[int], bool]:
-    """Return the ids of obsolete rows in key order, and whether the list is complete.
+    """Return the ids of the rows that a compaction at ``target`` deletes, and whether these are
+    all.
 
-    If there are too many to hold, only the lowest ids are returned.
+    The ids are ordered by the rows' keys. If there are too many to hold in memory, only the lowest
+    ids are returned.
     """
     row_ids, limit = array("q"), target << MAIN_REVISION_SHIFT
     is_complete, key = True, b""  # no row has the empty key
@@ -96,10 +100,10 @@ async def _collect_ids(reader: CommittedReader, target: int) -> tuple[array[int]
 
 
 def _scan_index(target: int, key: bytes, limit: int, view: RevisionView) -> tuple[array[int], bytes | None]:
-    """Scan the index after ``key``; return the obsolete ids below ``limit`` and the last key
-    scanned.
+    """Scan the next part of the SQL index on keys for rows that a compaction at ``target`` deletes.
 
-    The last key is None if the scan reached the end of the index.
+    The scan starts after ``key``. It returns a pair: the ids found that are below ``limit``, and
+    the last key scanned. That key is None if the scan reached the end of the index.
     """
     row_ids, end, session = array("q"), store.row_id_bound(target), view.session
     last = store.fetch_first_row(session, _LAST_KEY, (key, _INDEX_ENTRIES_PER_READ))
@@ -126,7 +130,7 @@ def _ids_below(row_ids: array[int], limit: int, _view: RevisionView) -> array[in
 
 
 def _partition_by_id(row_ids: array[int], _view: RevisionView) -> list[array[int]]:
-    """Partition the ids into consecutive id ranges, so that sorting them takes less memory."""
+    """Split row ids into groups by id range, so that each group can be sorted with little memory."""
     apart = _IDS_PER_SORT // _SAMPLE_STRIDE
     bounds = sorted(row_ids[::_SAMPLE_STRIDE])[apart::apart]
     parts = [array("q") for _ in range(len(bounds) + 1)]
@@ -136,7 +140,9 @@ def _partition_by_id(row_ids: array[int], _view: RevisionView) -> list[array[int
 
 
 def _split_into_steps(part: array[int], band: _KeyBand, max_bytes: int, view: RevisionView) -> list[Sequence[int]]:
-    """Sort one partition of row ids and split it into batches, one per compaction step."""
+    """Sort a group of row ids and split it into batches that compaction deletes in one transaction
+    each.
+    """
     ids, steps, at = sorted(part), list[Sequence[int]](), 0
     while at < len(ids):
         left = len(ids) - at
@@ -148,7 +154,11 @@ def _split_into_steps(part: array[int], band: _KeyBand, max_bytes: int, view: Re
 
 
 def _split_by_value_bytes(session: SqlConnection, ids: Sequence[int], max_bytes: int) -> Iterator[Sequence[int]]:
-    """Yield the ids in batches, halving each until its values total at most ``max_bytes``."""
+    """Split row ids into batches whose rows hold at most ``max_bytes`` of values, by repeated
+    halving.
+
+    A single row that exceeds the limit forms its own batch.
+    """
     ((value_bytes,),) = session.execute(_VALUE_BYTES, (f"[{','.join(map(str, ids))}]",))
     if value_bytes <= max_bytes or len(ids) == 1:
         yield ids
@@ -160,7 +170,10 @@ def _split_by_value_bytes(session: SqlConnection, ids: Sequence[int], max_bytes:
 
 # --- choosing the size and the rows of a step -----------------------------------------------------
 class _RowDensity(NamedTuple):
-    """Samples of how many obsolete rows share one page, in the table and in the key index."""
+    """Samples of how many of the rows that a compaction will delete share one database page.
+
+    The table and its SQL index on keys are sampled separately.
+    """
 
     rows: int  # total number of obsolete rows
     ids: Sequence[int]  # the row ids at which the table was sampled, in order
@@ -168,8 +181,11 @@ class _RowDensity(NamedTuple):
     per_index_page: Sequence[float]  # sampled at evenly spaced positions in key order
 
     def best_band_size(self, max_pages: int) -> int:
-        """Return the band size, in rows, that lets a step delete the most rows within
-        ``max_pages``.
+        """Return the best number of rows per band, a group of obsolete rows that have adjacent
+        keys.
+
+        Each compaction step deletes rows from one band. The best size lets a step delete the most
+        rows while it modifies at most ``max_pages`` pages.
         """
         table_density, index_density = (_median_density(self.per_table_page), _median_density(self.per_index_page))
         best, most, keys = self.rows, 0, self.rows
@@ -182,7 +198,11 @@ class _RowDensity(NamedTuple):
 
 
 class _KeyBand(NamedTuple):
-    """A run of obsolete rows that are adjacent in key order, starting at position ``first``."""
+    """A group of rows with adjacent keys that a compaction will delete.
+
+    In the list of all rows to delete, sorted by key, the group starts at position ``first`` and has
+    up to ``keys`` rows.
+    """
 
     density: _RowDensity
     first: int
@@ -190,7 +210,11 @@ class _KeyBand(NamedTuple):
     max_pages: int
 
     def step_rows_at(self, row_id: int) -> int:
-        """Estimate how many of the band's rows from ``row_id`` on fit within the page limit."""
+        """Estimate how many rows of this group one compaction step can delete, starting at
+        ``row_id``.
+
+        The step may modify at most ``max_pages`` database pages.
+        """
         density, all_index = self.density, self.density.per_index_page
         at = max(0, bisect(density.ids, row_id) - 1)
         first = self.first * (len(all_index) - 1) // density.rows
@@ -202,7 +226,13 @@ class _KeyBand(NamedTuple):
 
 
 def _rows_within_pages(max_pages: int, keys: int, count: int, table_density: float, index_density: float) -> int:
-    """Estimate how many id-adjacent rows from a band of ``keys`` rows dirty ``max_pages``."""
+    """Estimate how many rows one compaction step can delete while it modifies at most
+    ``max_pages``.
+
+    The compaction deletes ``count`` rows in total. The step takes rows in id order from a subset of
+    ``keys`` rows that have adjacent keys. The two densities are the numbers of rows to delete per
+    table page and per index page.
+    """
     rows = min(_MAX_STEP_ROWS, keys)
     while rows > 1:
         on_table = _expected_pages(rows, count * rows / keys / table_density)
@@ -224,7 +254,10 @@ def _expected_pages(rows: int, pages: float) -> float:
 
 
 def _sample_density(row_ids: array[int], view: RevisionView) -> _RowDensity:
-    """Sample how densely the obsolete rows are packed in the table and in the key index."""
+    """Estimate by sampling how many of a compaction's obsolete rows share one database page.
+
+    The table and its SQL index on keys are sampled separately.
+    """
     if len(row_ids) <= _DENSITY_SAMPLE_ROWS:  # too few rows to be worth sampling
         return _RowDensity(len(row_ids), (0,), (1.0,), (1.0,))
     sample = sorted(row_ids[:: max(1, len(row_ids) // _IDS_PER_SORT)])
@@ -243,7 +276,12 @@ def _sample_density(row_ids: array[int], view: RevisionView) -> _RowDensity:
 
 
 def _table_page_density(sample: Sequence[int], each: float, session: SqlConnection) -> float:
-    """Estimate the obsolete rows per table page. Each id of the sample represents ``each`` rows."""
+    """Estimate how many rows that compaction will delete share one page, in one region of the
+    table.
+
+    ``sample`` is a sorted sample of the ids of such rows in the region. Each sampled id stands for
+    ``each`` rows.
+    """
     ((rows, row_bytes, last),) = session.execute(_TABLE_SAMPLE_SQL, (sample[0], sample[-1], _DENSITY_SCAN_ROWS))
     pages = (row_bytes + _ROW_OVERHEAD_BYTES * rows) / _PAGE_BYTES
     # Pages without an obsolete row do not count.

@@ -32,9 +32,10 @@ _ALWAYS: Callable[[Any, Any], bool] = lambda _found, _wanted: True  # noqa: E731
 
 
 def execute_compare_and_put(parts: CompareAndPut, view: RevisionView, writer: KeyWriter) -> rpc_pb2.TxnResponse | None:
-    """Execute a compare-and-put transaction; the fast path of ``execute_txn``.
+    """Execute a transaction that consists of one compare and one put, on a fast path.
 
-    Returns None, without any effect, if the compare fails. The caller then uses ``execute_txn``.
+    Returns None, without any effect, if the compare fails. The caller then runs the transaction
+    with the general ``execute_txn``.
     """
     compare, put = parts
     if not _compare_holds(compare, view):
@@ -50,7 +51,11 @@ def execute_compare_and_put(parts: CompareAndPut, view: RevisionView, writer: Ke
 
 
 class _Branch(NamedTuple):
-    """The branch that the compares chose: each operation with its type and its nested branch."""
+    """The branch of a transaction, success or failure, that its compares selected.
+
+    ``steps`` has one tuple per operation: its type, the operation, and for a nested transaction the
+    branch selected there.
+    """
 
     succeeded: bool
     steps: list[tuple[str | None, rpc_pb2.RequestOp, _Branch | None]]
@@ -110,7 +115,11 @@ def _compare_holds(compare: rpc_pb2.Compare, view: RevisionView) -> bool:
 
 
 def _check_branch(branch: _Branch, view: RevisionView) -> None:
-    """Raise the error of the first operation that would fail. A put's lease is checked first."""
+    """Check a transaction's selected branch before it runs, and raise the first error it would
+    cause.
+
+    For a put, a missing lease is reported before a missing key.
+    """
     session = view.session
     for _, op, nested in branch.steps:
         put = op.request_put  # empty for other operations

@@ -43,9 +43,10 @@ def validate_delete_range(request: rpc_pb2.DeleteRangeRequest) -> None:
 def validate_txn(request: rpc_pb2.TxnRequest, max_ops: int) -> None:
     """Raise an error for a malformed transaction, checking nested transactions too.
 
-    ``max_ops`` limits the longest of the compare, success and failure lists; a nested transaction
-    may use what the outer lists leave. Raises TooManyOps, EmptyKey, DuplicateKey, KeyNotFound for
-    an empty operation (etcd behaviour), and the validation errors of the individual requests.
+    Each of the compare, success and failure lists may have at most ``max_ops`` items. For a nested
+    transaction, the limit is reduced by the length of its parent's longest list. Raises TooManyOps,
+    EmptyKey, DuplicateKey, KeyNotFound for an empty operation (etcd behaviour), and the validation
+    errors of the individual requests.
     """
     _check_shape(request, max_ops)
     for operations in (request.success, request.failure):
@@ -55,15 +56,19 @@ def validate_txn(request: rpc_pb2.TxnRequest, max_ops: int) -> None:
 
 
 def is_read_only(request: rpc_pb2.TxnRequest) -> bool:
-    """Return whether both branches contain only ranges. A nested transaction counts as a write."""
+    """Return whether both branches of a transaction contain only Range requests.
+
+    A nested transaction counts as a write.
+    """
     return all(op.WhichOneof("request") == "request_range" for op in (*request.success, *request.failure))
 
 
 def is_serializable(request: rpc_pb2.TxnRequest) -> bool:
     """Return whether a read-only transaction may be served from local state, without a quorum.
 
-    A transaction with no range at all may not. This is stricter than etcd, which evaluates its
-    compares on possibly stale state.
+    It must contain at least one Range request, and all of them must set ``serializable``. This is
+    stricter than etcd, which also evaluates a transaction that has only compares on possibly stale
+    state.
     """
     ranges = [op.request_range for op in (*request.success, *request.failure)]
     return bool(ranges) and all(request.serializable for request in ranges)
@@ -107,10 +112,12 @@ class _Footprint:
     deletes: list[tuple[bytes, bytes]] = field(default_factory=list)
 
     def add_puts(self, keys: Collection[bytes], shared_with: frozenset[bytes] = frozenset()) -> None:
-        """Add keys that are put. Raises DuplicateKey if one is already put or deleted.
+        """Record keys that a transaction puts.
 
-        Keys in ``shared_with`` may repeat, because the other branch of the same transaction put
-        them.
+        Raises DuplicateKey if it already puts or deletes one.
+
+        Keys in ``shared_with`` may be put again. They were put by the other branch of the same
+        nested transaction, and only one of the two branches runs.
         """
         if not self.deletes and not shared_with:
             before = len(self.puts)
@@ -127,7 +134,10 @@ class _Footprint:
 
 
 def _footprint(operations: Sequence[rpc_pb2.RequestOp]) -> _Footprint:
-    """Return the keys that a branch may change; raise DuplicateKey if one could repeat."""
+    """Return the keys that a branch of a transaction may put, and the ranges that it may delete.
+
+    Raises DuplicateKey if the branch could put a key twice, or both put and delete it.
+    """
     result = _Footprint()
     own_puts, children = [], []
     for op in operations:
@@ -158,10 +168,11 @@ def _covers(interval: tuple[bytes, bytes], key: bytes) -> bool:
 
 
 def request_overhead_bytes(limit_bytes: int) -> int:
-    """Return the bytes that etcd's log adds around a request of about ``limit_bytes``.
+    """Return how many bytes etcd adds when it wraps a request of about ``limit_bytes`` in a log
+    entry.
 
-    etcd counts them against the request size limit, so the largest accepted value is that much
-    smaller.
+    etcd counts these bytes against its request size limit. This server subtracts them from its own
+    limit, so that it accepts the same requests.
     """
     length_bytes = max(1, -(-limit_bytes.bit_length() // 7))
     return ETCD_REQUEST_HEADER_BYTES + 1 + length_bytes

@@ -1,7 +1,8 @@
-"""The leader's in-memory table of lease deadlines. It does no I/O and is given the time.
+"""The leader's in-memory table of lease deadlines.
 
-Deadlines exist only while this member is the leader. A TTL is a lower bound: a lease never expires
-early, and once it has expired it cannot be renewed.
+It does no I/O, and callers pass in the current time. Deadlines exist only while this member is the
+leader. A TTL is a lower bound: a lease never expires early, and once it has expired it cannot be
+renewed.
 """
 
 from __future__ import annotations
@@ -34,8 +35,10 @@ class Lessor:
     """Tracks the deadline of every lease, in seconds on the leader's monotonic clock."""
 
     def __init__(self, *, grace_s: float) -> None:
-        """``grace_s`` extends every lease on promotion, as none could be renewed during the
-        election.
+        """Create an empty table of lease deadlines.
+
+        When this member becomes the leader, every lease gets ``grace_s`` extra seconds, because no
+        lease could be renewed during the election.
         """
         self.grace_period_s = grace_s
         self._leases: dict[int, _Lease] = {}
@@ -73,7 +76,11 @@ class Lessor:
         self._heap.clear()
 
     def reconcile(self, leases: Iterable[tuple[int, int]], now_s: float) -> None:
-        """Track exactly ``leases``: add missing ones with their full TTL and drop all others."""
+        """Synchronize the tracked leases with ``leases``, the complete list from the database.
+
+        A lease that is not tracked yet starts with its full TTL. A tracked lease that is not in the
+        list is dropped.
+        """
         current = dict(leases)
         for lease in [lease for lease in self._leases if lease not in current]:
             self.remove_lease(lease)
@@ -108,7 +115,7 @@ class Lessor:
         return entry.ttl_s
 
     def extend_all(self, length_s: float) -> None:
-        """Extend every deadline by ``length_s``, a time in which no renewal could be received."""
+        """Extend every lease by ``length_s`` seconds, to make up for a stall that blocked renewals."""
         for lease in self._leases.values():
             lease.deadline_s += length_s
 
@@ -137,12 +144,18 @@ class Lessor:
         return result
 
     def is_revoking(self, lease: int) -> bool:
-        """Return whether a lease that ``take_expired`` returned still has to be revoked."""
+        """Return whether a lease has expired and been selected for revocation, but is not revoked
+        yet.
+        """
         entry = self._leases.get(lease)
         return entry is not None and entry.is_revoking
 
     def retry_revoke_later(self, lease: int, now_s: float) -> None:
-        """Make ``take_expired`` return the lease again after a delay. It remains expired."""
+        """Schedule another attempt to revoke an expired lease, after a failed one.
+
+        ``take_expired`` returns the lease again after a delay. It cannot be renewed in the
+        meantime.
+        """
         entry = self._leases.get(lease)
         if entry is not None and entry.is_revoking:
             entry.is_revoking = False

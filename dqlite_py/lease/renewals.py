@@ -21,7 +21,7 @@ RENEW_INDIVIDUALLY = -1
 
 
 def encode_int64s(numbers: Sequence[int]) -> bytes:
-    """Serialize lease ids or TTLs as the payload of a peer call."""
+    """Serialize lease ids or TTLs as 64-bit integers, for a request or response between members."""
     return struct.pack(f">{len(numbers)}q", *numbers)
 
 
@@ -33,9 +33,10 @@ def decode_int64s(payload: bytes) -> tuple[int, ...]:
 class RenewalBatcher:
     """Collects lease renewals and sends them to the leader in batches.
 
-    ``renew_batch`` sends encoded lease ids to the leader and returns an encoded TTL or
-    ``RENEW_INDIVIDUALLY`` for each. ``renew_one`` renews a single lease, and may block until an
-    expired lease has been revoked.
+    It uses two callbacks. ``renew_batch`` sends encoded lease ids to the leader and returns the
+    encoded TTLs. The TTL of an expired lease is replaced by the marker ``RENEW_INDIVIDUALLY``.
+    ``renew_one`` is then called for that lease alone, and may block until the lease has been
+    revoked.
     """
 
     def __init__(
@@ -80,7 +81,11 @@ class RenewalBatcher:
                 group.create_task(self._renew_individually(lease, renewed))
 
     async def _send_batch(self, batch: dict[int, asyncio.Future[int]]) -> dict[int, asyncio.Future[int]]:
-        """Renew a batch of leases, and return those that must be renewed individually."""
+        """Renew a batch of leases with one call to the leader, and resolve their futures.
+
+        Returns the leases that need a separate call each: those that have expired, or all of them
+        if the leader is too old to support batches.
+        """
         if not batch:
             return {}
         try:

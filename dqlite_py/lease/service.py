@@ -83,7 +83,9 @@ class LeaseStore:
         permissions.authorize_lease_write(state, caller, keys)
 
     async def authorize_key_read(self, keys: Sequence[bytes], caller: Caller | None) -> None:
-        """Raise an AuthRefusal unless the caller may read ``keys``, which the leader returned."""
+        """Raise an AuthRefusal unless the caller may read ``keys``, the keys in a LeaseTimeToLive
+        response.
+        """
         auth = self.machine.auth
         if auth.is_auth_disabled and not keys:
             return
@@ -107,13 +109,15 @@ class LeaseStore:
             await self._replica.read_committed(check)
 
     async def expire(self, lease: int, guard: Callable[[], bool]) -> None:
-        """Revoke an expired lease, provided that ``guard()`` is still true when the command
-        executes.
+        """Revoke an expired lease through the Raft log, and delete its keys.
 
-        ``guard`` runs on the writer thread. If this member is no longer the leader, LeaderChanged
-        is raised and nothing is forwarded. The keys are deleted in one revision (etcd behaviour)
-        unless they do not fit in one log entry. They are then deleted in parts, because otherwise
-        the expiry would be retried forever and block other writes.
+        The writer thread calls ``guard()`` just before it executes the command, and skips the
+        command if the result is False. If this member is no longer the leader, LeaderChanged is
+        raised and nothing is forwarded.
+
+        The keys are deleted in one revision (etcd behaviour) unless they do not fit in one log
+        entry. They are then deleted in parts, because otherwise the expiry would be retried forever
+        and block other writes.
         """
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         revocation = KvCommand(KvCommandKind.LEASE_EXPIRE, request, guard)
@@ -127,10 +131,11 @@ class LeaseStore:
 
 
 class LeaseExpirer:
-    """The leader's task that keeps the lessor up to date and revokes expired leases.
+    """The leader's task that keeps the table of lease deadlines up to date and revokes expired
+    leases.
 
-    The lessor holds deadlines only between ``leadership_started`` and ``leadership_stopped``. It
-    learns of a lease when the grant is applied, never earlier.
+    The table, a ``Lessor``, is filled only while this member is the leader. A new lease is added
+    when its grant is applied, never earlier.
     """
 
     def __init__(self, replica: ReplicaPort, tables: LeaseStore, lessor: Lessor, now_s: Callable[[], float]) -> None:
@@ -155,7 +160,10 @@ class LeaseExpirer:
 
     # --- leadership listener -------------------------------------------------------------------
     def leadership_started(self, term: int) -> None:
-        """Start loading all leases into the lessor. Renewals wait until that is done."""
+        """Start loading all leases into the in-memory table of deadlines.
+
+        Renewals wait until it is done.
+        """
         self._lessor.demote()
         self._lessor.grace_period_s = self._replica.election_timeout_s
         self._leading_term = term
@@ -165,7 +173,10 @@ class LeaseExpirer:
         self._load_wanted.set()
 
     def leadership_stopped(self) -> None:
-        """Drop all deadlines, and fail the calls that wait for a revocation with LeaderChanged."""
+        """Drop all lease deadlines, because this member is no longer the leader.
+
+        Calls that are waiting for a lease to be revoked fail with LeaderChanged.
+        """
         self._leading_term = None
         self._promoted = False
         self._lessor.demote()
@@ -178,7 +189,7 @@ class LeaseExpirer:
 
     # --- used by the service -------------------------------------------------------------------
     async def wait_until_loaded(self) -> None:
-        """Wait until the lessor has loaded all leases. Raises NotLeader if leadership is lost."""
+        """Wait until this new leader has loaded all leases. Raises NotLeader if leadership is lost."""
         await self._loaded.wait()
         if self._leading_term is None:
             raise errors.NotLeader
@@ -349,7 +360,10 @@ class LeaseService:
         *,
         election_timeout_s: float,
     ) -> None:
-        """``now_s`` returns monotonic time in seconds, and ``random`` generates lease ids."""
+        """Set up the Lease service.
+
+        ``now_s`` returns monotonic seconds; ``random`` generates lease ids.
+        """
         self._replica = replica
         self._tables = tables
         self._random = random
@@ -420,11 +434,12 @@ class LeaseService:
         return rpc_pb2.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s)
 
     def start_renewal(self, lease: int) -> tuple[int, asyncio.Future[int]] | None:
-        """Start a renewal like ``keep_alive``, but without needing a task for each lease.
+        """Queue the renewal of a lease without waiting for it, so that the caller needs no task per
+        lease.
 
-        Returns the revision for the response header and a future for the TTL, which other callers
-        may share. Returns None if authentication is on, because the caller must then be authorized
-        by ``keep_alive``.
+        Returns a pair: the revision for the response header, and a future for the TTL, which other
+        callers may share. If authentication is on, this does nothing and returns None. The caller
+        must then use ``keep_alive``, which checks permissions.
         """
         if not self._tables.machine.auth.is_auth_disabled:
             return None
@@ -464,8 +479,9 @@ class LeaseService:
         return response
 
     async def _call_leader(self, method: str, payload: bytes) -> bytes:
-        """Send a peer call to the leader, retrying during a leader change; the calls are
-        idempotent.
+        """Send an idempotent lease request to the leader, and retry it while the leader changes.
+
+        Returns the serialized response. Raises RequestTimeout.
         """
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -478,7 +494,12 @@ class LeaseService:
             raise errors.RequestTimeout from None
 
     async def _serve_renewals(self, payload: bytes) -> bytes:
-        """Serve a batch of renewals on the leader. An expired lease gets ``RENEW_INDIVIDUALLY``."""
+        """Renew a batch of leases on the leader, and return their encoded TTLs, with 0 for an
+        unknown lease.
+
+        An expired lease gets the marker ``RENEW_INDIVIDUALLY`` instead of a TTL. The sender then
+        makes a separate call for that lease, which waits for its revocation.
+        """
         lease_ids = decode_int64s(payload)
         # Renew first, so that no lease expires while leadership is being confirmed.
         for lease in lease_ids:
@@ -523,7 +544,10 @@ class LeaseService:
 
 
 class LeaseTtlMetrics:
-    """A histogram of the TTLs of granted leases. It may miss batches with very many grants."""
+    """A histogram of the TTLs of granted leases.
+
+    Grants can be missed if one log entry changes too many leases for its metadata to list them.
+    """
 
     def __init__(self, machine: EtcdStateMachine) -> None:
         self.ttl_s = Histogram(_TTL_BUCKETS_S)

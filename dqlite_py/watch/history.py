@@ -55,7 +55,11 @@ class StoredEvent(NamedTuple):
 
 
 class WatchFilter(NamedTuple):
-    """The events that a watcher wants: a key range, excluded event types, and previous values."""
+    """The options that select a watcher's events and their content.
+
+    They are the key range, the event types to leave out, and whether events include the key's
+    previous value.
+    """
 
     key: bytes
     range_end: bytes
@@ -67,12 +71,12 @@ class HistoryReader:
     """Queries the key history that has not been compacted. It is stateless and thread-safe."""
 
     def oldest_complete_revision(self, session: SqlConnection, first: int) -> int:
-        """Return the revision below which compaction may have deleted rows in this session's
-        snapshot.
+        """Return the oldest revision from which the history is complete in this session's read
+        transaction.
 
-        Raises Compacted if ``first``, the revision at which the caller wants to start, is below it.
-        Compaction advances this value in the same transaction that deletes rows, so the result
-        holds for the rest of the read transaction.
+        Compaction may have deleted rows below it. Raises Compacted if ``first``, the revision at
+        which the caller wants to start, is older. Compaction updates this revision in the same
+        transaction that deletes rows, so the result holds until the read transaction ends.
         """
         started = store.get_meta(session, store.META_COMPACT_STARTED, store.NEVER_COMPACTED)
         if first < started:
@@ -102,9 +106,11 @@ class HistoryReader:
     def read_encoded_events(
         self, session: SqlConnection, watch_filter: WatchFilter, first_id: int, end_id: int, limit: int
     ) -> EncodedHistoryRows | None:
-        """Return a key range's next events between two row ids, encoded in bulk by SQLite.
+        """Return up to ``limit`` watch events of a key range, serialized as protobuf by SQLite
+        itself.
 
-        Returns None if a row is too large or unusual for that; the caller then uses
+        The events are the history rows from ``first_id`` up to, but not including, ``end_id``.
+        Returns None if a row is too large or unusual for SQLite to serialize; the caller then uses
         ``read_events``.
         """
         return bulk_encoding.encode_watch_events(
@@ -143,7 +149,11 @@ def encode_message_field(tag: bytes, data: bytes) -> bytes:
 
 @cache
 def _put_event_prefixes() -> tuple[bytes, ...]:
-    """Build a table of the bytes that precede the KeyValue in a put event, indexed by its size."""
+    """Build a lookup table of the protobuf bytes that precede the KeyValue in a serialized put
+    event.
+
+    The table is indexed by the size of the serialized KeyValue.
+    """
     return tuple(
         field_header(_EVENT_TAG, 1 + len(length) + size_bytes) + _KV_TAG + length
         for size_bytes, length in enumerate(VARINT_TABLE)
@@ -151,7 +161,11 @@ def _put_event_prefixes() -> tuple[bytes, ...]:
 
 
 def _encode_event(kind: int, encoded: bytes, previous: bytes = b"") -> bytes:
-    """Wrap a serialized KeyValue as an ``events`` field of a WatchResponse, with a single copy."""
+    """Serialize one watch event as an ``events`` field of a WatchResponse.
+
+    ``encoded`` is the event's serialized KeyValue, and ``previous`` is its serialized ``prev_kv``
+    field, if any. Their bytes are copied only once.
+    """
     size_bytes = len(encoded)
     if kind == PUT_EVENT and not previous and size_bytes < VARINT_TABLE_SIZE:  # the common case
         return _put_event_prefixes()[size_bytes] + encoded
@@ -172,7 +186,10 @@ class EncodedEvent(NamedTuple):
 
 
 class EventChunk(NamedTuple):
-    """The events of consecutive complete revisions. The next read starts at ``next_revision``."""
+    """A batch of watch events that covers consecutive revisions, none of them partially.
+
+    The next batch starts at ``next_revision``.
+    """
 
     events: list[EncodedEvent]
     next_revision: int
@@ -186,11 +203,11 @@ def read_event_chunk(
     max_bytes: int,
     prev_kv_floor: int,
 ) -> EventChunk:
-    """Read the events of the inclusive revision range ``span``, until the chunk is full.
+    """Read about ``max_bytes`` of watch events from ``span``, an inclusive pair of revisions.
 
-    A revision is never split, so the chunk can exceed ``max_bytes`` by one revision. Events at or
-    below ``prev_kv_floor`` get no previous value. Raises Compacted if the start of the range has
-    been compacted.
+    A revision is never split, so the result can exceed ``max_bytes`` by one revision. Events at or
+    below the revision ``prev_kv_floor`` do not include the key's previous value. Raises Compacted
+    if the first revision has been compacted.
     """
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
     prev_kv_floor = max(prev_kv_floor, history.oldest_complete_revision(session, first))
@@ -218,7 +235,11 @@ def read_event_chunk(
 
 # --- bulk reads for watchers that are catching up -------------------------------------------------
 class BulkEventChunk(NamedTuple):
-    """Like ``EventChunk``, but with all events in one byte string of WatchResponse fields."""
+    """The watch events of consecutive complete revisions, serialized together as WatchResponse
+    fields.
+
+    The next read starts at ``next_revision``.
+    """
 
     event_count: int
     data: bytes
@@ -228,9 +249,11 @@ class BulkEventChunk(NamedTuple):
 def read_bulk_event_chunk(
     session: SqlConnection, history: HistoryReader, watch_filter: WatchFilter, span: tuple[int, int], max_bytes: int
 ) -> BulkEventChunk:
-    """Read a chunk like ``read_event_chunk``, for a range watcher without filters or options.
+    """Read about ``max_bytes`` of watch events from the revisions ``span``, as one byte string.
 
-    Where possible SQLite encodes the events, which takes half the time and releases the GIL.
+    This is the fast path for a watcher of a key range that uses no filters, previous values or
+    fragments. Where possible SQLite serializes the events, which takes half the time and releases
+    the GIL. A revision is never split.
     """
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
     history.oldest_complete_revision(session, first)

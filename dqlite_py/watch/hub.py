@@ -55,7 +55,10 @@ STREAMS_PER_YIELD = 64  # streams notified before yielding to the event loop
 
 @dataclass(frozen=True, slots=True)
 class WatchLimits:
-    """Memory limits and intervals of the watch service. Defaults are etcd's where etcd has one."""
+    """Memory limits and intervals of the watch service.
+
+    Settings that also exist in etcd have the same defaults as there.
+    """
 
     progress_interval_s: float = 600.0
     fragment_bytes: int = 1_572_864 + 512 * 1024
@@ -177,7 +180,7 @@ class WatchHub:
     async def reauthorize_watchers(self) -> None:
         """Cancel the watchers that have lost their permission, then resume delivering events.
 
-        etcd checks permissions only when a watcher is created.
+        This is stricter than etcd, which checks permissions only when a watcher is created.
         """
         changes = self._auth_changes
         for stream in list(self._streams):
@@ -225,15 +228,14 @@ class WatchHub:
     async def read_events(
         self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int, *, catching_up: bool
     ) -> EventChunk:
-        """Read the events of revisions ``first`` to ``last``, until the chunk is full.
+        """Read about ``max_bytes`` of watch events from the revisions ``first`` to ``last``.
 
-        The last few revisions are read on the event loop. During a read on a thread, more revisions
-        would be delivered to the synced watchers, so under constant writes an unsynced watcher
-        would never catch up.
+        A read of only a few revisions runs on the event loop, so that no new revision is delivered
+        in the meantime. Otherwise a lagging watcher would never catch up under constant writes.
 
-        With ``catching_up``, previous values from below the compact revision are omitted even if
-        their rows still exist. Synced watchers get them as long as the rows exist, because etcd
-        delivers events before it compacts.
+        ``catching_up`` is set for a lagging watcher. Its events omit previous values from below the
+        compact revision, even if their rows still exist. Up-to-date watchers get those values as
+        long as the rows exist, because etcd delivers events before it compacts.
         """
         machine = self.machine
 
@@ -247,7 +249,11 @@ class WatchHub:
     async def read_bulk_events(
         self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int
     ) -> BulkEventChunk:
-        """Read events like ``read_events`` for an unsynced watcher, encoded as one byte string."""
+        """Read about ``max_bytes`` of events for a watcher that is catching up, as one byte string.
+
+        The events come from the revisions ``first`` to ``last``, and are serialized as
+        WatchResponse fields.
+        """
 
         def query(session: SqlConnection) -> BulkEventChunk:
             return read_bulk_event_chunk(session, self._history, watch_filter, (first, last), max_bytes)
@@ -268,18 +274,21 @@ class WatchHub:
         self._index.add(watcher.key, watcher.range_end, watcher)
 
     def remove_synced(self, watcher: Watcher) -> None:
-        """Stop delivering new revisions to a synced watcher."""
+        """Stop delivering newly committed revisions to a watcher that fell behind or was removed."""
         watcher.is_synced = False
         self._prev_kv_watchers -= watcher.watch_filter.with_prev_kv
         self._index.remove(watcher.key, watcher.range_end, watcher)
 
     def schedule_catch_up(self, stream: WatchStream) -> None:
-        """Queue ``stream`` for one call of its ``catch_up`` method by a worker task."""
+        """Queue ``stream`` so that a worker task sends past events to one of its lagging watchers."""
         self._ready.append(stream)
         self._work.release()
 
     def request_progress(self, stream: WatchStream) -> None:
-        """Make ``stream`` send a progress response as soon as the current revision is delivered."""
+        """Handle a client's progress request on ``stream``.
+
+        The stream responds once the events up to the store's current revision have been delivered.
+        """
         if self.delivered_revision == self.machine.revision:
             stream.send_requested_progress()
         else:

@@ -41,13 +41,19 @@ AuthorizeWatch = Callable[[rpc.WatchCreateRequest], str]
 
 
 def allow_all_watches(_request: rpc.WatchCreateRequest) -> str:
-    """Authorize every watch request by returning an empty cancel reason."""
+    """Permit every watch request. This is the default authorization callback.
+
+    It returns an empty string, which means that there is no reason to cancel the watch.
+    """
     return ""
 
 
 @dataclass(slots=True)
 class OutboxLimit:
-    """The size limit shared by all outboxes. The hub adjusts it as streams open and close."""
+    """The maximum size of each watch stream's queue of unsent responses.
+
+    All streams share one instance, whose value is adjusted as streams open and close.
+    """
 
     limit_bytes: int
 
@@ -55,9 +61,9 @@ class OutboxLimit:
 class WatchOutbox:
     """The bounded FIFO queue of serialized responses of one watch stream.
 
-    An empty outbox accepts one response of any size. Responses to the client's own requests must
-    not be dropped, so they bypass the limit; the stream calls ``wait_for_capacity`` before it
-    handles a request instead.
+    An empty queue accepts one response of any size. Responses to the client's own requests, such as
+    creating a watcher, must not be dropped, so they may exceed the limit. To bound them, the stream
+    waits until the queue has capacity before it handles the next request.
     """
 
     def __init__(self, limit: OutboxLimit) -> None:
@@ -75,7 +81,10 @@ class WatchOutbox:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether ``try_put`` may succeed. A full outbox must drain to half its limit first."""
+        """Whether the queue accepts more responses.
+
+        Once full, it must drain to half its limit first.
+        """
         return not self._full
 
     def try_put(self, responses: list[bytes]) -> bool:
@@ -102,7 +111,10 @@ class WatchOutbox:
             self._mark_full()
 
     def fail(self, error: Exception) -> None:
-        """Make ``send_loop`` raise ``error`` immediately, even if a slow client blocks it."""
+        """End the watch stream: make the task that sends its responses raise ``error`` immediately.
+
+        This works even while that task is blocked on a slow client.
+        """
         if self._failure is None:
             self._failure = error
             if self._sending is not None:
@@ -156,8 +168,10 @@ class WatchOutbox:
         self._capacity.clear()
 
     def _reopen_if_drained(self) -> bool:
-        """Mark a full outbox as having capacity if it has drained enough, and return whether it
-        has.
+        """Let a full response queue accept responses again, if it has drained to about half its
+        limit.
+
+        Returns whether the queue was reopened.
         """
         limit_bytes = self._limit.limit_bytes
         room_bytes = min(limit_bytes // 2, limit_bytes - self._largest_rejected_bytes)
@@ -172,9 +186,9 @@ class WatchOutbox:
 class Watcher:
     """One watch on a key or key range, within a client's stream.
 
-    A watcher is *synced* while the hub delivers new revisions to it, and *unsynced* while it
-    catches up from the database. It needs only ``next_revision`` to resume, so a slow watcher uses
-    no extra memory.
+    A watcher is *synced* while it receives new revisions as they are committed, and *unsynced*
+    while it catches up from the database. It needs only ``next_revision`` to resume, so a slow
+    watcher uses no extra memory.
     """
 
     __slots__ = (
@@ -230,9 +244,10 @@ class Watcher:
         return self.watch_filter.key
 
     def select_events(self, changes: Sequence[EncodedEvent]) -> list[bytes] | None:
-        """Return the serialized events that pass this watcher's filter.
+        """Return the serialized events from ``changes`` that pass this watcher's filter.
 
-        Returns None if the watcher wants previous values and they were not read.
+        Returns None if the watcher requested ``prev_kv`` but the events were read without previous
+        values.
         """
         _, _, excluded_types, previous = self.watch_filter
         events = []
@@ -296,7 +311,11 @@ def fragment_response(prefix: bytes, events: Sequence[bytes], max_bytes: int) ->
 
 
 class WatchHubPort(Protocol):
-    """The part of ``WatchHub`` that a stream uses. The hub documents each member in full."""
+    """The interface that a watch stream needs from ``WatchHub``, which distributes events to all
+    streams.
+
+    The methods are documented in full on ``WatchHub``.
+    """
 
     machine: EtcdStateMachine
     outbox_limit: OutboxLimit
@@ -317,7 +336,9 @@ class WatchHubPort(Protocol):
     async def read_bulk_events(
         self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int
     ) -> BulkEventChunk:
-        """Read one chunk of events as a single run of encoded WatchResponse fields."""
+        """Read one chunk of watch events, serialized together as one byte string of WatchResponse
+        fields.
+        """
 
     def add_synced(self, watcher: Watcher) -> None:
         """Start to deliver new revisions to a watcher that has caught up."""
@@ -326,18 +347,21 @@ class WatchHubPort(Protocol):
         """Stop delivering new revisions to a watcher."""
 
     def schedule_catch_up(self, stream: WatchStream) -> None:
-        """Queue a stream for one call of ``catch_up`` by a worker task."""
+        """Queue a stream so that a worker task sends past events to one of its lagging watchers."""
 
     def request_progress(self, stream: WatchStream) -> None:
-        """Have the stream send a progress response once the current revision is delivered."""
+        """Handle a client's progress request, once all events up to the current revision are
+        delivered.
+        """
 
 
 class WatchStream:
     """The server side of one client's Watch call, which can have many watchers.
 
-    All responses go through one outbox, which keeps them in order. A watcher whose event does not
-    fit in the outbox becomes unsynced. The hub's workers then let it catch up from the database,
-    one chunk at a time, whenever the outbox has capacity.
+    All responses go through one bounded queue, the outbox, which keeps them in order. A watcher
+    whose event does not fit in the outbox stops receiving new events and becomes *unsynced*. Worker
+    tasks then send it the missed events from the database, one chunk at a time, whenever the outbox
+    has capacity.
     """
 
     def __init__(self, hub: WatchHubPort, authorize: AuthorizeWatch) -> None:
@@ -447,12 +471,19 @@ class WatchStream:
         return len(self._unsynced)
 
     def add_unsynced(self, watcher: Watcher) -> None:
-        """Make ``watcher``, which must not be synced, catch up from the database."""
+        """Schedule ``watcher`` to catch up by reading past events from the database.
+
+        The watcher must not be receiving new events as they are committed.
+        """
         self._unsynced[watcher] = None
         self._schedule()
 
     def send_requested_progress(self) -> None:
-        """Respond to a progress request, unless any watcher is unsynced (etcd behaviour)."""
+        """Respond to a client's progress request, unless a watcher of the stream is still catching
+        up.
+
+        In that case no response is sent (etcd behaviour).
+        """
         delivered = self._hub.delivered_revision
         watchers = self._watchers.values()
         if watchers and all(w.is_synced and w.start_revision <= delivered for w in watchers):
@@ -471,10 +502,11 @@ class WatchStream:
             watcher.is_idle = True
 
     async def catch_up(self) -> None:
-        """Send one chunk of history to the unsynced watcher that has waited longest.
+        """Send one chunk of past events to the lagging watcher of this stream that has waited
+        longest.
 
-        A hub worker calls this once per ``schedule_catch_up``, so calls for one stream never
-        overlap.
+        A worker task calls this once each time the stream is scheduled. The stream is scheduled
+        again only afterwards, so calls for one stream never overlap.
         """
         try:
             await self._catch_up_one_watcher()
@@ -518,11 +550,11 @@ class WatchStream:
         self._unsynced[watcher] = None
 
     async def _next_events(self, watcher: Watcher, max_bytes: int) -> tuple[Sequence[bytes], int, int]:
-        """Read a watcher's next chunk; return the encoded events, their count and the next
-        revision.
+        """Read the next chunk of past events for a lagging watcher.
 
-        Events are encoded individually only for a single key, or for filters, previous values or
-        fragments.
+        Returns the serialized events, their number, and the revision at which the next read starts.
+        A plain range watcher gets all events in one byte string. The events are serialized one by
+        one if the watcher is on a single key, or uses filters, previous values or fragments.
         """
         hub, watch_filter, first = self._hub, watcher.watch_filter, watcher.next_revision
         is_special = watch_filter.excluded_types or watch_filter.with_prev_kv or watcher.fragment_bytes is not None

@@ -26,11 +26,13 @@ class WatcherGroup(Generic[W]):
 
 
 class WatcherIndex(Generic[W]):
-    """Finds the watchers whose range contains a key, in O(log groups + matches) time.
+    """Finds the watchers whose key range contains a given key.
 
-    The interval tree is an array of groups sorted by start key, treated as an implicit balanced
-    tree. Each node records the group with the highest range end in its subtree. The tree is rebuilt
-    after groups are added or removed, because lookups are frequent and such changes are rare.
+    Watchers of the same range form one group, and a lookup takes O(log groups + matches) time. The
+    groups are kept in an interval tree: an array sorted by start key, treated as an implicit
+    balanced tree. Each node records the group with the highest range end in its subtree. The tree
+    is rebuilt after groups are added or removed, because lookups are frequent and such changes are
+    rare.
     """
 
     def __init__(self) -> None:
