@@ -1,4 +1,4 @@
-"""Accepts the connections of a listening socket in batches, and paces a flood of them."""
+"""Accepts connections from a listening socket in batches, with pauses during a flood."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ ACCEPT_RETRY_S: Final = 0.1  # after an error, such as a lack of file descriptor
 
 
 class Acceptor:
-    """Accepts connections on ``listener`` in batches, and gives each a protocol from ``factory``.
+    """Accepts connections on ``listener`` in batches, with asyncio protocols from ``factory``.
 
-    ``count`` is called with "accept_failed" whenever accepting fails; it is retried later.
+    When ``accept`` fails, the acceptor calls ``count("accept_failed")`` for the metrics and retries
+    after a short pause.
     """
 
     def __init__(

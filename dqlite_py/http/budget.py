@@ -18,10 +18,11 @@ class BudgetHolder(Protocol):
 
 
 class RequestMemoryBudget:
-    """Limits the total memory of incomplete requests across all connections.
+    """Limits the total memory of partly received requests across all connections.
 
-    When the budget is used up, the oldest incomplete request is evicted, so a client that never
-    finishes its requests cannot block other clients. Tenants' requests are evicted first.
+    When the budget is used up, the oldest incomplete request is evicted (failed), so a client that
+    never finishes its requests cannot block other clients. Requests of tenants (SQL clients) are
+    evicted first.
     """
 
     __slots__ = ("_holders", "_tenant_holders", "available_bytes")
@@ -32,12 +33,12 @@ class RequestMemoryBudget:
         self._tenant_holders: dict[BudgetHolder, None] = {}
 
     def reserve(self, size_bytes: int, holder: BudgetHolder) -> bool:
-        """Reserve bytes for ``holder``, evicting older requests if needed.
+        """Reserve ``size_bytes`` for the request ``holder``; fail older requests to make space.
 
         A negative size releases bytes.
 
-        Returns False if ``holder`` itself is next to be evicted. Nothing is reserved then, and the
-        caller must still release what ``holder`` reserved earlier.
+        Returns False if ``holder`` itself would be the next request to fail. Nothing is reserved
+        then, and the caller must still release what ``holder`` reserved earlier.
         """
         while size_bytes > self.available_bytes:
             has_other_tenants = len(self._tenant_holders) > (holder in self._tenant_holders)
@@ -61,10 +62,11 @@ class RequestMemoryBudget:
 
 
 class UnreadInput:
-    """Charges the budget for received bytes that no handler has read yet.
+    """Counts received bytes that no handler has read yet against the request memory budget.
 
-    An example is a request body that waits for a password check. Small amounts are not charged.
-    ``abort`` must end the request or connection that holds the input.
+    An example is a request body that waits for a password check. Small amounts are not counted.
+    ``abort`` is called when the budget needs the memory back, and must end the request or
+    connection that holds the input.
     """
 
     __slots__ = ("_abort", "_budget", "_charged_bytes")
@@ -75,7 +77,7 @@ class UnreadInput:
         self._charged_bytes = 0
 
     def set_size(self, size_bytes: int) -> None:
-        """Update the charge to match the number of bytes that are unread now."""
+        """Reserve or release memory budget to match ``size_bytes`` of unread input."""
         if size_bytes <= UNCHARGED_UNREAD_BYTES:
             size_bytes = 0
         if self._budget is None or size_bytes == self._charged_bytes:
@@ -95,6 +97,6 @@ class UnreadInput:
             abort()
 
     def close(self) -> None:
-        """Release the reserved bytes, and charge nothing from now on."""
+        """Return the reserved bytes to the memory budget, and reserve no more from now on."""
         self.set_size(0)
         self._budget = self._abort = None

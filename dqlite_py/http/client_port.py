@@ -53,8 +53,8 @@ MAX_REQUEST_LINE_BYTES = 4096
 class ListenerConfig:
     """One address to listen on: a host and port, or the ``path`` of a Unix socket.
 
-    With ``tls``, connections are encrypted. If ``sockets`` is given, they are already bound to all
-    addresses of the host and are used instead of new ones.
+    With ``tls``, connections are encrypted. ``sockets`` may hold sockets that are already bound to
+    all addresses of the host; the server then uses them instead of opening new ones.
     """
 
     host: str = ""
@@ -150,7 +150,11 @@ class ClientPort:
         await self.connections.wait_until_empty()
 
     async def _listen(self, bind: ListenerConfig) -> list[asyncio.Server | Acceptor]:
-        """Accept plain TCP even for TLS, so that limits apply before a handshake costs CPU."""
+        """Start accepting connections on one configured address, and return the listeners.
+
+        A TLS address also accepts plain TCP first, so that the connection limits apply before a
+        handshake costs CPU time.
+        """
 
         def make_protocol() -> ProtocolDetector | TlsHandshakeProtocol:
             return ProtocolDetector(self) if bind.tls is None else TlsHandshakeProtocol(self, bind.tls)
@@ -248,11 +252,13 @@ def _alpn_protocol(transport: asyncio.Transport) -> DetectedProtocol | None:
 
 
 class TlsHandshakeProtocol(asyncio.Protocol):
-    """An accepted connection during its TLS handshake. It already counts against the limits.
+    """An accepted connection during its TLS handshake.
+
+    It already counts against the connection limits.
 
     uvloop starts reading as soon as ``connection_made`` returns, even if reading was paused, so
     ``start_tls`` would miss the ClientHello. This class therefore takes the socket away from its
-    transport and attaches it to a new one.
+    original transport and attaches the socket to a new TLS transport.
     """
 
     has_made_request = False
@@ -280,7 +286,7 @@ class TlsHandshakeProtocol(asyncio.Protocol):
             self._task.cancel()
 
     def abort(self, reason: CloseReason) -> None:
-        """Count the close reason and cancel the handshake."""
+        """Cancel the TLS handshake, and count ``reason`` in the metrics of closed connections."""
         self._port.connections.count_close(reason)
         self.close_gracefully()
 
@@ -307,9 +313,10 @@ class TlsHandshakeProtocol(asyncio.Protocol):
 
 
 class ProtocolDetector(asyncio.Protocol):
-    """Reads the first bytes of a connection and hands it to the HTTP/1.1 or HTTP/2 server.
+    """Detects a connection's HTTP version from its first bytes, and starts the matching server.
 
-    ``handshake`` is the completed TLS handshake whose connection slot this protocol takes over.
+    On a TLS port, ``handshake`` is the protocol that ran the TLS handshake. The detector replaces
+    that protocol in the registry of open connections.
     """
 
     has_made_request = False
@@ -352,7 +359,7 @@ class ProtocolDetector(asyncio.Protocol):
             self._transport.close()
 
     def abort(self, reason: CloseReason) -> None:
-        """Count the close reason and close the connection immediately."""
+        """Close the connection immediately, and count ``reason`` in the metrics."""
         self._port.connections.count_close(reason)
         if self._transport is not None:
             self._transport.abort()
@@ -391,7 +398,11 @@ class ProtocolDetector(asyncio.Protocol):
 
 
 class _Http1Adapter:
-    """Adapts an ``Http1Protocol`` to ``ServedConnection``, and observes it for the port."""
+    """Gives an HTTP/1.1 connection the interface with which the listener manages connections.
+
+    That interface is ``ServedConnection``. The adapter also receives the connection's events, to
+    update the metrics and the registry of open connections.
+    """
 
     def __init__(self, port: ClientPort, secure: bool) -> None:
         from dqlite_py.http.h1 import Http1Protocol  # most servers never see HTTP/1.1
@@ -414,11 +425,11 @@ class _Http1Adapter:
 
     @property
     def idle_since_s(self) -> float | None:
-        """The loop time since which the connection has been idle; None during a request."""
+        """The event loop time at which the connection became idle; None during a request."""
         return self.protocol.idle_since_s
 
     def on_client_dropped(self, reason: str) -> None:
-        """Count a client that the server disconnected."""
+        """Count in the metrics that the server disconnected a client for ``reason``."""
         self._port.count_event(reason.replace(" ", "_"))
 
     def on_closed(self, protocol: Http1Protocol) -> None:
@@ -443,7 +454,10 @@ class _Http1Adapter:
 
 
 def _admit(port: ClientPort, connection: ServedConnection, transport: asyncio.Transport) -> bool:
-    """Register a new connection and return True, or close it and return False."""
+    """Register a new connection and return True, or close it and return False.
+
+    A connection is closed if a connection limit is reached or the server is stopping.
+    """
     if port.is_stopping:
         transport.abort()
         return False

@@ -31,7 +31,7 @@ class CloseReason(Enum):
 
 
 class ServedConnection(Protocol):
-    """A client connection in any phase, as the listener and the registry see it."""
+    """The interface with which the server manages a client connection, from handshake to close."""
 
     @property
     def has_made_request(self) -> bool:
@@ -39,7 +39,7 @@ class ServedConnection(Protocol):
 
     @property
     def idle_since_s(self) -> float | None:
-        """The loop time since which the connection has been idle; None during a request."""
+        """The event loop time at which the connection became idle; None during a request."""
 
     def close_gracefully(self) -> None:
         """Finish the requests in progress, then close the connection."""
@@ -55,10 +55,12 @@ class ServedConnection(Protocol):
 class ConnectionLimits:
     """Limits on the number of client connections and on the memory of their unsent responses.
 
-    At the per-address limit, a new connection replaces the oldest one that has never made a
-    request, or else the one that has been idle longest. So a client that holds unused connections
-    cannot lock out other clients behind the same address. At either connection limit, the tenant
-    with the most connections loses one before any other client is rejected.
+    At the limit per IP address, a new connection replaces the oldest connection that has never made
+    a request, or else the one that has been idle longest. So a client that holds unused connections
+    cannot lock out other clients behind the same address.
+
+    Tenants (SQL users or databases) have a lower priority. At the total or the per-address limit,
+    the tenant with the most connections loses one before any other client is rejected.
     """
 
     max_connections: int = 10_000
@@ -92,10 +94,12 @@ class _AddressConnections:
             del self.used[connection]
 
     def count_unused(self) -> int:
-        """Return the number of unused connections, which may be an overestimate.
+        """Return the number of connections that have never made a request.
 
-        Only the oldest entries are checked, and each moves to ``used`` once, so a flood of
-        connections causes no linear search.
+        It may be an overestimate.
+
+        To avoid a linear search during a flood, only the oldest entries of ``unused`` are checked.
+        Those that have made a request by now move to ``used``.
         """
         while self.unused and (oldest := next(iter(self.unused))).has_made_request:
             del self.unused[oldest]
@@ -103,7 +107,11 @@ class _AddressConnections:
         return len(self.unused)
 
     def longest_idle(self) -> ServedConnection | None:
-        """Return the best connection to evict, or None if all have a request in progress."""
+        """Return the connection to close at the connection limit, or None if all are busy.
+
+        That is the oldest connection that has never made a request, or else the one that has been
+        idle longest.
+        """
         if self.count_unused():
             return next(iter(self.unused))
         idle = [(since_s, one) for one in self.used if (since_s := one.idle_since_s) is not None]
@@ -111,12 +119,15 @@ class _AddressConnections:
 
 
 class ResponseBackpressure:
-    """Pauses the reads of clients that are slow to receive their unary responses.
+    """Delays the read requests of clients that are slow to receive their unary gRPC responses.
 
-    All clients share ``max_bytes`` of queued responses. No client is paused below that total,
-    because one stalled response must not delay the others on its connection, which may belong to a
-    proxy with many users. Above the total, each client with more than an equal share is paused. It
-    resumes when its backlog falls to half of its share, or the total to half of ``max_bytes``.
+    All clients together may have ``max_bytes`` of queued responses. No client is paused below that
+    total, because a connection may belong to a proxy with many users, and one stalled response must
+    not delay the others.
+
+    Above the total, each client that has queued more than an equal share is paused. A client
+    resumes when its queued bytes fall to half of its share, or when the total falls to half of
+    ``max_bytes``.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -127,7 +138,10 @@ class ResponseBackpressure:
         self.pause_count = 0  # how often a client was paused
 
     def set_backlog(self, client: ClientState, size_bytes: int) -> None:
-        """Record the size of a client's queued unary responses; pass 0 when it disconnects."""
+        """Record the bytes of a client's queued unary responses; pause or resume its requests.
+
+        Pass 0 when the client disconnects.
+        """
         backlogs = self._bytes_by_client
         before_bytes = backlogs.pop(client, 0)
         if size_bytes:
@@ -197,7 +211,7 @@ class ConnectionRegistry:
         return None
 
     def _evict_from_address(self, address_connections: _AddressConnections) -> bool:
-        """Close one connection of an address; return False if all of them are in use."""
+        """Close one connection from an IP address that is at its limit; False if all are busy."""
         tenant_connections = address_connections.tenants.largest_tenant_usage()
         if len(tenant_connections) > address_connections.count_unused():
             self._evict_one(tenant_connections)
@@ -210,14 +224,17 @@ class ConnectionRegistry:
         return True
 
     def _evict_one(self, tenant_connections: dict[ServedConnection, int]) -> None:
-        """Close a tenant's oldest idle connection, or else its oldest one."""
+        """Close one connection of a tenant (an SQL user or database) to make space for another.
+
+        The oldest idle connection is chosen, or the oldest of all if none is idle.
+        """
         idle = (one for one in tenant_connections if one.idle_since_s is not None)
         victim = next(idle, None) or next(iter(tenant_connections))
         self._release_slot(victim)
         victim.abort(CloseReason.TENANT_EVICTED)
 
     def assign_tenant(self, connection: ServedConnection, client: ClientState, tenant: str) -> None:
-        """Attribute an open connection to a tenant from now on."""
+        """Count an open connection against the limits of ``tenant``, an SQL user or database."""
         address = self._open.get(connection)
         if address is None:
             return
@@ -235,7 +252,11 @@ class ConnectionRegistry:
         self._by_address[address].used[connection] = None
 
     def replace(self, old: ServedConnection, new: ServedConnection) -> None:
-        """Transfer the slot of ``old`` to ``new``, the next protocol on the same socket."""
+        """Register the protocol object ``new`` in place of ``old``, for the same socket.
+
+        A socket changes its protocol object after the TLS handshake, and when its HTTP version is
+        known.
+        """
         address = self._open.pop(old)
         self._open[new] = address
         if address is not None:
@@ -253,9 +274,9 @@ class ConnectionRegistry:
             self._empty.set()
 
     def _release_slot(self, connection: ServedConnection) -> None:
-        """Stop counting a connection for its address and tenant.
+        """Stop counting a connection against the limits per IP address and per SQL user.
 
-        It stays in ``_open`` until it closes.
+        The connection stays in ``_open``, and so counts against the total limit, until it closes.
         """
         address = self._open.get(connection)
         if address is not None:
@@ -271,12 +292,13 @@ class ConnectionRegistry:
     def set_unsent_bytes(
         self, connection: ServedConnection, unsent_bytes: int, client: ClientState, unary_backlog_bytes: int
     ) -> None:
-        """Record a connection's unsent response bytes, and enforce the limits on them.
+        """Record a connection's unsent response bytes, and enforce the memory limits on them.
 
         ``unary_backlog_bytes`` is the part that belongs to unary responses. A client that never
-        opens its window forces the server to hold every response, so its reads may be paused; see
-        ``ResponseBackpressure``. If the total still exceeds the limit, the connection with the most
-        unsent bytes is closed. Tenants have smaller limits of their own.
+        opens its flow-control window forces the server to hold every response, so its read requests
+        may be paused; see ``ResponseBackpressure``. If the total still exceeds the limit, the
+        connection with the most unsent bytes is closed. Tenants (SQL clients) have smaller limits
+        of their own.
         """
         self._set_unsent(connection, unsent_bytes)
         if self.unsent_bytes > self._limits.max_unsent_bytes:
@@ -286,12 +308,15 @@ class ConnectionRegistry:
         self.set_unary_backlog(client, unary_backlog_bytes)
 
     def set_unary_backlog(self, client: ClientState, size_bytes: int) -> None:
-        """Record the size of a client's queued unary responses, and pause or resume its reads."""
+        """Record the bytes of a client's queued unary responses, to apply backpressure.
+
+        The client's read requests are paused while it has too much queued, and resumed afterwards.
+        """
         (self.backpressure if client.tenant is None else self._tenant_backpressure).set_backlog(client, size_bytes)
 
     @property
     def backpressure_count(self) -> int:
-        """How often a client's reads were paused because it was slow to receive its responses."""
+        """How often a client's read requests were paused because it received responses slowly."""
         return self.backpressure.pause_count + self._tenant_backpressure.pause_count
 
     def _set_unsent(self, connection: ServedConnection, size_bytes: int) -> None:
@@ -315,7 +340,7 @@ class ConnectionRegistry:
         await self._empty.wait()
 
     def count_close(self, reason: CloseReason) -> None:
-        """Count a connection that the server closed, unless the reason is a shutdown."""
+        """Count in the metrics that the server closed a connection, except at shutdown."""
         if reason is not CloseReason.LEAVING:
             self.count_event(reason.name.lower())
 
@@ -332,7 +357,7 @@ def client_address(transport: asyncio.BaseTransport) -> str:
 
 
 def register_with_tls(protocol: object, transport: asyncio.BaseTransport) -> None:
-    """Register the transport with its TLS object, which closes it if the client's CA is removed."""
+    """Register a TLS connection, so that it is closed if the client's CA stops being trusted."""
     register = getattr(transport.get_extra_info("ssl_object"), "register_transport", None)
     if register is not None:
         register(protocol, transport)

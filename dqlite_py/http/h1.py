@@ -39,7 +39,7 @@ _BULK_READ_COST_S = 0.0005
 
 
 class TaskStarter(Protocol):
-    """The owner of the connections' tasks, such as a TaskGroup."""
+    """An object that starts the asyncio tasks of HTTP/1.1 connections, such as a TaskGroup."""
 
     def create_task(self, coro: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task for a coroutine that raises nothing except CancelledError."""
@@ -136,7 +136,10 @@ class Http1Protocol(asyncio.Protocol):
         self._task = self._owner.create_task(self._serve_connection())
 
     def data_received(self, data: bytes) -> None:
-        """Buffer bytes from the client, and throttle a tenant's large upload."""
+        """Buffer bytes from the client.
+
+        If an SQL client sent a large chunk, pause reading so that others run first.
+        """
         self._transport.on_data(data)
         tenant = self.client.tenant
         if len(data) >= _BULK_READ_BYTES and tenant is not None and self.tenant_share is not None:
@@ -148,7 +151,11 @@ class Http1Protocol(asyncio.Protocol):
         return _BULK_READ_COST_S
 
     def eof_received(self) -> bool:
-        """Give the current response time to finish, because many clients half-close early."""
+        """Handle the client's half-close by closing the connection after a grace period.
+
+        The current response can finish meanwhile. Many clients half-close as soon as they have sent
+        their request.
+        """
         self._transport.on_eof()
         loop = asyncio.get_running_loop()
         self._half_close_timer = loop.call_later(self._limits.half_closed_timeout_s, self.close)
@@ -163,7 +170,7 @@ class Http1Protocol(asyncio.Protocol):
         self._transport.resume_writing()
 
     def connection_lost(self, _error: Exception | None) -> None:
-        """Cancel the handler and the timers, and notify the observer."""
+        """Cancel the request handler and the timers, and report that the connection closed."""
         self._transport.on_connection_lost()
         for timer in (self._half_close_timer, self._idle_timer):
             if timer is not None:
@@ -234,7 +241,11 @@ class Http1Protocol(asyncio.Protocol):
         return reusable
 
     async def _wait_for_tenant_share(self, share: TenantLoopShare) -> None:
-        """Keep a tenant's request within the tenants' share of the event loop."""
+        """Delay an SQL request if SQL clients have used up their event loop time budget.
+
+        Requests are delayed only while non-SQL clients are active. For a non-SQL client, this only
+        records the time of the request.
+        """
         now_s = asyncio.get_running_loop().time()
         if self.client.tenant is None:
             share.last_non_tenant_request_s = now_s
@@ -242,7 +253,11 @@ class Http1Protocol(asyncio.Protocol):
             await share.admit(self.client.tenant, _REQUEST_COST_S)
 
     async def _try_fast_path(self) -> FastPathExchange | None:
-        """Return the next request's exchange if it can be parsed without h11, otherwise None."""
+        """Parse the next request without the h11 library; return the object that serves it.
+
+        Returns None, and consumes no input, if the request is incomplete or too complex for the
+        fast parser.
+        """
         transport, limits, client = self._transport, self._limits, self._client_address
         peer = self._secure, self._certificate_name, client
         result = parse_simple_request(transport.buffered_input, limits.max_header_bytes, *peer)
@@ -293,9 +308,9 @@ class Http1Protocol(asyncio.Protocol):
         return event
 
     async def _wait_for_request(self) -> bool:
-        """Wait for the first byte of the next request; return False if the connection is draining.
+        """Wait for the first byte of the next request; return False during a shutdown.
 
-        The task is cancelled if the client stays idle for too long.
+        The connection's task is cancelled if the client stays idle for too long.
         """
         if self._transport.has_input:
             return True
@@ -389,11 +404,11 @@ def _header_bytes(request: h11.Request) -> int:
 
 
 class BufferedTransport:
-    """Awaitable reads and writes over an asyncio transport, whose protocol forwards its callbacks.
+    """A wrapper that gives an asyncio transport awaitable, buffered ``read`` and ``write`` methods.
 
-    The input buffer holds at most ``read_ahead_bytes`` plus one read, and the output buffer
-    ``write_ahead_bytes`` plus one write. ``on_dropped`` receives the reason when a client is
-    disconnected.
+    The transport's protocol must forward its callbacks to this object. The input buffer holds at
+    most ``read_ahead_bytes`` plus one read, and the output buffer ``write_ahead_bytes`` plus one
+    write. ``on_dropped`` receives the reason when the server disconnects the client.
     """
 
     def __init__(
@@ -577,7 +592,10 @@ class BufferedTransport:
             self._watch_closing(self._transport.get_write_buffer_size())
 
     def abort(self) -> None:
-        """Close the connection and discard unsent output, so that truncation is visible."""
+        """Close the connection and discard unsent output.
+
+        The client can then tell that a response was truncated.
+        """
         self._transport.abort()
 
     def _watch_closing(self, unsent_bytes: int) -> None:
@@ -597,9 +615,10 @@ class BufferedTransport:
 class RequestBodyReader:
     """An asynchronous iterator over the chunks of an HTTP/1.1 request body.
 
-    It sends "100 Continue" when the body is first read. Until the response starts, the client may
-    stall for ``body_timeout_s``, an allowance that received bytes replenish. After that the
-    exchange is a bidirectional stream, and the client may be silent indefinitely.
+    The first read sends "100 Continue" if the client expects it. Until the response starts, the
+    reader waits at most ``body_timeout_s`` in total, and each received chunk extends that time.
+    After the response has started, there is no timeout, because the client of a bidirectional
+    stream may be silent indefinitely.
     """
 
     def __init__(self, connection: h11.Connection, transport: BufferedTransport, limits: Http1Limits) -> None:
@@ -651,7 +670,7 @@ class RequestBodyReader:
 
 
 class H11Exchange:
-    """One HTTP/1.1 request parsed by h11, and the ``WebResponse`` through which it is served."""
+    """One HTTP/1.1 request that the h11 library parsed, with the methods that send its response."""
 
     def __init__(
         self, connection: h11.Connection, transport: BufferedTransport, request: WebRequest, body: RequestBodyReader
@@ -666,7 +685,7 @@ class H11Exchange:
 
     # --- the response -----------------------------------------------------------------------------
     async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
-        """Send the response's status and headers; see ``WebResponse``."""
+        """Send the response's status and headers. Without ``body_bytes``, the body is streamed."""
         assert not self.status, "an answer starts once"
         fields = [*headers, ("date", formatdate(usegmt=True))]
         if body_bytes is not None:

@@ -30,7 +30,7 @@ _MAX_CACHED_HEAD_BYTES: Final = 1024
 
 
 class ResponseWriter(Protocol):
-    """The destination of a fast-path response; see ``h1.BufferedTransport.write``."""
+    """The connection to which the HTTP/1.1 fast path writes the bytes of a response."""
 
     async def write(self, data: bytes) -> None:
         """Send ``data``, and wait while the output buffer is full."""
@@ -39,9 +39,13 @@ class ResponseWriter(Protocol):
 def parse_simple_request(
     data: bytearray, max_head_bytes: int, secure: bool, certificate_name: str | None, client: str
 ) -> tuple[WebRequest, int] | int:
-    """Return the request at the start of ``data`` and its size, or 0 if h11 must parse it.
+    """Parse a simple HTTP/1.1 request at the start of ``data`` without the slower h11 library.
 
-    If the header is complete but the body is not, only the expected total size is returned.
+    Returns one of:
+
+    - a pair of the request and its size in bytes, if the request is complete;
+    - the expected total size, if the header is complete but the body is not;
+    - 0, if h11 must parse the request.
     """
     body_start = data.find(_END, 0, max_head_bytes) + len(_END)
     if body_start < len(_END):
@@ -62,7 +66,10 @@ def parse_simple_request(
 
 
 def _parse_head(head: bytes) -> tuple[str, str, str, Mapping[str, str], int] | None:
-    """Return the method, path, query, headers and body length, or None if h11 must parse them."""
+    """Parse a simple request header into method, path, query, headers and body length.
+
+    Returns None if the header needs the full parser of the h11 library.
+    """
     matched = _HEAD.fullmatch(head)
     if matched is None:
         return None
@@ -85,7 +92,10 @@ _parse_head_cached: Final = lru_cache(maxsize=256)(_parse_head)
 
 
 class FastPathExchange:
-    """A fast-path request and its ``WebResponse``. A short response is sent in a single write."""
+    """An HTTP/1.1 request parsed without the h11 library, and the methods to send its response.
+
+    A short response is sent in a single write.
+    """
 
     def __init__(self, writer: ResponseWriter, request: WebRequest) -> None:
         self.request = request
@@ -132,9 +142,10 @@ class FastPathExchange:
             await self._writer.write(head + end)
 
     async def flush_head(self) -> None:
-        """Send the buffered status and headers before the connection is aborted.
+        """Send the buffered status line and headers, before the caller aborts the connection.
 
-        A client that has received no part of a response may retry the request automatically.
+        Otherwise the client would receive no part of a response, and might retry the request
+        automatically.
         """
         head, self._head = self._head, b""
         await self._writer.write(head)

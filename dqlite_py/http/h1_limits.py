@@ -1,4 +1,8 @@
-"""Limits of HTTP/1.1 connections. They are separate so that ``h1`` can be imported lazily."""
+"""Limits of HTTP/1.1 connections.
+
+They have their own module so that the HTTP/1.1 server (``h1``) is imported only when a client needs
+it.
+"""
 
 from __future__ import annotations
 

@@ -68,7 +68,11 @@ class H2Config:
 
 
 class H2Protocol(asyncio.Protocol):
-    """Serves one HTTP/2 connection. The listener hands over the transport and the first bytes."""
+    """The asyncio protocol that serves one HTTP/2 connection.
+
+    It takes over the transport once the listener has recognized HTTP/2 from the first bytes or from
+    ALPN.
+    """
 
     def __init__(
         self,
@@ -144,7 +148,10 @@ class H2Protocol(asyncio.Protocol):
             self._tenant_share.last_non_tenant_request_s = self._last_received_s
 
     def _received_from_tenant(self, tenant: str, data: bytes) -> None:
-        """Handle ``data`` within the tenants' share of this iteration, or queue it."""
+        """Process bytes from a tenant (an SQL client) now, or in a later event loop iteration.
+
+        The bytes are queued if tenants have used up their time budget for this iteration.
+        """
         share = self._tenant_share
         if share.is_exhausted:
             self._unread = data
@@ -160,7 +167,10 @@ class H2Protocol(asyncio.Protocol):
         share.charge(perf_counter() - began_s)
 
     def _process_tenant_input(self, tenant: str) -> float:
-        """Process one slice of a tenant's input and queue the rest; return its duration."""
+        """Process a limited amount of an SQL client's input, and schedule the rest for later.
+
+        Returns the seconds that the processing took.
+        """
         began_s, share = perf_counter(), self._tenant_share
         self._slice_bytes = TENANT_SLICE_BYTES if share.is_contended(self.loop.time()) else SLICE_BYTES
         share.backlogged.discard(self)
@@ -175,7 +185,10 @@ class H2Protocol(asyncio.Protocol):
         return perf_counter() - began_s
 
     def _try_fast_path(self, data: bytes) -> bool:
-        """Serve ``data`` on the gRPC fast path if possible; return whether it was served."""
+        """Serve ``data`` without the HTTP/2 parser if it is one simple unary gRPC call.
+
+        The call must be complete and have previously seen headers. Returns whether it was served.
+        """
         CURRENT_CLIENT.set(self.client)
         now_s = self.loop.time()
         if not fast_path.try_fast_path(self, self._config.grpc, data, now_s, self._write):
@@ -187,7 +200,7 @@ class H2Protocol(asyncio.Protocol):
 
     @property
     def is_throttled(self) -> bool:
-        """Whether the peer is using up a flood limit, and gets less processing time."""
+        """Whether the peer gets less processing time because it is near a rate limit on frames."""
         return bool(self.connection.depleted_limiters) and self.connection.is_throttled(self.loop.time())
 
     def process_input(self) -> bool:
@@ -227,7 +240,7 @@ class H2Protocol(asyncio.Protocol):
         return False
 
     def pause_writing(self) -> None:
-        """Hold back response data while the transport is full, and start the stall timeout."""
+        """Hold back response data while the transport is full; start the slow-reader timeout."""
         self._sender.is_writable = False
         self._stalled_since_s = self.loop.time()
         if self._transport is not None:
@@ -264,7 +277,7 @@ class H2Protocol(asyncio.Protocol):
 
     @property
     def idle_since_s(self) -> float | None:
-        """The loop time of the client's last input; None while a request is in progress."""
+        """The event loop time of the client's last input; None while a request is in progress."""
         return None if self.connection.streams else self._last_received_s
 
     def close_gracefully(self) -> None:
@@ -279,7 +292,7 @@ class H2Protocol(asyncio.Protocol):
     def abort(self, reason: CloseReason) -> None:
         """Close the connection now, with ``reason`` in its GOAWAY frame.
 
-        A second call aborts the socket.
+        A second call closes the socket without waiting for buffered output to be sent.
         """
         if self.connection.is_closed:
             if self._transport is not None:
@@ -337,7 +350,7 @@ class H2Protocol(asyncio.Protocol):
     # --- events from the state machine (``H2EventHandler``) ---------------------------------------
 
     def on_request(self, stream: H2Stream) -> None:
-        """Create the gRPC call or the web call for a new request."""
+        """Start serving a new HTTP/2 request, either as a gRPC call or as a plain HTTP request."""
         head, config = stream.head, self._config
         call_head: ParsedCallHeaders | None = head.cached_parse
         if call_head is None:
@@ -373,9 +386,10 @@ class H2Protocol(asyncio.Protocol):
         self.schedule_flush()  # nothing to write, but the count of unsent bytes must be updated
 
     def on_ping_ack(self, payload: bytes) -> None:
-        """Send the final GOAWAY once the shutdown ping is acknowledged.
+        """Send the final GOAWAY of a graceful shutdown once the shutdown PING is acknowledged.
 
-        All streams that the client opened before it saw the first GOAWAY have arrived by then.
+        That PING followed a first GOAWAY, so every stream that the client opened before it saw the
+        first GOAWAY has arrived by now.
         """
         if payload == SHUTDOWN_PING and self._is_closing:
             for stream in list(self.connection.streams.values()):
@@ -393,7 +407,11 @@ class H2Protocol(asyncio.Protocol):
             self._close_after_flush(self._transport)
 
     def _close_after_flush(self, transport: asyncio.Transport) -> None:
-        """Close the connection once its output is written, lingering first where that is useful."""
+        """Close the connection once its output is written.
+
+        Where useful, the socket first stays open briefly and discards input, so that a TCP reset
+        does not destroy output that the peer has not read yet.
+        """
         if self._skips_linger or transport.is_closing():
             transport.close()
         else:
@@ -401,7 +419,7 @@ class H2Protocol(asyncio.Protocol):
             self._resume_reading()
 
     def count_dropped_request(self, reason: str) -> None:
-        """Count a request that the server dropped."""
+        """Count in the metrics that the server dropped a request for ``reason``."""
         self._connections.count_event(reason)
 
     # --- writing ---
@@ -454,7 +472,7 @@ class H2Protocol(asyncio.Protocol):
             transport.resume_reading()
 
     def _close_if_drained(self) -> None:
-        """Close the idle connection if the final GOAWAY has been sent."""
+        """Finish a graceful shutdown: close the idle connection if the final GOAWAY was sent."""
         if self.connection.is_refusing_streams and self._transport is not None:
             self._skips_linger = not self._transport.can_write_eof()
             self._close_after_flush(self._transport)
@@ -486,5 +504,5 @@ class LingeringClose:
             self._transport.abort()
 
     def on_connection_lost(self) -> None:
-        """Cancel the linger timer."""
+        """Cancel the timer that would have closed the connection, because it is already closed."""
         self._timer.cancel()

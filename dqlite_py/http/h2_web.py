@@ -31,7 +31,7 @@ DISCARD_BODY_TIMEOUT_S = 1.0
 
 
 class WebCallHost(Protocol):
-    """The parts of ``H2Protocol`` that a non-gRPC request uses."""
+    """The interface that a non-gRPC request needs from the HTTP/2 connection that carries it."""
 
     connection: H2Connection
     owner: TaskOwner
@@ -48,7 +48,10 @@ class WebCallHost(Protocol):
 
 
 class H2WebCall:
-    """Runs a ``WebHandler`` on an HTTP/2 stream, and serves as the handler's ``WebResponse``."""
+    """One non-gRPC request on an HTTP/2 stream: runs the request's handler and sends the response.
+
+    The handler receives this object as its ``WebResponse``.
+    """
 
     def __init__(
         self,
@@ -191,7 +194,11 @@ class H2WebCall:
         self._end()
 
     async def _discard_body(self) -> None:
-        """Read a short body that the handler ignored, because curl fails on a reset stream."""
+        """Read and discard the rest of a short request body that the handler did not read.
+
+        Otherwise the server would reset the unfinished stream, and curl reports such a reset as a
+        failure.
+        """
         if self._client_done and not self._buffer:
             return
         left_bytes = MAX_DISCARDED_BODY_BYTES
@@ -215,7 +222,7 @@ class H2WebCall:
             self._host.schedule_flush()
 
     def _take_buffer(self) -> bytes:
-        """Return the buffered part of the body, and return its size to the flow-control window."""
+        """Remove and return the buffered request body, and reopen the flow-control window."""
         chunk = bytes(self._buffer)
         if chunk:
             self._buffer.clear()

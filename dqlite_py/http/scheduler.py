@@ -19,18 +19,18 @@ class Schedulable(Protocol):
 
     @property
     def is_throttled(self) -> bool:
-        """Whether the peer is using up a flood limit, and gets less processing time."""
+        """Whether the peer gets less processing time because it is near a rate limit on frames."""
 
     def process_input(self) -> bool:
         """Process one time slice of the received input; return whether more input remains."""
 
 
 class FairScheduler:
-    """Runs the connections that have unprocessed input in round-robin order.
+    """Gives time slices to the connections that have unprocessed input, in round-robin order.
 
-    Throttled connections have a separate queue, and together get a fixed share of the time. A flood
-    therefore costs other clients no more when it uses many connections, and a flooding peer that
-    reconnects returns to the end of that queue.
+    Throttled connections, whose peers flood the server with frames, wait in a separate queue.
+    Together they get a fixed share of the event loop's time, so an attacker gains nothing by
+    opening more connections or by reconnecting.
     """
 
     def __init__(self) -> None:
@@ -85,11 +85,12 @@ class FairScheduler:
 
 
 class HandlerPacer:
-    """Limits how many stream handlers start or are cancelled in one event loop iteration.
+    """Limits how many request handlers are started or cancelled in one event loop iteration.
 
-    A connection may open thousands of streams, or lose them all at once. Each costs little, but
-    other clients would wait for the sum. Connections are served round-robin, and the work of each
-    stays in order. Work runs immediately while the iteration's quota lasts.
+    A connection may open thousands of HTTP/2 streams, or lose them all at once, and handling them
+    all together would delay other clients. Starts and cancellations run immediately up to a limit
+    per iteration. The rest are queued, in order for each connection and round-robin across
+    connections.
     """
 
     def __init__(self) -> None:
@@ -100,7 +101,10 @@ class HandlerPacer:
         self._scheduled = False
 
     def submit(self, client: object, work: Callable[[], object]) -> None:
-        """Call ``work`` on behalf of ``client``, now or in a later iteration. It must not raise."""
+        """Call ``work`` now, or queue it if this event loop iteration has reached its limit.
+
+        ``work`` starts or cancels a request handler, and must not raise.
+        """
         if self._remaining:
             self._remaining -= 1
             self._schedule()

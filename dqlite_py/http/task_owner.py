@@ -1,4 +1,4 @@
-"""Ownership of the tasks and promises that serve requests."""
+"""Tracking of the asyncio tasks and promises (lightweight futures) that serve requests."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ TaskOrPromise = asyncio.Task[Any] | Promise[Any]
 
 
 class TaskOwner:
-    """Owns the tasks and promises of request handlers. Unlike in a TaskGroup, each can fail alone.
+    """Tracks handlers' tasks and promises (lightweight futures), and cancels them at shutdown.
 
-    A failed call must not stop the server, and a TaskGroup costs more per task than a small call
-    does. ``failed`` receives any exception that escapes from a task, which indicates a bug.
+    An ``asyncio.TaskGroup`` does not fit: one failed task would cancel all the others, and its
+    overhead per task exceeds the cost of a small call. ``failed`` receives any exception that
+    escapes from a task, which indicates a bug.
     """
 
     def __init__(self, failed: Callable[[BaseException], None]) -> None:
@@ -35,10 +36,11 @@ class TaskOwner:
         return len(self._tasks) + len(self._promises)
 
     def create_task(self, work: Coroutine[Any, Any, Any], *, begun: Awaitable[Any] | None = None) -> asyncio.Task[Any]:
-        """Run ``work`` in a task until it ends or ``close`` cancels it.
+        """Run the coroutine ``work`` in a new task, which ``close`` cancels if it is still running.
 
-        ``begun`` is an existing coroutine that ``work`` awaits first. It is closed if the task is
-        cancelled before it starts.
+        ``begun`` is an already created coroutine that ``work`` will await. If the task is cancelled
+        before it starts, ``begun`` is closed, so that Python does not warn that it was never
+        awaited.
         """
         task = self._loop.create_task(work)
         self._tasks[task] = begun
@@ -46,19 +48,21 @@ class TaskOwner:
         return task
 
     def watch_promise(self, promise: Promise[Any], on_done: Callable[[Promise[Any]], None]) -> None:
-        """Call ``on_done`` with the promise in the event loop iteration after it is resolved.
+        """Call ``on_done(promise)`` in the event loop iteration after the promise is resolved.
 
-        All promises resolved in one iteration are delivered together. The resolver can deliver them
-        sooner with ``Promise.flush_callbacks``. ``close`` cancels the promise.
+        The callbacks of all promises resolved in one iteration run as one batch. The code that
+        resolves them can run the batch sooner with ``Promise.flush_callbacks``. ``close`` cancels
+        the promise.
         """
         self._promises[promise] = on_done
         promise.flush_callbacks = self._deliver_callback
         promise.add_done_callback(self._on_resolved_callback)
 
     def call_after_delivery(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` after the current batch of promises is delivered.
+        """Call ``callback`` at the end of the batch of promise callbacks that is running now.
 
-        Outside a delivery, it is called in the next event loop iteration.
+        This lets a connection send the responses of a whole batch in one write. If no batch is
+        running, ``callback`` is called in the next event loop iteration.
         """
         if self._after_delivery is None:
             self._loop.call_soon(callback)
@@ -129,10 +133,10 @@ class TaskOwner:
 
 
 def _clear_traceback(task: asyncio.Task[Any]) -> None:
-    """Drop the traceback of a cancelled task's CancelledError.
+    """Drop the traceback of a cancelled task's CancelledError, to break a reference cycle.
 
-    The traceback refers to the frames, and a TaskGroup in one of them refers back to the error.
-    That cycle would keep all of a stream's memory until the next full garbage collection.
+    The traceback refers to the task's stack frames, and a TaskGroup in such a frame refers back to
+    the error. The cycle would keep all of a stream's memory until the next full garbage collection.
     """
     try:
         task.result()

@@ -1,6 +1,7 @@
-"""Scheduling and accounting for tenants' connections, which yield to all other connections.
+"""Scheduling and accounting for the connections of tenants (SQL users or databases).
 
-The application assigns a connection to a tenant (``ClientState.set_tenant``) when it carries SQL.
+These connections have a lower priority than all others, such as those of etcd clients. The
+application assigns a connection to a tenant (``ClientState.set_tenant``) when it carries SQL.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ MAX_BACKLOGGED_CONNECTIONS: Final = 64  # each holds the input of one read, up t
 
 
 class TenantLoopShare(LoopShare):
-    """Tenants' share of the event loop, which is smaller while other clients are active."""
+    """The time that tenants (SQL clients) may use in each event loop iteration.
+
+    The time is shorter while other clients are active.
+    """
 
     def __init__(self) -> None:
         super().__init__(UNCONTENDED_BUDGET_S)
@@ -28,9 +32,10 @@ class TenantLoopShare(LoopShare):
         self.backlogged: set[object] = set()  # connections with much unprocessed input
 
     def is_contended(self, now_s: float) -> bool:
-        """Return whether non-tenant clients are active, and set the time budget accordingly.
+        """Return whether SQL clients must give way to other clients, and set their time budget.
 
-        Unprocessed input takes memory, so a large backlog gets the larger budget in any case.
+        If many SQL connections have a backlog of unprocessed input, the result is False and they
+        keep the larger budget, because that input takes memory.
         """
         are_others_active = now_s - self.last_non_tenant_request_s < CONTENDED_FOR_S
         contended = are_others_active and len(self.backlogged) <= MAX_BACKLOGGED_CONNECTIONS
@@ -39,7 +44,10 @@ class TenantLoopShare(LoopShare):
 
 
 class UsageByTenant(Generic[C]):
-    """Tracks a quantity per connection, such as its unsent bytes, and its sum per tenant."""
+    """Tracks a quantity, such as unsent bytes, per connection and per tenant.
+
+    A tenant is an SQL user or database.
+    """
 
     def __init__(self) -> None:
         self.total = 0
@@ -47,7 +55,7 @@ class UsageByTenant(Generic[C]):
         self._sums: dict[str, int] = {}
 
     def set_usage(self, tenant: str, connection: C, amount: int) -> None:
-        """Record the amount that a connection uses; 0 removes the connection."""
+        """Set a connection's tracked amount, such as its unsent bytes; 0 removes the connection."""
         amounts = self._amounts.setdefault(tenant, {})
         change = amount - amounts.pop(connection, 0)
         self.total += change
@@ -58,7 +66,11 @@ class UsageByTenant(Generic[C]):
             del self._amounts[tenant], self._sums[tenant]
 
     def largest_tenant_usage(self) -> dict[C, int]:
-        """Return the per-connection usage of the tenant that uses most; empty without tenants."""
+        """Find the tenant (SQL user or database) with the largest total usage.
+
+        Returns a mapping from each of its connections to that connection's amount, such as its
+        unsent bytes. The mapping is empty if there are no tenants.
+        """
         if not self._sums:
             return {}
         return self._amounts[max(self._sums, key=self._sums.__getitem__)]

@@ -32,9 +32,9 @@ class BodyTooLarge(Exception):
 
 
 class BodyReadError(Exception):
-    """The rest of a request body cannot be read: it is malformed, too slow, or over the budget.
+    """A request body cannot be read: it is malformed, too slow, or over the memory budget.
 
-    If the handler does not catch it, the server responds with ``status`` and ``reason``.
+    If the handler does not catch this error, the server responds with ``status`` and ``reason``.
     """
 
     def __init__(self, status: int, reason: str) -> None:
@@ -46,9 +46,9 @@ class BodyReadError(Exception):
 class BodyTimeout:
     """Limits the total time that a handler waits for a request body.
 
-    Waiting uses the allowance up, and received bytes replenish it up to ``max_s``. The server sets
-    ``is_disabled`` when the response starts, because the client of a bidirectional stream may be
-    silent indefinitely.
+    The remaining time starts at ``max_s``. It shrinks while the handler waits, and grows by one
+    second per ``bytes_per_s`` received, up to ``max_s`` again. The server sets ``is_disabled`` when
+    the response starts, because the client of a bidirectional stream may be silent indefinitely.
     """
 
     __slots__ = ("_bytes_per_s", "_left_s", "_max_s", "is_disabled")
@@ -59,11 +59,11 @@ class BodyTimeout:
         self.is_disabled = False
 
     def on_data(self, size_bytes: int) -> None:
-        """Extend the allowance for a received chunk of the body."""
+        """Extend the request body's timeout in proportion to the ``size_bytes`` just received."""
         self._left_s = min(self._left_s + size_bytes / self._bytes_per_s, self._max_s)
 
     async def wait(self, awaitable: Awaitable[T]) -> T:
-        """Await the next chunk; raise BodyReadError (408) if the allowance runs out first."""
+        """Await the next chunk of the request body; raise BodyReadError (408) on timeout."""
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
@@ -167,10 +167,10 @@ class WebResponse(Protocol):
     """
 
     async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
-        """Send the response's status and headers, whose names must be lower-case.
+        """Send the response's status and headers. Header names must be lower-case.
 
-        With ``body_bytes``, the body must have exactly this length. Otherwise it is streamed, and
-        ``NO_PROXY_BUFFERING_HEADER`` is added.
+        With ``body_bytes``, the body must have exactly this length. Otherwise the body is streamed,
+        and a header is added that stops proxies such as nginx from buffering it.
         """
 
     async def write(self, data: bytes) -> None:
@@ -184,7 +184,7 @@ WebHandler = Callable[[WebRequest, WebResponse], Awaitable[None]]
 
 
 def with_memory_budget(handler: WebHandler, budget: RequestMemoryBudget) -> WebHandler:
-    """Wrap ``handler`` so that incomplete request bodies are charged to ``budget``."""
+    """Wrap ``handler`` so that partly received request bodies count against a memory budget."""
 
     def handle(request: WebRequest, response: WebResponse) -> Awaitable[None]:
         if request.inline_body is None:  # a complete body is already in memory

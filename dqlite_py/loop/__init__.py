@@ -1,1 +1,1 @@
-"""Event loop primitives: promises, worker threads, and fairness between clients and tenants."""
+"""Event loop primitives: lightweight futures, worker threads, and fair scheduling of clients' work."""

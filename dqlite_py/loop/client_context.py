@@ -1,4 +1,7 @@
-"""The client connection on whose behalf the current code runs, for fairness and backpressure."""
+"""A context variable for the client connection being served, and that client's state.
+
+Fair scheduling and backpressure use it to attribute work to a client.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,21 @@ UNIDENTIFIED_TENANT = "unidentified"
 
 
 class AuthCheckClient:
-    """Stands in for a client during the reads that authorize its requests. It is never paused."""
+    """A placeholder for the current client during the reads that check its permissions.
+
+    The server pauses the reads of a client that is slow to receive responses. Permission checks
+    must not wait, so they are attributed to this placeholder, which is never paused.
+    """
 
 
 class ClientState:
-    """The per-connection state for backpressure and tenancy. Use it only on the event loop.
+    """The scheduling state of one client connection. Use it only on the event loop.
 
-    While ``reads_paused`` is set, the client's read requests wait, because responses that it does
-    not receive take memory. A connection with a ``tenant`` carries SQL, and yields to other
-    connections under contention.
+    ``reads_paused`` is set while the client has too many unsent responses. Its read requests then
+    wait, because their responses would take more memory.
+
+    ``tenant`` names the SQL user or database if the connection carries SQL. Such a connection has a
+    lower priority than others when the server is busy.
     """
 
     __slots__ = ("__weakref__", "_resume_callbacks", "auth_check_client", "on_tenant", "reads_paused", "tenant")
@@ -40,14 +49,18 @@ class ClientState:
         self._resume_callbacks: list[Callable[[], None]] = []
 
     def set_tenant(self, tenant: str) -> None:
-        """Assign the connection to a tenant for the rest of its life, unless it has one."""
+        """Assign the connection permanently to ``tenant``, the SQL user or database it serves.
+
+        Does nothing if the connection already has a tenant other than the placeholder
+        ``UNIDENTIFIED_TENANT``.
+        """
         if self.tenant in (None, UNIDENTIFIED_TENANT) and tenant != self.tenant:
             self.tenant = tenant
             if self.on_tenant is not None:
                 self.on_tenant(tenant)
 
     def call_when_resumed(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once, when the client's backpressure ends or it disconnects."""
+        """Call ``callback`` once, when the client's paused reads may continue or it disconnects."""
         self._resume_callbacks.append(callback)
 
     def resume_reads(self) -> None:
@@ -60,10 +73,11 @@ class ClientState:
 
 @contextmanager
 def bypass_backpressure() -> Iterator[None]:
-    """Exempt the reads inside the block from the current client's backpressure.
+    """Let database reads in the ``with`` block run even if the current client is paused.
 
-    Use it for authorization reads, which produce no response. The client's writes and lease
-    renewals depend on them, and its leases would expire if they waited.
+    A client's reads are paused while it has too many unsent responses. Use this for the reads that
+    check permissions, which produce no response. The client's writes and lease renewals need those
+    checks, so its leases would expire if the checks waited.
     """
     client = CURRENT_CLIENT.get()
     if not isinstance(client, ClientState):
@@ -77,5 +91,5 @@ def bypass_backpressure() -> Iterator[None]:
 
 
 def is_backpressured(client: object | None) -> bool:
-    """Return whether reads for ``client`` must wait until it has received its queued responses."""
+    """Return whether ``client`` must receive its queued responses before its reads may run."""
     return isinstance(client, ClientState) and client.reads_paused

@@ -17,15 +17,20 @@ class BoundedExecutor:
     """Runs blocking functions in threads, at most ``max_concurrent`` at a time; the rest wait."""
 
     def __init__(self, max_concurrent: int, *, for_tenants: bool = False) -> None:
-        """With ``for_tenants``, jobs get new threads; logins and snapshots need the shared pool."""
+        """Create an executor that runs at most ``max_concurrent`` jobs at a time.
+
+        Jobs normally run in asyncio's default thread pool. With ``for_tenants``, each job gets a
+        new thread instead, so that SQL clients cannot fill the pool that logins and snapshots need.
+        """
         self._for_tenants = for_tenants
         self._slots = asyncio.Semaphore(max_concurrent)
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:
         """Run ``work`` in a thread, and return its result or raise its exception.
 
-        A thread cannot be stopped, so started work keeps its slot until it ends, even if the caller
-        is cancelled. Clients that send requests and disconnect therefore get no extra threads.
+        A thread cannot be stopped, so started work counts against ``max_concurrent`` until it ends,
+        even if the caller is cancelled. Clients that send requests and disconnect therefore get no
+        extra threads.
         """
         await self._slots.acquire()
         executor = ThreadPoolExecutor(1, "sql-http") if self._for_tenants else None

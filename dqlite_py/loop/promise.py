@@ -40,25 +40,26 @@ class Promise(Generic[T]):
     # --- for the consumer -------------------------------------------------------------------------
 
     def then(self, step: Callable[[T], U]) -> Promise[U]:
-        """Transform the result with ``step``, and return this same promise.
+        """Add the function ``step`` to transform the result, and return this same promise.
 
-        Steps run in the order added, when the result is first read. An exception from a step
-        becomes the promise's error.
+        The functions run in the order added, when the result is first read. An exception from one
+        of them becomes the promise's error.
         """
         self._steps = (*self._steps, step) if self._steps else (step,)
         changed: Promise[Any] = self
         return changed
 
     def retry_on(self, errors: tuple[type[BaseException], ...], retry: Callable[[], Awaitable[T]]) -> None:
-        """Get the result from ``retry`` instead if the promise fails with one of ``errors``.
+        """Register ``retry()`` to supply the result if the promise fails with one of ``errors``.
 
-        The retry runs when the promise is awaited; see ``needs_retry``.
+        ``retry`` runs only when the promise is awaited. Code that uses a callback must check
+        ``needs_retry``.
         """
         self._retry_errors = errors
         self._retry = retry
 
     def add_done_callback(self, callback: Callable[[Promise[T]], object]) -> None:
-        """Call ``callback(self)`` when the promise is done, or now if it is.
+        """Call ``callback(self)`` when the promise completes, or now if it already has.
 
         Only one callback is allowed.
         """
@@ -77,7 +78,10 @@ class Promise(Generic[T]):
 
     @property
     def needs_retry(self) -> bool:
-        """Whether the promise failed with a ``retry_on`` error, and must be awaited to retry."""
+        """Whether the promise failed with an error that was registered with ``retry_on``.
+
+        If so, awaiting the promise runs the retry function and returns its result.
+        """
         return isinstance(self.error, self._retry_errors)
 
     def done(self) -> bool:
@@ -94,7 +98,10 @@ class Promise(Generic[T]):
         return self.error
 
     def result(self) -> T:
-        """Return the result after all ``then`` steps, or raise the promise's or a step's error."""
+        """Return the result, transformed by the functions added with ``then``.
+
+        Raises the promise's error, or the exception of such a function. The promise must be done.
+        """
         assert self._done
         if self.error is not None:
             raise self.error
@@ -138,7 +145,10 @@ class Promise(Generic[T]):
             callback(self)
 
     def resolve_if_pending(self, error: Exception | None) -> None:
-        """Complete the promise with ``error`` or the result None, unless it is already done."""
+        """Fail the promise with ``error``, or give it the result None if ``error`` is None.
+
+        Does nothing if it is done.
+        """
         if not self._done:
             self.error = error
             nothing: Any = None

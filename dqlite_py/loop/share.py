@@ -1,4 +1,4 @@
-"""A limit on the time that tenants' work takes in each iteration of the event loop."""
+"""A time limit per event loop iteration for the work of tenants (SQL users or databases)."""
 
 from __future__ import annotations
 
@@ -14,11 +14,14 @@ _COST_FACTOR: Final = 2  # the counted work causes at least as much follow-up wo
 
 
 class LoopShare:
-    """Defers tenants' work once it has used ``budget_s`` in one iteration. Event loop only.
+    """Limits tenants (SQL users or databases) to ``budget_s`` seconds per event loop iteration.
 
-    Deferred work runs in later iterations, round-robin across tenants. Everything else on the loop
-    therefore waits for at most the budget plus one work item, however much is queued. While tenants
-    are throttled, a pause follows each budget.
+    Further work is deferred to later iterations, round-robin across tenants. Everything else on the
+    loop therefore waits for at most the budget plus one work item, however much is queued. While
+    ``TENANT_THROTTLE`` slows tenants down because the loop lags, a pause also follows each used-up
+    budget.
+
+    Use it only on the event loop.
     """
 
     def __init__(self, budget_s: float) -> None:
@@ -28,25 +31,35 @@ class LoopShare:
         self._queues: dict[str, deque[Callable[[], float]]] = {}  # by tenant, in round-robin order
 
     def charge(self, cost_s: float) -> None:
-        """Charge the budget for work that ran immediately."""
+        """Count ``cost_s`` seconds of work against this event loop iteration's time budget."""
         self._spent_s += cost_s
         if self._spent_s >= self.budget_s:
             self._start_deferring()
 
     def defer(self, tenant: str, work: Callable[[], float]) -> None:
-        """Call ``work`` in a later iteration. It must return the seconds that it took."""
+        """Queue ``work`` for a later event loop iteration.
+
+        ``work`` must return the seconds that it took.
+        """
         self._queues.setdefault(tenant, deque()).append(work)
         self._start_deferring()
 
     async def admit(self, tenant: str, cost_s: float) -> None:
-        """Wait until the budget allows the caller to do work that takes about ``cost_s``."""
+        """Wait until an event loop iteration has time for about ``cost_s`` seconds of work.
+
+        Returns immediately if the current iteration's budget is not used up.
+        """
         if self.is_exhausted:
             await self.next_iteration(tenant, cost_s)
         else:
             self.charge(cost_s)
 
     async def next_iteration(self, tenant: str, cost_s: float) -> None:
-        """Like ``admit``, but always let the rest of the loop run first."""
+        """Wait for a later event loop iteration with time for about ``cost_s`` seconds of work.
+
+        Unlike ``admit``, this always yields to the event loop, even if the current iteration has
+        time left.
+        """
         admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.defer(tenant, partial(_resolve, admitted, cost_s))
         await admitted

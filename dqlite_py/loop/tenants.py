@@ -1,4 +1,4 @@
-"""Tenants, the users of SQL databases, and quotas that they share fairly."""
+"""Tenants (the user and database that SQL work is charged to), and fair quotas for them."""
 
 from __future__ import annotations
 
@@ -16,14 +16,17 @@ _USER_FACTOR: Final = 2
 
 
 class Tenant(NamedTuple):
-    """The account to which SQL work is charged. ``user`` is empty without authentication."""
+    """The user and database to which SQL work is charged, for quotas and fair scheduling.
+
+    ``user`` is empty if authentication is disabled.
+    """
 
     user: str
     database: str
 
     @property
     def name(self) -> str:
-        """The unit of fair scheduling: the user, or the database if users are not known."""
+        """The key for fair scheduling: ``user NAME``, or ``database NAME`` if there is no user."""
         return f"user {self.user}" if self.user else f"database {self.database}"
 
 
@@ -33,10 +36,11 @@ CURRENT_TENANT: ContextVar[Tenant | None] = ContextVar("tenant", default=None)
 
 @contextmanager
 def charged_to(tenant: Tenant) -> Iterator[None]:
-    """Run the block, and the tasks that it starts, as the tenant's work.
+    """Charge the work in the ``with`` block, and the tasks that it starts, to ``tenant``.
 
-    Keep the block narrow. A read of shared state inside it, such as that of users and roles, would
-    queue behind the tenant's queries and delay every client that needs the result.
+    A tenant is an SQL user and database. Keep the block narrow: a read of shared state inside it,
+    such as the users and roles, would queue behind the tenant's queries and delay every client that
+    needs the result.
     """
     token = CURRENT_TENANT.set(tenant)
     try:
@@ -46,12 +50,16 @@ def charged_to(tenant: Tenant) -> Iterator[None]:
 
 
 class FairQuota:
-    """A shared capacity that no single tenant can use up. Not thread-safe.
+    """A shared resource limit that no single tenant (an SQL user and database) can use up.
 
-    A tenant may acquire more only while it holds less than the free capacity: the dynamic threshold
-    of Choudhury and Hahne (1998). One tenant therefore gets half of the capacity, and one user two
-    thirds across all databases. A tenant that holds nothing is admitted while anything is free. The
-    total exceeds the capacity by less than the largest single amount.
+    Not thread-safe.
+
+    A tenant may acquire more only while it holds less than what is still free. This is the dynamic
+    threshold of Choudhury and Hahne (1998). One tenant alone therefore gets half of the capacity.
+    One user, across all databases, gets two thirds.
+
+    A tenant that holds nothing is admitted while anything is free. The last acquisition may be
+    larger than what was free, so the total can exceed the capacity by less than one acquisition.
     """
 
     def __init__(self, capacity: int) -> None:
@@ -60,7 +68,7 @@ class FairQuota:
         self._waiters: dict[Tenant, deque[tuple[int, asyncio.Future[None]]]] = {}
 
     def try_acquire(self, tenant: Tenant, amount: int = 1) -> bool:
-        """Acquire ``amount`` if the tenant is below its share; return whether that succeeded."""
+        """Acquire ``amount`` of the quota; return False if ``tenant`` already has its fair share."""
         held, free, user = self._held, self.free_capacity, tenant.user
         own = held.get(tenant, 0)
         if own >= free:
@@ -75,14 +83,14 @@ class FairQuota:
         return True
 
     def acquire_or_raise(self, tenant: Tenant, amount: int = 1) -> None:
-        """Acquire ``amount``, or raise TooManyRequests if the tenant already has its share."""
+        """Acquire ``amount``, or raise TooManyRequests if ``tenant`` has its share of the quota."""
         if not self.try_acquire(tenant, amount):
             raise TooManyRequests
 
     async def acquire(self, tenant: Tenant, amount: int = 1) -> None:
-        """Wait until the tenant is below its share, then acquire ``amount``.
+        """Acquire ``amount`` of the quota, waiting until ``tenant`` is below its fair share.
 
-        Tenants wait round-robin.
+        Waiting tenants are served round-robin.
         """
         if tenant not in self._waiters and self.try_acquire(tenant, amount):
             return
@@ -107,7 +115,10 @@ class FairQuota:
             pass
 
     def _grant_next(self, tenant: Tenant) -> bool:
-        """Serve the tenant's first waiter if that is possible, and move the tenant to the end."""
+        """Grant the oldest waiting request of ``tenant``; return False if it must still wait.
+
+        After a grant, the tenant moves to the end of the round-robin order.
+        """
         queue = self._waiters[tenant]
         amount, granted = queue[0]
         if not granted.cancelled():

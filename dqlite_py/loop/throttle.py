@@ -1,10 +1,12 @@
-"""Slows tenants down while event loop lag delays the requests that have priority.
+"""Slows down tenants (SQL clients) while event loop lag delays higher-priority requests.
 
 Fair scheduling limits what tenants do in one event loop iteration, but not how much CPU time their
 threads take from the loop. On a machine without an idle CPU, each runnable thread delays the loop.
-So each kind of tenant work pauses after it has run, in proportion to its cost, and the measured lag
-of the loop sets the proportion. Thread priorities cannot do this: a low-priority thread that is
-preempted while it holds the GIL stops the loop too.
+So tenants' work pauses after it has run, in proportion to the CPU time it used. The measured lag of
+the loop sets the proportion.
+
+Thread priorities cannot do this: a low-priority thread that is preempted while it holds the GIL
+stops the loop too.
 """
 
 from __future__ import annotations
@@ -27,7 +29,10 @@ ACTIVE_FOR_S: Final = 2.0  # after the last work of a tenant, or the last priori
 
 
 class TenantThrottle:
-    """Regulates the ``share`` of time in which tenants' work may run; 1 means no pauses."""
+    """Slows down the work of tenants (SQL clients) with pauses while the event loop lags.
+
+    ``share`` is the fraction of time in which that work may run; 1 means no pauses.
+    """
 
     def __init__(self) -> None:
         self.share = 1.0
@@ -35,7 +40,10 @@ class TenantThrottle:
         self._wake: Callable[[], object] | None = None  # set while ``regulate`` is idle
 
     def record_activity(self) -> bool:
-        """Record that a tenant is active, and return whether it has to pause. Thread-safe."""
+        """Record that an SQL client is doing work; return whether such work is being throttled.
+
+        Thread-safe.
+        """
         self._was_used = True
         if (wake := self._wake) is not None:
             self._wake = None
@@ -43,23 +51,29 @@ class TenantThrottle:
         return self.share < 1.0
 
     def pause_s(self, cost_s: float) -> float:
-        """Return the pause that is due after work that took ``cost_s`` of CPU time. Thread-safe."""
+        """Return the seconds that SQL work must pause after it used ``cost_s`` seconds of CPU time.
+
+        Thread-safe.
+        """
         return min(cost_s * (1.0 / self.share - 1.0), MAX_PAUSE_S)
 
     def adjust(self, late_samples: int, min_share: float) -> None:
-        """Halve the share after a window with loop lag, and raise it slowly after one without."""
+        """Update the fraction of time in which SQL may run, after measuring event loop lag.
+
+        ``late_samples`` is the number of test timers that fired late. If several did, the fraction
+        is halved, down to ``min_share``. If none did, it grows slowly.
+        """
         if late_samples >= LATE_SAMPLES_THRESHOLD:
             self.share = max(self.share / 2, min_share)
         elif not late_samples:
             self.share = min(self.share * RECOVERY_FACTOR, 1.0)
 
     async def regulate(self, min_share: float, priority_work: Callable[[], object]) -> None:
-        """Measure event loop lag and adjust the share until cancelled.
+        """Measure event loop lag until cancelled, and slow SQL work down while the loop lags.
 
-        Sleeps while tenants are idle.
-
-        ``priority_work`` returns a value that changes with each request that has priority. Without
-        such requests, tenants are never slowed down.
+        Sleeps while there is no SQL work. ``priority_work`` returns a value, such as a counter,
+        that changes with each higher-priority request. Without such requests, SQL work is never
+        slowed down.
         """
         loop, active = asyncio.get_running_loop(), asyncio.Event()
         try:
@@ -87,7 +101,10 @@ class TenantThrottle:
 
 
 async def _late_samples() -> int:
-    """Return how many timers of a window were late; the window ends early if enough were."""
+    """Measure event loop lag: sleep briefly several times, and return how many sleeps overran.
+
+    Stops early once ``LATE_SAMPLES_THRESHOLD`` sleeps were late.
+    """
     late = 0
     for _ in range(SAMPLES_PER_WINDOW):
         began_s = monotonic()

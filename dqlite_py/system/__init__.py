@@ -1,1 +1,5 @@
-"""The real clock, threads, disk and network behind the seams, and TLS."""
+"""Access to the operating system: clock, threads, disk, network and TLS.
+
+The clock, threads, disk and network implement the interfaces of ``dqlite_py.seams``, which tests
+replace with fakes.
+"""

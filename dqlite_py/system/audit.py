@@ -57,18 +57,21 @@ def _shortened(value: AuditValue) -> AuditValue:
 
 @dataclass(slots=True)
 class _Usage:
-    """The events of one source from one client address in the current window."""
+    """The counts of written and suppressed audit events in the current rate-limit window.
+
+    There is one instance per combination of user, outcome, kind of event and client address.
+    """
 
     written: int = 0
     suppressed: Counter[str] = field(default_factory=Counter)  # by event
 
 
 class AuditLog:
-    """A rate-limited audit log. Event loop only.
+    """A rate-limited audit log. Use it only on the event loop.
 
-    Each *source* has its own allowance, so a flood suppresses only more of the same. A source is a
-    user, an outcome and an event. Failures other than logins count as one event per user, which
-    keeps the number of sources that an anonymous client can create small.
+    Each combination of user, outcome and event name has its own limit, so a flood of one event does
+    not suppress other events. All failed events except logins share one limit per user and outcome,
+    so an anonymous client can create only a few such combinations.
     """
 
     def __init__(self) -> None:
@@ -84,9 +87,10 @@ class AuditLog:
         is_change: bool = False,
         **fields: AuditValue,
     ) -> None:
-        """Log an event like `log_event`, or only count it if it is over the rate limit.
+        """Write an event to the audit log, or count it as suppressed if over the rate limit.
 
-        ``is_change`` marks an administrative change, which has a larger allowance if it succeeded.
+        ``is_change`` marks an administrative change, which has a higher limit if it succeeded. The
+        other arguments are those of `log_event`.
         """
         usage = self._usage(event, outcome, user, client)
         if usage.written < (MAX_CHANGE_LINES if is_change and outcome is AuditOutcome.OK else MAX_ROUTINE_LINES):
@@ -96,7 +100,10 @@ class AuditLog:
             usage.suppressed[event] += 1
 
     async def run(self) -> None:
-        """End a rate-limit window every ``RATE_LIMIT_WINDOW_S``, and when cancelled."""
+        """Periodically log the counts of suppressed events and reset the rate limits.
+
+        The interval is ``RATE_LIMIT_WINDOW_S``. The counts are logged once more on cancellation.
+        """
         try:
             while True:
                 await asyncio.sleep(RATE_LIMIT_WINDOW_S)
@@ -105,7 +112,7 @@ class AuditLog:
             self.end_window()
 
     def end_window(self) -> None:
-        """Log how many events were suppressed, and renew every allowance."""
+        """Log how many events the rate limits have suppressed, and reset the limits."""
         window, self._window = self._window, {}
         for (user, outcome, _), clients in window.items():
             for client, usage in clients.items():

@@ -1,4 +1,4 @@
-"""The real clock behind the ``Clock`` seam."""
+"""The operating system's clock, as an implementation of the ``seams.Clock`` interface."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import time
 
 
 class SystemClock:
-    """The operating system's clocks as a ``seams.Clock``, without wrappers because they are hot."""
+    """The operating system's monotonic and wall clocks, implementing the ``seams.Clock`` interface.
+
+    The functions of ``time`` are exposed without wrappers, because they are called very often.
+    """
 
     now_s = staticmethod(time.monotonic)
     wall_s = staticmethod(time.time)

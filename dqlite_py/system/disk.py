@@ -1,4 +1,4 @@
-"""The real file system behind the ``Disk`` seam."""
+"""The operating system's file system, as an implementation of the ``seams.Disk`` interface."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ def _log_slow_sync(descriptor: int, took_s: float) -> None:
 
 
 class OsFile:
-    """An open file descriptor, as a ``seams.DiskFile``.
+    """An open file of the operating system, implementing the ``seams.DiskFile`` interface.
 
-    Reads and writes take an explicit offset, so several threads may share one object. ``observe``
-    receives the duration in seconds of each successful ``fdatasync``.
+    Reads and writes take an explicit offset, so several threads may share one object. If
+    ``on_sync_duration`` is set, it receives the duration in seconds of each successful
+    ``fdatasync``.
     """
 
     def __init__(self, descriptor: int) -> None:

@@ -1,4 +1,4 @@
-"""Escaping of untrusted text, so that a terminal or a log reader displays it and never obeys it."""
+"""Escaping of untrusted text, so that it cannot control a terminal or forge log lines."""
 
 from __future__ import annotations
 

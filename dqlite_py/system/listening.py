@@ -33,13 +33,17 @@ async def listen_at(
 ) -> list[socket.socket]:
     """Return sockets that listen on ``port`` at every local address of ``host``.
 
-    Addresses of a host name that this machine lacks are skipped: /etc/hosts often maps localhost to
-    ::1 even where IPv6 is disabled. As in etcd, ``0.0.0.0`` and ``::`` both mean all IPv4 and IPv6
-    addresses, unless ``all_addresses``, the caller's complete list, uses the same port with the
-    other family. With port 0, all sockets get the same free port.
+    If a host name resolves to an address that this machine does not have, that address is skipped:
+    /etc/hosts often maps localhost to ::1 even where IPv6 is disabled. With port 0, all sockets get
+    the same free port.
 
-    Raises OSError, and leaves no socket open, if no address exists or if an existing one cannot be
-    bound. Otherwise some clients of the host name would reach another process.
+    As in etcd, ``0.0.0.0`` and ``::`` each mean all IPv4 and IPv6 addresses. A wildcard covers only
+    its own family if the same port also appears with the other family in ``all_addresses``, the
+    list of all addresses that the caller listens on.
+
+    Raises OSError, and leaves no socket open, if the machine has none of the addresses or if one
+    cannot be bound. Listening on only some of them could send clients of the host name to another
+    process.
     """
     addresses = await _resolve(host, port, all_addresses)
     for left in reversed(range(FREE_PORT_ATTEMPTS)):
@@ -68,7 +72,7 @@ async def _resolve(host: str, port: int, all_addresses: Collection[tuple[str, in
 
 
 def _family(host: str) -> socket.AddressFamily | None:
-    """Return the family of an IP address, or None for a host name, which may resolve to both."""
+    """Return the address family (IPv4 or IPv6) of an IP address, or None for a host name."""
     if host in WILDCARD_HOSTS:
         return WILDCARD_HOSTS[host]
     if ":" in host:

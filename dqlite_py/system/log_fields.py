@@ -32,16 +32,18 @@ def quote_value(value: Any) -> str:
 
 
 class InlineFieldsHandler(logging.Handler):
-    """Appends a record's extra fields to its message, for the handlers of an embedding application.
+    """A logging handler that appends a record's ``extra`` fields to its message text.
 
-    Such handlers rarely print ``extra``. Install this handler on the logger ``dqlite_py``, which
-    records pass before they reach the root logger. The fields also remain attributes of the record.
+    It is meant for applications that embed the server, whose own handlers rarely print ``extra``.
+    Install it on the logger ``dqlite_py``, so that it changes each record before the root logger's
+    handlers see the record. The fields also remain attributes of the record.
     """
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Rewrite the record's message.
+        """Append the record's ``extra`` fields to its message.
 
-        If the application has no handlers, print it as Python would.
+        If the root logger has no handlers, also pass the record to Python's fallback handler, which
+        prints to stderr.
         """
         record.msg, record.args = format_with_fields(record), None
         last = logging.lastResort

@@ -54,10 +54,12 @@ def _read(path: str) -> str:
 def configure_malloc() -> None:
     """Make glibc's malloc unmap large blocks as soon as they are freed. Does nothing without glibc.
 
-    By default, glibc raises its mmap threshold up to 32 MiB once such a block is freed, so a burst
-    of large responses would stay in the process forever. Fixing that threshold also fixes the trim
-    threshold, which is therefore set too: returning and reacquiring small blocks would slow every
-    request.
+    By default, glibc raises its mmap threshold up to 32 MiB once such a block is freed, so the
+    memory of a burst of large responses would stay in the process forever. This function sets a
+    constant mmap threshold instead.
+
+    That also stops glibc from adapting its trim threshold, so a high one is set: returning and
+    reacquiring small blocks would slow every request. The number of malloc arenas is limited too.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:

@@ -1,4 +1,4 @@
-"""The real network behind the ``Network`` seam: TCP, with TLS for ``https://`` addresses."""
+"""The real implementation of ``seams.Network``: TCP, with TLS for ``https://`` addresses."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class NetworkTls:
 
 
 def split_scheme(address: str) -> tuple[bool, str]:
-    """Return whether ``address`` requires TLS, and its ``host:port`` part."""
+    """Return a pair: whether ``address`` starts with ``https://``, and its ``host:port`` part."""
     return address.startswith(SECURE_PREFIX), address.removeprefix(SECURE_PREFIX)
 
 
@@ -52,7 +52,10 @@ def parse_address(address: str) -> tuple[str, int]:
 
 
 class TcpStream(asyncio.Protocol):
-    """One TCP connection, as a ``seams.Stream``. Only one coroutine may read at a time."""
+    """One TCP connection, implementing the ``seams.Stream`` interface.
+
+    Only one coroutine may read at a time.
+    """
 
     def __init__(self, opened: Callable[[TcpStream], None] | None = None) -> None:
         self._on_open = opened
@@ -151,7 +154,7 @@ class TcpStream(asyncio.Protocol):
         if self._on_data is not None:
             try:
                 self._on_data(data)
-            except Exception as error:  # raised in the caller of ``receive``
+            except Exception as error:  # the caller of ``receive`` gets this exception
                 self._on_data = None
                 if self._reader is not None and not self._reader.done():
                     self._reader.set_exception(error)
@@ -189,10 +192,11 @@ class TcpStream(asyncio.Protocol):
 
 
 class TcpNetwork:
-    """Creates TCP connections, as a ``seams.Network``. Create and use it on one event loop.
+    """Opens and accepts TCP connections, implementing the ``seams.Network`` interface.
 
     An address is ``host:port``, or ``https://host:port`` for TLS with the contexts in ``tls``.
-    ``reuse_port`` sets SO_REUSEPORT on listening sockets.
+    ``reuse_port`` sets SO_REUSEPORT on listening sockets. Create and use the object on one event
+    loop.
     """
 
     def __init__(self, tls: NetworkTls | None = None, *, reuse_port: bool = False) -> None:
@@ -231,10 +235,11 @@ class TcpNetwork:
     async def listen(
         self, addresses: Sequence[str], accept: Callable[[TcpStream], Awaitable[None]]
     ) -> Callable[[], None]:
-        """Run ``accept(stream)`` for each inbound connection; return a function to stop.
+        """Listen on ``addresses``, and run ``accept(stream)`` for each inbound connection.
 
-        Raises StartRefused with the first address that cannot be bound, and then listens on none.
-        Stopping closes the listening sockets and cancels the running ``accept`` calls.
+        Returns a function that closes the listening sockets and cancels the running ``accept``
+        calls. If an address cannot be bound, raises StartRefused naming it and listens on no
+        address.
         """
         listener = _Listener(accept, self._tls, self._reuse_port)
         try:
@@ -271,7 +276,11 @@ class _Listener:
             raise StartRefused(reason=f"cannot listen on {address}: {error}") from error
 
     async def add(self, address: str, place: tuple[str, int], places: Sequence[tuple[str, int]]) -> None:
-        """Listen on ``address``, one of ``places``; raise StartRefused if it cannot be bound."""
+        """Start listening on ``address``; raise StartRefused if it cannot be bound.
+
+        ``place`` is its parsed (host, port) pair, and ``places`` holds the pairs of all addresses
+        of this listener.
+        """
         secure, _ = split_scheme(address)
         context = self._tls.server_context if secure and self._tls is not None else None
         try:

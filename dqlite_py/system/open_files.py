@@ -26,7 +26,11 @@ def descriptor_limit() -> int:
 
 
 def is_near_limit() -> bool:
-    """Return whether so few file descriptors are left that they should be kept for the replica."""
+    """Return whether this process is close to its limit on open file descriptors.
+
+    The remaining descriptors should then be kept for the Raft log and the databases, not spent on
+    new connections.
+    """
     try:
         lowest_free = os.open("/", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

@@ -1,4 +1,7 @@
-"""The real threads behind the ``Worker`` seam, with cheap delivery of results to the event loop."""
+"""Worker threads that run blocking jobs and deliver the results to the event loop with few wakeups.
+
+They implement the ``seams.Worker`` interface, which tests replace with a fake.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +40,10 @@ def _start(thread: threading.Thread) -> None:
 class _Outbox:
     """A queue of callbacks from worker threads to the event loop, with one wakeup per burst.
 
-    Waking the loop costs a system call, so it is skipped while an earlier wakeup is pending.
-    ``_drain`` clears the flag before it empties the queue. A thread that appends and then still
-    sees the flag set can therefore rely on the pending drain to find its item.
+    Waking the loop costs a system call, so it is skipped while the flag ``_waking`` shows that an
+    earlier wakeup is pending. No callback is lost, because ``_drain`` clears the flag before it
+    reads the queue: if a thread appends an item and still sees the flag set, the pending drain will
+    find that item.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -79,7 +83,10 @@ class _Outbox:
 
 
 class ThreadWorker:
-    """A ``seams.Worker`` with one thread that runs jobs in order. The first job starts it."""
+    """A worker thread that runs jobs in order, implementing the ``seams.Worker`` interface.
+
+    The thread starts with the first job.
+    """
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, outbox: _Outbox) -> None:
         self._loop = loop
@@ -109,7 +116,10 @@ class ThreadWorker:
         return future
 
     def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run ``job`` on the event loop if the worker is idle, otherwise queue it like ``run``."""
+        """Run ``job`` on the event loop if the worker is idle, or else queue it for the thread.
+
+        Returns a future for the job's result or exception.
+        """
         if self._pending_jobs or self._closed:
             return self.run(job)
         future: asyncio.Future[T] = self._loop.create_future()
@@ -167,7 +177,10 @@ class ThreadWorker:
 
 
 class ThreadWorkerFactory:
-    """Creates and tracks thread workers, as a ``seams.WorkerFactory``. Event loop only."""
+    """Creates and tracks worker threads, implementing the ``seams.WorkerFactory`` interface.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

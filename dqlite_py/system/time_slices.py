@@ -1,12 +1,14 @@
-"""Time slices for the threads that run users' SQL.
+"""Time slices that share the CPU fairly among the threads that run users' SQL.
 
 Every database has its own threads, so the operating system would give most of the CPU to a user
 with many statements, and all of these threads would compete with the event loop for the GIL.
-Instead, such a thread calls ``wait_for_slice`` whenever SQLite reports progress, and sleeps there
-until its tenant is scheduled. Like the GIL, the scheduler is global to the process.
+Instead, such a thread calls ``wait_for_slice`` from SQLite's progress handler, and sleeps there
+until its tenant (its user or database) is scheduled. Like the GIL, the scheduler is global to the
+process.
 
-While tenants are throttled (``loop/throttle``), each slice adds a pause to its tenant's debt, and a
-tenant in debt waits. The pauses therefore fall on the tenants that use the CPU.
+While the event loop lags, ``loop/throttle`` slows SQL down. Each slice then adds a pause to the
+total that its tenant owes (its debt), and a tenant that owes too much must wait. The pauses
+therefore fall on the tenants that use the CPU.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ _MAX_DEBT_S: Final = 3.0
 
 @dataclass(eq=False, slots=True)
 class SliceJob:
-    """The scheduler's record of the job that one thread is running."""
+    """The time-slice scheduling state of the SQL job that one worker thread is running."""
 
     tenant: str
     is_cancelled: Callable[[], bool] = bool  # a cancelled job stops waiting for a slice
@@ -47,9 +49,10 @@ class SliceJob:
 
 
 class TenantRoundRobin:
-    """Assigns a few slots to jobs, round-robin across tenants and across each tenant's jobs.
+    """Chooses which SQL jobs may run, round-robin across users or databases and their jobs.
 
-    It has no clock and no threads. Its methods return the jobs that have just received a slot.
+    At most ``slots`` jobs run at once. The class has no clock and no threads: its methods return
+    the jobs that may now start, and the caller wakes them.
     """
 
     def __init__(self, slots: int) -> None:
@@ -60,7 +63,10 @@ class TenantRoundRobin:
         self._queues: dict[str, deque[SliceJob]] = {}  # by tenant, in round-robin order
 
     def add(self, job: SliceJob, now_s: float) -> list[SliceJob]:
-        """Queue a job for its next slice, releasing its current slot first if it has one."""
+        """Queue a job for its next time slice, and return the jobs that may now start.
+
+        If the job is running, its current slice ends.
+        """
         self.running.pop(job, None)
         job.slice_started_s = None
         self._queues.setdefault(job.tenant, deque()).append(job)
@@ -68,7 +74,7 @@ class TenantRoundRobin:
         return self.assign_slots(now_s)
 
     def remove(self, job: SliceJob, now_s: float) -> list[SliceJob]:
-        """Release the slot of a running job, if it has one, and assign it to a waiting job."""
+        """Remove a job from the running jobs, and return the waiting jobs that may now start."""
         self.running.pop(job, None)
         return self.assign_slots(now_s) if self.waiting else []
 
@@ -81,7 +87,11 @@ class TenantRoundRobin:
             del self._queues[job.tenant]
 
     def assign_slots(self, now_s: float) -> list[SliceJob]:
-        """Assign waiting jobs to the slots that are free or whose lease has expired."""
+        """Start waiting jobs while the concurrency limit allows, and return the started jobs.
+
+        A job that has held its slot for ``SLOT_LEASE_S`` is assumed to be blocked on I/O, and loses
+        the slot to a waiting job.
+        """
         running, queues, started = self.running, self._queues, []
         while queues:
             if len(running) >= self._slots:
@@ -104,10 +114,14 @@ class TenantRoundRobin:
         return started
 
     def charge(self, job: SliceJob, cpu_s: float, now_s: float) -> None:
-        """Set the pause that the job's tenant owes for the current slice."""
+        """Make the job's tenant (user or database) owe a pause for ``cpu_s`` seconds of CPU time.
+
+        The pause replaces any estimate that was charged for the same slice before. A tenant that
+        owes too much pause time gets no new slice until that time has passed.
+        """
         debts = self._debts = {name: end_s for name, end_s in self._debts.items() if end_s > now_s}
         end_s = debts.setdefault(job.tenant, now_s) - job.prepaid_pause_s
-        # All debtors split one share.
+        # The tenants that owe pauses split one share of the time, so each pauses longer.
         job.prepaid_pause_s = TENANT_THROTTLE.pause_s(cpu_s) * len(debts)
         debts[job.tenant] = min(end_s + job.prepaid_pause_s, now_s + _MAX_DEBT_S)
 
@@ -117,9 +131,10 @@ class TenantRoundRobin:
 
 
 class TimeSliceScheduler:
-    """Blocks threads until their jobs get a slot to run in. Thread-safe.
+    """Limits how many threads run SQL at once, by blocking each until it gets a time slice.
 
-    New jobs have separate slots, so a short statement never waits for a long one.
+    Jobs in their first slice have a separate concurrency limit from longer jobs, so a short
+    statement never waits for a long one. Thread-safe.
     """
 
     def __init__(self, long_slots: int, short_slots: int = MAX_SHORT_JOBS) -> None:
@@ -128,7 +143,11 @@ class TimeSliceScheduler:
         self._long = TenantRoundRobin(long_slots)
 
     def wait_for_slot(self, job: SliceJob) -> None:
-        """Block until the job has a new time slice. From its second slice, a job is long."""
+        """Block the calling thread until its job gets a new time slice, or is cancelled.
+
+        A job that needs a second slice counts as long-running from then on, and queues with the
+        other long-running jobs.
+        """
         with self._lock:
             now_s = monotonic()
             self._charge(job, now_s)
@@ -159,14 +178,18 @@ class TimeSliceScheduler:
                     return
 
     def _charge(self, job: SliceJob, now_s: float) -> None:
-        """Replace the prepaid pause with the pause for the CPU time that the slice used."""
+        """Charge the job's tenant (user or database) for the CPU time of the finished time slice.
+
+        While SQL is throttled, a tenant pays for CPU time with pauses. An estimated pause was
+        charged when the slice began; this replaces the estimate with the measured value.
+        """
         if job.slice_start_cpu_s is not None:
             slots = self._long if job.is_long else self._short
             slots.charge(job, thread_time() - job.slice_start_cpu_s, now_s)
         job.slice_start_cpu_s, job.prepaid_pause_s = None, 0.0
 
     def release(self, job: SliceJob) -> None:
-        """Release the job's slot, and wake the next waiting job."""
+        """End the job's time slice, and wake the next waiting job."""
         with self._lock:
             now_s = monotonic()
             self._charge(job, now_s)
@@ -194,15 +217,19 @@ _THREAD: Final = _ThreadState()
 
 
 def enroll_thread() -> None:
-    """Allow ``wait_for_slice`` to suspend this thread, which must release each job's slice."""
+    """Subject the calling thread to time slicing, so that ``wait_for_slice`` may put it to sleep.
+
+    The thread must then call ``release_slice`` at the end of each job.
+    """
     _THREAD.may_sleep = True
 
 
 def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) -> None:
-    """Return immediately while this thread's time slice lasts; otherwise sleep until its next one.
+    """Return at once while this thread's time slice lasts; otherwise sleep until its next slice.
 
-    The sleep ends early when ``is_cancelled`` returns True; the function last passed for this job
-    is the default. Does nothing on a thread that is not enrolled, such as the event loop's.
+    The sleep ends early when ``is_cancelled`` returns True. If that argument is omitted, the
+    function last passed for the same job is used. Does nothing on a thread that has not called
+    ``enroll_thread``, such as the event loop's.
     """
     job = _THREAD.job
     if job is None:
@@ -217,13 +244,17 @@ def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) 
 
 
 def renew_slice() -> None:
-    """Call ``wait_for_slice`` for the tenant of this thread's current job, if there is one."""
+    """If this thread's time slice has run out, sleep until it gets the next one.
+
+    The slice is charged to the same tenant (user or database) as before. Does nothing if the
+    thread's current job has not called ``wait_for_slice`` yet.
+    """
     if _THREAD.job is not None:
         wait_for_slice(_THREAD.job.tenant)
 
 
 def release_slice() -> None:
-    """Give up this thread's slice, because its job has ended or is about to sleep."""
+    """Give up this thread's time slice, because its job has ended or is about to sleep."""
     job = _THREAD.job
     if job is not None:
         _THREAD.job = None

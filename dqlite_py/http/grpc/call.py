@@ -151,7 +151,7 @@ def _unknown_method_error(path: bytes, methods: Mapping[bytes, GrpcMethod]) -> G
 
 
 class GrpcCallHost(Protocol):
-    """The parts of ``H2Protocol`` that a gRPC call uses."""
+    """The interface that a gRPC call needs from the HTTP/2 connection that carries it."""
 
     client: ClientState
     connection: H2Connection
@@ -170,9 +170,10 @@ UNKNOWN_METHOD = GrpcMethod("", MethodKind.UNARY, _no_handler, _no_handler)
 
 
 class GrpcCall(ABC):
-    """The base class of server-side gRPC calls: deadline, memory budget, responses and status.
+    """The base class of server-side gRPC calls.
 
-    Subclasses decide when to start the handler.
+    It enforces the deadline, limits the memory of buffered requests, and sends the responses and
+    the final status. Subclasses decide when to start the handler.
     """
 
     __slots__ = (
@@ -249,7 +250,10 @@ class GrpcCall(ABC):
         return 0 if self._assembler is None else self._assembler.buffered_bytes
 
     def _assemble_messages(self, data: bytes) -> list[bytes] | None:
-        """Return the messages that ``data`` completes, or None if it made the call fail."""
+        """Buffer received request bytes, and return the gRPC messages that are now complete.
+
+        If a message is invalid or too large, fails the call and returns None.
+        """
         assembler = self._assembler
         if assembler is None:
             max_bytes = self._service.limits.max_message_bytes
@@ -261,9 +265,10 @@ class GrpcCall(ABC):
             return None
 
     def _reserve_budget(self, waiting_bytes: int) -> bool:
-        """Charge the memory budget for the buffered request; return False if the call was evicted.
+        """Reserve memory for the call's buffered request bytes from the server-wide budget.
 
-        ``waiting_bytes`` is the size of complete messages that the handler has not read yet.
+        ``waiting_bytes`` is the size of the complete messages that the handler has not read yet. If
+        the budget has no space, fails the call and returns False.
         """
         more_bytes = self._partial_bytes + waiting_bytes - self._budgeted_bytes
         if more_bytes:
@@ -294,7 +299,10 @@ class GrpcCall(ABC):
     # --- the handler ---
 
     def _start(self, request: Any) -> None:
-        """Schedule the handler of a streaming call, with its request or its request iterator."""
+        """Schedule the handler of a streaming call to run in a new task.
+
+        ``request`` is the decoded request, or an iterator of requests for a bidirectional call.
+        """
         self._host.owner.pacer.submit(self._host.client, partial(self._start_task, request))
 
     def _start_task(self, request: Any) -> None:
@@ -333,7 +341,7 @@ class GrpcCall(ABC):
             self._send_status(error.code, error.text)
 
     def _on_handler_error(self, error: Exception) -> None:
-        """End the call with the status to which the ``CallObserver`` maps a handler's error."""
+        """Convert a handler's exception to a gRPC status, and end the call with that status."""
         rpc_error = self._service.observer.to_grpc_error(self._method.path, error)
         self._send_status(rpc_error.code, rpc_error.text)
 
@@ -429,7 +437,7 @@ class GrpcCall(ABC):
         self._close(code)
 
     def _close(self, code: Code) -> None:
-        """Mark the call as ended, release its timer and budget, and notify the observer."""
+        """Mark the call as ended, release its deadline timer and memory, and record metrics."""
         self.ended = True
         if self._deadline is not None:
             self._deadline.cancel()
@@ -452,7 +460,10 @@ def _prefix(size_bytes: int) -> bytes:
 
 
 class RejectedCall(GrpcCall):
-    """A call rejected on its headers, such as one to an unknown method. It has no handler."""
+    """A gRPC call that is rejected because of its headers, for example for an unknown method.
+
+    No handler runs.
+    """
 
     __slots__ = ()
 
@@ -521,7 +532,11 @@ class ServerStreamCall(SingleRequestCall):
 
 
 class UnaryCall(SingleRequestCall):
-    """A gRPC call with one request and one response. Only a coroutine handler gets a task."""
+    """A gRPC call with one request and one response.
+
+    A handler that is a coroutine runs in an asyncio task. A handler that returns a ``Promise`` (a
+    lightweight future) needs no task.
+    """
 
     __slots__ = ()
 
@@ -539,7 +554,7 @@ class UnaryCall(SingleRequestCall):
         self.respond_when_done(work)
 
     def respond_when_done(self, work: Awaitable[Any]) -> None:
-        """Send the result of ``work``, the promise or coroutine of a handler, once it is ready."""
+        """Send the response when ``work``, the handler's promise or coroutine, completes."""
         owner = self._host.owner
         if isinstance(work, Promise):
             if work.done():
@@ -551,7 +566,11 @@ class UnaryCall(SingleRequestCall):
             self._work = owner.create_task(self._run(work), begun=work)
 
     def _on_promise_done(self, promise: Promise[Any]) -> None:
-        """Send the result or error of the handler's promise, or start its retry."""
+        """Send the result or error of the promise (a lightweight future) that the handler returned.
+
+        If the promise failed with an error for which it has a retry function, run the retry in a
+        task instead.
+        """
         self._work = None  # free the result, which may be large, while its copy is queued
         if promise.error is not None and promise.needs_retry:
             # This runs in the context of the code that resolved the promise.
@@ -567,7 +586,10 @@ class UnaryCall(SingleRequestCall):
             self._on_handler_error(error)
 
     async def _serve(self, request: Any) -> None:
-        """Await a handler that was already called; ``request`` is the awaitable it returned."""
+        """Await the result of the unary handler, and send it as the response.
+
+        Despite its name, ``request`` is the awaitable that the handler returned.
+        """
         response = await request
         if type(response) is LazyMessage:
             await self._send_lazy_message(response)
@@ -600,8 +622,9 @@ class UnaryCall(SingleRequestCall):
 class BidiCall(GrpcCall):
     """A bidirectional streaming gRPC call.
 
-    The handler normally starts immediately. On a connection with many streams, a handler that only
-    waits for its first request starts when that request arrives, so unused streams cost little.
+    The handler normally starts immediately. On a connection with many streams, a method marked
+    ``waits_for_first_request`` starts its handler only when the first request arrives, so that
+    unused streams cost little.
     """
 
     __slots__ = ("_client_done", "_message_waiter", "_queue", "_queued_bytes", "_withheld_window_bytes", "started")

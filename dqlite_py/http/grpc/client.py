@@ -1,7 +1,8 @@
 """A minimal gRPC client that makes one call at a time on an HTTP/2 connection.
 
 ``GrpcClientConnection`` does no I/O; the SQL driver and the shell supply the socket. ``call_unary``
-adds an asyncio connection for a server that joins. References: "gRPC over HTTP2" and RFC 9113.
+makes a call over asyncio, which a server uses to join a cluster. References: "gRPC over HTTP2" and
+RFC 9113.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ _PREFIX = MESSAGE_PREFIX.format[1:]
 
 
 class ResponseTemplate(NamedTuple):
-    """The header blocks of a successful response, used to recognize the next response cheaply."""
+    """The encoded headers and trailers of the last successful gRPC response.
+
+    The client compares the next response with these bytes, and skips HTTP/2 parsing if they match.
+    """
 
     headers: bytes
     trailers: bytes
@@ -59,7 +63,11 @@ class ResponseTemplate(NamedTuple):
 
 
 def _prefix_struct(block: bytes) -> Struct:
-    """Return a Struct for HEADERS with ``block``, a DATA frame header and a message prefix."""
+    """Return a ``Struct`` for the bytes that precede a unary request or response message.
+
+    These are a HEADERS frame that contains ``block``, the header of a DATA frame, and gRPC's length
+    prefix.
+    """
     return Struct(f"{_HEAD}{len(block)}s{_HEAD[1:]}{_PREFIX}")
 
 
@@ -153,11 +161,14 @@ class GrpcClientConnection:
             self._send_chunk(data)
 
     def encode_repeated_call(self, path: str, metadata: Metadata, message: bytes) -> bytes:
-        """Fast path: return the encoded unary call if its headers equal the last call's.
+        """Fast path: encode a complete unary call that has the same headers as the last call.
 
-        Returns empty bytes if they differ or the request does not fit one frame and the windows.
-        Pass the received bytes to ``decode_repeated_response``, and to ``feed`` if that returns
-        None.
+        Returns empty bytes if the fast path does not apply, for example because the headers differ
+        or the request exceeds one frame or a flow-control window.
+
+        The caller writes the bytes to the socket, and passes the reply to
+        ``decode_repeated_response``. If that method returns None, the caller passes the reply to
+        ``feed``.
         """
         block, opening, flow_bytes = (self._block, self._prefix_struct, len(message) + MESSAGE_PREFIX.size)
         if (
@@ -180,7 +191,11 @@ class GrpcClientConnection:
         return head + message
 
     def decode_repeated_response(self, data: bytes) -> bytes | None:
-        """Return a repeated call's response if ``data`` is exactly that response, else None."""
+        """Fast path: return the response message of a call that ``encode_repeated_call`` encoded.
+
+        Returns None unless ``data`` is exactly one complete response with the same headers and
+        trailers as the last successful one. The caller must then pass ``data`` to ``feed``.
+        """
         response = None if self._template is None else self._match_template(data, self._template)
         if response is None:
             self._reset_call_state()
@@ -219,7 +234,11 @@ class GrpcClientConnection:
             self._fail(Code.UNAVAILABLE, f"{NOT_GRPC_MESSAGE}: {error}")
 
     def _match_template(self, data: bytes, template: ResponseTemplate) -> bytes | None:
-        """Return the message if ``data`` is one complete response that matches the template."""
+        """Extract the gRPC message from ``data`` without parsing frames; None if impossible.
+
+        ``data`` must be one complete response with the same header and trailer bytes as
+        ``template``, an earlier successful response.
+        """
         headers, trailers, opening, ending = template
         stream_id, block_cache = self._stream_id, self._decoder.block_cache
         begins, ends = opening.size, len(data) - ending.size
@@ -265,7 +284,7 @@ class GrpcClientConnection:
 
     # --- frames from the server (``FrameReceiver``) -----------------------------------------------
     def on_data(self, stream_id: int, data: bytes, *, flow_bytes: int, ended: bool) -> None:
-        """Process a chunk of the response body, and return its size to the flow-control window."""
+        """Process a chunk of the response body, and credit it to the flow-control window."""
         self._acknowledge_data(flow_bytes)
         if stream_id == self._stream_id and not self.call_ended:
             if self._assembler is None:
@@ -366,11 +385,14 @@ class GrpcClientConnection:
 
 
 async def call_unary(host: str, port: int, path: str, request: bytes, tls: ssl.SSLContext | None = None) -> bytes:
-    """Make one unary call on a new connection and return the response; cancel it to give up.
+    """Make one unary gRPC call on a new connection and return the response.
 
-    Servers use this for the few calls they make themselves, such as joining, because grpcio would
-    cost them 10 MB of memory. Raises Refused with the server's status, or with UNAVAILABLE if the
-    server hangs up, resets the call or does not speak gRPC. Raises OSError if it is unreachable.
+    Cancel the task to give up.
+
+    Servers use this for the few calls they make themselves, such as joining a cluster, because
+    grpcio would cost them 10 MB of memory. Raises GrpcError with the server's status, or with
+    UNAVAILABLE if the server hangs up, resets the call or does not speak gRPC. Raises OSError if
+    the server is unreachable.
     """
     name = None if tls is None else host
     exchange = GrpcClientConnection(f"{host}:{port}", secure=bool(tls), max_bytes=MAX_UNARY_RESPONSE_BYTES)

@@ -1,9 +1,10 @@
-"""Fast path for unary gRPC calls that arrive in a single read with previously seen headers.
+"""Fast path for unary gRPC calls that arrive in a single socket read with previously seen headers.
 
-This is the pattern of a client that waits for each response. When client and server alternate on a
-CPU, their code is rarely in the CPU caches, so every step between request and response is costly.
-Such a call needs no stream object, queue or flow-control wait: one cache lookup recognizes it, and
-its response is a single write.
+Such calls come from a client that waits for each response. They need no stream object, queue or
+flow-control wait: one cache lookup recognizes the call, and its response is a single write.
+
+The saving matters when client and server alternate on one CPU. Their code is then rarely in the CPU
+caches, so every step between request and response is slow.
 """
 
 from __future__ import annotations
@@ -25,10 +26,14 @@ _TRAILER_FLAGS: Final = frames.END_HEADERS | frames.END_STREAM
 def try_fast_path(
     host: GrpcCallHost, service: GrpcService, data: bytes, now_s: float, write: Callable[[bytes], object]
 ) -> bool:
-    """Serve ``data`` if it is a fast-path call; return False if it needs the general path.
+    """Serve a unary gRPC call straight from one socket read; return whether that was possible.
 
-    The response goes to ``write`` immediately, unless the method returns an awaitable. In that case
-    a stream is opened, and the response follows on the general path.
+    ``data`` must be exactly one complete request with previously seen headers, for a method that
+    has a fast-path handler. After False, the caller must pass ``data`` to the regular HTTP/2
+    parser.
+
+    The response goes to ``write`` immediately, unless the handler returns an awaitable. In that
+    case an HTTP/2 stream is opened, and the response is sent on it later.
     """
     connection = host.connection
     request = connection.match_fast_path_request(data)

@@ -57,7 +57,7 @@ class MessageAssembler:
         return len(self._buffer)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Return the messages that ``data`` completes."""
+        """Add received bytes to the buffer, and return the gRPC messages that are now complete."""
         if len(self._buffer) + len(data) < self._needed_bytes:
             self._buffer += data
             return []

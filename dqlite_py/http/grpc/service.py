@@ -135,5 +135,5 @@ class GrpcService:
 
 
 def as_message_list(sent: Any) -> list[Any]:
-    """Return the argument of a ``SendResponse`` call as a list of messages."""
+    """Return what a streaming handler sent, one message or a list of them, as a list."""
     return sent if type(sent) is list else [sent]

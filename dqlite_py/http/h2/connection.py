@@ -121,17 +121,17 @@ class H2Connection:
         return self._framer.has_peer_settings
 
     def is_throttled(self, now_s: float) -> bool:
-        """Return whether the peer is using up a flood limit and gets less processing time."""
+        """Return whether the peer is slowed down because it is near a rate limit on frames."""
         self.depleted_limiters -= {one for one in self.depleted_limiters if not one.is_depleted(now_s)}
         return bool(self.depleted_limiters)
 
     @property
     def is_refusing_streams(self) -> bool:
-        """Whether ``refuse_new_streams`` has been called."""
+        """Whether the server has sent its final GOAWAY frame, and refuses new streams."""
         return self._refuse_after is not None
 
     def acknowledge_data(self, stream: H2Stream, size_bytes: int) -> None:
-        """Return consumed request bytes to the stream's flow-control window."""
+        """Credit request bytes that the handler has consumed to the stream's flow-control window."""
         if stream.remote_ended or stream.id not in self.streams:
             return
         stream.unacknowledged_bytes += size_bytes
@@ -153,14 +153,19 @@ class H2Connection:
             self._end_locally(stream)
 
     def send_body_part(self, stream: H2Stream, chunks: Sequence[bytes]) -> None:
-        """Send a part of a lazily produced unary response.
+        """Send one part of a large unary response that is generated piece by piece.
 
-        While queued, it counts for backpressure.
+        Bytes that must be queued count toward the client's unsent responses, which can pause its
+        read requests.
         """
         self.sender.send_body_part(stream, chunks)
 
     def send_response(self, stream: H2Stream, head: bytes, payload: bytes, trailers: bytes) -> None:
-        """Send a complete response. ``head`` and ``trailers`` may come from any encoder."""
+        """Send a complete response: headers, body and trailers.
+
+        ``head`` and ``trailers`` are HPACK-encoded blocks. They need not come from this
+        connection's encoder.
+        """
         if self.encoder.is_size_update_due:
             head = self.encoder.add_pending_size_update(head)
         self.sender.send_response(stream, head, payload, trailers)
@@ -193,7 +198,10 @@ class H2Connection:
         self.sender.send_control_frame(frames.encode_rst_stream(stream.id, code))
 
     def expect_reset(self, stream: H2Stream) -> None:
-        """Record that a stream's deadline has passed, so that the peer's reset is not abuse."""
+        """Record that the peer is likely to reset a stream whose deadline has passed.
+
+        That RST_STREAM frame then does not count against the rate limit on resets.
+        """
         self._history.expect_reset(stream.id)
 
     def send_queued_data(self) -> None:
@@ -211,9 +219,9 @@ class H2Connection:
         self.sender.send_control_frame(frames.encode_ping(payload, acknowledges=False))
 
     def announce_shutdown(self) -> None:
-        """Send a first GOAWAY that asks the peer to open no more streams.
+        """Start a graceful shutdown with a GOAWAY that asks the peer to open no more streams.
 
-        Those in flight are still served.
+        Streams that are open or already in flight are still served.
         """
         if self.is_refusing_streams:
             return
@@ -252,8 +260,9 @@ class H2Connection:
     def match_fast_path_request(self, data: bytes) -> tuple[RequestHead, int, int] | None:
         """Check whether ``data`` is exactly one complete request with previously seen headers.
 
-        Returns its head, its stream id and the offset of its body, or None. No state changes;
-        continue with ``open_fast_path_stream`` or ``reserve_fast_path_response``.
+        If so, returns the parsed headers, the stream id and the offset of the body; otherwise None.
+        The connection's state does not change. To accept the request, call
+        ``open_fast_path_stream`` or ``reserve_fast_path_response``.
         """
         framer, size, unpack = self._framer, len(data), frames.FRAME_HEADER.unpack_from
         if size < 2 * frames.FRAME_HEADER_BYTES or self.is_closed or self.is_refusing_streams or self.depleted_limiters:
@@ -284,9 +293,10 @@ class H2Connection:
         return stream
 
     def reserve_fast_path_response(self, stream_id: int, flow_bytes: int, response_bytes: int, now_s: float) -> bool:
-        """Account for a fast-path request and its one-frame response, which the caller writes.
+        """Record a request that is served without a stream object, and update flow control.
 
-        Returns False, and changes nothing, if the response cannot be sent immediately.
+        The caller then writes the response, whose body is one DATA frame, directly to the socket.
+        Returns False, and does not record the request, if the response cannot be sent immediately.
         """
         fits = self.sender.reserve_single_frame(response_bytes) and not self.encoder.is_size_update_due
         if fits:
@@ -375,7 +385,7 @@ class H2Connection:
             raise H2StreamError(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")
 
     def on_reset(self, stream_id: int, code: int) -> None:
-        """Close a stream that the peer has reset, and count the reset against the flood limit."""
+        """Close a stream that the peer has reset, and apply the rate limit on resets."""
         if stream_id > self.last_stream_id or not stream_id & 1:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "RST_STREAM of an idle stream")
         stream = self.streams.get(stream_id)
@@ -389,7 +399,7 @@ class H2Connection:
             self._handler.on_stream_reset(stream, code)
 
     def _is_old(self, stream: H2Stream | None) -> bool:
-        """Return whether a stream is too old for its reset to be a rapid-reset attack."""
+        """Return whether a stream has been open too long to be part of a rapid-reset attack."""
         return stream is not None and self.last_received_s - stream.started_s >= self._limits.free_reset_age_s
 
     def on_settings(self, payload: bytes) -> None:
@@ -419,7 +429,10 @@ class H2Connection:
         self.sender.send_control_frame(frames.encode_ping(payload, acknowledges=True))
 
     def on_goaway(self, code: int) -> None:
-        """Count a GOAWAY frame. The client's streams are still served until it closes."""
+        """Count the client's GOAWAY frame against the frame rate limit, and otherwise ignore it.
+
+        The client's open streams are still served until it closes the connection.
+        """
         self._empty_frames.charge(self.last_received_s)
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
@@ -442,7 +455,7 @@ class H2Connection:
             self.send_queued_data()
 
     def on_ignored_frame(self) -> None:
-        """Count a frame without effect against the flood limit."""
+        """Count a frame without effect, such as an unknown type, against the frame rate limit."""
         self._empty_frames.charge(self.last_received_s)
 
     def on_stream_error(self, violation: H2StreamError) -> None:
@@ -516,7 +529,10 @@ class H2Connection:
             self._close_stream(stream)
 
     def _close_stream(self, stream: H2Stream) -> None:
-        """Remove a stream whose response has been sent. Reset it if the client still sends."""
+        """Remove a stream whose response has been sent.
+
+        Send RST_STREAM if the client has not finished its request.
+        """
         if not stream.local_ended or self.streams.pop(stream.id, None) is None:
             return
         stream.handler = None
@@ -525,7 +541,11 @@ class H2Connection:
             self.sender.send_control_frame(frames.encode_rst_stream(stream.id, ErrorCode.NO_ERROR))
 
     def _replenish_window(self) -> None:
-        """Reopen the connection's receive window. Buffered data is limited per stream, not here."""
+        """Reopen the connection's receive window for all data received so far (WINDOW_UPDATE).
+
+        This does not wait for handlers to consume the data, because the per-stream windows limit
+        buffering.
+        """
         self._window += self._unacknowledged_bytes
         self.sender.send_control_frame(frames.encode_window_update(0, self._unacknowledged_bytes))
         self._unacknowledged_bytes = 0
@@ -560,7 +580,10 @@ class ClosedStreamHistory:
             self._resets.popitem(last=False)
 
     def was_reset(self, stream_id: int) -> bool:
-        """Return whether this side reset the stream, so frames may still be in flight."""
+        """Return whether this side has sent RST_STREAM for the stream.
+
+        The peer's frames may still arrive for it.
+        """
         return stream_id in self._resets
 
     def expect_reset(self, stream_id: int) -> None:
@@ -570,5 +593,8 @@ class ClosedStreamHistory:
             self._expected_resets.popitem(last=False)
 
     def pop_expected_reset(self, stream_id: int) -> bool:
-        """Return whether a reset of the stream was expected. Only one reset per stream is."""
+        """Return whether the peer was expected to reset this stream because its deadline passed.
+
+        The expectation is removed, so only one reset per stream is exempt from the rate limit.
+        """
         return self._expected_resets.pop(stream_id, self) is None

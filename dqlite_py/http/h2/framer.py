@@ -19,14 +19,18 @@ class FrameReceiver(Protocol):
     def on_data(self, stream_id: int, data: bytes, *, flow_bytes: int, ended: bool) -> None:
         """Process a DATA frame.
 
-        ``data`` excludes padding; ``flow_bytes`` is its size for flow control.
+        ``data`` is the payload without padding. ``flow_bytes`` includes the padding, and counts for
+        flow control.
         """
 
     def on_headers(self, stream_id: int, block: bytes, *, depends_on: int | None, ended: bool) -> None:
         """Process a complete header block: a HEADERS frame joined with its CONTINUATION frames."""
 
     def on_priority(self, stream_id: int, depends_on: int) -> None:
-        """Process a PRIORITY frame, checked only for its format (RFC 9113 section 5.3.2)."""
+        """Process a PRIORITY frame.
+
+        The parser has validated only its format (RFC 9113 section 5.3.2).
+        """
 
     def on_reset(self, stream_id: int, code: int) -> None:
         """Process an RST_STREAM frame."""
@@ -101,7 +105,10 @@ class FrameParser:
         self.is_mid_frame = False  # a frame or header block is incomplete
 
     def break_cycles(self) -> None:
-        """Break the reference cycles. The parser must not be fed afterwards."""
+        """Drop the parser's reference cycles, so that it is freed without the garbage collector.
+
+        The parser must not be used afterwards.
+        """
         del self._readers, self._receiver
 
     def feed(self, data: bytes) -> None:

@@ -107,7 +107,11 @@ class HeaderListTooLarge(Exception):
 
 
 def _decode_integer(block: bytes, position: int, prefix_max: int) -> tuple[int, int]:
-    """Decode an integer whose prefix is all ones; return it and its end (RFC 7541 section 5.1)."""
+    """Decode a multi-byte HPACK integer; return its value and the position after it.
+
+    The caller has already read the first byte, whose prefix bits were all ones (``prefix_max``).
+    See RFC 7541 section 5.1.
+    """
     value = prefix_max
     for shift in range(0, 7 * _CONTINUATION_MAX_OCTETS, 7):
         octet = block[position]
@@ -204,7 +208,7 @@ class HeaderDecoder:
         return decoded
 
     def _size_updates(self, block: bytes) -> int:
-        """Apply the size updates at the start of a block, and return the position after them."""
+        """Apply a header block's leading table size updates; return the position after them."""
         position = 0
         while position < len(block) and 0x20 <= block[position] < 0x40:
             size_bytes = block[position] & 0x1F
@@ -218,7 +222,10 @@ class HeaderDecoder:
         return position
 
     def _literal(self, block: bytes, position: int, octet: int) -> tuple[HeaderField, int]:
-        """Decode the literal field that ``octet`` starts; return it and its end (section 6.2)."""
+        """Decode a literal header field whose first byte is ``octet`` (RFC 7541 section 6.2).
+
+        Returns the (name, value) pair and the position after the field.
+        """
         if octet >= 0x40:
             if octet == 0x80:
                 raise HeaderBlockError("index 0 of an indexed field")
@@ -238,7 +245,7 @@ class HeaderDecoder:
         return (name, value), position
 
     def _string(self, block: bytes, position: int) -> tuple[bytes, int]:
-        """Decode a string literal; return it and the position after it (section 5.2)."""
+        """Decode a string literal; return it and the position after it (RFC 7541 section 5.2)."""
         octet = block[position]
         position += 1
         length_bytes = octet & 0x7F
@@ -261,7 +268,7 @@ class HeaderDecoder:
         return cached, end
 
     def _insert(self, field: HeaderField, size_bytes: int) -> None:
-        """Make ``field`` the newest entry of the dynamic table (section 4.4)."""
+        """Make ``field`` the newest entry of the dynamic table (RFC 7541 section 4.4)."""
         if self.block_cache:
             self.block_cache.clear()
         available_bytes = self._capacity_bytes - size_bytes
@@ -273,7 +280,10 @@ class HeaderDecoder:
             self._table_bytes += size_bytes
 
     def _evict(self, max_bytes: int) -> None:
-        """Evict the oldest entries until the table has at most ``max_bytes`` (section 4.3)."""
+        """Evict the oldest entries until the dynamic table has at most ``max_bytes``.
+
+        See RFC 7541 section 4.3.
+        """
         self.block_cache.clear()
         while self._table_bytes > max_bytes and self._table_bytes:
             self._entries.pop()
@@ -281,7 +291,11 @@ class HeaderDecoder:
 
 
 def _encode_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
-    """Encode ``value`` with ``pattern`` in the first byte's high bits (RFC 7541 section 5.1)."""
+    """Encode ``value`` as an HPACK integer (RFC 7541 section 5.1).
+
+    The value starts in the low ``prefix_bits`` of the first byte, and ``pattern`` supplies that
+    byte's high bits.
+    """
     prefix_max = (1 << prefix_bits) - 1
     if value < prefix_max:
         return bytes([pattern | value])
@@ -295,7 +309,7 @@ def _encode_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
 
 
 def _encode_string(text: bytes) -> bytes:
-    """Encode a string literal, with the Huffman code if that is shorter (section 5.2)."""
+    """Encode a string literal, with the Huffman code if that is shorter (RFC 7541 section 5.2)."""
     length_bytes = huffman.encoded_length_bytes(text)
     if length_bytes < len(text):
         return _encode_integer(length_bytes, 7, 0x80) + huffman.encode(text)
@@ -303,7 +317,10 @@ def _encode_string(text: bytes) -> bytes:
 
 
 def _encode_field(name: bytes, value: bytes) -> bytes:
-    """Encode one field: indexed (section 6.1) or a literal without indexing (section 6.2.2)."""
+    """Encode one header field as an index into HPACK's static table, or else as a literal.
+
+    A literal is never added to the dynamic table. See RFC 7541 sections 6.1 and 6.2.2.
+    """
     indexed = _INDEXED.get((name, value))
     if indexed is not None:
         return indexed
@@ -327,9 +344,9 @@ class HeaderEncoder:
     def set_peer_table_size(self, size_bytes: int) -> None:
         """Apply the peer's SETTINGS_HEADER_TABLE_SIZE. Call this when acknowledging the setting.
 
-        Although the dynamic table is never used, a lower limit must be confirmed with a size update
-        (RFC 7541 section 4.2). The next block sets the size to 0 permanently, so later settings do
-        not matter.
+        This encoder never uses the dynamic table, but it must still confirm a lower limit with a
+        table size update (RFC 7541 section 4.2). The next header block therefore sets the table
+        size to 0, which satisfies every later limit too.
         """
         if size_bytes < self._capacity_bytes:
             self._capacity_bytes = 0

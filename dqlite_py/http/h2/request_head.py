@@ -32,9 +32,9 @@ class MalformedHeaders(Exception):
 class RequestHead:
     """The validated headers of an HTTP/2 request.
 
-    ``fields`` has all but the pseudo-headers, in order.
+    ``fields`` lists the headers in order, without the pseudo-headers such as ``:path``.
 
-    Requests with equal headers share one instance, so the application can store its own parse
+    Requests with equal headers share one instance, so the application can cache its own parse
     result in ``cached_parse``.
     """
 
@@ -58,7 +58,7 @@ class RequestHeadParser:
         self._valid_fields: set[tuple[bytes, bytes]] = set()
 
     def parse(self, fields: HeaderFields) -> RequestHead:
-        """Return the validated head of a request; raise MalformedHeaders if it is invalid."""
+        """Validate and parse a request's header fields; raise MalformedHeaders if invalid."""
         head = self.cache.get(fields)
         if head is None:
             head = self._check(fields)

@@ -198,9 +198,10 @@ class FrameSender:
         self.send_chunked_response(stream, head, (payload,), trailers)
 
     def reserve_single_frame(self, length: int) -> bool:
-        """Reserve window for a one-frame body that the caller writes to the socket itself.
+        """Take ``length`` bytes of send window for a DATA frame that the caller writes itself.
 
-        Returns False, and reserves nothing, if the body does not fit or other output must go first.
+        Returns False, and takes nothing, if the data exceeds a flow-control window or the frame
+        size, or if other output must be sent first.
         """
         admits = (
             self.is_writable
@@ -227,7 +228,11 @@ class FrameSender:
             self.unary_backlog_bytes += length
 
     def send_body_part(self, stream: H2Stream, chunks: Iterable[bytes]) -> None:
-        """Send a part of a lazily produced body. While queued, it counts as unary backlog."""
+        """Send one part of a large unary response that is generated piece by piece.
+
+        Bytes that must be queued are added to ``unary_backlog_bytes``, which is used to slow the
+        client down.
+        """
         for chunk in chunks:
             self.send_data(stream, chunk, end=False)
         if stream.queue:
@@ -290,10 +295,11 @@ class FrameSender:
             self.increase_window(stream, difference)
 
     def _send_empty_data(self, stream: H2Stream, *, end: bool) -> None:
-        """Send an empty DATA frame to end a body, which needs no window (RFC 9113 section 6.9.1).
+        """End a response body with an empty DATA frame.
 
-        The frame still waits while the window is negative, because the h2 library reports an
-        overrun otherwise.
+        An empty frame needs no flow-control window (RFC 9113 section 6.9.1). The frame is still
+        delayed while the window is negative, because clients built on Python's h2 library would
+        report a flow-control error.
         """
         if stream.queue:
             stream.queue[-1].ends_stream |= end
@@ -303,9 +309,9 @@ class FrameSender:
             self._emit_data(stream, b"", end=True)
 
     def _schedule(self, stream: H2Stream) -> None:
-        """Add the stream to the round robin.
+        """Add a stream with queued data to the round-robin list of streams that are ready to send.
 
-        If its window is closed, ``increase_window`` does so later.
+        A stream whose flow-control window is closed is left out; ``increase_window`` adds it later.
         """
         if stream.send_window > 0:
             self.ready_streams.setdefault(stream)

@@ -31,7 +31,8 @@ class RateLimit:
 class H2Limits:
     """The resource limits of one HTTP/2 connection. The window sizes are announced to the peer.
 
-    The rates limit frames that cost the server work without carrying a useful request.
+    The ``*_rate`` fields are rate limits for frames that cost the server work without carrying a
+    useful request.
     """
 
     max_concurrent_streams: int = 10_000
@@ -85,9 +86,11 @@ def parse_settings(payload: bytes) -> Iterator[tuple[int, int]]:
 
 
 class FrameRateLimiter:
-    """A token bucket for one kind of frame. It adds itself to ``depleted`` when it runs low.
+    """A token bucket that limits the rate of one kind of HTTP/2 frame from a peer.
 
-    Tokens are refilled only when the bucket is low, so well-behaved peers cause almost no work.
+    When tokens run low, the limiter adds itself to the set ``depleted``, and the server gives the
+    peer less processing time. Tokens are refilled only when the bucket is low, so well-behaved
+    peers cause almost no work.
     """
 
     __slots__ = ("_depleted", "_description", "_rate", "_since_s", "depleted_below", "max_tokens", "tokens")
@@ -107,14 +110,18 @@ class FrameRateLimiter:
             self.check(now_s)
 
     def check(self, now_s: float) -> None:
-        """Refill a low bucket. Mark it as depleted if it stays low, and raise if it is empty."""
+        """Refill the token bucket for the elapsed time, and enforce the rate limit.
+
+        If tokens are still low, the limiter is marked as depleted, which slows the peer down. If
+        none are left, raises H2ConnectionError (ENHANCE_YOUR_CALM).
+        """
         if self.is_depleted(now_s):
             self._depleted.add(self)
             if self.tokens < 0.0:
                 raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"too many {self._description}")
 
     def is_depleted(self, now_s: float) -> bool:
-        """Refill the bucket for the elapsed time, and return whether it is still low."""
+        """Refill the token bucket; return whether it is still low enough to throttle the peer."""
         if self.tokens < self.depleted_below:
             earned = max(0.0, now_s - self._since_s) * self._rate.per_s
             self.tokens = min(self.max_tokens, self.tokens + earned)
@@ -140,7 +147,7 @@ class PingPolicy:
         self.has_sent_data = True  # since the last ping; set by ``FrameSender``
 
     def on_ping(self, now_s: float, *, streams: bool) -> None:
-        """Count a ping; raise H2ConnectionError (ENHANCE_YOUR_CALM) after too many strikes."""
+        """Record a client's PING; raise H2ConnectionError if too many pings came too early."""
         if self.has_sent_data:
             self.has_sent_data = False
             self._strikes = 0
@@ -155,9 +162,9 @@ class PingPolicy:
 
 
 class LargeHeadBudget:
-    """Limits the total size of the large request heads that a connection has open.
+    """Limits the total size of unusually large request headers on a connection's open streams.
 
-    Closed streams are removed lazily, when the limit is reached.
+    The headers of closed streams are subtracted lazily, when the limit is reached.
     """
 
     __slots__ = ("_bytes", "_max_bytes", "_sizes")
@@ -168,9 +175,10 @@ class LargeHeadBudget:
         self._sizes: dict[int, int] = {}  # by stream id
 
     def admit(self, stream_id: int, size_bytes: int, alive: Container[int]) -> None:
-        """Count a request head; raise H2StreamError (REFUSED_STREAM) if it would exceed the limit.
+        """Add a request's header size to the connection's total, or refuse the request.
 
-        ``alive`` contains the ids of the streams that are still open.
+        A request that would exceed the limit raises H2StreamError (REFUSED_STREAM). ``alive``
+        contains the ids of the streams that are still open.
         """
         if self._bytes + size_bytes > self._max_bytes:
             self._sizes = {one: size for one, size in self._sizes.items() if one in alive}

@@ -1,1 +1,1 @@
-"""TLS: reloading contexts, certificate parsing, expiry and self-signed pairs."""
+"""TLS: contexts that reload their files, certificate parsing, expiry checks and self-signing."""

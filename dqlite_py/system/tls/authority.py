@@ -1,4 +1,4 @@
-"""CA bundles and TLS probes: find the CA of a certificate, and test whether a peer accepts one."""
+"""Functions that find a certificate's CA bundle, and test if a server accepts a certificate."""
 
 from __future__ import annotations
 
@@ -53,10 +53,11 @@ def read_pem(files: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]
 
 
 def _bundle(path: str) -> bytes:
-    """Return the certificates in a file as standard PEM; raise ValueError if there are none.
+    """Return the certificates in a file as a PEM bundle; raise ValueError if there are none.
 
-    Joining servers compare the bundle's hash with the one in their token. A file that OpenSSL can
-    read and that contains nothing else is therefore returned unchanged.
+    A file that contains only certificates, in a form that OpenSSL can read, is returned byte for
+    byte. This keeps its hash stable, which a joining server compares with the hash in its join
+    token.
     """
     blocks, content = pem.strip_trust_settings(pem.read_certificates(path)), pem.read_file(path)
     clean = pem.join_blocks(blocks)
@@ -86,7 +87,7 @@ def _verifies(bundle: bytes, files: TlsFiles) -> bool:
 
 
 def certificate_problem_for_host(host: str, files: TlsFiles) -> str:
-    """Return why no client of ``host`` could accept the certificate of ``files``, or "".
+    """Return why clients of ``host`` would reject the server certificate in ``files``, or "".
 
     This checks the names, validity period and key usage, but not the issuer. Raises StartRefused
     naming an unusable file.
@@ -121,9 +122,10 @@ def _handshake_error(files: TlsFiles, client_side: ssl.SSLContext, host: str | N
 
 
 def client_context_for_bundle(bundle: str, client_files: TlsFiles) -> ssl.SSLContext:
-    """Return a gRPC client context that trusts the PEM ``bundle`` and presents ``client_files``.
+    """Return a TLS context for a gRPC client that trusts the CAs in the PEM text ``bundle``.
 
-    Raises StartRefused for an unusable key pair, and ssl.SSLError for an invalid bundle.
+    The client presents the certificate in ``client_files``, if there is one. Raises StartRefused
+    for an unusable key pair, and ssl.SSLError for an invalid bundle.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.hostname_checks_common_name = False
@@ -155,14 +157,14 @@ def connect_tls(host: str, port: int, context: ssl.SSLContext) -> ssl.SSLSocket:
 
 
 def probe_client_cert_over_http2(server: ssl.SSLSocket, host: str) -> str:
-    """Return why a server rejects this client's certificate, or its absence; "" if it does not.
+    """Return the reason why an HTTP/2 server rejects this TLS client, or "" if it accepts it.
 
-    Blocks.
+    The server may reject the client's certificate, or the lack of one. In TLS 1.3, it checks that
+    only after the client has finished its handshake, so the alert arrives in place of the first
+    response. This function therefore sends an HTTP/2 preface and blocks on a read.
 
-    In TLS 1.3, the server checks the certificate after the client has finished its handshake, so
-    the alert arrives in place of the first response. This function therefore sends an HTTP/2
-    preface and reads. A server that has revoked the certificate just disconnects, as etcd does.
-    Other network errors yield "".
+    A disconnect without an alert also counts as a rejection, because that is how this server and
+    etcd reject a revoked certificate. Other network errors yield "".
     """
     server.settimeout(PROBE_TIMEOUT_S)
     try:
@@ -193,11 +195,10 @@ def probe_client_cert_by_shutdown(server: ssl.SSLSocket) -> str:
 
 
 def fetch_ca_bundle(host: str, port: int, client_files: TlsFiles) -> bytes:
-    """Download a server's CA bundle without verifying the server; the caller must verify it.
+    """Download a server's CA bundle over HTTPS without verifying the server's certificate.
 
-    Blocks.
-
-    Raises UntrustedServer if the server provides no bundle, and OSError if it is unreachable.
+    The caller must verify the bundle before trusting it. The call blocks. Raises UntrustedServer if
+    the server provides no bundle, and OSError if the server is unreachable.
     """
     import http.client  # a member needs it only while joining
 

@@ -122,12 +122,14 @@ class HandshakeMonitor:
         self.failure_count = 0
 
     def admit(self, handshake: ssl.SSLObject) -> bool:
-        """Return whether a handshake may proceed. One beyond the limit is recorded as a failure.
+        """Return whether a TLS handshake may proceed under the limit on concurrent handshakes.
 
-        This is the peer port's only limit; on the client port, which also counts connections, it
-        limits CPU use. At the limit, slow handshakes stop counting, so that silent connections
-        cannot lock out others; the event loop's timeout ends them. Each holds a file descriptor
-        until then, so handshakes are also rejected when descriptors run low.
+        A rejected handshake is recorded as a failure. On the peer port this is the only connection
+        limit; on the client port it limits CPU use.
+
+        When the limit is reached, slow handshakes stop counting against it, so that silent
+        connections cannot lock out others. They still hold file descriptors until the event loop's
+        timeout ends them, so new handshakes are also rejected when descriptors run low.
         """
         under_way = self._in_progress
         if handshake in under_way:
@@ -141,7 +143,7 @@ class HandshakeMonitor:
         return True
 
     def on_handshake_done(self, handshake: ssl.SSLObject) -> None:
-        """Stop counting a handshake that has succeeded or failed."""
+        """Stop counting a finished or failed TLS handshake against the concurrency limit."""
         self._in_progress.pop(handshake, None)
 
     def _forget_slow_handshakes(self) -> None:
@@ -173,14 +175,12 @@ class HandshakeMonitor:
 # --- restricting which certificates of a trusted CA are accepted ----------------------------------
 @dataclass(frozen=True, slots=True)
 class SubjectAllowlist:
-    """The names of which a peer's certificate must have one.
+    """An allowlist of certificate names: a peer's certificate must match at least one of them.
 
-    An empty list allows every certificate.
-
-    ``common_names`` are compared with the subject's common name. ``hosts`` are matched against the
-    subject alternative names, as in host name verification. They implement etcd's
-    --peer-cert-allowed-cn and --*-cert-allowed-hostname. A certificate with the organizational unit
-    ``refused_unit`` is rejected whatever its names are.
+    If no names are listed, every name is allowed. ``common_names`` are compared with the subject's
+    common name. ``hosts`` are matched against the subject alternative names, as in host name
+    verification. They implement etcd's --peer-cert-allowed-cn and --*-cert-allowed-hostname. A
+    certificate with the organizational unit ``refused_unit`` is rejected whatever its names are.
     """
 
     common_names: tuple[str, ...] = ()
@@ -292,7 +292,10 @@ def peer_certificate_chain(connection: ssl.SSLObject) -> list[bytes]:
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """The paths of one side's TLS files, in any format that ``pem`` reads. Each may be empty."""
+    """The paths of the certificate, key, CA bundle and revocation lists of a TLS client or server.
+
+    Each path may be empty. The files may be PEM or DER.
+    """
 
     certificate: str = ""  # this side's, followed by its intermediates
     key: str = ""  # of ``certificate``, not encrypted
@@ -300,7 +303,7 @@ class TlsFiles:
     revocation_lists: str = ""
 
     def paths(self) -> tuple[str, ...]:
-        """Return the paths that were given."""
+        """Return the paths of the TLS files that are configured, leaving out empty ones."""
         every = (self.certificate, self.key, self.ca_bundle, self.revocation_lists)
         return tuple(path for path in every if path)
 
@@ -337,12 +340,19 @@ ALLOW_ALL_SUBJECTS = SubjectAllowlist()
 
 
 class PlaintextResponder(Protocol):
-    """A plaintext protocol of one request and one response, served on a TLS port instead of TLS."""
+    """A handler for unencrypted requests on a TLS port, recognized by their first bytes.
+
+    Such a connection gets one response and no TLS handshake.
+    """
 
     prefix: bytes  # every request begins with it; no TLS record does
 
     def respond(self, received: bytes) -> bytes | None:
-        """Return the response, or None if the request is incomplete. Must bound the request."""
+        """Return the response to the bytes received so far, or None if they are incomplete.
+
+        The implementation must limit the size of a request, because the caller keeps buffering
+        while it gets None.
+        """
 
 
 class ReloadingTlsContext(ssl.SSLContext):
@@ -358,11 +368,20 @@ class ReloadingTlsContext(ssl.SSLContext):
     """
 
     def __new__(cls, protocol: int, *_: Any) -> ReloadingTlsContext:
-        """Create the outer context, which only delegates and has no certificate itself."""
+        """Create the ``SSLContext`` itself, which holds no certificate.
+
+        It delegates every connection to an inner context that is built from the TLS files.
+        """
         return super().__new__(cls, protocol)
 
     def __init__(self, protocol: int, paths: Sequence[str], build: Callable[[], _Context]) -> None:
-        """Build the first inner context. Exceptions from ``build`` propagate."""
+        """Load the TLS files at ``paths`` for the first time, by calling ``build``.
+
+        Its exceptions propagate.
+
+        ``build`` returns the ``SSLContext`` to which this one delegates, and is called again
+        whenever the files change.
+        """
         del protocol
         self._paths = tuple(paths)
         self._build = build
@@ -391,17 +410,20 @@ class ReloadingTlsContext(ssl.SSLContext):
         return self._current
 
     def close_untrusted(self) -> None:
-        """Close the connections whose CA is no longer in the files. Event loop only."""
+        """Reload changed TLS files, and close the connections whose CA is no longer trusted.
+
+        Event loop only.
+        """
         self.current_context()
         self._established.set_trust_anchors(self._current.anchors)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        """Return the TLS object of one connection over memory buffers."""
+        """Reload changed TLS files, and return the ``SSLObject`` for a new connection."""
         self.close_untrusted()
         return self._current.wrap_bio(*args, **kwargs)
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
-        """Return the TLS object of one connection over a socket."""
+        """Reload changed TLS files, and wrap the socket of a new connection in an ``SSLSocket``."""
         return self.current_context().wrap_socket(*args, **kwargs)
 
 
@@ -487,10 +509,13 @@ def client_context(
 
 
 class _TrackedObject(ssl.SSLObject):
-    """The TLS state of a connection that is closed when the other side's CA is removed."""
+    """An ``SSLObject`` whose connection is closed if the other side's CA stops being trusted."""
 
     def register_transport(self, protocol: object, transport: asyncio.Transport) -> None:
-        """Track the connection's transport. The protocol calls this after the handshake."""
+        """Register the transport, to close it if the other side's CA stops being trusted.
+
+        The asyncio protocol calls this after the handshake.
+        """
         context = self.context
         assert isinstance(context, _Context)
         if context.anchors:
@@ -498,7 +523,11 @@ class _TrackedObject(ssl.SSLObject):
 
 
 class _ReportingObject(_TrackedObject):
-    """The server-side TLS state of a connection. Reports failures to monitor and client."""
+    """The server's ``SSLObject`` for one connection, which makes handshake failures visible.
+
+    A failure is logged and counted by the port's ``HandshakeMonitor``, and the TLS alert is sent to
+    the client.
+    """
 
     incoming: ssl.MemoryBIO
     outgoing: ssl.MemoryBIO
@@ -506,11 +535,12 @@ class _ReportingObject(_TrackedObject):
     failure_reason = ""  # not the exception, whose traceback would keep this object alive
 
     def do_handshake(self) -> None:
-        """Continue the handshake. A failure may be raised one call later than in the base class.
+        """Continue the TLS handshake, and make sure that the client gets the alert if it fails.
 
-        Event loops discard pending output when a handshake fails. While an alert is pending, this
-        therefore raises SSLWantReadError instead, which makes the loop send it. The client then
-        disconnects, or the handshake times out.
+        Event loops discard pending output when a handshake raises an error. So while an alert is
+        waiting to be sent, this raises SSLWantReadError instead, which makes the loop send the
+        alert. The error is raised by the next call, unless the client disconnects or the handshake
+        times out first.
         """
         context = self.context
         monitor = context.monitor if isinstance(context, _ServerContext) else None
@@ -542,7 +572,10 @@ class _ReportingObject(_TrackedObject):
             monitor.on_handshake_done(self)
 
     def _is_diverted(self, responder: PlaintextResponder, monitor: HandshakeMonitor | None) -> bool:
-        """Return whether the input so far belongs to the responder; respond if complete."""
+        """Return whether the input so far may be an unencrypted request for ``responder``.
+
+        Once such a request is complete, this writes the response to the connection.
+        """
         received = self.incoming.read()
         if not responder.prefix.startswith(received[: len(responder.prefix)]):
             self.responder = None
@@ -586,7 +619,10 @@ class _CheckingObject(_TrackedObject):
 
 
 class _Context(ssl.SSLContext):
-    """The inner context for one version of a ``ReloadingTlsContext``'s files."""
+    """An ``SSLContext`` built from one version of the TLS files.
+
+    ``ReloadingTlsContext`` replaces it when they change.
+    """
 
     allowed: SubjectAllowlist = ALLOW_ALL_SUBJECTS
     revocations: RevokedSerials | None = None
@@ -595,20 +631,30 @@ class _Context(ssl.SSLContext):
 
 
 class _ClientContext(_Context):
-    """The inner context of a client's ``ReloadingTlsContext``."""
+    """A client's ``SSLContext``, built from one version of the TLS files.
+
+    Its connections also check the server's certificate against the allowlist and the revocation
+    lists.
+    """
 
     sslobject_class = _CheckingObject
 
 
 class _ServerContext(_Context):
-    """The inner context of a server's ``ReloadingTlsContext``."""
+    """A server's ``SSLContext``, built from one version of the TLS files.
+
+    Its connections log and count failed handshakes.
+    """
 
     sslobject_class = _ReportingObject
     monitor: HandshakeMonitor | None = None
     responder: PlaintextResponder | None = None
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        """Return the TLS object of one connection, with access to its memory buffers."""
+        """Return the ``SSLObject`` for a new connection, with its memory buffers attached.
+
+        The object uses the buffers to recognize and respond to unencrypted requests.
+        """
         made = super().wrap_bio(incoming, outgoing, *args, **kwargs)
         assert isinstance(made, _ReportingObject)
         made.incoming, made.outgoing, made.responder = incoming, outgoing, self.responder

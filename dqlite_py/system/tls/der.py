@@ -62,7 +62,7 @@ def iter_elements(data: bytes) -> Iterator[DerElement]:
 
 
 def _extent(data: bytes, at: int) -> tuple[int, int]:
-    """Return the start and end of the content of the element at offset ``at``."""
+    """Return the start and end offsets of the content of the DER element at offset ``at``."""
     if at + 2 > len(data):
         raise ValueError("it ends in the middle of an element")
     length, start = data[at + 1], at + 2
@@ -131,7 +131,11 @@ def read_revocation_list(der: bytes) -> RevocationList:
 
 
 def _serials(revoked: bytes) -> Iterator[int]:
-    """Yield the serial number of each entry. A list may have hundreds of thousands of entries."""
+    """Yield the serial numbers in the DER-encoded entries of a certificate revocation list.
+
+    Only offsets are computed for the other fields, because a list may have hundreds of thousands of
+    entries.
+    """
     at = 0
     while at < len(revoked):
         entry, end = _extent(revoked, at)
@@ -149,7 +153,11 @@ def serial_number(der: bytes) -> int:
 
 
 def _name(name: DerElement) -> str:
-    """Return the last common name, as Go's library does, or else the last attribute of any kind."""
+    """Return a display name for an X.509 subject or issuer.
+
+    That is its last common name (as in Go's library), or its last attribute of any kind if it has
+    no common name.
+    """
     names = {}
     for relative in iter_elements(name.content):
         for attribute in iter_elements(relative.content):

@@ -20,7 +20,10 @@ TrustAnchor = tuple[bytes, bytes]
 
 
 def anchor_of(certificate: bytes) -> TrustAnchor:
-    """Return the anchor of a DER certificate; raise ValueError if it is malformed."""
+    """Return the subject and public key of a DER certificate, which identify a CA across renewals.
+
+    Raises ValueError if the certificate is malformed.
+    """
     signed = der.sequence_elements(der.sequence_elements(certificate)[0].encoded)
     fields = [field.encoded for field in signed if field.tag != der.VERSION]
     subject, key = fields[_SUBJECT : _SUBJECT + 2]
@@ -28,14 +31,15 @@ def anchor_of(certificate: bytes) -> TrustAnchor:
 
 
 def anchors_in(path: str) -> frozenset[TrustAnchor]:
-    """Return the anchors of the certificates in a file; raise ValueError if it has none."""
+    """Return the (subject, public key) pair of each CA in a file; ValueError if it has none."""
     return frozenset(anchor_of(block.der) for block in pem.strip_trust_settings(pem.read_certificates(path)))
 
 
 class EstablishedConnections:
-    """The verified connections of one TLS context. Event loop only.
+    """Tracks the open connections of one TLS context, to close those whose CA stops being trusted.
 
-    An entry is keyed weakly by the connection's protocol, so it disappears with the connection.
+    Entries are keyed weakly by the connection's asyncio protocol, so they disappear with the
+    connection. Use it only on the event loop.
     """
 
     def __init__(self) -> None:
@@ -43,7 +47,7 @@ class EstablishedConnections:
         self._transports: WeakKeyDictionary[object, asyncio.Transport] = WeakKeyDictionary()
 
     def add(self, protocol: object, transport: asyncio.Transport, tls: ssl.SSLObject) -> None:
-        """Track a connection. Close it if its CA was removed during its handshake."""
+        """Track a new TLS connection, or close it if its CA was distrusted during the handshake."""
         context: Any = tls.context
         if context.anchors <= self._trusted or self._is_trusted(tls):
             self._transports[protocol] = transport
@@ -51,7 +55,7 @@ class EstablishedConnections:
             transport.abort()
 
     def set_trust_anchors(self, anchors: frozenset[TrustAnchor]) -> None:
-        """Set the trusted CAs, and close the connections that none of them has signed."""
+        """Set the trusted CAs, and close the connections whose chain contains none of them."""
         removed, self._trusted = self._trusted - anchors, anchors
         if not removed:
             return

@@ -24,7 +24,11 @@ SERVER_CERT, CLIENT_CERT, CA_CERT, CRL = "server", "client", "authority", "revoc
 
 
 class WatchedTlsFile(NamedTuple):
-    """A TLS file to monitor. ``port`` is ``client`` or ``peer``; ``kind`` is the file's role."""
+    """A TLS file whose expiry is monitored.
+
+    ``port`` is ``client`` or ``peer``. ``kind`` says whether the file holds a server certificate, a
+    client certificate, CAs or revocation lists.
+    """
 
     port: str
     kind: str
@@ -48,7 +52,10 @@ class CertificateValidity:
         return int((self.not_after_s - now_s) // DAY_S)
 
     def problem(self, now_s: float) -> str:
-        """Return a short description of a current or upcoming problem, or "" if there is none."""
+        """Describe a problem of the certificate or revocation list, such as a near expiry.
+
+        Returns "" if there is none.
+        """
         if self.kind == CRL:
             return "is past its next update" if now_s > self.not_after_s else ""
         if now_s > self.not_after_s:
@@ -66,7 +73,10 @@ class CertificateValidity:
 
 
 class ExpiryMonitor:
-    """Tracks the validity periods in a set of TLS files. ``wall_s`` returns Unix time."""
+    """Watches TLS files for certificates and revocation lists that have expired or soon will.
+
+    ``wall_s`` returns the current Unix time.
+    """
 
     def __init__(self, files: Sequence[WatchedTlsFile], wall_s: Callable[[], float] = time.time) -> None:
         self.files = tuple(files)
@@ -76,10 +86,11 @@ class ExpiryMonitor:
         self._logged_s: dict[CertificateValidity, float] = {}
 
     def validities(self) -> list[CertificateValidity]:
-        """Return the validity periods in all files, rereading those that changed. Never raises.
+        """Return the validity period of each monitored certificate and revocation list.
 
-        Of several certificates with one name in a file, the one that expires last is returned. An
-        unreadable file keeps its previous result.
+        Changed files are read again. If a file has several certificates with the same name, only
+        the one that expires last is returned. An unreadable file keeps its previous result, so this
+        never raises.
         """
         for file in self.files:
             now = file_stamps((file.path,))
@@ -93,13 +104,19 @@ class ExpiryMonitor:
         return [one for file in self.files for one in self._validities.get(file, ())]
 
     def problems(self) -> list[tuple[CertificateValidity, str]]:
-        """Return the certificates and revocation lists that have a problem, and describe it."""
+        """Return the certificates and revocation lists with a problem, such as a near expiry.
+
+        Each comes in a pair with a description of its problem.
+        """
         now_s = self._wall_s()
         every = {(one.path, one.name): (one, one.problem(now_s)) for one in self.validities()}
         return [(one, problem) for one, problem in every.values() if problem]
 
     def log_problems(self) -> None:
-        """Log a warning for each problem, at most once a day."""
+        """Warn about each certificate or revocation list that is invalid or expires soon.
+
+        Each is logged at most once a day.
+        """
         now_s = self._wall_s()
         problems = self.problems()
         recently = {
@@ -114,7 +131,10 @@ class ExpiryMonitor:
 
 
 def _read(file: WatchedTlsFile) -> list[CertificateValidity]:
-    """Return the validity periods in a file; raise ValueError if it cannot be read."""
+    """Return the validity period of each certificate or revocation list in a file.
+
+    Raises ValueError if the file cannot be read.
+    """
     port, kind, path = file
     validities: list[CertificateValidity] = []
     if kind == CRL:
@@ -161,9 +181,9 @@ class CertificateRenewer:
     _stored: bytes | None = field(default=None, init=False)
 
     async def run(self) -> None:
-        """Check and renew certificates every 10 s until cancelled.
+        """Every 10 s, warn about expiring certificates and renew those that the server signed.
 
-        Returns at once without TLS files.
+        Returns immediately if the server uses no TLS files.
         """
         loop, retry_at_s = asyncio.get_running_loop(), 0.0
         while self.expiry_monitor.files:
@@ -186,7 +206,10 @@ class CertificateRenewer:
         self.store_ca_bundle()
 
     def store_ca_bundle(self) -> None:
-        """Store the client port's CA unless that is done already; raises DiskFailed."""
+        """Save the client port's CA bundle for `dqlite-py token`, if it has changed.
+
+        Raises DiskFailed if it cannot be written.
+        """
         bundle = self.read_ca_bundle()
         if bundle != self._stored:
             self.save_ca_bundle(bundle)

@@ -98,7 +98,10 @@ def parse_blocks(content: bytes) -> list[PemBlock]:
 
 
 def _label(content: bytes) -> str:
-    """Return the PEM label that fits a DER file; raise ValueError if it is not DER."""
+    """Return the PEM label, such as "CERTIFICATE", that fits the content of a DER file.
+
+    Raises ValueError if the content is not DER.
+    """
     whole = der.first_element(content)
     inner = list(der.iter_elements(whole.content))
     tags = [one.tag for one in inner]
@@ -202,7 +205,10 @@ FileStamps = tuple[tuple[int, ...] | None, ...]
 
 
 def file_stamps(paths: Iterable[str]) -> FileStamps:
-    """Return a fingerprint of each file's metadata to detect changes; None if it is missing."""
+    """Return a fingerprint of each file's metadata, to detect changes.
+
+    A missing file's fingerprint is None.
+    """
     stamps: list[tuple[int, ...] | None] = []
     for path in paths:
         try:

@@ -31,12 +31,13 @@ ORGANISATION = "dqlite-py"
 def ensure_key_pair(
     directory: str, name: str, hosts: Sequence[str], *, validity_years: int, now: datetime
 ) -> tuple[str, str]:
-    """Return the paths ``NAME.crt`` and ``NAME.key`` of a self-signed pair, creating it if needed.
+    """Create a self-signed ``NAME.crt`` and its ``NAME.key`` if needed, and return both paths.
 
-    An existing pair is kept if it matches ``hosts`` and is valid for 30 more days, or if the clock
-    is not set, so a restart does not change it. New files have mode 0600 and are synced before they
-    are renamed, the key first; a running server reloads them. Raises OSError, and StartRefused for
-    an invalid host name.
+    An existing pair is kept if it matches ``hosts`` and is valid for 30 more days, so a restart
+    does not change it. The dates are not checked while the system clock is unset.
+
+    New files have mode 0600 and are synced before they are renamed, the key first; a running server
+    reloads them. Raises OSError, and StartRefused for an invalid host name.
     """
     certificate_path, key_path = f"{directory}/{name}.crt", f"{directory}/{name}.key"
     if not _is_still_valid(certificate_path, key_path, hosts, now):
