@@ -1,4 +1,7 @@
-"""CRC-32 from the optional ``speed`` extra, which is five times as fast, or else from zlib."""
+"""The CRC-32 function: from the ``deflate`` package if that is installed, and otherwise from zlib.
+
+``deflate`` is five times as fast, and comes with the optional ``speed`` extra.
+"""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ class DqliteError(Exception):
 
 
 def to_wire(error: DqliteError) -> list[Any]:
-    """Return ``[class name, [field values]]`` for sending to another member."""
+    """Serialize an error as ``[class name, [field values]]``, for sending to another member."""
     return [type(error).__name__, [getattr(error, name) for name in error.FIELDS]]
 
 
@@ -69,9 +69,9 @@ class DamagedPage(CorruptFile):
 
 
 class DamagedTail(CorruptFile):
-    """The log's last batch, above the recorded sync watermark, is damaged but not merely torn.
+    """The last batch of writes in the Raft log has a damaged header, not just a torn one.
 
-    It may have been acknowledged, and it may have held a vote: the member must not start.
+    The batch may contain acknowledged entries or a vote, so the member must not start.
     """
 
 
@@ -90,9 +90,10 @@ class DiskFailed(Fatal):
 
 
 class DiskFull(DiskFailed):
-    """The disk or the quota has no space left for a write.
+    """A write failed because the disk is full or the file system's quota is exhausted.
 
-    Callers that can safely repeat or refuse the operation catch it. Uncaught, it stops the replica.
+    Callers that can safely retry or reject the operation catch this error. If it is not caught, the
+    replica stops.
     """
 
     def __str__(self) -> str:
@@ -100,7 +101,7 @@ class DiskFull(DiskFailed):
 
 
 def classify_disk_error(path: str, error: OSError) -> DiskFailed:
-    """Return the error to raise for a write that the operating system has refused."""
+    """Convert a failed write's OSError to DiskFull if space ran out, or else to DiskFailed."""
     kind = DiskFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else DiskFailed
     return kind(path=path, detail=str(error))
 
@@ -122,9 +123,10 @@ class StartRefused(DqliteError):
 
 
 class DataOutOfStep(Fatal, StartRefused):
-    """This member's data is inconsistent with the cluster's, because old copies were restored.
+    """This member's data conflicts with the rest of the cluster.
 
-    This is not a bug. The operator must act as ``reason`` describes.
+    The cause is that an old copy of a data directory was put back, here or on other members. This
+    is not a bug. The operator must act as ``reason`` describes.
     """
 
 
@@ -145,9 +147,10 @@ class InvalidSetting(DqliteError):
 
 
 class MalformedJson(DqliteError):
-    """A request body is not JSON, or does not match its message type. ``reason`` says where.
+    """An HTTP request body is not JSON, or does not match the expected protobuf message.
 
-    Only the JSON gateway raises it, before a request exists.
+    ``reason`` says where the mismatch is. Only the JSON gateway raises this error, while it decodes
+    the body.
     """
 
     FIELDS = ("reason",)
@@ -187,17 +190,21 @@ class PeerFailed(OutcomeUnknown):
 
 
 class SnapshotDamaged(OutcomeUnknown):
-    """A received snapshot differs from what its sender read, and must be created again."""
+    """A snapshot for another member failed a checksum, at its source or in transit.
+
+    The snapshot must be created and sent again.
+    """
 
     FIELDS = ("detail",)
 
 
 # --- the request certainly did not happen ------------------------------------------------------
 class RequestRefused(DqliteError):
-    """The request was rejected and had no effect.
+    """Base class of the errors for a request that was rejected and had no effect.
 
-    ``MAY_BE_STALE`` marks rejections that a leader decides from its applied state alone, without a
-    log entry. The replica's router returns them only after a read barrier has confirmed the leader.
+    ``MAY_BE_STALE`` is true for a rejection that the leader decides from its applied state alone,
+    without committing a log entry. That state may be out of date. Such a request is therefore
+    retried once, after a read barrier has confirmed the leadership, before the error is returned.
     """
 
     MAY_BE_STALE: ClassVar[bool] = False
@@ -216,7 +223,7 @@ class TooManyRequests(RequestRefused):
 
 
 class RequestTooLarge(RequestRefused):
-    """The request, or the pages that it would change, exceed the size limit."""
+    """The request is too large, or it would change too many database pages."""
 
 
 class NotRead(RequestRefused):
@@ -228,7 +235,10 @@ class CopyRefused(RequestRefused):
 
 
 class BatchTooLarge(RequestRefused):
-    """A batch of requests changes more pages than one log entry may hold. Retry with fewer."""
+    """A batch of requests changes more pages than one Raft log entry may hold.
+
+    The caller should retry with fewer requests in the batch.
+    """
 
 
 class StatementFailed(RequestRefused):
@@ -268,7 +278,10 @@ class EmptyKey(RequestRefused):
 
 
 class KeyNotFound(RequestRefused):
-    """A put uses ignore_value or ignore_lease on a missing key, or an operation is empty."""
+    """A put sets ignore_value or ignore_lease, but its key does not exist.
+
+    This is also the error for an operation of a Txn that contains no request.
+    """
 
 
 class ValueProvided(RequestRefused):
@@ -304,31 +317,34 @@ class FutureRevision(RequestRefused):
 
 
 class StreamedOrder(RequestRefused):
-    """RangeStream supports only ascending key order."""
+    """A RangeStream request (a streamed range read) asks for an order other than ascending by key."""
 
 
 class StreamedFilter(RequestRefused):
-    """RangeStream does not support revision filters."""
+    """A RangeStream request (a streamed range read) has a revision filter, which is not supported."""
 
 
 class WatchCanceled(RequestRefused):
-    """A watch that the call depends on was rejected or cancelled."""
+    """A watch that a lock or election request waits on was rejected or cancelled."""
 
 
 class SessionExpired(RequestRefused):
-    """A client's lease expired while it waited for a lock or an election, which deleted its key."""
+    """A client's lease expired while the client waited for a lock or campaigned in an election.
+
+    The expiry deleted the key that held the client's place in the queue.
+    """
 
 
 class ElectionNoLeader(RequestRefused):
-    """The election has no leader."""
+    """An election of etcd's Election API has no leader. This is unrelated to the Raft leader."""
 
 
 class ElectionNotLeader(RequestRefused):
-    """The given leader key does not belong to a current candidate of the election."""
+    """The leader key in a request to etcd's Election API does not belong to a current candidate."""
 
 
 class LeaderKeyMissing(RequestRefused):
-    """An election request lacks the leader key that it requires."""
+    """A request to etcd's Election API lacks the required leader key, which Campaign returns."""
 
 
 class NoSpace(RequestRefused):
@@ -390,7 +406,7 @@ class TooManyLearners(RequestRefused):
 
 
 class UnhealthyCluster(RequestRefused):
-    """Too few members are reachable for this change."""
+    """A membership change was rejected because too few voters are reachable to keep a quorum."""
 
 
 class ConfChangeInProgress(RequestRefused):
@@ -402,7 +418,7 @@ class BadLeaderTransferee(RequestRefused):
 
 
 class UnknownAction(RequestRefused):
-    """The request names an action that does not exist."""
+    """A request, such as Downgrade, has an unknown value in its ``action`` field."""
 
 
 class WrongDowngradeVersion(RequestRefused):
@@ -449,15 +465,25 @@ class AuthenticationFailed(RequestRefused):
 
 
 class ReadInterrupted(DqliteError):
-    """A rollback or a checkpoint interrupted a read, which can be retried."""
+    """A database read was interrupted, for example by a rollback or a checkpoint.
+
+    It can be retried.
+    """
 
 
 class ReadOvertaken(RequestRefused):
-    """A long read was interrupted on every retry, because the write rate is too high."""
+    """A long read was interrupted by concurrent writes, and the server has given up on it.
+
+    Either every retry was interrupted too, or the read cannot be retried because some of its rows
+    were already sent.
+    """
 
 
 class ReadersBusy(DqliteError):
-    """Readers or a checkpoint are still running. They have been interrupted, so retry soon."""
+    """An operation needs a database exclusively, but reads or a checkpoint are still running.
+
+    The reads have been interrupted, so the caller should retry soon.
+    """
 
 
 # The errors of a request while no leader is elected or reachable.

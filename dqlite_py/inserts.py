@@ -41,12 +41,12 @@ _INSERT: Final = re.compile(
 
 
 def merge_inserts(statements: Iterable[str]) -> Iterator[str]:
-    """Merge consecutive INSERTs, and yield statements with the same effect provided that all
-    succeed.
+    """Yield ``statements``, with consecutive INSERTs into one table merged into multi-row INSERTs.
 
-    The last INSERT of a series is not merged, so that ``changes()`` still returns its count
-    afterwards. Immediate foreign keys are checked at the end of a merged statement, so a row may
-    refer to a later row of the same table.
+    The effect is the same as that of the original statements, provided that all of them succeed.
+    The last INSERT of each series stays separate, so that SQLite's ``changes()`` returns the same
+    count afterwards. One difference is that immediate foreign keys are checked at the end of a
+    merged statement, so a row may refer to a later row of the same table.
     """
     series: list[re.Match[str]] = []
     characters = 0

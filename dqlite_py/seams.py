@@ -1,10 +1,10 @@
-"""The four interfaces through which a replica reaches the outside: clock, threads, disk, network.
+"""The interfaces through which a replica uses the clock, threads, the disk and the network.
 
 Code in ``replica``, ``sqlite``, ``journal`` and ``peers`` receives implementations of these
-protocols and never imports ``time``, ``threading``, ``os`` or ``socket``, so the simulator can run
-the same code in a virtual world. Coroutines may use ``asyncio`` (sleep, timeout, Future), because
-the simulator supplies an event loop with virtual time. Randomness comes from a ``random.Random``
-that the composition root passes in.
+protocols, and never imports ``time``, ``threading``, ``os`` or ``socket``. Deterministic simulation
+tests can therefore run the same code with fake implementations. Coroutines may use ``asyncio``
+(sleep, timeout, Future), because the simulator supplies an event loop with virtual time. Randomness
+comes from a ``random.Random`` that is passed in when the replica is created.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ class Random(Protocol):
     """The part of ``random.Random`` that replica code may use."""
 
     def random(self) -> float:
-        """Return a float in [0, 1)."""
+        """Return a random float that is at least 0 and less than 1."""
 
     def randrange(self, start: int, stop: int) -> int:
-        """Return an int in [start, stop)."""
+        """Return a random integer that is at least ``start`` and less than ``stop``."""
 
     def randbytes(self, n: int) -> bytes:
         """Return ``n`` random bytes."""
@@ -44,10 +44,10 @@ class Clock(Protocol):
 
 
 def delay_to_next_multiple(now_s: float, interval_s: float) -> float:
-    """Return the delay until the clock next shows a multiple of ``interval_s``.
+    """Return the seconds from ``now_s`` until the next multiple of ``interval_s``.
 
-    Periodic tasks that sleep this way wake the process together, and the wakeup is most of their
-    cost.
+    Periodic tasks that sleep for this delay all wake up at the same moment. That saves CPU time,
+    because waking the process costs more than the tasks' work.
     """
     left_s = interval_s - now_s % interval_s
     return left_s if left_s > interval_s / 8 else left_s + interval_s  # a timer may fire slightly early
@@ -63,11 +63,12 @@ class Worker(Protocol):
         """
 
     def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Like ``run``, for a job of well under a millisecond that rarely waits for the disk.
+        """Run a very short ``job``, on the calling thread if the worker is idle. Return a future.
 
-        If all earlier jobs have finished and their futures are done, the job may run inline,
-        because a thread switch would take longer than the job. The returned future is then already
-        done.
+        Use this for a job that takes well under a millisecond and rarely waits for the disk,
+        because a thread switch would take longer than the job. The worker is idle if all earlier
+        jobs have finished and their futures are done. The job may then run inline, and the returned
+        future is already done. Otherwise the job is queued as by ``run``.
         """
 
     def close(self) -> None:
@@ -81,7 +82,7 @@ class WorkerFactory(Protocol):
         """Return a new worker whose thread is called ``name``."""
 
     def call_on_loop(self, callback: Callable[[], None]) -> None:
-        """Schedule ``callback`` on the event loop. Call this from inside a running job."""
+        """Schedule ``callback`` on the event loop, from a job that is running on a worker thread."""
 
 
 class DiskFile(Protocol):
@@ -94,7 +95,7 @@ class DiskFile(Protocol):
         """Write all of ``data`` at ``offset``; durable only after ``fdatasync``."""
 
     def fdatasync(self) -> None:
-        """Make written data, and the length needed to read it, durable."""
+        """Flush the written data and the file's length to disk, as the system call fdatasync does."""
 
     def truncate(self, length: int) -> None:
         """Set the file's length; durable only after ``fdatasync``."""
@@ -110,13 +111,19 @@ class Disk(Protocol):
     """A file system. Paths are plain strings. All calls block; errors are ``OSError``."""
 
     def open(self, path: str, *, create: bool = False) -> DiskFile:
-        """Open for reading and writing; with ``create`` the file must not exist yet (mode 0600)."""
+        """Open the file ``path`` for reading and writing.
+
+        With ``create``, the file must not exist yet, and is created with mode 0600.
+        """
 
     def read(self, path: str) -> bytes:
         """Return the content of a file; raise ``FileNotFoundError`` if it does not exist."""
 
     def rename(self, source: str, target: str) -> None:
-        """Atomically replace ``target``; durable only after ``sync_dir`` of its directory."""
+        """Rename ``source`` to ``target``, atomically replacing any existing file.
+
+        The rename is durable only after ``sync_dir`` of the directory.
+        """
 
     def unlink(self, path: str) -> None:
         """Remove a file; durable only after ``sync_dir``."""
@@ -215,4 +222,7 @@ class Network(Protocol):
         """Open a stream to ``address``; raise ``ConnectionError`` or ``OSError`` on failure."""
 
     async def listen(self, addresses: Sequence[str], accept: Callable[[Stream], Awaitable[None]]) -> Callable[[], None]:
-        """Run ``accept(stream)`` for each inbound connection; return a function to stop."""
+        """Listen on ``addresses``, and run ``accept(stream)`` for each inbound connection.
+
+        Return a function that stops listening.
+        """

@@ -54,12 +54,15 @@ MAX_CACHED_SQL_CHARS = 4096  # longer texts are not cached: a dump has rows of m
 
 
 def statement_pattern(pattern: str) -> re.Pattern[str]:
-    """Compile a case-insensitive pattern that first skips leading white space and comments."""
+    """Compile a case-insensitive regular expression that matches the start of an SQL statement.
+
+    The compiled expression skips leading white space and comments before it matches ``pattern``.
+    """
     return re.compile(f"{SPACES_AND_COMMENTS}(?:{pattern})", re.IGNORECASE | re.DOTALL)
 
 
 def fold_case(name: str) -> str:
-    """Return the form in which SQLite compares names: it ignores the case of ASCII letters only."""
+    """Convert only the ASCII letters of ``name`` to lower case, as SQLite does to compare names."""
     return name.translate(_ASCII_LOWER)
 
 
@@ -71,7 +74,7 @@ def tokens(sql: str) -> Iterator[re.Match[str]]:
 
 
 def is_blank(token: str) -> bool:
-    """Return whether a token is white space or a comment. SQLite also skips a byte order mark."""
+    """Return whether SQLite ignores a token: white space, a comment or a byte order mark."""
     return token.isspace() or token.startswith(("--", "/*", "\ufeff"))
 
 

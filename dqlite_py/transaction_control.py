@@ -47,7 +47,11 @@ class TransactionControl(NamedTuple):
         return sqltext.fold_case(self.savepoint)
 
     def update_savepoints(self, savepoints: list[str]) -> None:
-        """Update the keys of the open savepoints, oldest first, after this statement succeeded."""
+        """Apply this SAVEPOINT, RELEASE or ROLLBACK TO statement to the list of open savepoints.
+
+        ``savepoints`` holds their case-folded names, oldest first, and is modified in place. Call
+        this after the statement has succeeded.
+        """
         key = self.savepoint_key
         if self.verb == "SAVEPOINT":
             savepoints.append(key)
@@ -59,7 +63,10 @@ class TransactionControl(NamedTuple):
 
 
 def parse_transaction_control(sql: str) -> TransactionControl | None:
-    """Parse transaction control. Returns None for other statements and for syntax errors."""
+    """Parse a BEGIN, COMMIT, ROLLBACK, SAVEPOINT or RELEASE statement.
+
+    Return None for any other statement, and for a syntax error.
+    """
     if not TRANSACTION_CONTROL_START.match(sql):
         return None
     tokens = (token.group() for token in TOKEN.finditer(sql))

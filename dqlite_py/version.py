@@ -57,7 +57,11 @@ def _read_text(*path: str | os.PathLike[str]) -> str:
 
 
 def _running_version() -> str:
-    """Return the running code's version, preferring the checkout to the installation record."""
+    """Return the version of the running code.
+
+    It comes from the Git checkout if the code runs from one, and otherwise from the installed
+    package's metadata.
+    """
     version = source_version()
     return installed_version(SOURCE_ROOT) if version == RELEASE else version
 
@@ -65,7 +69,7 @@ def _running_version() -> str:
 def installed_version(directory: str | os.PathLike[str]) -> str:
     """Return the version of the package installed in ``directory``, from its .dist-info name.
 
-    ``importlib.metadata`` would give the same result, but add a tenth to the start time.
+    ``importlib.metadata`` would give the same result, but importing it makes startup 10 % slower.
     """
     try:
         records = [one for one in os.listdir(directory) if one.endswith(".dist-info")]

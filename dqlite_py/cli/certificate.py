@@ -193,7 +193,11 @@ def issue_command(user: str, output_dir: str | None, days: int, cert_dir: str, d
 
 
 def _audit_issued(urls: Sequence[str], data_dir: str, **fields: str) -> None:
-    """Log an issued certificate on a server, and warn if it would have full access."""
+    """Record in a server's audit log that a user's certificate was issued.
+
+    Print a warning if the certificate can read and write everything, because the cluster does not
+    authenticate clients by certificate. Also warn if no server could be queried.
+    """
     danger = "this certificate can read and write everything, including Kubernetes' data"
     try:
         token = _token(data_dir)

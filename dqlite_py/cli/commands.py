@@ -1,4 +1,7 @@
-"""The click command tree, which handles every command line except one that starts a server."""
+"""The top-level click group of ``dqlite-py``, and the table of its subcommands.
+
+Click handles every command line except one that starts a server.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +82,10 @@ def dqlite_py() -> None:
 
 
 def run_command(arguments: Sequence[str] | None) -> int:
-    """Run a command and return its exit code. click's errors are printed, all others propagate."""
+    """Run the command line ``arguments`` through click, and return the exit code.
+
+    Click's own exceptions are printed on standard error. All other exceptions propagate.
+    """
     try:
         result = dqlite_py.main(
             args=None if arguments is None else list(arguments), prog_name="dqlite-py", standalone_mode=False

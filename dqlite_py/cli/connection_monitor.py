@@ -1,4 +1,8 @@
-"""Feedback while the SQL driver retries unreachable servers, and an early end if that is futile."""
+"""Monitoring of the SQL driver while it retries unreachable servers.
+
+The user gets a "still trying" notice. If no server can be reached, the command fails early instead
+of waiting for the driver's timeout.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +28,12 @@ RESTART_GRACE_S: Final = 6.0  # for servers that have responded before
 
 @contextmanager
 def monitor_first_connection(targets: Sequence[ServerTarget], give_up: Callable[[], None]) -> Iterator[None]:
-    """Print a notice while the driver looks for a server, and abort if none can be reached.
+    """Monitor the SQL driver's first connection to a server during the ``with`` block.
 
-    The driver keeps retrying, because a server may be starting or electing a leader. If probes show
-    that no target can respond, ``give_up`` is called on another thread and must make the driver's
-    call fail. The block then raises CallRefused with a diagnosis for each of ``targets``.
+    The driver keeps retrying, because a server may be starting or electing a leader. Meanwhile, a
+    thread prints a notice and probes the servers in ``targets``. If none of them can respond, the
+    thread calls ``give_up``, which must make the driver's call fail. The block then raises
+    CallRefused with a diagnosis for each server.
     """
     finished, began_s = threading.Event(), time.monotonic()
     obstacles: list[FailureDiagnosis] = []
@@ -63,12 +68,13 @@ def monitor_first_connection(targets: Sequence[ServerTarget], give_up: Callable[
 def monitor_connection_loss(
     targets: Sequence[ServerTarget], current_servers: Callable[[], FailoverClient | None]
 ) -> Iterator[None]:
-    """Print a notice if servers become unreachable during a request, and abort if they stay so.
+    """Abort the SQL driver's requests in the ``with`` block if all servers stay unreachable.
 
-    ``current_servers`` returns the driver's server list. A request to a live server may take any
-    time. If no target is reachable for ``RESTART_GRACE_S``, the driver is interrupted. The block
-    then raises CallRefused with a diagnosis for each of ``targets``, and says whether a write may
-    have happened.
+    ``current_servers`` returns the driver's client for the cluster. A request to a live server may
+    take any time. If the servers in ``targets`` become unreachable, a notice is printed. If they
+    stay unreachable for ``RESTART_GRACE_S``, the driver is interrupted. The block then raises
+    CallRefused. Its message has a diagnosis for each server, and says whether a write may have
+    happened.
     """
     finished = threading.Event()
     obstacles: list[FailureDiagnosis] = []

@@ -84,9 +84,10 @@ RENEW_CERTIFICATE_ADVICE: Final = "put a new one into the files of --cert-file a
 
 @dataclass(frozen=True, slots=True)
 class FailureDiagnosis:
-    """Why calls to a server fail, and what to do about it. The texts are empty if unknown.
+    """The cause of failed calls to a server, and a remedy for the user.
 
-    ``is_permanent`` is true if the address itself is wrong, so that waiting is pointless.
+    ``cause`` and ``remedy`` are empty if unknown. ``is_permanent`` is true if the server's address
+    is wrong, so that retrying is pointless.
     """
 
     cause: str = ""
@@ -137,9 +138,10 @@ def fetch_server_certificate(target: ServerTarget) -> CertificateInfo | None:
 
 
 def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
-    """Probe ``target`` after a failed connection, and return the cause, which may be empty.
+    """Probe the server ``target`` to find out why a connection to it failed.
 
-    Blocks for up to a few seconds.
+    The diagnosis has an empty ``cause`` if the probe finds no problem. Blocks for up to a few
+    seconds.
     """
     try:
         _connect(target).close()
@@ -172,7 +174,10 @@ def _is_default_local(target: ServerTarget) -> bool:
 
 
 def _is_witness_here() -> bool:
-    """Return whether a witness responds on this machine's default metrics port."""
+    """Return whether this machine runs a witness: a member that votes but serves no clients.
+
+    This probes the default metrics port on localhost.
+    """
     try:
         with socket.create_connection(("localhost", DEFAULT_METRICS_PORT), PROBE_TIMEOUT_S) as stream:
             return bool((_fetch_version_page(stream) or {}).get("witness"))
@@ -181,7 +186,7 @@ def _is_witness_here() -> bool:
 
 
 def _diagnose_plaintext(target: ServerTarget) -> FailureDiagnosis:
-    """Diagnose a port that does not use TLS."""
+    """Find out why connecting to ``target`` failed, given that its port does not use TLS."""
     wrong = _wrong_port(replace(target, tls=None))
     if target.tls is not None and not wrong.cause:
         return FailureDiagnosis("it does not speak TLS", f"write {_url(target, 'http')}", is_permanent=True)
@@ -189,7 +194,7 @@ def _diagnose_plaintext(target: ServerTarget) -> FailureDiagnosis:
 
 
 def _diagnose_tls(target: ServerTarget) -> FailureDiagnosis:
-    """Diagnose a port that uses TLS."""
+    """Find out why connecting to ``target`` failed, given that its port uses TLS."""
     if target.tls is None:
         url = _url(target, "https")
         remedy = f"it needs {url}, and --cacert FILE with its authority"
@@ -211,7 +216,11 @@ def _diagnose_tls(target: ServerTarget) -> FailureDiagnosis:
 
 
 def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
-    """Return a diagnosis if the port is a peer port, a metrics port or another program's."""
+    """Check whether ``target`` is a peer port, a metrics port or another program's port.
+
+    Return a diagnosis that says which, or an empty diagnosis if the port speaks HTTP/2, as a client
+    port does.
+    """
     with _opened(target, verify=False, protocol="h2") as stream:
         if _speaks_http2(stream):
             return FailureDiagnosis()
@@ -231,7 +240,10 @@ def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
 
 
 def _is_peer_port(target: ServerTarget) -> bool:
-    """Return whether this is a peer port. One that requires certificates is not detected."""
+    """Return whether ``target`` is a peer port, on which members connect to each other.
+
+    A peer port that requires a client certificate is not detected.
+    """
     # Imported lazily: loads the driver.
     from dqlite_py.client.grpc_transport import PEER_HANDSHAKE_PROBE, PEER_REJECTION_PREFIX
 
@@ -277,7 +289,8 @@ def _connect(target: ServerTarget) -> socket.socket:
 def _opened(target: ServerTarget, *, verify: bool, protocol: str = "http/1.1") -> Iterator[socket.socket]:
     """Yield a socket that is connected to the server, with TLS if ``target`` uses it.
 
-    Raises UntrustedServer if the TLS handshake fails, and StartRefused for an unusable file.
+    Raises UntrustedServer if the TLS handshake fails, and StartRefused if a certificate or key file
+    is unusable.
     """
     with _connect(target) as raw:
         if target.tls is None:
@@ -293,7 +306,10 @@ def _opened(target: ServerTarget, *, verify: bool, protocol: str = "http/1.1") -
 
 
 def _speaks_http2(stream: socket.socket) -> bool:
-    """Return whether the server's first frame is SETTINGS. Source: RFC 9113 section 3.4."""
+    """Return whether the server speaks HTTP/2, which it shows by sending a SETTINGS frame first.
+
+    Source: RFC 9113 section 3.4.
+    """
     try:
         stream.sendall(frames.PREFACE + frames.encode_frame(frames.SETTINGS, 0, 0))
         with stream.makefile("rb") as response:
@@ -329,7 +345,11 @@ def _certificate(stream: socket.socket) -> CertificateInfo:
 
 
 def _fetch_version_page(stream: socket.socket) -> dict[str, Any] | None:
-    """Return the JSON object at /version: empty for any other response, None for no response."""
+    """Send ``GET /version`` on ``stream``, and return the JSON object in the response.
+
+    Return an empty dict if the response is not a JSON object, and None if there is no HTTP
+    response.
+    """
     connection = http.client.HTTPConnection("localhost", timeout=PROBE_TIMEOUT_S)
     connection.sock = stream
     try:

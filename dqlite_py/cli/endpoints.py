@@ -63,7 +63,7 @@ class ClientTlsOptions:
         return bool(self.cacert or self.cert or self.insecure_skip_verify)
 
     def files(self) -> TlsFiles:
-        """Return the certificate, key and CA paths in the form that ``system.tls`` takes."""
+        """Return the paths of the certificate, key and CA files as a ``TlsFiles``."""
         return TlsFiles(self.cert, self.key, self.cacert)
 
 
@@ -82,11 +82,12 @@ class ServerTarget:
         return self.address
 
     def open_channel(self) -> grpc.Channel:
-        """Return a new grpcio channel, which the caller must close.
+        """Return a new grpcio channel to this server, which the caller must close.
 
-        grpcio always verifies the server. To skip verification, the server's certificate is fetched
-        first and trusted as its own CA. Raises CallRefused for an unusable file, or if the server
-        does not support TLS.
+        grpcio has no option to skip the verification of a server. For
+        ``--insecure-skip-tls-verify``, the server's certificate is therefore fetched first and
+        trusted as its own CA. Raises CallRefused if a TLS file is unusable, or if the server does
+        not support TLS.
         """
         name = f"unix:{self.address}" if self.is_unix else self.address
         options: list[tuple[str, Any]] = [
@@ -116,9 +117,11 @@ class ServerTarget:
         return grpc.secure_channel(name, credentials, options=options)
 
     def driver_transport(self) -> Transport:
-        """Return a transport for the SQL driver. Raises CallRefused if a TLS file is unusable.
+        """Return a gRPC transport through which the SQL driver reaches this server.
 
-        It matches host names and waits as grpcio does, so that all commands reach the same servers.
+        The transport uses the same host name verification and timeouts as the grpcio channels of
+        the other commands, so that all commands reach the same servers. Raises CallRefused if a TLS
+        file is unusable.
         """
         # Imported lazily: most commands do not need the driver.
         from dqlite_py.client.grpc_transport import GrpcTransport, TransportTimeouts
@@ -177,7 +180,10 @@ _USER_OPTION = click.option(
 
 
 def endpoint_options(function: F) -> F:
-    """Decorate a command with ``connection_options`` and with ``-o``, passed as ``output``."""
+    """Add ``--endpoints``, the TLS options, ``--user`` and ``--output`` to a click command.
+
+    The command receives the arguments ``endpoints``, ``tls`` and ``output``.
+    """
     output: Any = click.option(
         "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True, help="How to print."
     )
@@ -185,10 +191,10 @@ def endpoint_options(function: F) -> F:
 
 
 def connection_options(function: F) -> F:
-    """Decorate a command with ``--endpoints``, the TLS options and ``--user``.
+    """Add ``--endpoints``, the TLS options and ``--user`` to a click command.
 
-    The command receives ``endpoints`` and ``tls`` options. The user is stored in click's
-    context, where ``current_credentials`` finds it.
+    The command receives the arguments ``endpoints`` and ``tls``. The user name and password are
+    stored in click's context, where ``current_credentials`` finds them.
     """
 
     @wraps(function)
@@ -242,7 +248,11 @@ def _prompt_for_password() -> str:
 
 
 def has_endpoints_option() -> bool:
-    """Return whether the running command has ``--endpoints``; some take a URL argument instead."""
+    """Return whether the running command has an ``--endpoints`` option.
+
+    Some commands take the server's URL as an argument instead, so their messages must not mention
+    the option.
+    """
     context = click.get_current_context(silent=True)
     return context is None or any(one.name == "endpoints" for one in context.command.params)
 

@@ -1,7 +1,7 @@
-"""Parsing of the flags of ``dqlite-py server`` in Go's syntax, as etcd does, instead of POSIX's.
+"""A parser for the flags of ``dqlite-py server``, which follow Go's syntax as etcd's do.
 
-``-name`` equals ``--name``. The word after a flag is its value even if it begins with a dash,
-unless it is a known flag. A boolean flag takes a value only after ``=``.
+``-name`` equals ``--name``. The word after a flag is the flag's value, even if the word begins with
+a dash, unless the word is itself a known flag. A boolean flag takes a value only after ``=``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ def known_flags() -> dict[str, bool]:
 
 
 def commands_flags() -> dict[str, bool]:
-    """Return ``known_flags`` plus the flags of ``dqlite-py server`` that are not settings."""
+    """Return all flag names of ``dqlite-py server``, each mapped to whether the flag is boolean.
+
+    These are the flags of the settings, plus ``--config-file`` and ``--check-config``.
+    """
     return {**known_flags(), "config-file": False, "check-config": True}
 
 
@@ -67,7 +70,11 @@ def as_options(arguments: Sequence[str], is_switch: Mapping[str, bool]) -> list[
 
 
 def _remedy(word: str, options: Sequence[str], is_switch: Mapping[str, bool]) -> str:
-    """Return advice for a stray ``word``. ``options`` are the flags that were parsed before it."""
+    """Return a hint for the error about ``word``, an argument that is neither a flag nor a value.
+
+    ``options`` are the flags that were parsed before ``word``. The hint is empty if the mistake is
+    not a common one.
+    """
     name, _, value = options[-1].removeprefix("--").partition("=") if options else ("", "", "")
     if is_switch.get(name) and word.lower() in ("true", "false"):
         return f"; write --{name}={word}"
@@ -85,7 +92,10 @@ def _is_flag(word: str, is_switch: Mapping[str, bool]) -> bool:
 
 
 def values(options: Sequence[str]) -> dict[str, str] | None:
-    """Convert the result of ``as_options`` to keyword arguments; None for --help or --version."""
+    """Convert flags of the form ``--name=value`` to a dict of keyword arguments.
+
+    Dashes in a name become underscores. Return None if the flags include --help or --version.
+    """
     if not set(options).isdisjoint(INFO_FLAGS.values()):
         return None
     pairs = (option.removeprefix("--").partition("=") for option in options)

@@ -1,8 +1,9 @@
-"""The server's log: one line per event, as text or (``--log-format=json``) as JSON.
+"""The server's log output: one line per event, as text or (``--log-format=json``) as JSON.
 
-A slow reader never blocks the server. A line is written immediately if that cannot block, so a
-killed process loses none. Otherwise it is queued for a thread, up to a limit. The number of dropped
-lines is logged once writing works again.
+A slow reader of the output never blocks the server. A line is written immediately if the write
+cannot block, so that the line survives if the process is killed. Otherwise the line goes into a
+bounded queue that a thread writes out. If the queue is full, lines are dropped, and their number is
+logged once writing works again.
 """
 
 from __future__ import annotations
@@ -100,7 +101,11 @@ def _line_handlers() -> list[NonBlockingLogHandler]:
 
 
 def _open_standard_streams() -> None:
-    """Open /dev/null for closed standard streams, or a database could get their descriptor."""
+    """Open /dev/null in place of standard input, output or error if any of them is closed.
+
+    Otherwise a database file could later get that descriptor number, and log lines would overwrite
+    its data.
+    """
     for stream in (0, STDOUT, STDERR):
         try:
             os.fstat(stream)
@@ -147,7 +152,10 @@ class NonBlockingLogHandler(logging.Handler):
         self._thread: threading.Thread | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write the record, queue it, or count it as dropped."""
+        """Write a log record immediately if that cannot block, and otherwise queue it.
+
+        If the queue is full or the write fails, count the record as dropped.
+        """
         try:
             text = self.format(record)
         except Exception as error:  # a faulty log call; its raw arguments are still useful
@@ -225,7 +233,7 @@ class NonBlockingLogHandler(logging.Handler):
         return True
 
     def _drain_queue(self) -> None:
-        """(log thread) Write queued lines until the queue is empty."""
+        """Write queued lines until the queue is empty. Runs on the handler's background thread."""
         while True:
             with self._changed:
                 if not self._queue:

@@ -28,9 +28,10 @@ CORRUPTION_ADVICE: Final = (
 
 
 def print_error(text: str, *, behind: str = "") -> None:
-    """Print a one-line error on standard error, if that is open.
+    """Print a one-line error message on standard error, unless standard error is closed.
 
-    This imports nothing, because a server may exit long after an upgrade replaced its files.
+    This function imports no module, because an upgrade may have replaced the package's files while
+    the server was running.
     """
     if sys.stderr is not None:  # otherwise print would use standard output
         line = escape_controls(" ".join(text.split()))
@@ -38,9 +39,10 @@ def print_error(text: str, *, behind: str = "") -> None:
 
 
 def parse_server_flags(words: Sequence[str]) -> dict[str, str] | None:
-    """Return the flags of a command line that starts a server, or None if click must handle it.
+    """Return the parsed flags if ``words`` is a valid command line that starts a server.
 
-    Avoiding click saves a server 1.6 MB of memory and 5 % of its startup time.
+    Return None for any other command line, which click must then handle. Not importing click saves
+    a server 1.6 MB of memory and 5 % of its startup time.
     """
     if words[:1] != ["server"] or COMPLETION_ENV_VARIABLE in os.environ:
         return None

@@ -34,10 +34,17 @@ class RoffFormatter(click.HelpFormatter):
         self.write(f".SH {_roff(heading.upper())}\n")
 
     def write_paragraph(self) -> None:
-        """Write nothing, because ``write_text`` begins each paragraph with a macro."""
+        """Do nothing: a man page needs no blank line between paragraphs.
+
+        ``write_text`` begins each paragraph with roff's paragraph macro instead.
+        """
 
     def write_text(self, text: str) -> None:
-        r"""Write paragraphs; those that begin with \b keep their lines."""
+        r"""Write help text as roff paragraphs.
+
+        A paragraph that begins with click's no-rewrap marker (a backspace character) keeps its line
+        breaks.
+        """
         for paragraph in re.split(r"\n\s*\n", text.strip()):
             kept = paragraph.startswith("\b")
             lines = [_roff(line.strip()) for line in paragraph.lstrip("\b\n").splitlines()]

@@ -123,7 +123,11 @@ def promote_command(member: str, endpoints: str, tls: ClientTlsOptions, output: 
 
 
 def membership_role(member: rpc_pb2.Member) -> str:
-    """Return ``voter``, ``learner`` or ``witness``. The member list does not show the leader."""
+    """Return a member's role in the cluster's membership: ``voter``, ``learner`` or ``witness``.
+
+    A witness votes but stores no databases. The leader counts as a voter, because etcd's member
+    list does not identify it.
+    """
     return "learner" if member.isLearner else "witness" if member.isWitness else "voter"
 
 
@@ -148,7 +152,10 @@ def describe_fault_tolerance(members: Sequence[rpc_pb2.Member]) -> str:
 
 
 def server_flags_for(name: str, added: rpc_pb2.MemberAddResponse) -> list[str]:
-    """Return the flags for a newly added member's server, like the variables etcdctl prints."""
+    """Return the flags with which to start the server of a newly added member.
+
+    They correspond to the environment variables that ``etcdctl member add`` prints.
+    """
     own = ",".join(added.member.peerURLs)
     everybody = [
         f"{name if one.ID == added.member.ID else one.name}={url}"
@@ -168,7 +175,8 @@ def server_flags_for(name: str, added: rpc_pb2.MemberAddResponse) -> list[str]:
 def format_server_command(flags: Sequence[str]) -> str:
     """Return a shell command that starts a server with ``flags``, one flag per line.
 
-    A list that is too wide for a terminal continues in the first column, so the shell rejoins it.
+    A flag that is too wide for a terminal is split after its commas. Its continuation lines are not
+    indented, so that the shell reads them as one word.
     """
     words = []
     for flag in flags:

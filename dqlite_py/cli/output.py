@@ -17,7 +17,10 @@ WRAPPED_INDENT: Final = 2  # of a column that is moved below its row
 
 
 def print_rows(rows: Sequence[dict[str, Any]], output: str, optional: Collection[str] = ()) -> None:
-    """Print ``rows`` in the format ``json``, or ``table`` as ``print_table`` does."""
+    """Print ``rows`` as JSON if ``output`` is ``json``, and otherwise as an aligned table.
+
+    A table omits the columns named in ``optional`` if they do not fit the terminal.
+    """
     if output == "json":
         click.echo(json.dumps(list(rows), indent=2))
     else:
@@ -25,10 +28,11 @@ def print_rows(rows: Sequence[dict[str, Any]], output: str, optional: Collection
 
 
 def print_table(rows: Sequence[Mapping[str, Any]], *, optional: Collection[str] = ()) -> None:
-    """Print ``rows``, which all have the same keys, to fit the terminal, or 80 columns in a pipe.
+    """Print ``rows`` as a table that fits the terminal's width, or 80 columns in a pipe.
 
-    Columns in ``optional`` are shown, in order of priority, only if they fit. If the other columns
-    do not fit, the widest move to separate lines below their row. Nothing is truncated, and control
+    All rows must have the same keys, which become the column headings. The columns named in
+    ``optional``, most important first, are shown only if they fit. If the required columns do not
+    fit, the widest ones move to separate lines below their row. Nothing is truncated, and control
     characters are escaped.
     """
     for line in table_lines(rows, shutil.get_terminal_size().columns, optional):
@@ -36,7 +40,10 @@ def print_table(rows: Sequence[Mapping[str, Any]], *, optional: Collection[str] 
 
 
 def table_lines(rows: Sequence[Mapping[str, Any]], width: int, optional: Collection[str] = ()) -> Iterator[str]:
-    """Yield the lines of ``print_table`` for a terminal of ``width`` columns."""
+    """Format ``rows`` as an aligned table that is ``width`` characters wide, and yield its lines.
+
+    See ``print_table`` for what happens to columns that do not fit.
+    """
     if not rows:
         return
     widths = {
@@ -57,7 +64,12 @@ def table_lines(rows: Sequence[Mapping[str, Any]], width: int, optional: Collect
 def _arrange_columns(
     widths: Mapping[str, int], max_width: int, optional: Collection[str]
 ) -> tuple[list[str], list[str]]:
-    """Return the columns that are printed side by side, and those that move below their row."""
+    """Decide how a table's columns fit into ``max_width`` characters.
+
+    Return two lists of column names: the columns that are printed side by side, and the columns
+    that get separate lines below each row. A column in ``optional`` that does not fit is in neither
+    list.
+    """
     chosen = [name for name in widths if name not in optional]
 
     def free_width(names: Collection[str]) -> int:

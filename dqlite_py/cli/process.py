@@ -72,7 +72,12 @@ def run_server(config_file: str | None = None, check_config: str | None = None, 
 
 
 def _run(config: ServerConfig, given: dict[str, Any], path: str | None, in_file: dict[str, Any]) -> int:
-    """Run the server, the witness or the reset. See ``reload_settings`` for the arguments."""
+    """Set up logging, do what ``config`` selects, and return the exit code.
+
+    This runs a server, or runs a witness (a member that only votes), or performs
+    ``--cluster-reset``. ``given`` holds the command line's flags, ``path`` names the settings file,
+    if any, and ``in_file`` is that file's content.
+    """
     set_up_logging(config.observability)
     log.info("dqlite-py", extra={"version": PRODUCT_VERSION, "serves_etcd": SERVER_VERSION})
     # systemd's watchdog kills a hung server with SIGABRT, and this prints where it hung.
@@ -111,9 +116,10 @@ def read_settings_file(path: str) -> dict[str, Any]:
 
 
 async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
-    """Run a server that owns this process, until SIGTERM or SIGINT.
+    """Run a server until SIGTERM or SIGINT, and return its exit code.
 
-    The result and the errors are those of ``serve_until_stopped``.
+    This also changes process-wide state, such as signal handlers, the descriptor limit and the
+    garbage collector's settings. Errors of ``serve_until_stopped`` propagate.
     """
     _free_import_state()
     gc.freeze()  # exclude the imported objects from garbage collection
@@ -146,9 +152,10 @@ def _log_failure(task: asyncio.Future[None]) -> None:
 
 
 async def _exit_despite_statements(stop: asyncio.Event) -> None:
-    """End the process if an SQL statement that SQLite cannot interrupt holds up its shutdown.
+    """Force the process to exit if an SQL statement is still running shortly after ``stop`` is set.
 
-    This is as safe as a crash: everything that was acknowledged is in the log.
+    SQLite cannot interrupt every statement. Exiting loses no data, because every acknowledged write
+    is in the Raft log.
     """
     await stop.wait()
     await asyncio.sleep(ARCHIVE_FLUSH_DEADLINE_S + STATEMENT_EXIT_GRACE_S)
@@ -189,7 +196,11 @@ def reload_settings(given: Mapping[str, Any], path: str | None, before: Mapping[
 
 
 def _tune_gc_after_start() -> None:
-    """Freeze the objects that startup created, and make garbage collections less frequent."""
+    """Reduce the cost of Python's garbage collection once the server has started.
+
+    Exclude the objects created so far from collections (``gc.freeze``), and make collections less
+    frequent.
+    """
     gc.collect()
     gc.freeze()
     memory.trim_heap()
@@ -201,9 +212,10 @@ def _tune_gc_after_start() -> None:
 
 
 def find_stop_reason(error: BaseException) -> DqliteError | None:
-    """Return the StartRefused or Fatal error inside ``error``, or None if ``error`` is a bug.
+    """Return the expected error that explains why the server stopped, or None if it hit a bug.
 
-    InvariantBroken counts as a bug, so that its traceback is printed.
+    An expected error is a StartRefused or a Fatal: either ``error`` itself, or a member of it if it
+    is an exception group. InvariantBroken counts as a bug, so that its traceback is printed.
     """
     if isinstance(error, BaseExceptionGroup):
         reasons = [find_stop_reason(inner) for inner in error.exceptions]
@@ -280,7 +292,11 @@ class ServerProcess:
         return f"{member} serves as {role}, {len(replica.members())} members"
 
     def etcd_activity(self) -> tuple[int, int] | None:
-        """Return a value that changes whenever keys are written, or read from this server."""
+        """Return etcd's current revision and this server's count of range requests.
+
+        The CPU throttle for SQL compares successive results to detect whether etcd clients are
+        active. Return None if the server has not opened its data yet.
+        """
         if self._server is None:
             return None
         keys = self._server.services.kv_service

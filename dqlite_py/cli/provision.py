@@ -1,7 +1,9 @@
-"""The program that `install.sh` runs to write a machine's certificates.
+"""The program that `install.sh` runs to write a machine's TLS certificates.
 
-If the machine needs the CA of a server that is not running yet, it gets placeholders and a pending
-file. The service then runs this program with ``--resume`` before each start, as root.
+A joining machine needs the cluster's CA from another server, which may not be running yet. In that
+case this program writes placeholder certificates, and saves its arguments in a file. Before each
+start, the systemd service runs this program as root with ``--resume``, which replaces any
+placeholders.
 """
 
 from __future__ import annotations
@@ -101,7 +103,11 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
 
 
 def _resume(directory: str) -> None:
-    """Retry a deferred provisioning. With --initial-cluster, wait for a server indefinitely."""
+    """Fetch this machine's certificates, if install.sh could not because no server was reachable.
+
+    With --initial-cluster, wait for a server indefinitely. With --server, give up after
+    ``MAX_JOIN_ATTEMPTS``.
+    """
     try:
         with open(os.path.join(directory, CERTIFICATES_PENDING_FILE)) as file:
             arguments = json.load(file)

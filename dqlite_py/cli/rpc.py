@@ -21,9 +21,9 @@ CALL_TIMEOUT_S = 5.0
 
 
 def bind_method(make_stub: Callable[..., Any], request: Message) -> Any:
-    """Return a stub for the gRPC method that the type of ``request`` is named after.
+    """Return a gRPC stub for the method that takes ``request``, such as Put for a PutRequest.
 
-    ``make_stub`` is a method of a channel, such as ``unary_unary``.
+    ``make_stub`` is the channel's method that creates the stub, such as ``channel.unary_unary``.
     """
     name = request.DESCRIPTOR.name.removesuffix("Request")
     services: Any = request.DESCRIPTOR.file.services_by_name.values()
@@ -34,9 +34,10 @@ def bind_method(make_stub: Callable[..., Any], request: Message) -> Any:
 
 
 class ServerCallFailed(CallRefused):
-    """A call to one server failed, with the error's text and any advice for the user.
+    """A gRPC call to one server failed. ``cause`` says why, and ``remedy`` advises the user.
 
-    ``is_unimplemented`` is true if the server lacks the method, as etcd or an older version may.
+    ``is_unimplemented`` is true if the server does not implement the method. This can happen with
+    etcd, or with an older version of dqlite-py.
     """
 
     def __init__(self, target: ServerTarget, cause: str, remedy: str = "", *, is_unimplemented: bool = False) -> None:
@@ -66,9 +67,10 @@ class ServerConnection:
         self._channel.close()
 
     def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S) -> Any:
-        """Make the unary call that ``request`` belongs to, logging in first if needed.
+        """Send ``request`` to the unary gRPC method for its message type, and return the response.
 
-        Raises ServerCallFailed with the server's message, or with the reason why it is unreachable.
+        Logs in first if needed. Raises ServerCallFailed with the server's error message, or with
+        the reason why the server is unreachable.
         """
         try:
             self._log_in(timeout_s)
@@ -77,7 +79,10 @@ class ServerConnection:
             raise _call_error(error, self.target) from None
 
     def call_streaming(self, request: Message) -> Iterator[Any]:
-        """Yield the responses of a server-streaming call, without a timeout. Raises as ``call``."""
+        """Make a server-streaming call without a timeout, and yield its responses.
+
+        Raises ServerCallFailed if the call fails.
+        """
         stub = bind_method(self._channel.unary_stream, request)
         try:
             self._log_in(CALL_TIMEOUT_S)
@@ -113,10 +118,12 @@ def _call_error(error: Any, target: ServerTarget) -> ServerCallFailed:
 
 
 def call_first_available(targets: list[ServerTarget], request: Message) -> tuple[ServerTarget, Any]:
-    """Call ``targets`` in order, and return the first that succeeds, with its response.
+    """Send ``request`` to each server in turn until one succeeds.
 
-    Use this only for idempotent requests. If all fail, raises CallRefused, and prefers a server's
-    own error to a refused connection.
+    Return that server and its response.
+
+    Use this only for idempotent requests. Raises CallRefused if all servers fail. The exception
+    then reports "connection refused" only if no server failed in a more informative way.
     """
     refused: CallRefused | None = None
     for target in targets:
@@ -130,16 +137,20 @@ def call_first_available(targets: list[ServerTarget], request: Message) -> tuple
 
 
 def fetch_members(targets: list[ServerTarget]) -> tuple[ServerTarget, list[rpc_pb2.Member]]:
-    """Return the server that responded, and its linearizable member list sorted by id."""
+    """Fetch the member list with a linearizable read from the first of ``targets`` that responds.
+
+    Return that server, and the members sorted by id.
+    """
     target, response = call_first_available(targets, rpc_pb2.MemberListRequest(linearizable=True))
     return target, sorted(response.members, key=lambda member: member.ID)
 
 
 def find_member(targets: list[ServerTarget], text: str) -> tuple[ServerTarget, rpc_pb2.Member]:
-    """Return the server that responded, and the member with this name or hexadecimal id.
+    """Look up the member whose name or hexadecimal id is ``text``.
 
-    Raises CallRefused if there is no unique match or no server responds. In the latter case, raises
-    UsageError instead if ``text`` is not a valid id.
+    Return the server that supplied the member list, and the member. Raises CallRefused if no member
+    or several members match. If no server responds, raises CallRefused if ``text`` is a valid id,
+    and UsageError otherwise.
     """
     try:
         target, members = fetch_members(targets)

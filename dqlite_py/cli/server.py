@@ -14,7 +14,10 @@ from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 
 def build_options() -> list[click.Parameter]:
-    """Return a click option for every flag. Flags without effect are hidden from ``--help``."""
+    """Return a click option for every flag of ``dqlite-py server``.
+
+    Flags of etcd that are accepted but ignored here are hidden from ``--help``.
+    """
     parameters: list[click.Parameter] = [
         click.Option(
             ["--config-file"],
@@ -47,7 +50,7 @@ def build_options() -> list[click.Parameter]:
 
 
 def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) -> None:
-    """Print what etcd's tools read from ``etcd --version``."""
+    """Print the version in the format of ``etcd --version``, which tools for etcd parse, and exit."""
     if not wanted or ctx.resilient_parsing:
         return
     import platform
@@ -70,10 +73,10 @@ class ServerCommand(click.Command):
         return super().get_params(ctx)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the command line. Raises click.UsageError.
+        """Parse the flags of ``dqlite-py server``. Raises click.UsageError if they are invalid.
 
-        The error for an unknown flag suggests only the closest one, where click would list all
-        similar flags.
+        For an unknown flag, the error suggests only the most similar flag, instead of click's list
+        of all similar flags.
         """
         known = commands_flags()
         try:

@@ -143,14 +143,21 @@ def _as_flags(options: Mapping[str, str | None]) -> list[str]:
 
 
 def _existing(path: str) -> str:
-    """Return the absolute form of a path, because the service has another working directory."""
+    """Return ``path`` as an absolute path. Raises UsageError if it does not exist.
+
+    A relative path would not work, because the systemd service has a different working directory.
+    """
     if not os.path.exists(path):
         raise click.UsageError(f"{path!r} does not exist.")
     return os.path.abspath(path)
 
 
 def _require_known(words: tuple[str, ...]) -> None:
-    """Raise UsageError for an unknown flag, which the server would report only at the end."""
+    """Raise UsageError if the arguments of ``service install`` contain an unknown flag.
+
+    Without this check, the mistake would show only when the server starts, at the end of the
+    installation.
+    """
     known = [*_OWN_FLAGS, *(f"--{name}" for name in known_flags())]
     for word in words:
         name = word.partition("=")[0].replace("--no-", "--")

@@ -1,7 +1,8 @@
-"""Disaster recovery for the installed service: reset, restore and rejoin.
+"""Disaster recovery for the installed systemd service: reset, restore and rejoin.
 
-Each operation validates what it can, stops the service, changes the data and starts the service.
-A refusal leaves the service running or stopped as it was. Each can be repeated after a crash.
+Each operation validates its input, stops the service, changes the data directory and starts the
+service. If an operation is refused, the service is left in its previous state, running or stopped.
+Every operation can be repeated after a crash.
 """
 
 from __future__ import annotations
@@ -40,10 +41,12 @@ _ROLE: Final = f"cluster-init|server|{_ONE_TIME}"
 
 
 def reset_service(flags: Sequence[str], source: str = "", *, reads_any_file: bool = False) -> None:
-    """Make this server a cluster of its own, with the data of the backup ``source`` if given.
+    """Turn the installed service's server into a new single-member cluster, and start it.
 
-    ``flags`` are added to the server's. Raises StartRefused, InvalidSetting, and click's Exit
-    with the server's exit code after the server has printed why it refuses.
+    The cluster gets the data of the backup ``source`` if one is given, and otherwise keeps this
+    server's data. ``flags`` are appended to the server's command line for the reset. Raises
+    StartRefused or InvalidSetting. If the server refuses the reset, it prints the reason, and this
+    function raises click's Exit with the server's exit code.
     """
     with _exclusive() as lock:
         unit = read_unit()
@@ -69,9 +72,11 @@ def reset_service(flags: Sequence[str], source: str = "", *, reads_any_file: boo
 
 
 def rejoin_service(server: str) -> None:
-    """Set this member's data aside and join the cluster at the client URLs ``server``.
+    """Make the installed service's server join a cluster that was reset or restored.
 
-    Empty ``server`` stands for the URLs in the service's settings. Raises as ``reset_service``.
+    The member's current data is moved into a subdirectory first. ``server`` holds client URLs of
+    that cluster. If it is empty, the URLs in the service's settings are used. Raises StartRefused
+    or InvalidSetting.
     """
     with _exclusive():
         unit = read_unit()
@@ -90,7 +95,11 @@ def rejoin_service(server: str) -> None:
 
 @contextmanager
 def _exclusive() -> Iterator[int]:
-    """Hold the lock for recoveries; a child process that inherits the descriptor holds it too."""
+    """Hold the file lock that allows only one reset, restore or rejoin at a time.
+
+    Yield the lock's descriptor. A child process that inherits the descriptor also holds the lock.
+    Raises StartRefused if the lock is taken or the user is not root.
+    """
     if os.geteuid() != 0:
         raise StartRefused(reason="this command stops and starts the service; run it as root")
     with open(os.open(_LOCK, os.O_CREAT | os.O_RDONLY, 0o600)) as file:
@@ -103,7 +112,11 @@ def _exclusive() -> Iterator[int]:
 
 @contextmanager
 def _stopped() -> Iterator[None]:
-    """Stop the service. After a failure, start it again if it was running."""
+    """Stop the systemd service for the ``with`` block.
+
+    If the block raises an error and the service was running before, start the service again. On
+    success, the caller must start it.
+    """
     was_running = is_service_running()
     try:
         systemctl("stop", SERVICE_NAME)
@@ -131,7 +144,11 @@ def _start() -> None:
 
 
 def _run(words: Sequence[str], environment: Mapping[str, str], lock: int) -> str:
-    """Run the server to its end and return its output; its errors go to standard error."""
+    """Run the server command ``words`` as a child process, and return its standard output.
+
+    The child shares this process's standard error, and inherits the descriptor ``lock``. Raises
+    click's Exit with the child's exit code if that is not 0.
+    """
     try:
         done = subprocess.run(  # noqa: S603
             words, env=environment, stdout=subprocess.PIPE, text=True, pass_fds=[lock], check=False
@@ -146,7 +163,10 @@ def _run(words: Sequence[str], environment: Mapping[str, str], lock: int) -> str
 
 
 def _with_own_credentials(environment: Mapping[str, str]) -> Mapping[str, str]:
-    """Prefer the caller's AWS credentials: those of a server may only allow uploads."""
+    """Return the service's ``environment`` with the invoking user's AWS credentials, if any.
+
+    The service's own credentials may allow only uploads, but a restore must download backups.
+    """
     if "AWS_ACCESS_KEY_ID" not in os.environ:
         return environment
     own = {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
@@ -154,7 +174,7 @@ def _with_own_credentials(environment: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def _without(names: str, flags: Sequence[str]) -> list[str]:
-    """Return the lines of ``flags`` that set none of the settings in the pattern ``names``."""
+    """Return ``flags`` without the flags whose name matches the regular expression ``names``."""
     return [flag for flag in flags if not re.match(rf'\s*"?--({names})(=|\s|$)', flag)]
 
 
@@ -165,7 +185,11 @@ def _settings_file(unit: SystemdUnit) -> str:
 
 
 def _settings(unit: SystemdUnit, flags: Sequence[str]) -> ServerConfig:
-    """Enter the unit's working directory, and return its settings with ``flags`` as its flags."""
+    """Return the configuration that the systemd unit's server would have if started with ``flags``.
+
+    This changes the process's working directory to the unit's, so that relative paths resolve as
+    they do for the service.
+    """
     os.chdir(unit.working_directory)
     given = dict(flag.removeprefix("--").partition("=")[::2] for flag in flags)
     path = _settings_file(unit)
@@ -173,14 +197,21 @@ def _settings(unit: SystemdUnit, flags: Sequence[str]) -> ServerConfig:
 
 
 def _is_generated(unit: SystemdUnit) -> bool:
-    """Return whether the unit takes its settings from the command line that install.sh wrote."""
+    """Return whether the systemd unit still uses the command line that install.sh generated.
+
+    This is false if a drop-in overrides the command line, or if the server uses a settings file.
+    """
     commands = re.findall(r"^\s*ExecStart\s*=.*", systemctl("cat", SERVICE_NAME), re.MULTILINE)
     is_original = len(commands) == 1 and commands[0].endswith(" server \\")
     return is_original and SAVED_FLAGS_PATH.exists() and not _settings_file(unit)
 
 
 def _joining_settings(unit: SystemdUnit, server: str) -> ServerConfig:
-    """Return the settings with which the service will join, or refuse if it would not join."""
+    """Return the configuration with which the service will join the cluster at the URLs ``server``.
+
+    Raises StartRefused if the service would not join that cluster, and its settings cannot be
+    changed automatically.
+    """
     is_generated = _is_generated(unit)
     if server and is_generated:
         return _settings(unit, [*_without(_ROLE, unit.flags), f"--server={server}"])
@@ -198,7 +229,13 @@ def _joining_settings(unit: SystemdUnit, server: str) -> ServerConfig:
 
 
 def _require_other_cluster(config: ServerConfig) -> None:
-    """Refuse unless the server to join runs, has this token, and belongs to another cluster."""
+    """Check that this server can join the cluster that ``config`` names.
+
+    Raises StartRefused if not.
+
+    That cluster must be reachable, must accept the configured token, and must differ from the
+    cluster that this server is already a member of.
+    """
     if not config.join.token:
         raise StartRefused(reason="joining needs the cluster's token; set `token-file`")
     token, files = ClusterToken.parse(config.join.token), join_tls_files(config.security)
@@ -217,7 +254,11 @@ def _require_other_cluster(config: ServerConfig) -> None:
 
 
 def _make_joiner(unit: SystemdUnit, config: ServerConfig) -> None:
-    """Replace the role in the saved flags and in the unit by --server."""
+    """Rewrite the service's flags so that the server joins a cluster instead of creating one.
+
+    ``--server`` replaces ``--cluster-init`` and any restore flags. The change is made in the
+    systemd unit, and in the flags that install.sh saves for upgrades.
+    """
     role = f"--server={','.join(config.join.server)}"
     saved = [role, *_without(_ROLE, SAVED_FLAGS_PATH.read_text().splitlines())]
     if saved == _without("address", saved):  # install.sh would derive another from the new role
@@ -231,7 +272,7 @@ def _make_joiner(unit: SystemdUnit, config: ServerConfig) -> None:
 
 
 def _replace(path: Path, lines: Sequence[str]) -> None:
-    """Replace a text file atomically and durably; raise DiskFailed."""
+    """Atomically and durably replace a text file with ``lines``. Raises DiskFailed on failure."""
     try:
         with atomic_write(str(path), f"{path}.new") as file:
             os.fchmod(file.fileno(), path.stat().st_mode)
@@ -241,10 +282,11 @@ def _replace(path: Path, lines: Sequence[str]) -> None:
 
 
 def _set_aside(directory: Path) -> Path | None:
-    """Move a member's files into a subdirectory and return it; None if there are none.
+    """Move a member's files into a new subdirectory of its data directory, and return that path.
 
-    The data directory itself may be a mount point. The token moves first and the identity last,
-    so a server refuses to start on what a crash leaves in between. Raises DiskFailed.
+    Return None if there are no files. The data directory itself is not renamed, because it may be a
+    mount point. The token file moves first and the identity file last, so that a server refuses to
+    start if a crash interrupts the move. Raises DiskFailed.
     """
     partial, disk, aside = directory / _PARTIAL, OsDisk(), None
     if not (directory / LOCK_FILE).exists() and not (directory / IDENTITY_FILE).exists():

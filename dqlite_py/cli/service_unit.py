@@ -114,9 +114,9 @@ def _split(words: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
 
 
 def parse_exec_start(unit_text: str, environment: Mapping[str, str]) -> list[str]:
-    """Return the arguments of the last ExecStart=, as systemd passes them to the program.
+    """Return the arguments of the unit's last ExecStart= line, expanded as systemd does.
 
-    Raises StartRefused for a specifier such as %H, whose value only systemd knows.
+    Raises StartRefused if the line has a specifier such as %H, whose value only systemd knows.
     """
     text = re.sub(r"^[ \t]*[#;].*\n", "", unit_text, flags=re.MULTILINE).replace("\\\n", " ")
     line = ["", *re.findall(r"^[ \t]*ExecStart[ \t]*=(.*)", text, re.MULTILINE)][-1]

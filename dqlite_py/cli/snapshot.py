@@ -125,7 +125,10 @@ def _save_offline(data_dir: str, path: str, recipients: AgeRecipients) -> Snapsh
 def _save_from(
     target: ServerTarget, path: str | None, name: str, directory: str, recipients: AgeRecipients
 ) -> tuple[str, SnapshotManifest]:
-    """Store one server's snapshot, and return its path. Raises CallRefused or SnapshotRefused."""
+    """Download a snapshot from the server ``target`` and store it. Return its path and manifest.
+
+    Raises CallRefused or SnapshotRefused.
+    """
     with ServerConnection(target) as server:
         responses = server.call_streaming(admin_pb2.SnapshotRequest())
         first = next(responses)
@@ -141,7 +144,10 @@ def _new_path(directory: str, name: str, member: str, recipients: AgeRecipients)
 
 
 def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Show on a terminal how much has arrived; the total is unknown until the end."""
+    """Yield ``chunks`` unchanged, and show the number of MiB received if stderr is a terminal.
+
+    There is no progress bar, because the total size is unknown until the end.
+    """
     received_bytes, shown_s, at_terminal = 0, 0.0, sys.stderr.isatty()
     for chunk in chunks:
         yield chunk
@@ -245,7 +251,10 @@ def list_command(place: str, directory: str, verify: bool, windows: bool, output
 
 
 def _inventory(place: str, identities: AgeIdentities = NO_IDENTITIES) -> BackupInventory:
-    """List a backup destination, and warn on standard error if it has no snapshots."""
+    """Return a listing of the backups in the directory or S3 bucket ``place``.
+
+    Print a warning on standard error if there are no snapshots.
+    """
     if os.path.isfile(place):
         status = f"`dqlite-py snapshot status {printable(place)}`"
         raise SnapshotRefused(reason=f"{printable(place)} is a file: name a folder, or inspect it with {status}")

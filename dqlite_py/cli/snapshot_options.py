@@ -71,7 +71,10 @@ TIMELINE_OPTION = click.option(
 
 
 def recovery_target_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Decorate a command with --until, --revision and --timeline, passed together as ``point``."""
+    """Add --until, --revision and --timeline, which select a recovery point, to a command.
+
+    The command receives them as one ``RecoveryTarget``, in its argument ``point``.
+    """
 
     @wraps(function)
     def with_point(until: float | None, revision: int | None, timeline: int | None, **others: Any) -> None:

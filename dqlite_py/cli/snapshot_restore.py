@@ -107,7 +107,10 @@ def restore_command(
 
 
 def _restore_cluster(backup: RestoreSource, data_dir: str, revisions: RevisionBump, founder: dict[str, str]) -> None:
-    """Create the data directory of a new cluster's first member, whose settings are ``founder``."""
+    """Restore a backup into ``data_dir``, as the data of a new cluster's first member.
+
+    ``founder`` holds that member's settings, such as its name and token.
+    """
     names = {name.replace("_", "-"): value for name, value in founder.items() if value}
     names["initial-advertise-peer-urls"] = names.pop("peer-urls", "")
     config = load({**names, "data-dir": data_dir}, {}, {})
@@ -123,7 +126,11 @@ def _restore_cluster(backup: RestoreSource, data_dir: str, revisions: RevisionBu
 def _restore_database(
     opened: SnapshotFileReader, path: str, database: str, target: str, targets: Sequence[ServerTarget]
 ) -> None:
-    """Replace or create the database ``target`` of a running cluster; ``path`` is for messages."""
+    """Restore one SQL database from the snapshot ``opened`` into a running cluster.
+
+    ``database`` is its name in the snapshot, and ``target`` is the name to create or replace in the
+    cluster. ``path`` is the snapshot's location, for error messages.
+    """
     by_name = {one.name: one for one in opened.manifest.databases if one.name != PRIMARY_DATABASE}
     if database not in by_name:
         names = ", ".join(map(printable, by_name))
@@ -159,11 +166,12 @@ def _connect(database: str, targets: Sequence[ServerTarget]) -> Connection:
 
 
 def _upload(connection: Connection, path: str, saved: SavedDatabase, targets: Sequence[ServerTarget]) -> None:
-    """Give the connection's database the content of a file, and the settings that were saved.
+    """Upload the SQLite file ``path`` to the connection's database, with its saved settings.
 
-    A new database gets its settings first, so that the transaction with the content is the last
-    step. An interruption then leaves at most an empty database, which a repetition takes over.
-    Raises SnapshotRefused and the driver's errors.
+    The settings are the size quota and the size limit of the change log. A new database gets its
+    settings first, so that the content arrives last, in one transaction. An interruption then
+    leaves at most an empty database, which the next attempt reuses. Raises SnapshotRefused and the
+    driver's errors.
     """
     servers, name = connection.session.servers, connection.session.settings.database
     with monitor_first_connection(targets, servers.interrupt):
@@ -203,7 +211,11 @@ def _upload(connection: Connection, path: str, saved: SavedDatabase, targets: Se
 
 
 def _apply_settings(connection: Connection, quota_bytes: int, log_bytes: int) -> None:
-    """Set the quota and the size of the change log where they differ; only root sets quotas."""
+    """Set the size quota and ``PRAGMA change_log`` of the connection's database.
+
+    A setting that already has the requested value is skipped, because only the root user may set a
+    quota.
+    """
     servers, name = connection.session.servers, connection.session.settings.database
     if connection.execute("PRAGMA change_log").fetchall() != [(log_bytes,)]:
         connection.execute(f"PRAGMA change_log={log_bytes:d}")

@@ -1,4 +1,7 @@
-"""Startup support that the entry point shares with the subcommands. It does not import click."""
+"""Startup code shared by the entry point and the subcommands: garbage collector tuning for imports.
+
+This module does not import click, so that a server can start without loading it.
+"""
 
 from __future__ import annotations
 

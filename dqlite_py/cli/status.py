@@ -61,7 +61,10 @@ def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -
 
 
 def _ca_notes(view: ClusterView) -> list[str]:
-    """Return advice about the CA. The cluster is healthy, so it does not affect the exit code."""
+    """Return notes if a CA rotation is unfinished, or if the cluster's CA should be replaced.
+
+    The notes do not affect the exit code of ``status``, because the cluster is still healthy.
+    """
     names = {
         file.name
         for answer in view.reports
@@ -79,7 +82,11 @@ def _ca_notes(view: ClusterView) -> list[str]:
 def _poll_until_stable(
     view: ClusterView, refresh: Callable[[ClusterView], ClusterView]
 ) -> tuple[ClusterView, list[Finding]]:
-    """Survey again while a problem may be transient. Return the last view and its problems."""
+    """Query the servers repeatedly while a problem may be transient, such as during an election.
+
+    Stop after ``TRANSIENT_GRACE_S`` at the latest. Return the last state of the cluster, and the
+    problems found in it.
+    """
     before, until_s = view, time.monotonic() + TRANSIENT_GRACE_S
     while True:
         problems = diagnose_cluster(before, view, time.time())
@@ -132,7 +139,7 @@ def _backup_row(destination: admin_pb2.BackupDestination) -> dict[str, Any]:
 
 
 def role_of(status: rpc_pb2.StatusResponse) -> str:
-    """Return ``leader``, ``learner`` or ``follower``."""
+    """Return ``leader``, ``learner`` or ``follower`` for a server's Status response."""
     if status.leader == status.header.member_id:
         return "leader"
     return "learner" if status.isLearner else "follower"
@@ -176,7 +183,10 @@ def _report_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
 
 
 def _unqueried_row(view: ClusterView, member: rpc_pb2.Member) -> dict[str, Any]:
-    """Return the row of a member without a response, from what the other members report."""
+    """Return the status table's row for a member that was not queried or did not respond.
+
+    The row is filled from what the other members report about that member.
+    """
     leaders = {one.status.leader for one in view.reports}
     versions = [one.version for one in view.peer_observations(member.ID) if one.version]
     if not (member.clientURLs or member.isWitness):

@@ -91,7 +91,10 @@ ETCDCTL_COMMANDS: Final = {
 def closest_match(
     word: str, known: Iterable[str], aliases: Mapping[str, str], min_similarity: float = MIN_SIMILARITY
 ) -> str:
-    """Return the item of ``known`` that ``word`` is an alias or a misspelling of; "" if none."""
+    """Return the item of ``known`` that the user probably meant by ``word``; empty if none.
+
+    ``word`` may be a key of ``aliases``, a prefix of the item, or a misspelling.
+    """
     bare = word.lstrip("-").replace("_", "-").lower()
     names = {candidate.lstrip("-"): candidate for candidate in known}
     wanted = aliases.get(bare, f"--{bare}")

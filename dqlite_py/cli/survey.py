@@ -22,14 +22,20 @@ ADVERTISE_ADVICE: Final = "restart it with --advertise-client-urls that clients 
 
 
 def survey_cluster(targets: Sequence[ServerTarget], tls: ClientTlsOptions, *, all_members: bool) -> ClusterView:
-    """Query the servers at ``targets`` and, if ``all_members``, the other members they list."""
+    """Query the status of the servers at ``targets`` in parallel, and return the combined results.
+
+    If ``all_members`` is true, also query every other member in those servers' member lists.
+    """
     taken_s = time.monotonic()
     view = _build_view(taken_s, _in_parallel(_query_server, [ServerConnection(one) for one in targets]))
     return _with_others(view, tls) if all_members else view
 
 
 def refresh_survey(view: ClusterView, tls: ClientTlsOptions, *, all_members: bool) -> ClusterView:
-    """Query the servers that responded again and, if ``all_members``, any new members too."""
+    """Query the status of the servers that responded in ``view`` again; return the results.
+
+    If ``all_members`` is true, also query any members that have not been queried yet.
+    """
     taken_s = time.monotonic()
     known = [report for report in view.reports if isinstance(report.target, ServerTarget)]
     connections = [ServerConnection(cast(ServerTarget, report.target)) for report in known]
@@ -39,7 +45,11 @@ def refresh_survey(view: ClusterView, tls: ClientTlsOptions, *, all_members: boo
 
 
 def _with_others(view: ClusterView, tls: ClientTlsOptions) -> ClusterView:
-    """Extend the view by the members that the responses list, transitively."""
+    """Query the members that ``view`` lists but has no status for, and return the extended view.
+
+    ``view`` holds the results of the status queries so far. The step is repeated, because the new
+    responses may list further members.
+    """
     for _ in range(MAX_DISCOVERY_ROUNDS):
         others = [
             member
@@ -65,7 +75,11 @@ def _build_view(taken_s: float, queried: Iterable[ServerReport | UnreachableServ
 
 
 def _drop_port_advice(silence: UnreachableServer, listed: Collection[str]) -> UnreachableServer:
-    """Remove the advice about a wrong port if the address is one that a member advertises."""
+    """Remove the "wrong port" advice for a server that accepts connections but hangs.
+
+    The advice is removed only if the address is in ``listed``, the client addresses that members
+    advertise. The port is then known to be right.
+    """
     is_hanging = silence.reason == NO_RESPONSE_TEXT and str(silence.target) in listed
     return replace(silence, remedy="") if is_hanging else silence
 
@@ -118,7 +132,11 @@ def _query_member(member: rpc_pb2.Member, connections: Sequence[ServerConnection
 
 
 def _describe(server: ServerConnection) -> admin_pb2.DescribeResponse | None:
-    """Return the response to Admin.Describe, or None if the server does not implement it."""
+    """Return a server's response to Admin.Describe, which covers certificates and backups.
+
+    Return None if the server does not implement the call, as with etcd. Return an empty response
+    after any other failure.
+    """
     try:
         return cast(admin_pb2.DescribeResponse, server.call(admin_pb2.DescribeRequest()))
     except ServerCallFailed as error:

@@ -35,7 +35,10 @@ data_dir_option = click.option(
 
 
 class TokenGroup(SuggestingGroup, SuggestingCommand):
-    """A click group that also runs without a subcommand, and so suggests options too."""
+    """The click group of ``dqlite-py token``, which can also run without a subcommand.
+
+    It suggests corrections both for mistyped subcommands and for mistyped options.
+    """
 
 
 @click.group("token", cls=TokenGroup, invoke_without_command=True)
@@ -93,7 +96,11 @@ def rotate_command(data_dir: str, new_token: str | None, new_token_file: str | N
 
 
 def _warn_of_ca(path: Path, token: ClusterToken | None) -> None:
-    """Warn that a new token does not revoke the CA access that the former token gave."""
+    """Warn that rotating the cluster's token does not replace its CA.
+
+    A holder of the former token may have the CA's private key, and could still sign certificates.
+    Nothing is printed unless dqlite-py manages the CA.
+    """
     names = common_names(str(path / PKI_DIRECTORY / CA_BUNDLE_FILE))
     if not any(map(is_managed_ca_name, names)):
         return
@@ -129,7 +136,11 @@ def forget_command(data_dir: str) -> None:
 
 @contextmanager
 def _as_owner(path: Path) -> Iterator[None]:
-    """Write as the directory's owner, or refuse, so that the server can read the files."""
+    """Run the ``with`` block as the user who owns the data directory ``path``.
+
+    This ensures that the server can read the files that the block writes. Raises StartRefused if
+    this process cannot act as that user.
+    """
     try:
         with as_owner_of(str(path)):
             if (path / TOKEN_FILE).stat().st_uid != os.geteuid():
@@ -147,7 +158,10 @@ def _authority(path: Path) -> bytes:
 
 
 def _explain_unreadable(path: Path, error: OSError) -> str:
-    """Return why the token below ``path`` cannot be read, and what to do about it."""
+    """Return a message that says why the cluster's token file cannot be read, and what to do.
+
+    ``path`` is the data directory.
+    """
     shown = printable(str(path))
     if isinstance(error, PermissionError):
         owner = _owner(path)
@@ -175,7 +189,10 @@ def _owner(path: Path) -> str:
 
 
 def _data_dirs(parent: Path) -> list[str]:
-    """Return ``--data-dir`` flags for the first few data directories inside a directory."""
+    """Find up to three data directories inside ``parent``, to suggest them in an error message.
+
+    Return each as the text ``--data-dir PATH``.
+    """
     try:
         candidates = sorted(one.parent for one in parent.glob(f"*/{TOKEN_FILE}"))
     except OSError:

@@ -1,4 +1,4 @@
-"""``dqlite-py top``: the status page in a terminal."""
+"""``dqlite-py top``: a live view of the cluster's members, problems and metrics in a terminal."""
 
 from __future__ import annotations
 
@@ -111,7 +111,10 @@ def render_overview(overview: Mapping[str, Any], width: int) -> Iterator[StyledL
 def _table(
     heads: Sequence[str], rows: Sequence[tuple[Sequence[str], Sequence[Mapping[str, Any]]]], width: int
 ) -> Iterator[StyledLine]:
-    """Yield a table, with a sparkline of each row's metric if it fits."""
+    """Yield the styled lines of a table for a terminal that is ``width`` characters wide.
+
+    If there is enough space, each row ends with a sparkline of its first metric over the last hour.
+    """
     texts = [[printable(cell.replace("\u202f", " ")) for cell in cells] for cells, _ in rows]
     full = [cells for cells in texts if len(cells) == len(heads)]
     widths = [max(map(display_width, column)) for column in zip(heads, *full, strict=True)]
@@ -127,7 +130,10 @@ def _table(
 
 
 def sparkline(hour: Sequence[float | None], count: int, min_scale: float) -> str:
-    """Return an hour of samples as ``count`` bars, each showing the maximum of its interval."""
+    """Draw an hour of metric samples as a text bar chart of ``count`` characters.
+
+    Each bar shows the maximum of its time interval.
+    """
     ends = [at * len(hour) // count for at in range(count + 1)]
     parts = [[one for one in hour[a:b] if one is not None] for a, b in pairwise(ends)]
     top = max((max(part) for part in parts if part), default=0)

@@ -112,7 +112,11 @@ def _kine(source: str, tls: DatastoreTlsFiles, directory: str) -> AbstractContex
 
 
 def _import_table(source: AbstractContextManager[kine.KineTable], directory: str) -> KeyspaceSummary:
-    """Fill a new keyspace in ``directory`` from a kine table."""
+    """Import the rows of kine's table into a new SQLite file of etcd keys in ``directory``.
+
+    kine is the etcd emulation in which k3s stores its data. Return the key count and revisions of
+    the result.
+    """
     with (
         source as table,
         keyspace.create_keyspace(directory) as session,
@@ -185,7 +189,10 @@ import_etcd.params = [one for one in import_etcd.params if one.name != "endpoint
 def _import_from_server(
     urls: str, tls: ClientTlsOptions, directory: str, *, follow: bool = False, skip_hash_check: bool = False
 ) -> KeyspaceSummary:
-    """Fill a new keyspace in ``directory`` from a running etcd or a running kine."""
+    """Import the keys of a running etcd or kine server into a new SQLite file in ``directory``.
+
+    With ``follow``, keep importing etcd's changes until the user presses Ctrl-C.
+    """
     target = _first_reachable(parse_endpoints(urls, tls))
     try:
         path = _download_snapshot(target, directory)
@@ -210,7 +217,11 @@ def _import_listing(target: ServerTarget, directory: str) -> KeyspaceSummary:
 def _import_etcd_snapshot(
     source: AbstractContextManager[BoltReader], directory: str, *, followed: ServerTarget | None
 ) -> KeyspaceSummary:
-    """Fill a new keyspace from an etcd snapshot, and then from the changes at ``followed``."""
+    """Import an etcd snapshot into a new SQLite file of etcd keys in ``directory``.
+
+    If ``followed`` is a server, also import that server's later changes until the user presses
+    Ctrl-C.
+    """
     with keyspace.create_keyspace(directory) as session:
         with source as bolt, _progress(2 * etcd_file.count_changes(bolt), "imported") as on_progress:
             compact_revision = etcd_file.import_keyspace(bolt, session, on_progress, _warn)
@@ -226,7 +237,10 @@ def _is_server(source: str) -> bool:
 
 
 def _first_reachable(targets: list[ServerTarget]) -> ServerTarget:
-    """Return the first server that responds. k3s and API servers are configured with several."""
+    """Return the first of ``targets`` that responds. A single target is returned without a check.
+
+    Users may copy a list of several endpoints from the configuration of k3s or kube-apiserver.
+    """
     return targets[0] if len(targets) == 1 else fetch_members(targets)[0]
 
 
@@ -243,7 +257,10 @@ def _download_snapshot(target: ServerTarget, directory: str) -> str:
 
 
 def _follow(target: ServerTarget, follower: WatchFollower) -> None:
-    """Apply the server's changes until Ctrl-C is pressed, then catch up to its current revision."""
+    """Import the changes of the running etcd ``target`` until the user presses Ctrl-C.
+
+    Then copy any remaining changes, up to that server's current revision.
+    """
     click.echo(
         f"following {target} from revision {follower.revision}: let nothing write to it any more, then press Ctrl-C",
         err=True,
@@ -266,7 +283,10 @@ def _follow(target: ServerTarget, follower: WatchFollower) -> None:
 
 
 def _watch_until(target: ServerTarget, follower: WatchFollower, revision: int) -> None:
-    """Watch the server and apply its changes up to ``revision``. Raises ServerCallFailed."""
+    """Watch all keys of the etcd ``target``, and add its changes up to ``revision`` to the import.
+
+    Raises ServerCallFailed.
+    """
     with ServerConnection(target) as server:
         while follower.revision < revision:
             create = rpc_pb2.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=follower.revision + 1)

@@ -1,6 +1,7 @@
-"""The witness process, which ``dqlite-py server --witness`` executes once it has joined.
+"""The process of a witness: a member that votes, but stores no databases and serves no clients.
 
-It reads its settings, which ``cli.process`` has validated, from a file descriptor.
+``dqlite-py server --witness`` joins the cluster, and then replaces itself with this program. The
+program reads its settings, which ``cli.process`` has validated, from a file descriptor.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ NOTIFY_INTERVAL_S = 5.0  # or half of systemd's watchdog timeout, if that is les
 
 
 def exec_witness(flags: Mapping[str, Any], file: Mapping[str, Any]) -> NoReturn:
-    """Replace this process by the witness process.
+    """Replace this process (``execve``) with the program of a witness, a member that only votes.
 
-    The settings may contain a secret, so they are passed in a memory file and not as arguments.
+    The settings may contain a secret, so they are passed in an in-memory file and not as arguments.
     """
     settings = memory_file(json.dumps([dict(flags), dict(file)], default=str).encode())
     os.set_inheritable(settings.fileno(), True)
@@ -77,7 +78,10 @@ async def _run(config: ServerConfig) -> int:
 
 
 def main() -> int:
-    """Run the witness with the settings in the descriptor ``argv[1]``; return the exit code."""
+    """Run a witness (a member that only votes), and return the exit code.
+
+    ``argv[1]`` is the number of a file descriptor from which the settings are read as JSON.
+    """
     with os.fdopen(int(sys.argv[1]), "rb") as settings:
         flags, file = json.load(settings)
     config = load(flags, os.environ, file)

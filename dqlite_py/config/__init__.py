@@ -1,9 +1,12 @@
-"""Server settings: immutable, validated once, and with units in their names.
+"""A server's configuration, which is validated once at startup and is immutable.
 
-``settings`` declares each setting once, for the flags of ``dqlite-py server``, the variables
-``DQLITE_PY_*`` and ``ETCD_*``, and the keys of ``--config-file``. A flag overrides a variable, and
-a settings file replaces both (etcd behaviour). ``UNSUPPORTED_FLAGS`` are etcd's flags that have no
-effect here. ``settings_file`` is imported only when needed, because YAML is slow to import.
+The module ``settings`` declares each setting once. The declaration yields a flag of ``dqlite-py
+server``, the environment variables ``DQLITE_PY_*`` and ``ETCD_*``, and a key of ``--config-file``.
+A flag overrides a variable, and a settings file replaces both (etcd behaviour). Field names include
+their units.
+
+``UNSUPPORTED_FLAGS`` are etcd's flags that have no effect here. The module ``settings_file`` is
+imported only when needed, because YAML is slow to import.
 """
 
 from __future__ import annotations

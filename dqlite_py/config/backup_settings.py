@@ -28,7 +28,7 @@ RECOVERY_ONLY_FLAGS: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class SnapshotConfig:
-    """Settings for automatic snapshots and for the archive of changes."""
+    """Settings for scheduled snapshots, and for archiving changes for point-in-time recovery."""
 
     schedule: str = setting(
         "snapshot-schedule",
@@ -92,7 +92,7 @@ class RestoreConfig:
 
     @property
     def given_settings(self) -> list[str]:
-        """The names of the settings that are set."""
+        """The names of the ``--restore-*`` flags that the user has set."""
         values = {
             "restore-until": self.until,
             "restore-revision": self.revision,

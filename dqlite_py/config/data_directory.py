@@ -105,7 +105,7 @@ def _require_usable(path: str) -> str:
 
 
 def _require_free_space(path: str) -> None:
-    """Refuse to create a member that would fill the disk within seconds."""
+    """Raise InvalidSetting if the disk has too little free space to create a new member."""
     room = os.statvfs(path)
     free_bytes = room.f_bavail * room.f_frsize
     if free_bytes < MIN_FREE_BYTES:
@@ -113,7 +113,11 @@ def _require_free_space(path: str) -> None:
 
 
 def _require_no_dangling_link(path: str) -> None:
-    """Refuse a dangling link: its disk may be unmounted, and a new member would start empty."""
+    """Raise InvalidSetting if the data directory or an ancestor is a dangling symbolic link.
+
+    The link may lead to a disk that is not mounted. The server would then start as a new member
+    without its data.
+    """
     link = os.path.abspath(path)
     while link != os.path.dirname(link):
         if os.path.islink(link) and not os.path.exists(link):

@@ -31,7 +31,11 @@ class Endpoint:
 
     @classmethod
     def parse(cls, setting: str, url: str, schemes: Sequence[str] = ALL_SCHEMES) -> Endpoint:
-        """Parse ``url``. Raises InvalidSetting for ``setting`` if the URL is invalid."""
+        """Parse ``url`` into an Endpoint.
+
+        Raises InvalidSetting if the URL is invalid. ``setting`` is the name of the flag that the
+        error mentions.
+        """
         scheme, separator, rest = url.partition("://")
         if separator and scheme in UNIX_SCHEMES and scheme in schemes:
             if not rest or not rest.isprintable():
@@ -87,5 +91,8 @@ class Endpoint:
 
 
 def _is_plain(host: str) -> bool:
-    """Return whether a host name is valid without the IDNA tables, which take a megabyte."""
+    """Return whether a host name is plain ASCII with labels of valid length.
+
+    Such a name needs no IDNA validation, whose tables take a megabyte of memory.
+    """
     return host.isascii() and all(0 < len(label) < DNS_LABEL_LIMIT_BYTES for label in host.split("."))

@@ -16,7 +16,10 @@ from dqlite_py.errors import InvalidSetting
 
 @dataclass(frozen=True, slots=True)
 class UnsupportedFlag:
-    """An etcd flag without effect. A non-default value is a warning, or an error if refused."""
+    """A flag of etcd that this server recognizes but does not implement.
+
+    A value other than etcd's default causes a warning, or an error if ``is_refused`` is true.
+    """
 
     name: str
     parse: Callable[[str, Any], Any]
@@ -228,13 +231,17 @@ def _pairs(setting: str, value: Any) -> list[tuple[str, str]]:
 
 
 def flags_set_by_gates(gates: Mapping[str, bool]) -> dict[str, bool]:
-    """Return the boolean flags that ``gates`` set, by a gate's own name or through AllAlpha."""
+    """Translate etcd's feature gates into the boolean flags that they stand for, by flag name.
+
+    ``gates`` is the parsed value of ``--feature-gates``. A gate that is not listed takes the value
+    of the gate AllAlpha, if that is listed.
+    """
     named = {gate: gates.get(gate, gates.get(ALL_ALPHA)) for gate in GATE_FLAGS}
     return {GATE_FLAGS[gate]: is_open for gate, is_open in named.items() if is_open is not None}
 
 
 def ignored_gate_warnings(gates: Mapping[str, bool]) -> list[str]:
-    """Return a warning for each gate that has a non-default value but no effect."""
+    """Return a warning for each etcd feature gate whose non-default value is ignored here."""
     lines = []
     for name, is_open in gates.items():
         default, reason = IGNORED_GATES.get(name, (is_open, ""))

@@ -37,11 +37,11 @@ TOKEN_CHECKSUM_LINE: Final = re.compile("format [0-9]+ check [0-9a-f]+")
 
 
 def load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]) -> ServerConfig:
-    """Merge the three sources and validate the result. Raises InvalidSetting.
+    """Build a validated ServerConfig from flags, environment variables and a settings file.
 
-    The keys of ``flags`` and ``file`` are setting names, and a flag whose value is None was not
-    given. A file that is not empty replaces the other sources; otherwise a flag overrides a
-    variable (etcd behaviour).
+    The keys of ``flags`` and ``file`` are setting names. A flag whose value is None was not given.
+    A file that is not empty replaces the flags and variables; otherwise a flag overrides a variable
+    (etcd behaviour). Raises InvalidSetting.
     """
     try:
         return _load(flags, environ, file)
@@ -81,7 +81,11 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
 
 
 def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[SettingNotice]:
-    """Return notices for server settings given to a witness, or witness settings to a server."""
+    """Return warnings for settings that do not apply to this kind of member.
+
+    A witness (a member that only votes) ignores client URLs. A regular server ignores
+    ``--witness-log-mib``.
+    """
     if is_witness:
         reason = "a witness serves no clients"
         given = [sources.find("listen-client-urls"), sources.find("advertise-client-urls")]
@@ -91,9 +95,10 @@ def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[Se
 
 
 def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> None:
-    """Refuse a file in place of a destination, but only at a member's first start.
+    """Raise InvalidSetting if a configured backup directory is a file instead of a directory.
 
-    A destination that breaks later must not keep a member from restarting; `status` reports it.
+    This is checked only at a member's first start. A backup directory that breaks later must not
+    keep the member from restarting; `status` reports it instead.
     """
     if data_directory.has_member_data(data_dir):
         return
@@ -119,9 +124,10 @@ def _idle_backup_settings(sources: SettingSources, values: Mapping[str, Any]) ->
 def _peer_urls_from_initial_cluster(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
     """Derive this server's peer URLs from ``--initial-cluster``, if that lists several members.
 
-    This lets the same command line start every server. It also supports the output of ``etcdctl
-    member add``, which includes the advertised URLs. ``listens`` is whether ``--listen-peer-urls``
-    was given.
+    Return the derived settings by flag name. This lets the same command line start every server.
+    Advertised URLs that were given explicitly, as in the output of ``etcdctl member add``, take
+    precedence. ``listens`` is true if ``--listen-peer-urls`` was given, and that setting is then
+    kept.
     """
     listed = dict(values["initial-cluster"])
     if len(listed) < 2 or values["name"] not in listed:
@@ -132,10 +138,11 @@ def _peer_urls_from_initial_cluster(values: Mapping[str, Any], *, listens: bool)
 
 
 def _peer_urls_for_joining(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
-    """Derive peer URLs for a server that joins a remote cluster and was given none.
+    """Choose peer URLs for a server that joins a cluster on other machines and has none configured.
 
-    The server listens on all interfaces, and advertises the local address of its route to the
-    cluster. Without a route it advertises the default, with which the join fails.
+    Return the derived settings by flag name. The server listens on all interfaces, and advertises
+    the local IP address from which it reaches the cluster. If there is no route to the cluster, the
+    server advertises the default URL, and the join later fails.
     """
     endpoints = [Endpoint.parse("listen-peer-urls", url) for url in values["listen-peer-urls"]]
     is_open = not listens or any(one.is_wildcard for one in endpoints)
@@ -158,9 +165,10 @@ def _peer_urls_for_joining(values: Mapping[str, Any], *, listens: bool) -> dict[
 
 
 def _peer_urls_from_last_start(data_dir: str) -> dict[str, Any]:
-    """Return the peer URLs of the last start, for a member that is restarted without any.
+    """Return the peer URL settings of the previous start, for a restart that gives none.
 
-    They may have been derived from ``--server``, which a restart does not need.
+    The first start may have derived its peer URLs from ``--server``, and a restart may omit that
+    flag.
     """
     urls = data_directory.last_peer_urls(data_dir)
     if not urls:
@@ -174,9 +182,10 @@ def _peer_urls_from_last_start(data_dir: str) -> dict[str, Any]:
 
 
 def local_address_towards(urls: Sequence[str]) -> str:
-    """Return this machine's source address for the first routable URL in ``urls``, or "".
+    """Return the local IP address used to reach the first routable URL in ``urls``.
 
-    Connecting a UDP socket makes the kernel choose a route without sending anything.
+    Return "" if there is no route to any of them. The address comes from connecting a UDP socket,
+    which makes the kernel choose a route without sending anything.
     """
     for url in urls:
         endpoint = Endpoint.parse("server", url)
@@ -190,7 +199,11 @@ def local_address_towards(urls: Sequence[str]) -> str:
 
 
 def _listen_url_for(url: str) -> str:
-    """Return ``url``, with a host name replaced by 0.0.0.0, as it may resolve to 127.0.1.1."""
+    """Return the URL to listen on for the advertised peer URL ``url``.
+
+    A host name other than localhost is replaced by 0.0.0.0. On the machine itself, the name may
+    resolve to a loopback address such as 127.0.1.1, which peers cannot reach.
+    """
     endpoint = Endpoint.parse("initial-cluster", url)
     is_address = ":" in endpoint.host or endpoint.host.replace(".", "").isdecimal()
     if is_address or endpoint.host in LOOPBACK_HOSTS:
@@ -214,10 +227,11 @@ def _advertised_urls(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _client_urls_at_peer_host(peer_urls: Sequence[str], listened: Sequence[str]) -> tuple[str, ...]:
-    """Return the client URLs to advertise for a server that listens on a wildcard address.
+    """Return the client URLs to advertise for a server that listens on a wildcard such as 0.0.0.0.
 
-    They use the host of the advertised peer URL. The result is empty if no client URL is a
-    wildcard, or if the peer URL is local to this machine.
+    In each listen URL, the wildcard is replaced by the host of the advertised peer URL. The result
+    is empty if no listen URL has a wildcard, or if the peer URL's host is itself a loopback or
+    wildcard address.
     """
     endpoints = [Endpoint.parse("listen-client-urls", url) for url in listened]
     host = Endpoint.parse("initial-advertise-peer-urls", peer_urls[0]).host
@@ -229,11 +243,11 @@ def _client_urls_at_peer_host(peer_urls: Sequence[str], listened: Sequence[str])
 
 
 def _advertised(values: Mapping[str, Any], setting: str, listened: str) -> tuple[str, ...]:
-    """Return the URLs to advertise: the given ones, or else the listen URLs.
+    """Return the URLs to advertise: those given in ``setting``, or else the listen URLs.
 
-    A wildcard address cannot be dialed, so it is never the default. An explicit wildcard is
-    accepted with a warning, as in etcd's examples for a single server, unless it is the peer URL of
-    a server that has peers.
+    Others cannot dial a wildcard address such as 0.0.0.0, so falling back to one raises
+    InvalidSetting. An explicitly advertised wildcard is accepted, because etcd's examples for a
+    single server use one. It is rejected only as the peer URL of a server that has peers.
     """
     given: tuple[str, ...] = values[setting]
     has_others = bool(values["server"]) or len(values["initial-cluster"]) > 1
@@ -349,7 +363,12 @@ def _require_both(cert_file: str, key_file: str, prefix: str) -> None:
 
 
 def _require_plain(urls: Sequence[str], port: TlsPort) -> None:
-    """Reject an https URL on a port without a certificate, with etcd's message."""
+    """Raise InvalidSetting if any of ``urls`` requires TLS.
+
+    Called for a port without a certificate.
+
+    The error message is the same as etcd's.
+    """
     for url in urls:
         if Endpoint.parse("listen-urls", url).uses_tls:
             prefix = port.flag_prefix

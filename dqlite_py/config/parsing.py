@@ -1,4 +1,8 @@
-"""Parsers for the values of settings. Each takes the setting's name, for its InvalidSetting."""
+"""Parsers for the values of settings.
+
+Each parser takes the setting's name and the raw value. For an invalid value, it raises
+InvalidSetting with that name.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +32,10 @@ MAX_INTEGER = 2**63 - 1  # the limit of etcd's flags, and of the messages that c
 
 
 def parse_text(setting: str, value: Any) -> str:
-    """Parse text that is valid as a SQLite path: UTF-8 without a zero byte.
+    """Parse the value of a text setting. An integer from a settings file is converted to text.
 
-    An integer from a settings file is converted to text.
+    The text must be valid UTF-8 without a zero byte, because it may become part of a path that
+    SQLite opens.
     """
     if isinstance(value, int) and not isinstance(value, bool):
         return str(value)
@@ -98,12 +103,15 @@ def parse_names(setting: str, value: Any) -> tuple[str, ...]:
 
 
 def parse_names_or_wildcard(setting: str, value: Any) -> tuple[str, ...]:
-    """Parse a list as ``parse_names`` does, but return the wildcard if it is empty."""
+    """Parse a list, or comma-separated text, into a tuple. An empty list becomes ``("*",)``."""
     return parse_names(setting, value) or WILDCARD
 
 
 def parse_named_urls(setting: str, value: Any) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Parse etcd's ``name=URL,name=URL`` into each member's URLs. A name may repeat."""
+    """Parse a value such as ``--initial-cluster``'s ``name=URL,name=URL`` into (name, URLs) pairs.
+
+    A name that occurs several times gets several URLs.
+    """
     parsed: dict[str, list[str]] = {}
     for item in parse_list(setting, value):
         name, equals, address = item.partition("=")
@@ -114,7 +122,10 @@ def parse_named_urls(setting: str, value: Any) -> tuple[tuple[str, tuple[str, ..
 
 
 def choice_parser(choices: Sequence[str], *, empty: str | None = None) -> Callable[[str, Any], str]:
-    """Return a case-insensitive parser for ``choices``. Empty text yields ``empty``, if set."""
+    """Return a parser that accepts one of ``choices``, ignoring case.
+
+    If the argument ``empty`` is given, the parser returns it for an empty value.
+    """
     known = {choice.lower(): choice for choice in choices}
 
     def parse(setting: str, value: Any) -> str:
@@ -129,9 +140,10 @@ def choice_parser(choices: Sequence[str], *, empty: str | None = None) -> Callab
 
 
 def integer_parser(low: int | None, high: int = MAX_INTEGER, *, zero: int = 0) -> Callable[[str, Any], int]:
-    """Return a parser for integers from ``low`` to ``high``, in Go's notation.
+    """Return a parser for integers from ``low`` to ``high``. Prefixes such as 0x are allowed.
 
-    If ``zero`` is set, it replaces a value of 0 (etcd behaviour for some settings).
+    If the argument ``zero`` is given, the parser returns it for the value 0. As in etcd, 0 selects
+    the default of some settings.
     """
 
     def parse(setting: str, value: Any) -> int:
@@ -229,7 +241,11 @@ _CRON_WORDS = {
 
 
 def parse_cron(setting: str, value: Any) -> str:
-    """Parse a cron schedule, or a nickname such as @daily, into five fields. May be empty."""
+    """Validate a cron schedule, and return it as text with five fields.
+
+    A nickname such as @daily is expanded. An empty value means no schedule, and is returned as it
+    is.
+    """
     schedule = parse_text(setting, value).strip()
     schedule = _CRON_WORDS.get(schedule.lower(), schedule)
     if schedule:
@@ -248,10 +264,10 @@ def parse_cron(setting: str, value: Any) -> str:
 
 
 def duration_parser(low_s: float = 0.0, *, zero_s: float = 0.0) -> Callable[[str, Any], float]:
-    """Return a parser for durations of at least ``low_s``, which yields seconds.
+    """Return a parser that converts a duration such as ``1h30m`` to seconds.
 
-    An integer, which only a settings file can contain, means nanoseconds (etcd behaviour). If
-    ``zero_s`` is set, it replaces a duration of 0.
+    The duration must be at least ``low_s``. A settings file may also give an integer, which means
+    nanoseconds (etcd behaviour). If ``zero_s`` is given, the parser returns it for a duration of 0.
     """
 
     def parse(setting: str, value: Any) -> float:
@@ -300,9 +316,10 @@ TLS_1_3_CIPHER_SUITES = ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TL
 
 
 def parse_cipher_suites(setting: str, value: Any) -> tuple[str, ...]:
-    """Translate etcd's cipher suite names to OpenSSL's, dropping those of TLS 1.3.
+    """Translate cipher suite names from etcd's (IANA) spelling to OpenSSL's.
 
-    Go's former ChaCha20 names, without the hash, are accepted because hardening guides use them.
+    TLS 1.3 suites are omitted, because they are always enabled. Go's older ChaCha20 names, which
+    lack the ``_SHA256`` suffix, are accepted because hardening guides use them.
     """
     parsed = []
     for given in parse_list(setting, value):
@@ -323,7 +340,11 @@ DEFAULT_JWT_TTL_S = 300.0  # etcd's default
 
 @dataclass(frozen=True, slots=True)
 class JwtConfig:
-    """Settings for signing JWTs. Keys are paths of PEM files, or of the secret for HMAC."""
+    """Settings for signing and verifying authentication tokens that are JWTs.
+
+    The key fields are paths of PEM files. For an HMAC method, the private key file holds the shared
+    secret.
+    """
 
     sign_method: str
     public_key_file: str = ""
@@ -332,7 +353,10 @@ class JwtConfig:
 
 
 def parse_auth_token(setting: str, value: Any) -> JwtConfig | None:
-    """Parse ``jwt,sign-method=RS256,pub-key=FILE,...``. Return None for ``simple``."""
+    """Parse ``--auth-token``, such as ``jwt,sign-method=RS256,pub-key=FILE``, into JWT settings.
+
+    Return None for the value ``simple``, which selects etcd's simple tokens instead of JWTs.
+    """
     kind, *options = parse_text(setting, value).split(",")
     if kind in {SIMPLE_TOKENS, ""}:
         return None

@@ -72,7 +72,11 @@ class MemberConfig:
 
     @property
     def serves_only_local_clients(self) -> bool:
-        """Whether the member advertises remote peer URLs, but only local client URLs."""
+        """Whether the member is reachable from other machines on its peer URLs only.
+
+        This is the case if all advertised client URLs are loopback addresses or Unix sockets, and
+        no advertised peer URL is a loopback address.
+        """
         clients = [Endpoint.parse("", url) for url in self.advertise_client_urls]
         peers = [Endpoint.parse("", url) for url in self.advertise_peer_urls]
         return all(one.is_unix or one.is_loopback for one in clients) and not any(one.is_loopback for one in peers)
@@ -128,12 +132,16 @@ class RaftConfig:
 
     @property
     def max_election_ticks(self) -> int:
-        """The limit, in ticks, up to which the election timeout grows with the peers' RTT."""
+        """The upper limit of the election timeout, in ticks (heartbeat intervals).
+
+        Unless ``--election-timeout`` was given, the timeout grows with the round-trip time to the
+        peers, up to this limit.
+        """
         return self.election_ticks * (ELECTION_TIMEOUT_GROWTH_MAX if self.adapts_to_rtt else 1)
 
     @property
     def catch_up_entries(self) -> int:
-        """The number of entries that a log trim retains for lagging members."""
+        """The number of Raft log entries that trimming keeps, so lagging members can catch up."""
         return self.snapshot_catchup_entries or self.snapshot_count // 2
 
 
@@ -257,7 +265,10 @@ class JoinConfig:
 
 @dataclass(frozen=True, slots=True)
 class ServingConfig:
-    """Settings of the client ports. A duration of ``math.inf`` means never."""
+    """Settings of the client ports, such as keepalive, stream limits and CORS.
+
+    A duration of ``math.inf`` disables the corresponding ping or timeout.
+    """
 
     http_urls: tuple[str, ...] = setting(  # for HTTP pages and the JSON gateway, without gRPC
         "listen-client-http-urls",
@@ -309,7 +320,11 @@ class ServingConfig:
 
 @dataclass(frozen=True, slots=True)
 class ObservabilityConfig:
-    """Settings for logs and metrics. A threshold of ``math.inf`` means that nothing is slow."""
+    """Settings for logs and metrics.
+
+    Operations that exceed the ``slow_*`` thresholds are logged. A threshold of ``math.inf``
+    disables that logging.
+    """
 
     log_level: str = setting("log-level", parsing.parse_log_level, "info", f"One of {', '.join(parsing.LOG_LEVELS)}.")
     logger: str = setting("logger", parsing.choice_parser(("zap",)), "zap", "There is one, called as etcd's.")
@@ -352,7 +367,10 @@ class ObservabilityConfig:
 
 @dataclass(frozen=True, slots=True)
 class MaintenanceConfig:
-    """Settings for automatic compaction and corruption checks. Zero disables a task."""
+    """Settings for automatic compaction and corruption checks.
+
+    A retention, interval or rate of 0 disables the corresponding task.
+    """
 
     feature_gates: tuple[tuple[str, bool], ...] = setting(
         "feature-gates",
@@ -400,7 +418,7 @@ class MaintenanceConfig:
 
     @property
     def retention_s(self) -> float:
-        """The age up to which history is retained; 0 unless compaction is periodic."""
+        """Seconds of key history that automatic compaction keeps; 0 unless it is periodic."""
         return self._parse_retention()[0]
 
     @property
@@ -409,9 +427,11 @@ class MaintenanceConfig:
         return self._parse_retention()[1]
 
     def _parse_retention(self) -> tuple[float, int]:
-        """Return (seconds, revisions). A bare number means hours or revisions (etcd behaviour).
+        """Parse ``--auto-compaction-retention`` into (seconds, revisions); the unused one is 0.
 
-        In revision mode, etcd reads a duration as a count of nanoseconds. Here that is an error.
+        A number without a unit means hours in periodic mode, and revisions in revision mode (etcd
+        behaviour). A duration such as 30m in revision mode raises InvalidSetting, although etcd
+        accepts it.
         """
         text, counts = self.retention, self.compaction_mode == REVISION_COMPACTION
         if text.isascii() and text.isdigit() and len(text) <= MAX_RETENTION_DIGITS:
@@ -425,7 +445,11 @@ class MaintenanceConfig:
 
 @dataclass(frozen=True, slots=True)
 class TlsPort:
-    """The words that fill the flag names and help texts of ``TlsConfig`` for one port."""
+    """The naming of the TLS flags of one port: the client port or the peer port.
+
+    ``TlsConfig`` declares each TLS setting once, with placeholders in its flag name and help text.
+    This class holds the words for those placeholders, such as the flag prefix ``peer-``.
+    """
 
     name: str
     flag_prefix: str  # as in etcd
@@ -433,7 +457,10 @@ class TlsPort:
     dialed_label: str
 
     def specialize(self, template: Setting) -> Setting:
-        """Return a setting of ``TlsConfig`` with its flag name and help text for this port."""
+        """Return a copy of the TLS setting ``template`` with this port's flag name and help text.
+
+        For example, ``{prefix}cert-file`` becomes ``peer-cert-file`` for the peer port.
+        """
         words = {"port": self.name, "prefix": self.flag_prefix, "others": self.remote_label}
         words |= {"other": self.remote_label.removesuffix("s"), "dialled": self.dialed_label}
         name, summary = template.name.format(**words), template.help_text.format(**words)
@@ -595,7 +622,10 @@ class ServerConfig:
 
 
 def with_values(config: Any, values: Mapping[str, Any], port: TlsPort | None = None) -> Any:
-    """Return a copy of ``config`` filled from ``values``, which maps every flag name to a value."""
+    """Return a copy of the dataclass ``config`` with all its settings, also nested ones, filled in.
+
+    ``values`` maps every flag name to its parsed value.
+    """
     changes = {name: values[one.name] for name, one in _declared(config, port).items()}
     parts = {name: with_values(part, values, of) for name, (part, of) in _parts(config).items()}
     return replace(config, **changes, **parts)
@@ -609,7 +639,10 @@ def _all_settings(config: Any, port: TlsPort | None = None) -> Iterator[Setting]
 
 
 def _declared(config: Any, port: TlsPort | None) -> dict[str, Setting]:
-    """Return the settings that ``config`` declares directly, by field name."""
+    """Return the settings that the dataclass ``config`` declares, by field name.
+
+    Settings of nested dataclasses are not included.
+    """
     declared = {one.name: one.metadata.get("setting") for one in fields(config)}
     return {
         name: one if port is None else port.specialize(one)
@@ -619,7 +652,10 @@ def _declared(config: Any, port: TlsPort | None) -> dict[str, Setting]:
 
 
 def _parts(config: Any) -> dict[str, tuple[Any, TlsPort | None]]:
-    """Return the nested configs by field name, each with its TLS port if it has one."""
+    """Return the dataclasses nested in the configuration dataclass ``config``, by field name.
+
+    Each is paired with the port (client or peer) whose TLS settings it holds, or with None.
+    """
     return {
         one.name: (one.default, one.metadata.get("port"))
         for one in fields(config)

@@ -1,6 +1,7 @@
-"""Parsing of ``--config-file``: YAML or JSON as for etcd, or TOML.
+"""Parsing of ``--config-file``, which is YAML or JSON as for etcd, or else TOML.
 
-The parser tolerates what editors commonly produce, and records each key's line for error messages.
+The parser tolerates byte order marks, UTF-16, non-breaking spaces and any line endings. It records
+each key's line for error messages.
 """
 
 from __future__ import annotations
@@ -65,11 +66,12 @@ _CRITICAL = frozenset(
 
 
 def read_config_file(path: str) -> dict[str, Any]:
-    """Return the settings of a file by flag name, with sections flattened.
+    """Read a settings file, and return a flat dict from flag name to value.
 
-    A file named ``*.toml`` is TOML, any other YAML or JSON. A key that is not a setting is ignored,
-    as in etcd, and reported in the result's ``notices``. Raises InvalidSetting if the file cannot
-    be read or is malformed, or if it misspells a setting that protects data or access.
+    A file named ``*.toml`` is parsed as TOML, and any other file as YAML or JSON. As in etcd, an
+    unknown key is ignored; the result's ``notices`` lists such keys. Raises InvalidSetting if the
+    file cannot be read or is malformed. It is also raised for a misspelling of a critical setting,
+    such as data-dir or client-cert-auth.
     """
     settings = SettingsFile(path)
     try:
@@ -113,9 +115,11 @@ def _is_table(value: Any) -> bool:
 def _settings(
     settings: SettingsFile, entries: list[SettingsEntry], known: Iterable[str]
 ) -> Iterator[tuple[str, SettingsEntry]]:
-    """Yield the entries that are settings, with their names, and report the others.
+    """Yield (setting name, entry) for each entry of a settings file whose key is in ``known``.
 
-    ``data_dir`` and ``Data-Dir`` both stand for data-dir.
+    Case, dashes and underscores are ignored, so ``data_dir`` and ``Data-Dir`` both match data-dir.
+    An unknown key adds a warning to ``settings.notices``, or raises InvalidSetting if ignoring it
+    would be dangerous.
     """
     names = {normalize_name(name): name for name in known}
     given = {names.get(normalize_name(entry.key)) for entry in entries}
@@ -131,7 +135,11 @@ def _settings(
 def _ignored(
     settings: SettingsFile, entry: SettingsEntry, known: Iterable[str], critical: frozenset[str]
 ) -> SettingNotice:
-    """Return the warning for a key that is not a setting, or raise InvalidSetting."""
+    """Return the warning for an unknown key in the settings file.
+
+    Raise InvalidSetting instead if the key looks like a misspelling of a setting in ``critical``,
+    or if it configures etcd's discovery, which is not supported.
+    """
     if entry.key == "discovery-config" and entry.value:  # etcd does not ignore it
         raise settings.error_at(f"{entry.key}: {NO_DISCOVERY_REASON}", entry.line)
     place = f"{entry.key} ({settings.path}, line {entry.line})"
@@ -160,7 +168,10 @@ class MalformedSettingsFile(ValueError):
 
 
 class SettingsEntry(NamedTuple):
-    """A key of the settings file, with its value and line. A table's value is a list of entries."""
+    """One key of the settings file, with its value and line number.
+
+    If the value is a nested mapping, it is stored as a list of entries.
+    """
 
     key: str
     value: Any
@@ -204,7 +215,10 @@ def _of_toml(table: dict[str, Any], text: str, section: str) -> Iterator[Setting
 
 
 class _Loader(yaml.SafeLoader):
-    """A YAML loader that allows tabs between tokens, and resolves only null, bool and int."""
+    """A YAML loader for settings files, which also allows tabs between tokens.
+
+    Unquoted scalars stay strings unless they are null, a boolean or a decimal integer.
+    """
 
     yaml_implicit_resolvers: dict[str, Any] = {}  # noqa: RUF012 - as the class above has it
 
@@ -257,7 +271,10 @@ def _explain_yaml_error(problem: str) -> str:
 
 
 def _pairs(loader: _Loader, node: yaml.MappingNode) -> list[tuple[yaml.Node, yaml.Node]]:
-    """Return a mapping's pairs, including those merged by ``<<`` that it does not override."""
+    """Return the key-value pairs of a YAML mapping, with YAML's merge key ``<<`` expanded.
+
+    The mapping's own keys override merged ones.
+    """
     own = [pair for pair in node.value if pair[0].tag != YAML_MERGE_TAG]
     names = {str(key.value) for key, _ in own}
     loader.flatten_mapping(node)  # prepends the merged pairs

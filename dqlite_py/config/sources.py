@@ -27,13 +27,19 @@ class GivenValue:
 
 
 def flag_names() -> list[str]:
-    """Return the name of every flag, without the ``experimental-`` aliases."""
+    """Return the names of all server settings, and of the etcd flags that are not supported here.
+
+    Aliases with the prefix ``experimental-`` are not included.
+    """
     served = [setting.name for setting in SETTINGS]
     return [*served, *(flag.name for flag in UNSUPPORTED_FLAGS if flag.name not in served)]
 
 
 class SettingsFile(dict[str, Any]):
-    """The settings of a file by flag name, with the line of each."""
+    """The content of a settings file, as a dict from flag name to value.
+
+    It also records each setting's line number, for error messages.
+    """
 
     def __init__(self, path: str) -> None:
         super().__init__()
@@ -56,7 +62,10 @@ class SettingsFile(dict[str, Any]):
         return InvalidSetting(setting="config-file", reason=f"{place}: {reason}")
 
     def with_location(self, error: InvalidSetting) -> InvalidSetting:
-        """Return ``error`` with the file's line and key, if its setting is in this file."""
+        """Return a copy of ``error`` that names the invalid setting's line and key in this file.
+
+        Return ``error`` unchanged if this file does not contain that setting.
+        """
         for name in flag_aliases(error.setting):
             if name in self._locations:
                 line, key = self._locations[name]
@@ -105,9 +114,11 @@ class SettingSources:
         return setting.parse(setting.name, value)
 
     def check_unsupported(self, flag: UnsupportedFlag) -> None:
-        """Add a notice if an unsupported flag has a non-default value, or raise InvalidSetting.
+        """Check the value given for ``flag``, an etcd flag that this server does not implement.
 
-        The value is always parsed, so that an invalid one is rejected as in etcd.
+        A non-default value adds a warning to ``notices``, or raises InvalidSetting if
+        ``flag.is_refused``. A malformed value always raises InvalidSetting, as it is an error in
+        etcd too.
         """
         given = self.find(flag.name)
         if given is None or given.value is None:

@@ -104,7 +104,10 @@ class BoltReader:
         return meta if is_whole and start in (0, meta.page_bytes) else None
 
     def _elements(self, root: int, kind: int = 0) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the elements of a tree, and check that they are sorted."""
+        """Yield the key-value pairs of the B+tree whose root page is ``root``, in key order.
+
+        Raises DamagedBolt if the keys are out of order.
+        """
         last: bytes | None = None
         left = self._newest.pages  # bounds the walk if the tree has a cycle
         waiting = [iter((root,))]
@@ -153,7 +156,10 @@ def _children(page: bytes) -> Iterator[int]:
 
 
 def _leaf_elements(page: bytes, kind: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the elements of a leaf page that are of one kind: values or buckets."""
+    """Yield the key-value pairs in a bbolt leaf page.
+
+    ``kind`` selects either the ordinary values or the nested buckets.
+    """
     count = _HEADER.unpack_from(page)[2] if len(page) >= _HEADER.size else 0
     end = _HEADER.size + count * _LEAF.size
     if end > len(page):
@@ -185,7 +191,7 @@ class BoltWriter:
         self._buckets[name] = _BUCKET.pack(self._tree(elements, 0), 0)
 
     def finish(self) -> None:
-        """Write the tree of buckets, the meta pages and the free list."""
+        """Complete the bbolt file: write its index of buckets, meta pages and free list."""
         root = self._tree(sorted(self._buckets.items()), _BUCKET_ELEMENT)
         self._file.seek(0)
         for number in range(2):
@@ -229,7 +235,10 @@ class BoltWriter:
 
 
 class _Page:
-    """A page that is being filled. A single large element extends it by overflow pages."""
+    """A bbolt page that is being filled with elements before it is written.
+
+    An element that is larger than one page continues in overflow pages.
+    """
 
     def __init__(self, element_bytes: int) -> None:
         self._element_bytes = element_bytes

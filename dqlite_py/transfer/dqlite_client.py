@@ -59,10 +59,16 @@ def _text(text: str) -> bytes:
 
 
 class DqliteClient:
-    """One connection. Every method raises DqliteFailure, after which the client is unusable."""
+    """A connection to a server of Canonical's dqlite.
+
+    Every method raises DqliteFailure if it fails. The client is unusable after that.
+    """
 
     def __init__(self, connection: socket.socket, stream: IO[bytes]) -> None:
-        """``stream`` reads from ``connection``, on which nothing has been sent yet."""
+        """Start the dqlite protocol on a new ``connection`` by sending the protocol version.
+
+        ``stream`` is a file object that reads from ``connection``.
+        """
         self._connection = connection
         self._stream = stream
         self._unread_bytes = 0  # of the current response
@@ -76,9 +82,9 @@ class DqliteClient:
         return self._read_text()
 
     def dump(self, database: str) -> Iterator[Iterator[bytes]]:
-        """Yield the chunks of the database file, and then those of its WAL.
+        """Download a database. Yield two iterators of chunks: for the SQLite file, and for its WAL.
 
-        The caller must read the first file to its end before it asks for the second.
+        The caller must exhaust the first iterator before it takes the second.
         """
         self._connection.settimeout(READ_TIMEOUT_S)
         self._request(_DUMP, _text(database), _FILES)
@@ -89,7 +95,10 @@ class DqliteClient:
             yield self._read_chunks(self._read_word())
 
     def query_integer(self, database: str, query: str) -> int:
-        """Return the result of a query for one integer. Only the leader runs queries."""
+        """Run an SQL query whose result is a single integer, and return that integer.
+
+        The server must be dqlite's leader, because only the leader runs queries.
+        """
         self._request(_OPEN, _text(database) + _WORD.pack(0) + _text("volatile"), _DATABASE)
         database_id = self._read_word() & 0xFFFFFFFF
         self._request(_QUERY_SQL, _WORD.pack(database_id) + _text(query), _ROWS)

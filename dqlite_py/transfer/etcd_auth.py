@@ -25,10 +25,11 @@ _KINDS: Final = frozenset(auth_pb2.Permission.Type.values())
 
 
 def import_auth(bolt: BoltReader, session: apsw.Connection, warn: WarningCallback) -> None:
-    """Create the snapshot's users and roles, by replaying the requests that create them.
+    """Copy the users and roles of an etcd snapshot into the SQLite database ``session``.
 
-    ``warn`` is called for each grant that is left out because it gives no access. Raises
-    TransferRefused, naming the user or role that cannot be created.
+    They are created by applying the equivalent requests of etcd's Auth API. A grant that gives no
+    access is skipped and reported to ``warn``. Raises TransferRefused, naming the user or role that
+    cannot be created.
     """
     state = AuthState()
     with session:
@@ -40,7 +41,10 @@ def import_auth(bolt: BoltReader, session: apsw.Connection, warn: WarningCallbac
 
 
 def _requests(bolt: BoltReader, warn: WarningCallback) -> Iterator[tuple[str, Any]]:
-    """Yield each request with a description of what it creates, for error messages."""
+    """Yield the etcd Auth API requests that recreate the roles and users of an etcd snapshot.
+
+    Each item is a pair: a description such as "user 'ann'" for error messages, and the request.
+    """
     roles = {ROOT_NAME}  # this role needs no record
     for _, packed in bolt.bucket(b"authRoles"):
         role = auth_pb2.Role.FromString(packed)
@@ -66,7 +70,11 @@ def _requests(bolt: BoltReader, warn: WarningCallback) -> Iterator[tuple[str, An
 
 
 def _permissions(role: auth_pb2.Role, subject: str, warn: WarningCallback) -> list[auth_pb2.Permission]:
-    """Return one valid permission for each range that the role gives access to."""
+    """Return the permissions of a role in an etcd snapshot, in a form that is valid today.
+
+    Permissions for the same key range are merged. A permission that gives no access is skipped and
+    reported to ``warn``.
+    """
     by_range: dict[tuple[bytes, bytes], auth_pb2.Permission] = {}
     for stored in role.keyPermission:
         key, range_end = stored.key, stored.range_end
@@ -101,7 +109,10 @@ def _not_importable(subject: str, cause: str) -> TransferRefused:
 
 
 def export_auth(session: apsw.Connection, bolt: BoltWriter) -> None:
-    """Add the buckets for authentication. Raises TransferRefused if a name is too long for etcd."""
+    """Write the users, the roles and whether authentication is enabled to an etcd bbolt file.
+
+    Raises TransferRefused if a user or role name is too long for etcd.
+    """
     state = tables.load_state(session)
     revision = state.revision.to_bytes(8, "big")
     bolt.add_bucket(b"auth", [(b"authEnabled", bytes([state.enabled])), (b"authRevision", revision)])

@@ -1,8 +1,8 @@
-"""etcd's snapshot files, from ``etcdctl snapshot save`` and for ``etcdutl snapshot restore``.
+"""Import and export of etcd's snapshot files, such as ``etcdctl snapshot save`` writes.
 
-Such a file is etcd's bbolt database followed by its SHA-256. Each change is stored under a key of
-eight bytes for the main revision, ``_``, eight bytes for the sub-revision, and ``t`` if it is a
-deletion.
+Such a file is etcd's bbolt database followed by its SHA-256. Each change of an etcd key is one
+bbolt entry. The entry's key consists of eight bytes for the main revision, ``_``, eight bytes for
+the sub-revision, and a final ``t`` if the change is a deletion.
 """
 
 from __future__ import annotations
@@ -56,10 +56,11 @@ def is_snapshot(path: str) -> bool:
 
 
 def unzip_if_needed(path: str, directory: str) -> str:
-    """Return ``path`` or, if it is a ZIP file, the etcd snapshot extracted into ``directory``.
+    """Return the path of an uncompressed etcd snapshot, given a file that may be a ZIP archive.
 
-    k3s and RKE2 write such files with ``--etcd-snapshot-compress``. Raises TransferRefused, and
-    OSError if the copy cannot be written.
+    An archive is extracted into ``directory``. For any other file, ``path`` is returned unchanged.
+    k3s and RKE2 write such archives with ``--etcd-snapshot-compress``. Raises TransferRefused, and
+    OSError if the extracted file cannot be written.
     """
     with _open(path, path) as file:
         if file.read(len(_ZIP)) != _ZIP:
@@ -162,10 +163,11 @@ def count_changes(bolt: BoltReader) -> int:
 def import_keyspace(
     bolt: BoltReader, session: apsw.Connection, on_progress: ProgressCallback, warn: WarningCallback
 ) -> int:
-    """Fill an empty keyspace from an etcd snapshot, and verify it against the snapshot.
+    """Copy an etcd snapshot's keys, leases and users into the empty database ``session``.
 
-    ``on_progress`` counts each change twice. Returns the compact revision for
-    ``keyspace.finish_import``, or 0 if there is none.
+    The stored key changes are then read back and compared with the snapshot, so ``on_progress``
+    counts each change twice. Return the snapshot's compact revision, or 0 if it was never
+    compacted. The caller passes that to ``keyspace.finish_import``.
     """
     if b"key" not in bolt:
         raise DamagedBolt("it has no keys")
@@ -197,7 +199,10 @@ def _changes(bolt: BoltReader) -> Iterator[KeyChange]:
 def export_keyspace(
     session: apsw.Connection, directory: str, path: str, on_progress: ProgressCallback, warn: WarningCallback
 ) -> None:
-    """Write a keyspace to a new etcd snapshot file, and verify the file by reading it back."""
+    """Export the keys, leases and users in ``session`` as a new etcd snapshot file at ``path``.
+
+    The file is verified by reading it back.
+    """
     _preserve_revision(session, warn)
     unfinished = os.path.join(directory, "snapshot.db")
     with open(unfinished, "w+b") as file:
@@ -215,10 +220,12 @@ def export_keyspace(
 
 
 def _preserve_revision(session: apsw.Connection, warn: WarningCallback) -> None:
-    """Compact at the current revision if etcd would otherwise start at an earlier one.
+    """Make sure that an etcd restored from the export starts at the current revision.
 
-    etcd stores no current revision: it uses the newest change or the compact revision. An import
-    from kine can be ahead of both, because kine's bookkeeping rows use up revisions.
+    etcd does not store its current revision. It starts at the revision of the newest change or at
+    the compact revision, whichever is higher. Data imported from kine can be ahead of both, because
+    kine's bookkeeping rows use up revisions. In that case, this function compacts the history at
+    the current revision and calls ``warn``.
     """
     revision = store.current_revision(session)
     compact_revision = store.get_meta(session, store.META_COMPACT_REVISION, 0)

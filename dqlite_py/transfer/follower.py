@@ -1,4 +1,4 @@
-"""Live import: adds the changes that an etcd makes after its snapshot was imported."""
+"""Live import: copies the changes that a running etcd makes after its snapshot was imported."""
 
 from __future__ import annotations
 
@@ -13,20 +13,29 @@ from dqlite_py.transfer.keyspace import KeyChange
 
 
 class WatchFollower:
-    """Applies the events of a watch on all keys to a keyspace, preserving their revisions."""
+    """Adds the events of a watch on a running etcd to the imported copy of that etcd's keys.
+
+    The events keep their original revisions.
+    """
 
     def __init__(self, session: apsw.Connection, compact_revision: int) -> None:
-        """``session`` is the imported keyspace, before ``keyspace.finish_import`` has run."""
+        """Prepare to add watch events to ``session``, the SQLite database with the imported keys.
+
+        ``keyspace.finish_import`` must not have run on it yet.
+        """
         self._session = session
         self._first = compact_revision  # compaction may have removed the newest change
 
     @property
     def revision(self) -> int:
-        """The revision up to which the keyspace is complete, even after an interruption."""
+        """The etcd revision up to which all changes have been imported. A watch resumes after it."""
         return max(self._first, store.current_revision(self._session))
 
     def unknown_leases(self, events: Iterable[kv_pb2.Event]) -> set[int]:
-        """Return the leases that the events use but the keyspace lacks; see ``add_lease``."""
+        """Return the ids of the leases that ``events`` use but that are not imported yet.
+
+        The caller adds them with ``add_lease``.
+        """
         named = {event.kv.lease for event in events if event.kv.lease}
         return {lease for lease in named if not leases.lease_exists(self._session, lease)}
 

@@ -1,6 +1,7 @@
-"""etcd's keyspace in a file that no server has open, as the intermediate form of a transfer.
+"""The intermediate form of an import or export: etcd's keys in a standalone SQLite file.
 
-The tables are those of ``kv.store``, and the server's own code maintains them.
+No server has this file open. It has the same tables as a server's key-value store (``kv.store``),
+and is modified with the same code.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class TransferRefused(StartRefused):
 
 
 class KeyChange(NamedTuple):
-    """A row of ``revisions``: one change of one key."""
+    """One put or deletion of one etcd key, as stored in a row of the ``revisions`` table."""
 
     id: int
     key: bytes
@@ -52,7 +53,10 @@ class KeyChange(NamedTuple):
 
 
 def change_from(pair: kv_pb2.KeyValue, main: int, sub: int, *, is_deletion: bool) -> KeyChange:
-    """Convert one of etcd's key-value messages to the change at revision ``main``.``sub``."""
+    """Convert an etcd KeyValue message to a row of the ``revisions`` table.
+
+    ``main`` and ``sub`` are the revision and the sub-revision of the change.
+    """
     if is_deletion:
         return KeyChange(store.row_id(main, sub, store.TOMBSTONE_BIT), pair.key, 0, 0, 0, None)
     numbers = pair.create_revision, pair.version, pair.lease
@@ -95,7 +99,10 @@ def work_directory(path: str) -> Iterator[str]:
 # --- import ---------------------------------------------------------------------------------------
 @contextmanager
 def create_keyspace(directory: str) -> Iterator[apsw.Connection]:
-    """Yield a new, empty keyspace in a directory. Call ``save_snapshot`` after the block."""
+    """Create an empty SQLite file for etcd's keys in ``directory``, and yield a connection.
+
+    After the ``with`` block, call ``save_snapshot`` to turn the file into a snapshot.
+    """
     path = _path(directory)
     snapshot_file.create_database(path)
     with closing(apsw.Connection(path)) as session:
@@ -108,7 +115,11 @@ def create_keyspace(directory: str) -> Iterator[apsw.Connection]:
 
 
 def insert_changes(session: apsw.Connection, changes: Iterable[KeyChange], on_progress: ProgressCallback) -> None:
-    """Store changes, which must be sorted by id. The iterator may query the earlier ones."""
+    """Insert key changes, which must be in revision order, into the ``revisions`` table.
+
+    ``changes`` is consumed one item at a time, so a generator may query the rows that were inserted
+    before.
+    """
     changes = iter(changes)
     while True:
         before = session.total_changes()
@@ -121,7 +132,7 @@ def insert_changes(session: apsw.Connection, changes: Iterable[KeyChange], on_pr
 
 
 def append_changes(session: apsw.Connection, changes: Iterable[KeyChange]) -> None:
-    """Store further changes in one transaction."""
+    """Append key changes to the ``revisions`` table in a single transaction."""
     with session:
         session.executemany(_INSERT, changes)
 
@@ -143,9 +154,9 @@ def verify_changes(session: apsw.Connection, expected: Iterable[KeyChange], on_p
 
 
 def finish_import(session: apsw.Connection, revision: int, compact_revision: int) -> KeyspaceSummary:
-    """Complete an import: attach keys to their leases, and delete the compacted history.
+    """Complete an import: attach keys to their leases, and compact at ``compact_revision``.
 
-    ``revision`` becomes the current revision if it is later than the last change.
+    The current revision is set to ``revision``, unless the newest imported change is later.
     """
     revision = max(revision, store.current_revision(session))
     with session:
@@ -158,7 +169,7 @@ def finish_import(session: apsw.Connection, revision: int, compact_revision: int
 
 
 def compact(session: apsw.Connection, revision: int) -> None:
-    """Delete the history that reads at ``revision`` or later do not need, as a server does."""
+    """Compact etcd's key history at ``revision``, with the same code that a server uses."""
     done, pace = revision <= 0, compaction.CompactionStepSize()
     while not done:
         with session:
@@ -181,7 +192,11 @@ def summarize(session: apsw.Connection) -> KeyspaceSummary:
 
 
 def save_snapshot(directory: str, path: str) -> None:
-    """Write the keyspace that ``create_keyspace`` built to ``path``, as a cluster snapshot."""
+    """Write the imported etcd keys in ``directory`` to ``path`` as a dqlite-py snapshot.
+
+    A new cluster can be restored from this snapshot. ``directory`` is the one that was passed to
+    ``create_keyspace``.
+    """
     origin = snapshot_file.SnapshotOrigin(PRODUCT_VERSION, 0, 0, 0, time.time())
     snapshot_file.write_snapshot(path, origin, [snapshot_file.DatabaseSource(PRIMARY_DATABASE, _path(directory))])
 
@@ -189,9 +204,10 @@ def save_snapshot(directory: str, path: str) -> None:
 # --- export ---------------------------------------------------------------------------------------
 @contextmanager
 def open_from_snapshot(snapshot: str, directory: str, identity_files: Sequence[str] = ()) -> Iterator[apsw.Connection]:
-    """Extract the keyspace of a snapshot into a directory, finish its compaction, and yield it.
+    """Extract the database of etcd's keys from a dqlite-py snapshot, and yield a connection.
 
-    ``identity_files`` hold the private keys for an encrypted snapshot.
+    The file is written to ``directory``. A compaction that was in progress when the snapshot was
+    taken is completed first. ``identity_files`` hold the private keys for an encrypted snapshot.
     """
     path, identities = _path(directory), encryption.load_identities(identity_files)
     with snapshot_file.SnapshotFileReader(snapshot, identities, scratch_dir=directory) as file:
@@ -220,9 +236,9 @@ def count_changes(session: apsw.Connection) -> int:
 
 
 def with_periodic_sync(path: str, on_progress: ProgressCallback) -> ProgressCallback:
-    """Wrap a progress callback so that it also syncs the file at ``path`` periodically.
+    """Wrap a progress callback so that it also fsyncs the file at ``path`` periodically.
 
-    Otherwise one large sync at the end would stall the log of a server on the same disk.
+    A single large fsync at the end would stall the Raft log writes of a server on the same disk.
     """
     rows = 0
 
@@ -238,7 +254,10 @@ def with_periodic_sync(path: str, on_progress: ProgressCallback) -> ProgressCall
 
 
 def publish_file(unfinished: str, path: str) -> None:
-    """Durably rename a finished file to ``path``. It holds secrets, so only its owner can read."""
+    """Durably rename the completed output file to ``path``.
+
+    The file is made readable by its owner only, because it contains secrets.
+    """
     os.chmod(unfinished, 0o600)
     _sync(unfinished)
     os.rename(unfinished, path)

@@ -1,13 +1,16 @@
-"""Conversion between kine's table, in which k3s stores Kubernetes' data, and etcd's keyspace.
+"""Conversion between kine's table, in which k3s stores Kubernetes' data, and etcd's data model.
 
 A row is one change of one key, and its id is the revision. The table differs from etcd's model in
 these ways:
 
-- ``lease`` is a TTL in seconds for that key alone. On import, keys with the same TTL share leases.
-- Versions are not stored. The import counts them, starting at 2 if a key's creation was compacted.
-- ``compact_rev_key`` is not a key: its ``prev_revision`` is the compact revision. The key that
-  kube-apiserver writes under that name is stored as ``compact_rev_key_apiserver``, with its version
-  before its value.
+- The ``lease`` column is a TTL in seconds for that key alone. On import, keys with the same TTL
+  share leases.
+- Key versions are not stored. The import counts them, starting at 2 if a key's creation was
+  compacted.
+- The row named ``compact_rev_key`` is not a key: its ``prev_revision`` column is the compact
+  revision.
+- kube-apiserver also writes an etcd key named ``compact_rev_key``. kine stores that key as
+  ``compact_rev_key_apiserver``, with the value ``VERSION|VALUE``.
 - Rows named ``gap-N`` fill ids that no change has.
 
 Source: the behaviour of k3s-io/kine 0.17.
@@ -78,7 +81,11 @@ def require_known_columns(name: str, columns: Collection[str]) -> None:
 
 # --- import ---------------------------------------------------------------------------------------
 def import_table(table: KineTable, session: apsw.Connection, on_progress: ProgressCallback) -> KeyspaceSummary:
-    """Fill an empty keyspace from kine's table and verify it. Progress counts each row twice."""
+    """Copy kine's table into the empty database ``session``, as etcd keys with their history.
+
+    The stored changes are then read back and compared with the table, so ``on_progress`` counts
+    each row twice.
+    """
     if not 0 <= table.compact_revision <= table.revision < keyspace.REVISION_LIMIT:
         raise TransferRefused(
             reason=f"{table.name}: its revisions can not be: newest {table.revision}, "
@@ -90,7 +97,11 @@ def import_table(table: KineTable, session: apsw.Connection, on_progress: Progre
 
 
 class _RowConverter:
-    """Converts kine rows to key changes. It looks up earlier ones on disk, to bound memory."""
+    """Converts the rows of kine's table to changes of etcd keys.
+
+    kine stores no key versions, so each version is derived from the key's previous change. That
+    change is looked up in the output database if it is not cached, which bounds memory use.
+    """
 
     def __init__(self, table: KineTable, session: apsw.Connection) -> None:
         self._table = table
@@ -101,7 +112,10 @@ class _RowConverter:
         self._granted = 0
 
     def convert(self) -> Iterator[KeyChange]:
-        """Yield the changes in order, and create leases for them as needed."""
+        """Yield an etcd key change for each row of kine's table, except for bookkeeping rows.
+
+        Leases are created in the output database for the rows that have a TTL.
+        """
         for row in self._table.read():
             if row.is_key_change:
                 yield self._change(row)
@@ -140,7 +154,11 @@ def _key(name: bytes) -> bytes:
 
 
 def _split_version(stored: bytes) -> tuple[int, bytes]:
-    """Return the version and value of kube-apiserver's key. Older kines stored only the version."""
+    """Split kine's stored form of the etcd key ``compact_rev_key`` into (version, value).
+
+    kube-apiserver writes this key, and kine stores it as ``VERSION|VALUE``. Older versions of kine
+    stored only the version; the value is then "0".
+    """
     version, bar, value = stored.partition(b"|")
     return int(version) if version.isdigit() else 0, value if bar else b"0"
 
@@ -159,18 +177,19 @@ _BEFORE: Final = """SELECT id, create_revision, version, value FROM revisions
 
 
 class ExportedRow(NamedTuple):
-    """A complete row for kine's table, including ``old_value``."""
+    """A row to be written to kine's table: a ``KineRow`` and the key's previous value."""
 
     row: KineRow
     old_value: bytes | None
 
 
 def split_revisions(session: apsw.Connection) -> int:
-    """Rewrite a keyspace to one change per revision, as kine needs. Return the compact revision.
+    """Rewrite etcd's key history so that each revision changes only one key, as kine requires.
 
-    If keys were deleted together, as when a lease expires, those deletions and the history before
-    them are compacted away. If keys were put together, all but one move to new revisions at the
-    end, and all history is compacted. Kubernetes never puts keys together.
+    Return the resulting compact revision. If one revision deleted several keys, as when a lease
+    expires, the history is compacted up to and including that revision. If one revision put several
+    keys, all history is compacted, and all but one of those puts move to new revisions at the end.
+    Kubernetes never puts several keys in one revision.
     """
     if store.find_key(session, APISERVER_COMPACT_KEY, store.UNBOUNDED_ID, with_value=False) is not None:
         raise TransferRefused(reason=f"kine keeps {APISERVER_COMPACT_KEY.decode()} for itself: delete that key")
@@ -191,7 +210,7 @@ def split_revisions(session: apsw.Connection) -> int:
 
 
 def _first(session: apsw.Connection, query: str) -> int:
-    """Return the revision that a query finds, 0 if none."""
+    """Run an SQL query that selects a revision, and return its first result, or 0 if there is none."""
     row = next(session.execute(query, _SHIFT), None)
     return 0 if row is None else int(row[0])
 
@@ -203,7 +222,12 @@ def _compact(session: apsw.Connection, compact_revision: int) -> None:
 
 
 def export_rows(session: apsw.Connection, compact_revision: int) -> Iterator[ExportedRow]:
-    """Yield kine's rows for a keyspace after ``split_revisions``: the marker, then the changes."""
+    """Yield the rows of a kine table that holds the etcd keys in ``session``.
+
+    The first row is kine's ``compact_rev_key``, which records the compact revision. One row per key
+    change follows. ``split_revisions`` must have run before, so that each revision has only one
+    change.
+    """
     newest = _first(session, _FREE)
     yield ExportedRow(KineRow(newest, COMPACT_MARKER_KEY, 1, 0, 0, compact_revision, 0, b""), None)
     ttls = dict(keyspace.read_leases(session))

@@ -1,7 +1,8 @@
-"""Parsing of k3s's ``--datastore-endpoint``, with the meaning that kine and its Go drivers give it.
+"""Parsing of k3s's ``--datastore-endpoint`` URLs, by the rules of kine and its Go drivers.
 
-Python's drivers use other syntaxes and defaults, so an endpoint is never passed to them as it is.
-Neither ``name`` nor an error message contains the password.
+Python's database drivers have different syntaxes and defaults, so an endpoint is translated into
+their connection parameters. The password never appears in error messages, or in the ``name`` field
+of a parsed endpoint.
 
 Source: k3s-io/kine 0.17, jackc/pgx 5.13 and go-sql-driver/mysql 1.10.
 """
@@ -43,9 +44,10 @@ def _host_and_port(address: str, example: str) -> tuple[str, str]:
 
 # --- SQLite ---------------------------------------------------------------------------------------
 def sqlite_path(endpoint: str) -> str:
-    """Return the file of a ``sqlite://`` or ``litestream://`` endpoint.
+    """Return the file path in k3s's ``sqlite://`` or ``litestream://`` datastore endpoint.
 
-    A relative path that does not exist in the current directory is relative to k3s's directory.
+    A relative path is looked up in the current directory first, and otherwise in k3s's server
+    directory.
     """
     path = endpoint.partition("://")[2].partition("?")[0] or "db/state.db"
     if path.startswith("file:"):
@@ -64,7 +66,7 @@ _PGX_ALIASES: Final = {"database": "dbname"}
 
 
 class PostgreSqlEndpoint(NamedTuple):
-    """A PostgreSQL database."""
+    """The connection parameters of a PostgreSQL database, and its name for messages."""
 
     name: str
     parameters: dict[str, str]  # libpq's connection parameters, mixed with server settings
@@ -113,7 +115,7 @@ _MYSQL_TLS_MODES: Final = {
 
 
 class MySqlEndpoint(NamedTuple):
-    """A MySQL or MariaDB database."""
+    """The connection parameters of a MySQL or MariaDB database, and its name for messages."""
 
     name: str
     parameters: dict[str, Any]  # keyword arguments of pymysql.connect
@@ -121,10 +123,10 @@ class MySqlEndpoint(NamedTuple):
 
 
 def parse_mysql(endpoint: str, tls: DatastoreTlsFiles) -> MySqlEndpoint:
-    """Parse a ``mysql://`` endpoint. Raises TransferRefused.
+    """Parse k3s's ``mysql://`` datastore endpoint. Raises TransferRefused if it is invalid.
 
-    Only ``tls`` is read from the query. The other parameters tune Go's driver or the session, and
-    do not change which rows the table has.
+    Of the URL's query parameters, only ``tls`` is used. The others tune Go's driver or the session,
+    and do not affect the data that is read.
     """
     default = "root@tcp(127.0.0.1)/" if any(tls) else "root@unix(/var/run/mysqld/mysqld.sock)/"
     dsn = endpoint.removeprefix(MYSQL_SCHEME) or default

@@ -1,7 +1,8 @@
-"""The current keys of a running kine, read through its etcd API.
+"""Download of the current keys of a running kine (k3s's etcd emulation) through its etcd API.
 
-kine serves no snapshots, and some of its backends, such as NATS, have no table to read. A listing
-at one revision works with all of them. It has every key with its revisions, but no history.
+kine serves no snapshots, and some of its backends, such as NATS, have no table to read. Range
+requests at one revision work with every backend. They return each key's current value and revision
+numbers, but no history.
 """
 
 from __future__ import annotations
@@ -28,9 +29,11 @@ RangeCall = Callable[[rpc.RangeRequest], rpc.RangeResponse]
 
 
 def download_keys(name: str, call: RangeCall, directory: str) -> str:
-    """Write the keys to a kine table in a new file in ``directory``, and return its path.
+    """Download the current keys of a running kine into a new SQLite file; return its path.
 
-    The table is compacted at the revision of the listing. Raises TransferRefused.
+    The file is created in ``directory`` and has kine's table layout. It has no history, so it is
+    marked as compacted at the revision that was read. ``call`` sends a range request to kine.
+    Raises TransferRefused.
     """
     path = os.path.join(directory, "listing.db")
     first = call(rpc.RangeRequest(key=_FIRST_KEY, range_end=_RANGE_END, limit=_PAGE_KEYS))

@@ -36,10 +36,11 @@ class _ServerTable:
     """kine's table on a database server, read within the connection's open transaction."""
 
     def __init__(self, name: str, connection: Any, row_name: str, schema: str, unbuffered: Callable[[], Any]) -> None:
-        """Check the table and read its revisions. Raises TransferRefused if it is missing.
+        """Check the columns of kine's table, and read its row count and revision numbers.
 
-        ``row_name`` is the SQL for a key's name as bytes, and ``schema`` for the current schema.
-        ``unbuffered`` returns a cursor that fetches rows as they are needed.
+        ``row_name`` is the SQL expression for a key's name as bytes, and ``schema`` is the SQL
+        expression for the current schema. ``unbuffered`` returns a cursor that streams rows. Raises
+        TransferRefused if the table is missing.
         """
         self.name = name
         self._unbuffered = unbuffered
@@ -67,7 +68,10 @@ class _ServerTable:
 
 @contextmanager
 def open_table(endpoint: str, tls: DatastoreTlsFiles) -> Iterator[_ServerTable]:
-    """Yield the table at an endpoint that starts with one of SCHEMES. Raises TransferRefused."""
+    """Connect to a PostgreSQL or MySQL ``endpoint``, and yield a reader for kine's table.
+
+    Raises TransferRefused.
+    """
     server: MySqlEndpoint | PostgreSqlEndpoint
     if endpoint.startswith(kine_endpoints.MYSQL_SCHEME):
         server, driver = kine_endpoints.parse_mysql(endpoint, tls), _driver("pymysql", "mysql")

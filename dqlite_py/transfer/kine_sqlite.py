@@ -1,4 +1,7 @@
-"""kine's table in a SQLite file, k3s's ``state.db``: import while it is in use, and export."""
+"""Import and export of k3s's ``state.db``, the SQLite file that holds kine's table.
+
+The import works while k3s is using the file.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,10 @@ class SqliteKineTable:
     """kine's table in an open SQLite file, read within one transaction for a consistent view."""
 
     def __init__(self, name: str, connection: apsw.Connection) -> None:
-        """Check the table and read its revisions. Raises TransferRefused if missing or damaged."""
+        """Check the columns of kine's table, and read its row count and revision numbers.
+
+        Raises TransferRefused if the table is missing or the file is damaged.
+        """
         self.name = name
         self._connection = connection
         connection.execute("BEGIN")
@@ -84,11 +90,11 @@ def _without_table(name: str, tables: set[str]) -> str:
 
 @contextmanager
 def open_table(path: str, directory: str) -> Iterator[SqliteKineTable]:
-    """Yield kine's table in a SQLite file, without modifying the file. Raises TransferRefused.
+    """Yield a reader for kine's table in a SQLite file, without modifying the file.
 
-    A file that k3s has open is read in one transaction, which blocks no writer. Otherwise a copy in
-    ``directory`` is read, because SQLite would create side files or run crash recovery on the
-    original.
+    A file that k3s has open is read in one transaction, which blocks no writer. Any other file is
+    first copied into ``directory``, because opening the original could make SQLite create WAL files
+    or run crash recovery on it. Raises TransferRefused.
     """
     if os.path.isfile(os.path.join(path, "cluster.yaml")):
         raise TransferRefused(reason=f"{path} is a data directory of dqlite: use `dqlite-py import dqlite {path}`")
@@ -142,7 +148,10 @@ def copy_database(path: str, directory: str) -> str:
 
 
 def export_keyspace(session: apsw.Connection, directory: str, path: str, on_progress: ProgressCallback) -> int:
-    """Write a keyspace to a new ``state.db`` for k3s, verify it, and return its row count."""
+    """Export the etcd keys in ``session`` as a new ``state.db`` for k3s at ``path``.
+
+    The file is verified by reading it back. Return the number of rows in its table.
+    """
     compact_revision = kine.split_revisions(session)
     unfinished = os.path.join(directory, "state.db")
     with closing(apsw.Connection(unfinished)) as connection:

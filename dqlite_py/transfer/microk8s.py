@@ -38,7 +38,10 @@ class DqliteCluster(NamedTuple):
 
 
 def read_cluster(directory: str) -> DqliteCluster:
-    """Return the cluster that a dqlite data directory belongs to. Raises TransferRefused."""
+    """Read the server addresses and certificate paths from a data directory of Canonical's dqlite.
+
+    Raises TransferRefused.
+    """
     path = os.path.join(directory, "cluster.yaml")
     try:
         with open(path, "rb") as file:
@@ -60,10 +63,10 @@ def read_cluster(directory: str) -> DqliteCluster:
 
 @contextmanager
 def download_table(cluster: DqliteCluster, directory: str, warn: WarningCallback) -> Iterator[SqliteKineTable]:
-    """Yield the table in a dump of the leader's database, which is written to ``directory``.
+    """Download MicroK8s's database from the dqlite leader, and yield a reader for its kine table.
 
-    ``warn`` is called if the database has changed by the time the caller is done with the table.
-    Raises TransferRefused.
+    The database is saved in ``directory``. After the ``with`` block, ``warn`` is called if the
+    cluster has newer changes than the download. Raises TransferRefused.
     """
     tls = _tls_context(cluster) if cluster.cert else None
     leader = _find_leader(cluster.addresses, tls)
@@ -92,9 +95,10 @@ def download_table(cluster: DqliteCluster, directory: str, warn: WarningCallback
 
 @contextmanager
 def open_dump(path: str, directory: str) -> Iterator[SqliteKineTable]:
-    """Yield the table in the files that the dqlite shell's ``.dump`` wrote, which stay unchanged.
+    """Yield a reader for the kine table in a dump that the dqlite shell's ``.dump`` command wrote.
 
-    Raises TransferRefused.
+    The dump is a SQLite file and its WAL. Both are copied into ``directory``, so the originals are
+    not modified. Raises TransferRefused.
     """
     with kine_sqlite.translate_errors(path):
         copy = kine_sqlite.copy_database(path, directory)
@@ -108,7 +112,11 @@ def open_dump(path: str, directory: str) -> Iterator[SqliteKineTable]:
 
 @contextmanager
 def _open_dump_copy(path: str, name: str) -> Iterator[SqliteKineTable]:
-    """Yield the table in a dump, which is modified: the WAL is checkpointed."""
+    """Yield a reader for the kine table in a copy of a dqlite dump (a SQLite file and its WAL).
+
+    This modifies the files, because it checkpoints the WAL. Raises TransferRefused if the WAL is
+    damaged.
+    """
     frames = _count_frames(f"{path}-wal")
     with closing(apsw.Connection(path)) as connection:
         with kine_sqlite.translate_errors(name):
@@ -121,7 +129,7 @@ def _open_dump_copy(path: str, name: str) -> Iterator[SqliteKineTable]:
 
 
 def _count_frames(path: str) -> int | None:
-    """Return how many frames fit into a WAL file, or None if it ends within a frame."""
+    """Return the number of frames in a WAL file, or None if the last frame is incomplete."""
     size_bytes = os.path.getsize(path)
     if size_bytes < _WAL_HEADER.size:
         return None if size_bytes else 0

@@ -46,7 +46,7 @@ class DemoClient:
         self._channel.close()
 
     def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S) -> Any:
-        """Make the unary call that ``request`` belongs to, and return the response."""
+        """Send ``request`` to the unary gRPC method for its message type, and return the response."""
         return bind_method(self._channel.unary_unary, request)(request, timeout=timeout_s)
 
     def put(self, key: str, value: str, lease: int = 0, timeout_s: float = CALL_TIMEOUT_S) -> rpc_pb2.PutResponse:
@@ -75,7 +75,7 @@ class DemoClient:
             key = page.kvs[-1].key + b"\0"
 
     def compare_and_swap(self, key: str, expected: str, value: str) -> bool:
-        """Put ``value`` if the key's value is ``expected``, and return whether it was."""
+        """Set ``key`` to ``value`` if its value is ``expected``. Return whether the swap happened."""
         compare = rpc_pb2.Compare(
             result=rpc_pb2.Compare.EQUAL, target=rpc_pb2.Compare.VALUE, key=key.encode(), value=expected.encode()
         )
@@ -89,7 +89,7 @@ class DemoClient:
         return sorted(response.members, key=lambda member: str(member.name))
 
     def status(self) -> rpc_pb2.StatusResponse:
-        """Return this server's view of the cluster."""
+        """Return this server's response to etcd's Status call, with its leader and Raft indexes."""
         return cast(rpc_pb2.StatusResponse, self.call(rpc_pb2.StatusRequest()))
 
     def watch(self, prefix: str) -> DemoWatch:
@@ -128,7 +128,10 @@ def format_rpc_error(error: grpc.RpcError) -> str:
 
 
 def prefix_end(prefix: str) -> bytes:
-    """Return the end of the range of all keys that begin with ``prefix`` (not ending in 0xff)."""
+    """Return etcd's ``range_end`` that selects all keys that begin with ``prefix``.
+
+    The last byte of ``prefix`` must not be 0xff.
+    """
     data = prefix.encode()
     return data[:-1] + bytes([data[-1] + 1])
 
@@ -169,7 +172,10 @@ CommandBuilder = Callable[[ServerLayout, Sequence[ServerLayout]], list[str]]
 
 
 def server_command(token: str, layout: ServerLayout, layouts: Sequence[ServerLayout]) -> list[str]:
-    """Return a server's command line: the first server bootstraps, and the others join it."""
+    """Return the command line that starts the demo server described by ``layout``.
+
+    The first server in ``layouts`` bootstraps the cluster, and the others join it.
+    """
     first = layouts[0]
     flags = [
         f"--name={layout.name}",
@@ -184,7 +190,7 @@ def server_command(token: str, layout: ServerLayout, layouts: Sequence[ServerLay
 
 
 def allocate_layouts(directory: Path, names: Sequence[str]) -> list[ServerLayout]:
-    """Return a layout for each server name, with free ports and its data below ``directory``."""
+    """Assign free ports and a data directory below ``directory`` to each named demo server."""
     ports = free_ports(3 * len(names))
     return [ServerLayout(name, directory, *ports[3 * number : 3 * number + 3]) for number, name in enumerate(names)]
 
@@ -301,7 +307,7 @@ class DemoCluster:
         return None
 
     def stop_all(self) -> dict[str, int]:
-        """Stop every running process; return exit codes by name. Never raises."""
+        """Stop all running servers, and return their exit codes by server name. Never raises."""
         codes = {process.name: process.stop() for process in self.running}
         for process in self.processes:
             process.client.close()
@@ -333,17 +339,20 @@ class LoadResult:
 
     @property
     def puts_per_s(self) -> float:
-        """Acknowledged puts per second, including the failover pause."""
+        """The acknowledged puts per second over the whole run, including the time of the failover."""
         return len(self.acknowledged) / (self.ended_s - self.began_s)
 
     @property
     def failover_pause_s(self) -> float:
-        """Seconds from the kill to the first acknowledged put that was sent after it."""
+        """Seconds from killing the leader until the first put sent after the kill was acknowledged."""
         return self.recovered_s - self.killed_s
 
 
 class WriteLoad:
-    """Runs concurrent writers. Each key is written once, so a failed put is never retried."""
+    """The demo's write load: several threads that put keys concurrently.
+
+    Every put uses a new key, and a failed put is never retried.
+    """
 
     def __init__(self, targets: Sequence[str], progress: Callable[[int], None]) -> None:
         self._targets = list(targets)
@@ -355,7 +364,11 @@ class WriteLoad:
         self.outcome = LoadResult()
 
     def run(self, kill: Callable[[], None]) -> LoadResult:
-        """Write ``TOTAL_PUTS`` keys and call ``kill`` once midway. Raises DemoFailed on a stall."""
+        """Write ``TOTAL_PUTS`` keys, and return the acknowledged puts and the timings.
+
+        Partway through, call ``kill`` once to kill the leader. Raises DemoFailed if no put is
+        acknowledged for ``STALL_TIMEOUT_S``.
+        """
         self.outcome.began_s = time.monotonic()
         with ThreadPoolExecutor(WRITER_COUNT, thread_name_prefix="writer") as pool:
             writers = [pool.submit(self._write, number) for number in range(WRITER_COUNT)]

@@ -261,7 +261,7 @@ class DemoTour:
             self._verify(dead, outcome, local=True)
 
     def compare_histories(self) -> None:
-        """Compare etcd's hash over all keys and revisions on all servers."""
+        """Check that all servers return the same HashKV, etcd's hash of all keys and their history."""
         with self._step_section("The hash over all keys and their history must be equal"):
             revision = self._cluster.processes[0].client.put("demo/end", "now").header.revision
             hashes = set()
@@ -273,7 +273,10 @@ class DemoTour:
             expect(len(hashes) == 1, "the hashes differ")
 
     def compare_files(self) -> None:
-        """Have each server checkpoint and check its SQLite files; all must be intact and equal."""
+        """Check that the SQLite database files are intact and identical on all servers.
+
+        Each server checkpoints its files first.
+        """
         with self._step_section("SQLite's integrity check, and the database files byte by byte"):
             request, servers = admin_pb2.CheckRequest(checkpoint=True), self._cluster.processes
             reports = wait_until(
@@ -328,7 +331,10 @@ def expect(condition: bool, message: str) -> None:
 
 
 def wait_until(description: str, poll: Callable[[], T], is_done: Callable[[T], bool]) -> T:
-    """Poll until ``is_done`` accepts the result, and return it. Raises DemoFailed on timeout."""
+    """Call ``poll`` repeatedly until ``is_done`` accepts its result, and return that result.
+
+    Raises DemoFailed on timeout, with ``description`` in the message.
+    """
     deadline_s = time.monotonic() + WAIT_TIMEOUT_S
     problem = ""
     while True:

@@ -1,6 +1,7 @@
-"""Batching of consecutive writes in the shell's input, with the line number of any error.
+"""Grouping of consecutive write statements in the SQL shell's input into batches.
 
-A statement by itself costs a round trip to the leader, and a dump has one for each row.
+Sending each statement separately costs a round trip to the leader, and an SQL dump has one
+statement per row. A batch keeps the line numbers of its statements for error messages.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ _RETURNING: Final = re.compile("returning", re.IGNORECASE)
 
 
 class WriteBatch:
-    """Consecutive statements that change rows and return none."""
+    """Consecutive INSERT, UPDATE or DELETE statements that the shell sends to the server together.
+
+    None of the statements returns rows.
+    """
 
     def __init__(self) -> None:
         self.line_numbers: list[int] = []
@@ -28,13 +32,16 @@ class WriteBatch:
         self._started: list[str] = []
 
     def run_first(self, run: Callable[[str], None]) -> None:
-        """Run the first statement with ``run``, and remove it from the batch."""
+        """Pass the batch's first statement to the callback ``run``, and remove it from the batch."""
         self._started = self.statements[:1]
         run(self.statements[0])
         del self.line_numbers[0], self.statements[0], self._started[0]
 
     def run(self, connection: Connection) -> None:
-        """Run the statements with the effect of running each by itself, until one fails."""
+        """Execute the batch's statements on ``connection``, and stop at the first one that fails.
+
+        The effect is the same as that of executing each statement separately.
+        """
         connection.set_trace_callback(self._started.append)
         try:
             connection.run(execute_dml(connection.session, self.statements))
@@ -43,19 +50,29 @@ class WriteBatch:
 
     @property
     def error_location(self) -> str:
-        """The line at which ``run`` failed, or all lines if a shared request failed as a whole."""
+        """The input line of the statement that failed, as text such as "line 7".
+
+        If the error belongs to no single statement, this is the line range of the whole batch.
+        """
         if self._started:
             return f"line {self.line_numbers[len(self._started) - 1]}"
         return f"lines {self.line_numbers[0]} to {self.line_numbers[-1]}"
 
 
 def format_error_location(number: int, work: str | WriteBatch) -> str:
-    """Return the line or lines at which an item of ``batch_writes`` failed, for a message."""
+    """Return text such as "line 7" or "lines 7 to 9" that says where in the input ``work`` failed.
+
+    ``work`` is a batch of statements, or a single statement that starts on line ``number``.
+    """
     return work.error_location if isinstance(work, WriteBatch) else f"line {number}"
 
 
 def batch_writes(texts: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str | WriteBatch]]:
-    """Yield the numbered ``texts``, with consecutive writes grouped into batches."""
+    """Group consecutive write statements of the shell's input into ``WriteBatch`` objects.
+
+    Any other statement or command is passed through unchanged. Both ``texts`` and the result
+    consist of (line number, item) pairs.
+    """
     batch, characters = WriteBatch(), 0
     for number, text in texts:
         joins = _only_writes(text)

@@ -34,7 +34,10 @@ CONNECT_TIMEOUT_S = 10.0
 
 
 def _sqlite3_options(function: Callable[..., None]) -> Any:
-    """Add sqlite3's options to the command. Otherwise ``-csv`` would be parsed as ``-c sv``."""
+    """Add the options of the sqlite3 shell, such as ``-csv`` and ``-header``, to a click command.
+
+    Without them, click would parse ``-csv`` as the option ``-c`` with the value ``sv``.
+    """
     for name in SQLITE3_MODES:
         flag = click.option(f"-{name}", f"--{name}", "sqlite3_mode", flag_value=name, hidden=True)
         function = flag(function)
@@ -127,7 +130,10 @@ def _open_shell(
 
 
 def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -> None:
-    """Run numbered inputs until an error or .quit. Raises ScriptAborted with the line number."""
+    """Run a script's statements and dot commands, until its end or ``.quit``.
+
+    The first error raises ScriptAborted with the line number.
+    """
     for number, text in texts:
         try:
             shell.run_input(text, run_dot_command)
@@ -171,7 +177,11 @@ def _reason(error: Exception) -> str:
 
 
 def _names(shell: SqlShell) -> list[str]:
-    """Return the names to complete: tables and columns, or databases. Empty after an error."""
+    """Return the names that the shell offers for tab completion, or an empty list after an error.
+
+    These are the table and column names of the open database. If no database is open, they are the
+    names of the databases.
+    """
     try:
         with shell.monitor_servers():
             if not shell.database:

@@ -1,6 +1,6 @@
-"""Parsing of CSV files, in the dialects that people and spreadsheets produce, for ``.import``.
+"""A CSV parser for the shell's ``.import``, which detects the encoding and the separator.
 
-A file is read twice, because its column types are known only at its end. An invalid file is
+A file is read twice, because inferring the column types needs all rows. An invalid file is
 therefore rejected before any row is inserted.
 """
 
@@ -46,7 +46,10 @@ def escape_formula(cell: str) -> str:
 
 
 def unescape_formula(cell: str) -> str:
-    """Remove the apostrophe that ``escape_formula`` added."""
+    """Remove the leading apostrophe that keeps a spreadsheet from running a cell as a formula.
+
+    This reverses ``escape_formula``. Other cells are unchanged.
+    """
     return cell[1:] if HAS_FORMULA_ESCAPE.match(cell) else cell
 
 
@@ -63,7 +66,10 @@ class CsvFile:
     short_line_count: int = 0  # lines with fewer cells than there are columns
 
     def rows(self, on_progress: Callable[[int], Any] = lambda _: None) -> Iterator[list[str]]:
-        """Yield the cells of each line below the heading. ``on_progress`` gets the file offset."""
+        """Yield each data row of the file as a list of cells, skipping the header row.
+
+        ``on_progress`` is called with the current byte offset in the file.
+        """
         lines = _lines(self.path, self.encoding, self.separator, on_progress)
         for cells in islice(lines, int(self.has_heading), None):
             # Skip blank lines.
@@ -84,8 +90,9 @@ class CsvFile:
 
 
 def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
-    """Detect a CSV file's format, and validate it against ``columns`` (empty for a new table).
+    """Scan a CSV file to detect its format and column types, and validate it.
 
+    ``columns`` are the column names of the target table, or empty if the table will be created.
     Raises ClickException, with the line number, if the file cannot be imported.
     """
     with open(path, "rb") as file:
@@ -117,13 +124,19 @@ def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
 
 
 def require_text(path: str, prefix: bytes) -> None:
-    """Raise ClickException if ``prefix``, the start of a file, is that of a SQLite database."""
+    """Raise ClickException if a file that should contain text is a SQLite database.
+
+    ``prefix`` holds the file's first bytes.
+    """
     if prefix.startswith(SQLITE_MAGIC):
         raise click.ClickException(f"{path}: a database of SQLite: .restore FILE takes it")
 
 
 def normalize_decimal_comma(cell: str, separator: str) -> str:
-    """Convert 1.234,50 to 1234.50 in a file with semicolons. Other cells are unchanged."""
+    """Convert a number with a decimal comma, such as 1.234,50, to the form 1234.50.
+
+    This applies only if the CSV ``separator`` is a semicolon. Any other cell is returned unchanged.
+    """
     is_number = separator == ";" and DECIMAL_COMMA_PATTERN.fullmatch(cell.strip())
     return cell.replace(".", "").replace(",", ".") if is_number else cell
 
@@ -196,7 +209,11 @@ def _lines(
 
 
 def _separator_score(path: str, encoding: str, separator: str) -> tuple[int, int]:
-    """Score a separator: how many lines have as many cells as the first, and that cell count."""
+    """Score how well ``separator`` splits the first lines of a CSV file; higher is better.
+
+    The score is a pair: the number of lines with as many cells as the first line, and the number of
+    cells in the first line.
+    """
     widths: list[int] = []
     with suppress(click.ClickException):  # the wrong separator can make a quote look unclosed
         for cells in islice(_lines(path, encoding, separator), SNIFFED_LINES):

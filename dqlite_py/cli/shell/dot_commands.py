@@ -1,4 +1,7 @@
-"""The table of the shell's dot commands, and those commands that transfer no data."""
+"""The registry of the shell's dot commands, and most of their implementations.
+
+The commands that import or export data are in ``file_commands``.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,11 @@ class DotCommand(NamedTuple):
 
 
 def _keyspace_tables(shell: SqlShell, pattern: str) -> list[tuple[str, str]]:
-    """Return the names and columns of the keyspace's virtual tables, if the keyspace is open."""
+    """Return the virtual tables that show etcd's keys in SQL, as pairs of a name and a column list.
+
+    Only names that match the LIKE ``pattern`` are included. The result is empty unless the shell
+    has the database ``etcd`` open.
+    """
     if shell.database != KEYSPACE_DATABASE:
         return []
     return list(shell.connection.execute(KEYSPACE_TABLES_QUERY, (pattern,)))

@@ -1,7 +1,8 @@
-"""Output formats for query results. They stream lines, so a result need not fit in memory.
+"""Output formats for query results. Each yields lines, so a result need not fit in memory.
 
-``OUTPUT_MODES`` are the values of ``--mode``. ``SQLITE3_MODES`` match sqlite3's flags, whose output
-other programs parse: no heading unless requested, and values unchanged.
+``OUTPUT_MODES`` holds the formats that ``--mode`` selects. ``SQLITE3_MODES`` holds those of the
+sqlite3 shell's flags, such as ``-csv``. Other programs parse that output, so it leaves values
+unchanged and has no header row unless one is requested.
 """
 
 from __future__ import annotations
@@ -68,9 +69,10 @@ def format_csv(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -
 
 
 def format_sqlite3_csv(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -> Iterator[str]:
-    """Yield comma-separated values with unchanged texts, quoted as sqlite3 quotes them.
+    """Yield the rows as CSV lines, quoted as by the sqlite3 shell's ``-csv``.
 
-    A column name that begins like a formula is escaped.
+    A column name that a spreadsheet would run as a formula is escaped. Values are not escaped in
+    that way.
     """
     for cells in chain([tuple(map(escape_formula, names))] if heading else (), rows):
         yield ",".join("" if one is None else _in_quotes(format_value(one)) for one in cells)

@@ -55,7 +55,11 @@ class SqlCompleter(Completer):
 
 
 class OptionalHistory(FileHistory):
-    """A history file that the shell can do without, as on a read-only or full file system."""
+    """The shell's history file, with errors tolerated.
+
+    If the file cannot be read or written, as on a read-only or full file system, the history is
+    kept in memory only.
+    """
 
     def __init__(self, path: str) -> None:
         super().__init__(path)

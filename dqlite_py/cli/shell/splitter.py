@@ -14,10 +14,10 @@ TRANSACTION_VERBS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "
 
 
 def first_transaction(text: str) -> list[str]:
-    """Return the statements of a script's first transaction, for a dry run.
+    """Return the statements in the first transaction of the SQL script ``text``, for a dry run.
 
-    Returns none if the script enables a pragma that changes how statements behave, because the dry
-    run could then reject valid SQL.
+    Return an empty list if the script enables a pragma that changes how statements behave. The dry
+    run does not apply pragmas, so it could then reject valid SQL.
     """
     parts = [part for part in sqltext.split_statements(text) if sqltext.statement_verb(part)]
     pragmas = [parse_pragma(part) for part in parts if sqltext.statement_verb(part) == "PRAGMA"]
@@ -32,7 +32,10 @@ def first_transaction(text: str) -> list[str]:
 
 
 def leading_statements(texts: Iterable[tuple[int, str]], characters: int) -> str:
-    """Return the first statements of a script, until they total at least ``characters``."""
+    """Return the beginning of a script as one string of whole statements.
+
+    Statements are taken from ``texts`` until their total length is at least ``characters``.
+    """
     taken = []
     for _, text in texts:
         taken.append(text)
@@ -54,7 +57,10 @@ class SingleStatement(str):
 
 
 def split_input(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
-    """Yield each command, statement and INPUT_PAUSE with the number of its first line."""
+    """Split input lines into dot commands and SQL statements, and yield each with its line number.
+
+    INPUT_PAUSE, the marker for a pause in the input, is passed through.
+    """
     splitter, number = _Splitter(), 0
     for line in lines:
         number += line != INPUT_PAUSE
@@ -94,7 +100,10 @@ class _Splitter:
             self._add(number, rest)
 
     def take(self) -> Iterator[tuple[int, str]]:
-        """Yield the pending text, unless it has only comments, and begin the next statement."""
+        """Yield the buffered text as one statement with its line number, and clear the buffer.
+
+        Yield nothing if the text has only comments and white space.
+        """
         text = "".join(self._trigger + self._parts)
         self._parts, self._trigger = [], []
         if not sqltext.is_empty(text.rstrip()):

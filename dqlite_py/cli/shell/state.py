@@ -34,7 +34,10 @@ DRY_RUN_TIMEOUT_S: Final = 0.5  # for the dry run before a database is created
 
 
 def _join_lines(lines: Iterator[str]) -> Iterator[str]:
-    """Join lines that arrive quickly into chunks, because every write is flushed."""
+    """Join output lines that arrive in quick succession into larger strings.
+
+    This saves system calls, because the shell flushes standard output after every write.
+    """
     chunk, written_s = [], -math.inf
     for line in lines:
         chunk.append(line)
@@ -55,11 +58,13 @@ class ScriptAborted(click.ClickException):
 
 
 class SqlShell:
-    """The state of the SQL shell: the open database in autocommit mode, and the output settings.
+    """The state of the SQL shell: the open database, in autocommit mode, and the output settings.
 
-    If ``interactive``, results go through a pager and long operations show their progress. With
-    ``--create``, the database is created only when it is first needed, or by
-    ``create_pending_database``, so a rejected command leaves no empty database behind.
+    If ``interactive`` is true, results go through a pager and long operations show their progress.
+
+    A database requested with ``--create`` is not created until it is first used or
+    ``create_pending_database`` is called. A command that is rejected therefore leaves no empty
+    database behind.
     """
 
     def __init__(
@@ -94,7 +99,10 @@ class SqlShell:
 
     @property
     def has_pending_database(self) -> bool:
-        """Whether ``--create`` has yet to create the database."""
+        """Whether the database requested with ``--create`` has not been created yet.
+
+        The shell delays the creation until the database is first used.
+        """
         return bool(self._pending_database)
 
     @property
@@ -107,7 +115,10 @@ class SqlShell:
 
     @property
     def servers(self) -> FailoverClient:
-        """The driver's access to the cluster, which works even if no database is open."""
+        """The SQL driver's client for the cluster, which fails over between the servers.
+
+        It is available even if no database is open.
+        """
         self.create_pending_database()
         if self._connection is not None:
             return self._connection.session.servers
@@ -119,7 +130,10 @@ class SqlShell:
         return self._servers
 
     def create_pending_database(self) -> None:
-        """Create and open the database of ``--create``, if pending. Raises ScriptAborted."""
+        """Create and open the database requested with ``--create``, unless that is already done.
+
+        Raises ScriptAborted if the creation fails.
+        """
         database, self._pending_database = self._pending_database, ""
         if database:
             try:
@@ -128,10 +142,12 @@ class SqlShell:
                 raise ScriptAborted(str(error)) from None
 
     def dry_run_if_pending(self, text: str) -> None:
-        """Raise OperationalError if the first transaction of ``text`` would fail on a new database.
+        """Try out SQL locally, before creating the database requested with ``--create``.
 
-        This dry run avoids creating a database for statements that then fail. The statements count
-        as one transaction unless they begin or end transactions themselves.
+        The first transaction of ``text`` runs on an empty database, and OperationalError is raised
+        if it fails. This avoids creating a database for statements that then fail. The statements
+        count as one transaction unless they begin or end transactions themselves. Does nothing if
+        the database already exists.
         """
         first = first_transaction(text) if self._pending_database else []
         if first:
@@ -202,7 +218,10 @@ class SqlShell:
         click.echo_via_pager(f"{line}\n" for line in lines)
 
     def monitor_servers(self) -> AbstractContextManager[None]:
-        """Return a context that reports lost servers; see ``monitor_connection_loss``."""
+        """Return a context manager that aborts the shell's request if all servers stay unreachable.
+
+        It prints a notice while it waits. See ``monitor_connection_loss``.
+        """
 
         def current_servers() -> FailoverClient | None:
             connection = self._connection

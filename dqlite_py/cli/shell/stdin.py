@@ -15,9 +15,10 @@ READ_BYTES: Final = 64 << 10
 
 
 def read_lines(source: TextIO) -> Iterator[str]:
-    """Yield the lines of ``source``, and INPUT_PAUSE whenever the next read would block.
+    """Yield the lines of ``source``, and the marker INPUT_PAUSE whenever the next read would block.
 
-    UTF-16, a byte order mark and CRLF are recognized. Raises UnicodeDecodeError.
+    The marker lets the shell run the statements that it has buffered. UTF-16, a byte order mark and
+    CRLF are recognized. Raises UnicodeDecodeError.
     """
     raw = getattr(source, "buffer", None)
     if not isinstance(raw, io.BufferedReader):
