@@ -71,7 +71,7 @@ def _no_machine(record: DatabaseRecord) -> StateMachine:  # pragma: no cover
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSeams:
-    """The seams through which a replica reaches clock, threads, disk, network and randomness."""
+    """The replaceable interfaces through which a replica uses the clock, threads, disk, network and randomness."""
 
     clock: Clock
     workers: WorkerFactory
@@ -279,7 +279,7 @@ class ReplicaComponents:
         register("copy.piece", self.repair_source.serve_chunk)
 
     def _connect(self) -> None:
-        """Give each component the receivers of its outputs that were built after it."""
+        """Finish wiring the components: pass each one the later-built components that it must notify."""
         self.databases.try_repair = self.tasks.try_repair = self.repairer.try_repair
         self.driver.connect(
             self.transport, self.applier, self.leadership, self.read_barrier, self.snapshot_sender, self.installer

@@ -38,19 +38,25 @@ class SqlConnection(Protocol):
 
 
 class WriteIntent(Protocol):
-    """Describes a database's running transaction to its ``WriteBudget``. Writer thread only."""
+    """The facts about a running transaction that the quota and disk-space checks (``WriteBudget``) need.
+
+    Use it only on the database's writer thread.
+    """
 
     @property
     def is_subject_to_budget(self) -> bool:
-        """Whether the budget may refuse the transaction; False while the state machine opens."""
+        """Whether the quota and disk-space checks apply to the transaction; False during ``StateMachine.open``."""
 
     @property
     def only_deletes(self) -> bool:
-        """Whether the transaction has only deleted data so far, and may use more of a full disk."""
+        """Whether the transaction has only deleted data so far.
+
+        Such a transaction may run on a nearly full disk.
+        """
 
     @property
     def quota_exempt_bytes(self) -> int:
-        """An upper bound for the transaction's growth that does not count against the quota."""
+        """How many bytes, at most, the transaction may add to the database without counting against the quota."""
 
     def reset(self) -> None:
         """Clear the state at the start of a new transaction."""
@@ -75,14 +81,15 @@ class StateMachine(Protocol):
 
     @property
     def write_intent(self) -> WriteIntent | None:
-        """The description of the running transaction; None if no space limit or quota applies."""
+        """The facts about the running transaction that quota and disk-space checks need; None if neither applies."""
 
     @property
     def on_results(self) -> Callable[[Sequence[Any], int, bool], None] | None:
-        """(loop) An optional callback that receives the results of each executed batch.
+        """(loop) An optional callback that receives the results of each executed batch of commands.
 
-        Its arguments are the results, including refusals; the index of the last entry that they
-        depend on; and whether that entry is the batch's own.
+        It has three arguments: the results, including refusals; the index of the last log entry
+        that the results depend on; and whether the batch itself produced that entry (False if the
+        batch changed nothing).
         """
 
     def can_run_inline(self, command: Any) -> bool:
@@ -110,7 +117,7 @@ class StateMachine(Protocol):
         """(writer) Return the in-memory counters, so that a savepoint rollback can restore them."""
 
     def restore_counters(self, mark: Any) -> None:
-        """(writer) Restore the counters from ``save_counters``, together with ROLLBACK TO."""
+        """(writer) Restore the in-memory counters that ``save_counters`` returned, when a savepoint is rolled back."""
 
     def entry_metadata(self) -> bytes:
         """(writer) Return up to 1 KiB of metadata about this batch, to be stored in its log entry.
@@ -126,10 +133,11 @@ class StateMachine(Protocol):
         """
 
     def before_apply(self, note: bytes) -> None:
-        """(loop) Prepare for a committed entry whose pages are about to become visible locally.
+        """(loop) Prepare for a committed entry whose pages are about to become visible to local readers.
 
-        This lets the keyspace raise its compact revision before the compacted rows disappear. It is
-        not called on the leader that executed the entry, where the pages are already visible.
+        The etcd store uses this to raise its compact revision before the compacted rows disappear.
+        The method is not called on the leader that executed the entry, where the pages are already
+        visible.
         """
 
     def reload_state(self, session: SqlConnection) -> None:
@@ -140,7 +148,11 @@ class StateMachine(Protocol):
 
 
 class PrimaryStateMachine(StateMachine, Protocol):
-    """The state machine of the primary database, whose commands any member accepts and forwards."""
+    """The state machine of the primary database, which holds etcd's data.
+
+    Any member accepts its commands and forwards them to the leader, so commands and results must be
+    serializable.
+    """
 
     def set_full_members(self, member_ids: frozenset[int]) -> None:
         """(loop) Set the members that lack disk space. While there are any, refuse to add data."""
@@ -261,7 +273,10 @@ class CallRouter(Protocol):
         """Serve a call from another member. The transport awaits the returned value."""
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Run a peer call on the leader; see ``ReplicaPort.call_leader``."""
+        """Run the peer call named ``method`` on the leader, and return its response.
+
+        See ``ReplicaPort.call_leader``.
+        """
 
 
 class ReplicaPort(Protocol):
@@ -345,13 +360,20 @@ class ReplicaPort(Protocol):
         """
 
     def read_inline(self, query: Callable[[SqlConnection], T]) -> T:
-        """Like ``read``, but on the event loop. Use it only for queries that touch few rows."""
+        """Run ``query`` on the primary (etcd) database directly on the event loop, and return its result.
+
+        Use this only for queries that touch few rows. On a leader, the query may see uncommitted
+        writes.
+        """
 
     async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
-        """Like ``read``, but return only when all data that ``query`` saw is committed."""
+        """Run ``query`` on the primary (etcd) database; return its result once all data that it saw is committed.
+
+        The query runs on a reader thread and may be retried, so it must have no side effects.
+        """
 
     async def require_space(self, size_bytes: int) -> None:
-        """On the leader, raise StatementError unless every voter has space for such a database."""
+        """On the leader, raise StatementError unless every voter has disk space for a database of ``size_bytes``."""
 
     async def copy_primary(self) -> DatabaseCopy:
         """Return a copy of the primary database at one applied index.
@@ -360,11 +382,11 @@ class ReplicaPort(Protocol):
         """
 
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Run a registered peer call on the leader, locally or over the network.
+        """Run the registered peer call ``method`` on the leader, locally or over the network, and return its response.
 
-        Without a leader, the call waits for one for the request timeout, but at most ``timeout_s``.
-        After a refusal that may be stale (``RequestRefused.MAY_BE_STALE``), the call is retried
-        once after a read barrier.
+        If there is no leader, the call waits for one, up to the request timeout or ``timeout_s``,
+        whichever is shorter. If the leader's refusal may be based on stale state
+        (``RequestRefused.MAY_BE_STALE``), the call is retried once after a read barrier.
         """
 
     async def call_member(self, member_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
@@ -374,7 +396,10 @@ class ReplicaPort(Protocol):
         """
 
     def register_call(self, method: str, handler: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """Register ``handler`` for the peer call ``method``. The handler must check leadership."""
+        """Register ``handler`` for the peer call (an RPC between members) named ``method``.
+
+        A handler that must run on the leader has to check for itself that this member leads.
+        """
 
     def add_leadership_listener(self, listener: LeadershipListener) -> None:
         """Add a leadership listener. It is notified immediately if this member already leads."""

@@ -41,7 +41,10 @@ class FullDiskHandoff:
         self._tried_s = -math.inf
 
     def transfer_if_blocked(self) -> None:
-        """Start a leadership transfer if it may help. Call this every tick."""
+        """Start a leadership transfer if this leader's full disk blocks work that another server could do.
+
+        Call this every tick.
+        """
         raft = self._driver.raft
         if raft.role is not Role.LEADER:
             return
@@ -68,9 +71,10 @@ class FullDiskHandoff:
 class StalledDiskHandoff:
     """Transfers leadership when the leader's disk has stalled and blocks the whole cluster.
 
-    The followers can commit without the leader's disk until its virtual WALs are full, or until a
-    change of members or databases must be applied. Both need the leader's own log. An earlier
-    transfer would gain nothing, because this member's clients would still wait for its disk.
+    At first the followers commit entries without the leader's disk. The cluster blocks only when
+    the leader's in-memory WALs are full, or when it must apply a change of members or databases,
+    because both cases need the leader's own log on disk. An earlier transfer would gain nothing,
+    because this member's clients would still wait for its disk.
     """
 
     def __init__(
@@ -84,7 +88,10 @@ class StalledDiskHandoff:
         self._since_s = 0.0
 
     def transfer_if_stalled(self) -> None:
-        """Start a leadership transfer if the log has stalled for too long. Call this every tick."""
+        """Start a leadership transfer if this leader's log writes have stalled for too long.
+
+        Call this every tick.
+        """
         raft, now_s = self._raft, self._env.clock.now_s()
         written = raft.stable_commit
         is_behind = raft.role is Role.LEADER and written == self._durable_index < raft.commit
@@ -102,9 +109,10 @@ class StalledDiskHandoff:
 class OneWayLinkHandoff:
     """Transfers leadership when a follower receives the leader's messages but cannot respond.
 
-    A follower of an older release dials a leader that has moved at its old address. The new address
-    is in the log, but the follower cannot apply that entry while its acknowledgements are lost. It
-    catches up under a leader that it can reach.
+    This happens when the leader's address has changed and the follower runs an older release, which
+    keeps dialing the old address. The new address is in the log, but the follower cannot apply that
+    entry while its acknowledgements are lost. The follower catches up under a leader that it can
+    reach.
     """
 
     def __init__(
@@ -119,7 +127,10 @@ class OneWayLinkHandoff:
         self._handled: set[int] = set()
 
     def transfer_if_one_way(self) -> None:
-        """Start a leadership transfer if a link stays one-way. Call this every tick."""
+        """Start a leadership transfer if a follower keeps receiving this leader's messages but cannot respond.
+
+        Call this every tick.
+        """
         one_way = self._one_way_members() if self._leadership.is_serving else set()
         now_s = self._env.clock.now_s()
         self._since_s = {one: self._since_s.get(one, now_s) for one in one_way}

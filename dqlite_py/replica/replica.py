@@ -122,10 +122,11 @@ class Replica:
 
     @property
     def branch_origin(self) -> tuple[int, int]:
-        """The id of the cluster that this one branched from, and the index of the branch point.
+        """A pair: the id of this cluster's parent, and the last log index inherited from the parent.
 
-        Both are 0 if the cluster has no recorded parent. A joining member knows them once
-        ``wait_ready`` has returned.
+        The parent is the cluster from which a reset or a restore made this one. Both are 0 if the
+        cluster has no recorded parent. A joining member knows them once ``wait_ready`` has
+        returned.
         """
         catalog = self._components.catalog_history.latest.catalog
         return catalog.parent_cluster_id, catalog.branch_index
@@ -244,7 +245,7 @@ class Replica:
         return {each.id: reports[each.id] for each in self.members() if each.id in reports}
 
     async def require_space(self, size_bytes: int) -> None:
-        """On the leader, raise StatementError unless every voter has space for such a database."""
+        """On the leader, raise StatementError unless every voter has disk space for a database of ``size_bytes``."""
         await self._components.space_monitor.refresh_reports()
         cost = disk_cost_of(size_bytes, size_bytes, self._components.settings.limits.multi_part_threshold_bytes)
         shortage = self._components.space_ledger.find_shortage(cost, lambda floors: floors.sql_bytes)
@@ -294,7 +295,7 @@ class Replica:
             raise
 
     async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
-        """Like ``read``, but return only when all data that ``query`` saw is committed."""
+        """Run ``query`` on the primary (etcd) database; return its result once all data that it saw is committed."""
         while True:
             try:
                 with self._components.tasks.stop_on_fatal():
@@ -314,28 +315,30 @@ class Replica:
             return await self._components.exporter.retry_after_repair(self._components.exporter.copy_all)
 
     def applied_entries_after(self, index: int, max_bytes: int) -> Sequence[Entry]:
-        """Return applied log entries after ``index``, up to ``max_bytes`` but at least one if any.
+        """Return the applied log entries after ``index``, up to ``max_bytes`` in total.
 
-        Only entries that are on the local disk are returned; see ``flush_applied``. Raises
-        Compacted if the log has been trimmed beyond ``index``.
+        The first entry is returned even if it is larger. Only entries that are on the local disk
+        are returned; see ``flush_applied``. Raises Compacted if the log has been trimmed beyond
+        ``index``.
         """
         end = min(self._applied.index, self._components.raft.stable_commit)
         return self._components.storage.entries(index + 1, end + 1, max_bytes) if index < end else ()
 
     def retain_log_after(self, index: int) -> None:
-        """Retain the log entries after ``index``, up to ``MAX_ARCHIVER_RETENTION_BYTES``.
+        """Keep the log entries after ``index`` from being trimmed, up to ``MAX_ARCHIVER_RETENTION_BYTES`` of them.
 
-        Each call replaces the previous hold, and 0 retains the whole log. The hold is not
-        persisted, so set it before ``run``, which may trim the log.
+        Each call replaces the previous ``index``, and 0 retains the whole log. The setting is not
+        persisted, so call this before ``run``, which may trim the log.
         """
         self._components.state_changes.archived_index = index
 
     async def flush_applied(self) -> None:
-        """Wait until ``applied_entries_after`` returns all entries known here to be committed.
+        """Wait until every entry that this member knows to be committed is applied and on the local disk.
 
-        A leader acknowledges a write once a majority has it, possibly before its own disk does.
-        Call this while ``run`` is running, and with a timeout, because the disk may be stalled.
-        Raises ServerStopped if the replica stops first.
+        ``applied_entries_after`` then returns all of them. The wait is needed because a leader
+        acknowledges a write once a majority has it, possibly before its own disk does. Call this
+        while ``run`` is running, and with a timeout, because the disk may be stalled. Raises
+        ServerStopped if the replica stops first.
         """
         index = self._components.raft.commit
         await self._components.driver.wait_durable(index)

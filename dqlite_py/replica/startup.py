@@ -1,4 +1,4 @@
-"""Recovery of a replica's state from its data directory, and the first manifest of a new member."""
+"""Recovery of a replica's state from its data directory, and the initial state (manifest) of a new member."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ _BOOTSTRAP_TERM = 1
 
 
 def bootstrap_manifest(cluster_id: int, first: Member) -> LogManifest:
-    """Return the manifest of a new cluster, with one voter and no database yet."""
+    """Return the initial on-disk state (manifest) of a new cluster, with one voter and no database yet."""
     catalog = Catalog(cluster_id=cluster_id, members=(first,), stamp_state=StampState())
     conf_state = ConfState(voters=(first.id,))
     return LogManifest(
@@ -97,15 +97,16 @@ def bootstrap_manifest(cluster_id: int, first: Member) -> LogManifest:
 
 
 def joining_manifest(cluster_id: int, members: tuple[Member, ...]) -> LogManifest:
-    """Return the manifest of a joining member, which has only the other members' addresses."""
+    """Return the initial on-disk state (manifest) of a joining member: only the other members' addresses."""
     catalog = Catalog(cluster_id=cluster_id, members=members)
     return LogManifest(generation=1, index=0, term=0, conf_state=ConfState(), payload=catalogs.encode(catalog))
 
 
 def _sync_directories(seams: DatabaseSeams, datadir: DataDir, generation: int) -> None:
-    """Sync the directories, because the previous process may have been killed before it did.
+    """Fsync the data directories, because the previous process may have been killed before it did so.
 
-    Otherwise a power failure could bring back an older manifest or base whose log has been trimmed.
+    Otherwise a power failure could bring back an older state file that refers to log entries which
+    have been trimmed.
     """
     for disk in dict.fromkeys((seams.disk, seams.file_disk)):
         for directory in (datadir.path, datadir.generation_path(generation)):
@@ -114,7 +115,7 @@ def _sync_directories(seams: DatabaseSeams, datadir: DataDir, generation: int) -
 
 
 def _remove_leftovers(seams: DatabaseSeams, datadir: DataDir, generation: int) -> None:
-    """Delete temporary copies, and all generations except the current one."""
+    """Delete temporary copies, and all directories of database files (generations) except the current one."""
     root = datadir.databases_path
     for disk in (seams.disk, seams.file_disk):
         for subdirectory in (EXPORT_DIRECTORY, STAGING_DIRECTORY, REPAIR_DIRECTORY, TEMPORARY_DIRECTORY):

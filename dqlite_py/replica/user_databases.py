@@ -59,9 +59,10 @@ _DROP_UNWRITTEN_CALL: Final = "database.drop.unwritten"
 class StreamingQuery(StreamedRead):
     """A query that may send rows to its client before it has finished.
 
-    Rows may be sent once everything in the query's snapshot is committed (invariant "respond after
-    commit"). From then on the query cannot be restarted, so it is interrupted only when the virtual
-    WALs are full. For the same reason, it does not start sending while they are full.
+    Rows may be sent once everything in the query's read snapshot is committed (invariant "respond
+    after commit"). After that the query cannot be restarted, so it is interrupted only when the
+    in-memory WALs reach their size limit. For the same reason, it does not start sending while the
+    WALs are at that limit.
     """
 
     def __init__(
@@ -71,7 +72,10 @@ class StreamingQuery(StreamedRead):
         notify: Callable[[Callable[[], None]], None],
         has_wal_capacity: Callable[[], bool],
     ) -> None:
-        """``notify`` schedules a callback on the event loop from a reader thread."""
+        """Wrap ``query`` for streaming.
+
+        Reader threads use ``notify`` to schedule a callback on the event loop.
+        """
         self.notify = notify
         self._has_wal_capacity = has_wal_capacity
         self.has_sent_rows = self.has_ended = False
@@ -82,13 +86,19 @@ class StreamingQuery(StreamedRead):
         self._batch_number = self._rollbacks = 0
 
     def on_start(self, stop: ReadCancellation | None) -> None:
-        """(reader) Record the database's state before an attempt; see ``StreamedRead``."""
+        """(reader) Before each attempt of the query, record the database's newest write and its count of rollbacks.
+
+        The count later shows whether data that the query saw was rolled back. See ``StreamedRead``.
+        """
         if not self.has_sent_rows:
             self._stop, self._rollbacks = stop, self._hosted.rollback_count
             self.last_write_index = self._hosted.visible_write_index  # the snapshot includes this
 
     def __call__(self, session: SqlConnection) -> None:
-        """(reader) Run the query. Raises ReadOvertaken on a retry after rows were sent."""
+        """(reader) Run the query.
+
+        Raises ReadOvertaken if this is a retry and an unfinished attempt already sent rows.
+        """
         if self.has_sent_rows:
             if not self.has_ended:  # pragma: no branch - rare race
                 raise ReadOvertaken
@@ -182,9 +192,10 @@ class UserDatabases:
         await self._call_leader("database.drop", name)
 
     async def drop_if_unwritten(self, name: str) -> None:
-        """Drop a database unless it was ever written to, or the leader is too old to check that.
+        """Drop a database only if it has never been written to.
 
-        Raises as ``drop`` does.
+        Nothing is dropped if the leader's release is too old to check that. Raises DatabaseNotFound
+        or OutcomeUnknown.
         """
         await self._call_leader_if_supported(_DROP_UNWRITTEN_CALL, name)
 
@@ -202,7 +213,10 @@ class UserDatabases:
         await self._env.applied.wait_within(msgpack.unpackb(response), timeout_s)
 
     async def _call_leader_if_supported(self, method: str, request: Any) -> bool:
-        """Like ``_call_leader``, but return False if the leader's release lacks the call."""
+        """Run the peer call ``method`` on the leader, wait until its effect is applied locally, and return True.
+
+        Returns False if the leader's release does not know that call.
+        """
         try:
             await self._call_leader(method, request)
         except PeerFailed as error:
@@ -247,7 +261,10 @@ class UserDatabases:
                     self._env.tasks.spawn(self._open_gate_after(*self._proposed, open_gate))
 
     async def _drain(self, pipeline: WritePipeline, name: str, *, interrupts: bool) -> None:
-        """Wait for the batches in flight. With ``interrupts``, end them after a grace period."""
+        """Wait until the database has no write batch that is executing or uncommitted.
+
+        With ``interrupts``, statements that are still running after a grace period are interrupted.
+        """
         drained = pipeline.wait_drained()
         if interrupts and self.interrupt_writes is not None and not drained.done():
             await asyncio.wait([drained], timeout=_DROP_GRACE_S)
@@ -256,10 +273,11 @@ class UserDatabases:
         await drained
 
     async def _open_gate_after(self, term: int, index: int, open_gate: Callable[[], None]) -> None:
-        """Resume batches once the entry at ``index`` is applied, or ``term`` has ended.
+        """Resume a database's paused writes once the log entry at ``index`` is applied, or once ``term`` has ended.
 
-        A later term executes nothing until all earlier entries are applied, so the pause is not
-        needed then.
+        Writes are paused while the entry that drops the database is in flight. In a later term the
+        pause is not needed, because a new leader executes nothing until all earlier entries are
+        applied.
         """
         while True:
             if self._env.applied.index >= index or self._driver.raft.term != term:
@@ -274,7 +292,10 @@ class UserDatabases:
             return await self._commit(entries.encode_quota(index, quota_bytes))
 
     async def _wait_for_last_change(self) -> None:
-        """Wait until the last proposed catalog change is applied. Raises NotLeader."""
+        """Wait until the last proposed creation, drop or quota change of a database is applied.
+
+        Raises NotLeader.
+        """
         term, index = self._proposed
         if term and term == self._leadership.term:
             # The caller of that change may have been cancelled.
@@ -283,7 +304,7 @@ class UserDatabases:
             raise NotLeader
 
     async def _commit(self, data: bytes) -> bytes:
-        """Propose an entry, wait until it is applied locally, and return its serialized index."""
+        """Propose a log entry, wait until it is applied locally, and return its log index, encoded with msgpack."""
         term, storage = self._leadership.term, self._driver.storage
         index = self._driver.propose(term, data) if term else None
         self._driver.schedule_outputs()
@@ -317,10 +338,11 @@ class UserDatabases:
         return self._pipeline(name).submit(command, size_bytes)
 
     async def begin_transaction(self, name: str, limit_s: float) -> InteractiveTransaction:
-        """On the leader, begin an interactive transaction, which holds the write lock.
+        """On the leader, begin a transaction that spans several requests and holds the database's write lock.
 
-        Once its client has been idle for ``limit_s`` in total, a waiting writer ends it. Raises
-        NotLeader, LeaderChanged, DatabaseNotFound or RequestTimeout.
+        Once the client has been idle for ``limit_s`` in total, the transaction is rolled back if
+        another writer is waiting. Raises NotLeader, LeaderChanged, DatabaseNotFound or
+        RequestTimeout.
         """
         return await self._pipeline(name).writer_scheduler.begin_transaction(limit_s)
 
@@ -332,10 +354,11 @@ class UserDatabases:
         return pipeline
 
     async def read(self, name: str, query: Callable[[SqlConnection], T]) -> tuple[T, int]:
-        """Run ``query`` in a local read transaction, and wait until all that it saw is committed.
+        """Run ``query`` in a local read transaction, and wait until all data that it saw is committed.
 
-        Returns the result and the index of the newest entry that the query certainly saw; it may
-        have seen later ones. ``query`` may run more than once. Raises DatabaseNotFound.
+        Returns a pair: the result, and the log index of the newest write that the query certainly
+        saw. The query may have seen later writes too, and may run more than once. Raises
+        DatabaseNotFound.
         """
         await self._databases.primary_open.wait()  # the replay has not finished before that
         while True:
@@ -347,10 +370,12 @@ class UserDatabases:
                 await asyncio.sleep(_RETRY_S)
 
     async def stream(self, name: str, query: Callable[[SqlConnection, StreamingQuery], None]) -> int:
-        """Like ``read``, for a query that sends rows as soon as its ``StreamingQuery`` allows.
+        """Run a local read query that sends rows to its client while it is still running.
 
-        Returns only the index. Also raises ReadOvertaken if the query is interrupted after it has
-        sent rows.
+        ``query`` receives a ``StreamingQuery``, which permits sending once all data that the query
+        can see is committed. Returns the log index of the newest write that the query certainly
+        saw. Raises DatabaseNotFound, or ReadOvertaken if the query is interrupted after it has sent
+        rows.
         """
         await self._databases.primary_open.wait()
         while True:
@@ -367,14 +392,18 @@ class UserDatabases:
                 await asyncio.sleep(_RETRY_S)
 
     def _has_wal_capacity(self, hosted: HostedDatabase) -> bool:
-        """(any thread) Return whether the WALs are below the limit that interrupts all readers."""
+        """(any thread) Return whether the in-memory WALs are below their hard size limit.
+
+        At that limit all readers are interrupted.
+        """
         held_bytes = hosted.db.wal_bytes
         return self._databases.wal_capacity.is_set() and held_bytes < self._env.limits.wal_hard_limit_bytes
 
     def read_inline(self, name: str, query: Callable[[SqlConnection], T]) -> tuple[T, int] | None:
-        """Run a short query on the event loop; see ``HostedDatabase.read_inline``.
+        """Run a short query on the event loop; return its result and the log index of the newest write that it saw.
 
-        Also returns None if the database does not exist.
+        Returns None if the caller must use ``read`` instead, for example because uncommitted data
+        is visible or the database does not exist. See ``HostedDatabase.read_inline``.
         """
         hosted = None if name == PRIMARY_DATABASE else self._databases.find_by_name(name)
         if hosted is None:
@@ -386,7 +415,7 @@ class UserDatabases:
             raise
 
     def last_write_index(self, name: str) -> int:
-        """Return the index of a database's newest visible write; -1 if it does not exist."""
+        """Return the log index of a database's newest visible write; -1 if the database does not exist."""
         hosted = self._databases.find_by_name(name)
         return -1 if hosted is None else hosted.visible_write_index
 
@@ -400,10 +429,11 @@ class UserDatabases:
         return 0 if hosted is None else hosted.db.size_bytes
 
     def read_on_caller_thread(self, name: str, query: Callable[[SqlConnection], T | None]) -> T | None:
-        """(any thread) Run a query on the calling thread; None if the caller must use ``read``.
+        """(any thread) Run a one-statement query on the calling thread, as a fast path, and return its result.
 
-        See ``HostedDatabase.read_on_caller_thread``. Also returns None if the database does not
-        exist.
+        Returns None if the caller must use ``read`` instead, for example because the query may have
+        seen uncommitted data or the database does not exist. See
+        ``HostedDatabase.read_on_caller_thread``.
         """
         hosted = None if name == PRIMARY_DATABASE else self._databases.find_by_name(name)
         if hosted is None:

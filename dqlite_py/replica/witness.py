@@ -99,7 +99,7 @@ class WitnessSettings:
 
 @dataclass(frozen=True, slots=True)
 class WitnessSeams:
-    """The seams through which a witness reaches clock, threads, disk, network and randomness."""
+    """The replaceable interfaces through which a witness uses the clock, threads, disk, network and randomness."""
 
     clock: Clock
     workers: WorkerFactory
@@ -109,11 +109,13 @@ class WitnessSeams:
 
 
 class WitnessRetention:
-    """Decides which log entries a witness retains. It performs no I/O.
+    """Decides which log entries a witness retains for the servers that are behind.
 
-    A new leader does not know the match index of an unreachable server, so the last index that this
-    witness received for that server is used. The index is unknown if none has arrived since the
-    witness started.
+    It performs no I/O.
+
+    The decision uses each server's Raft match index, which the leader reports. A new leader does
+    not know the match index of an unreachable server, so the last reported value is used. The index
+    is unknown if no value has arrived since the witness started.
     """
 
     def __init__(self, limits: WitnessLogLimits) -> None:
@@ -123,11 +125,11 @@ class WitnessRetention:
         self._size_samples: deque[tuple[int, int]] = deque()
 
     def update_match_indexes(self, match_indexes: Mapping[int, int]) -> None:
-        """Record the servers' match indexes from the leader, which sends 0 where it has none.
+        """Record the servers' Raft match indexes from the leader, which sends 0 for one that it does not know.
 
-        A lower index than before means that the server's disk was restored from an older copy. It
-        is ignored if all indexes are lower, because that is a new leader that does not know the
-        commit index yet.
+        An index that is lower than before normally means that the server's disk was restored from
+        an older copy, and is accepted. But if all indexes are lower, the old values are kept: the
+        report then comes from a new leader that does not know the commit index yet.
         """
         known = self._match_indexes
         is_recent = max(match_indexes.values(), default=0) >= max(known.values(), default=0)
@@ -143,7 +145,10 @@ class WitnessRetention:
         return True
 
     def load_from_storage(self, storage: RaftStorage) -> None:
-        """Estimate the size samples of the log that was on disk at start-up."""
+        """Estimate how the bytes of the log found on disk at start-up are distributed over its indexes.
+
+        The size limit needs these samples to find the index up to which the log must be trimmed.
+        """
         start, end, behind_bytes = storage.first_index() - 1, storage.last_index(), 0
         self._size_samples.append((end, 0))
         while end > start:
@@ -165,13 +170,20 @@ class WitnessRetention:
         return min((index for index in self._match_indexes.values() if index), default=0)
 
     def covers_servers(self, start: int) -> bool | None:
-        """Return whether the log after ``start`` has all that any server lacks; None if unknown."""
+        """Return whether the witness's log, which begins after ``start``, has every entry that any server lacks.
+
+        Returns None if that is unknown, because a server's match index has not been reported.
+        """
         if 0 < self.min_known_match_index() < start:
             return False
         return True if self.has_match_indexes and (self.min_match_index() or not start) else None
 
     def trim_index(self, last: int) -> int:
-        """Return the index to trim up to: all servers have the entries, or the log is too long."""
+        """Return the index up to which the witness may trim its log.
+
+        That is the last index that all servers have, or a higher one if the log would otherwise
+        exceed its size limits.
+        """
         limits, too_old = self._limits, last - self._limits.max_entries
         while self._size_samples and self._size_samples[-1][1] - self._size_samples[0][1] >= limits.max_bytes:
             too_old = max(too_old, self._size_samples.popleft()[0])
@@ -179,7 +191,10 @@ class WitnessRetention:
 
 
 class WitnessCallRouter:
-    """The ``CallRouter`` of a witness. It refuses calls that need databases with NotLeader."""
+    """Serves the peer calls that a witness receives, and sends its own calls to the leader.
+
+    Calls that need a database are refused with NotLeader.
+    """
 
     def __init__(self, raft: RawNode, transport: PeerTransport) -> None:
         self._raft = raft
@@ -212,7 +227,7 @@ async def _as_coroutine(response: Awaitable[bytes]) -> bytes:
 async def open_witness_log(
     datadir: DataDir, seams: WitnessSeams, limits: LogStorageLimits, log_worker: Worker
 ) -> tuple[LogManifest, RaftStorage]:
-    """Open a witness's manifest and log.
+    """Open a witness's Raft log and its manifest, the file that records where the log starts; return both.
 
     Raises StartRefused, CorruptFile, NewerFormat or DiskFailed.
     """
@@ -230,10 +245,13 @@ async def open_witness_log(
 
 
 class Witness:
-    """A running witness. Call ``run`` only once. Event loop only.
+    """A running witness: a member that votes and stores the log, but has no databases.
 
-    It implements all the ports of the ``RaftDriver`` itself. That takes little code, because
-    committed entries and snapshots change only the member list, and a witness has no clients.
+    Event loop only.
+
+    Call ``run`` only once. The class itself implements all interfaces through which the
+    ``RaftDriver`` delivers its outputs. That takes little code, because committed entries and
+    snapshots change only the member list, and a witness has no clients.
     """
 
     def __init__(
@@ -360,7 +378,10 @@ class Witness:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this witness is the leader, which it is only until a server has caught up."""
+        """Whether this witness is the leader.
+
+        A witness leads only until a server has caught up and can take over.
+        """
         return self.raft.role is Role.LEADER  # pragma: no cover - tested on real servers
 
     def space_report(self) -> SpaceReport:
@@ -393,7 +414,10 @@ class Witness:
         raise AssertionError(message)  # pragma: no cover - defensive
 
     def accepts(self, message: Message) -> bool:
-        """Return whether a snapshot is meant for a witness: it has a catalog instead of files."""
+        """Return whether the snapshot in ``message`` is meant for a witness.
+
+        Such a snapshot carries the member list in the message itself, and has no database files.
+        """
         return message.snapshot is not None and bool(message.snapshot.data)
 
     def apply_own_proposals(self, term: int, index: int) -> bool:
@@ -422,7 +446,7 @@ class Witness:
             self.driver.schedule_outputs()
 
     def _change_members(self, entry: Entry) -> None:
-        """Apply a committed membership change, as ``StateChanges.apply_conf_change`` does."""
+        """Apply a committed membership change to the Raft core, the member list and the peer connections."""
         change = decode_conf_change(entry)
         conf_state = self.raft.apply_conf_change(change, index=entry.index)
         catalog = self.history.latest.catalog
@@ -459,7 +483,10 @@ class Witness:
 
     # --- trimming the log -------------------------------------------------------------------------
     async def _maintain_log(self) -> None:
-        """Periodically fetch the servers' match indexes and trim the log, unless it is idle."""
+        """Periodically fetch the servers' match indexes from the leader, and trim the log.
+
+        Both steps are skipped while the log hardly grows and nothing else has changed.
+        """
         while True:
             await asyncio.sleep(_POLL_S)
             grown = self.retention.record_growth(self.applied.index, self.storage.bytes_written)
@@ -475,8 +502,8 @@ class Witness:
     def _peers_changed_recently(self) -> bool:
         """Return whether a peer connected or disconnected recently.
 
-        A server may return with an older copy of its disk, which the leader learns from its first
-        responses.
+        If so, the servers' match indexes are fetched again. A server may come back with an older
+        copy of its disk, and then needs earlier log entries than before.
         """
         connected = self.transport.connected_peers()
         if connected != self._connected:
@@ -494,7 +521,11 @@ class Witness:
             self.retention.update_match_indexes(dict(msgpack.unpackb(response)))
 
     async def _trim(self, index: int) -> None:
-        """Trim the applied entries up to ``index`` (invariant "manifest before trim")."""
+        """Trim the log up to ``index``, but not beyond the applied index.
+
+        The manifest, which records where the log starts, is written first (invariant "manifest
+        before trim").
+        """
         async with self._trim_lock:
             index = min(index, self.raft.applied)
             if index <= self.log_start:
@@ -510,7 +541,7 @@ class Witness:
             self.history.trim(index)
 
     def _log_coverage(self) -> None:
-        """Log a warning when this witness may no longer cover a server, and log the recovery."""
+        """Log a warning when a server may lack entries that this witness no longer has, and log when that ends."""
         self.covers_servers = covers = self.retention.covers_servers(self.log_start)
         if not self.retention.has_match_indexes or covers is self._logged_covers:
             return

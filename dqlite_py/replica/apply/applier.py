@@ -1,8 +1,9 @@
-"""Application of committed log entries to the local databases and catalog.
+"""Application of committed log entries to the local databases and to the list of members and databases.
 
-One task applies entries strictly in log order. A batch that this member executed as leader is
-already in the virtual WAL and needs no further work. For all other entries, the database's writer
-thread injects the page images, many entries per job. Applying never runs SQL.
+One task applies entries strictly in log order. A batch of writes that this member executed as
+leader is already in the database's virtual (in-memory) WAL and needs no further work. For all other
+entries, the database's writer thread appends the entry's page images to that WAL, many entries per
+job. Applying never runs SQL.
 """
 
 from __future__ import annotations
@@ -72,11 +73,12 @@ class EntryApplier:
         self._checkpointer = checkpointer
 
     def apply_own_proposals(self, term: int, index: int) -> bool:
-        """Apply this leader's own batches up to the commit ``index``; return whether it had any.
+        """Apply the write batches that this leader executed itself, up to the commit ``index``.
 
-        This is the fast path of a write. The pages are already in the virtual WAL, so clients get
-        their results before the Raft core delivers the committed entries. It stops at any other
-        kind of entry, and does nothing while another task holds the apply lock.
+        Returns whether any batch was applied. This is the fast path of a write. The pages are
+        already in the in-memory WAL, so clients get their results before the Raft core delivers the
+        committed entries. The method stops at any other kind of entry, and does nothing while
+        another task holds the apply lock.
         """
         executed, applied = self.own_proposals, self._applied
         if not executed or self._busy or self._queue or applied.lock.locked():
@@ -100,7 +102,10 @@ class EntryApplier:
         return True
 
     def _commit_own_batch(self, hosted: HostedDatabase, term: int, index: int) -> bool:
-        """Commit the batch at (term, index) if this member executed it; return whether it did."""
+        """Mark the write batch of the log entry (term, index) as committed, and respond to its clients.
+
+        Returns False, and does nothing, unless this member executed that batch itself as leader.
+        """
         batch = hosted.commit_speculative_batch(term, index)
         if batch is None:
             return False
@@ -153,7 +158,11 @@ class EntryApplier:
             self._idle.set()
 
     async def after_apply(self) -> None:
-        """Request a checkpoint if one is due, and wait if the virtual WALs are at their limit."""
+        """After applying entries, request a checkpoint if one is due, and apply backpressure.
+
+        A follower waits here while the in-memory WALs are at their size limit. The method also ends
+        the start-up replay once that is complete, and lets a new leader start its write pipelines.
+        """
         await self._changes.finish_replay_if_done()
         if self._changes.has_replayed:
             self._checkpointer.request_if_due()
@@ -175,7 +184,7 @@ class EntryApplier:
             await self.after_apply()
 
     async def _wait_for_memory(self, entry: Entry) -> None:
-        """Delay a follower's entry while the disk is full and its pages do not fit in memory."""
+        """On a follower with a full disk, wait until the pages of ``entry`` fit within the WALs' memory limit."""
         content = codec.decode(entry.data) if entry.kind is EntryKind.NORMAL else None
         while isinstance(content, FramesEntry) and self._raft.role is not Role.LEADER:
             if self._checkpointer.has_memory_for(self._databases.find_by_creation_index(content.database_id)):
@@ -190,7 +199,7 @@ class EntryApplier:
             self._warn("applying entries took long", fields)
 
     async def _apply_run(self, entries: Sequence[Entry], position: int) -> int:
-        """Apply the entry at ``position``, plus following ones that can share its job.
+        """Apply ``entries[position]``, together with directly following writes to the same database.
 
         Returns the position of the next entry to apply.
         """
@@ -228,10 +237,10 @@ class EntryApplier:
         return position + 1
 
     async def replace_database(self, hosted: HostedDatabase, path: str, base: BaseIndex, checksums: array[int]) -> None:
-        """Replace a damaged database by the file at ``path``, replay the log into it and open it.
+        """Replace a damaged database by the file at ``path``, replay the log into that file, and open it.
 
-        The caller holds the checkpointer's lock and the apply lock, and has made a commit index
-        that covers the applied index durable.
+        The caller must hold the checkpointer's lock and the apply lock. The commit index on disk
+        must already be at least the applied index.
         """
         self._leadership.detach_for_repair(hosted)
         await hosted.wait_for_rollback()
@@ -271,10 +280,11 @@ class EntryApplier:
             self._applied.advance(index)
 
     async def _apply_part(self, entry: Entry, part: TransactionPartEntry) -> None:
-        """Apply one part of a multi-part transaction. The last part makes all its pages visible.
+        """Apply one entry of a transaction that spans several log entries (parts).
 
-        The log is retained from the first part until the database file contains the whole
-        transaction, so a restart finds every part regardless of the database's base.
+        The last part makes all pages of the transaction visible. The log is retained from the first
+        part on, until the database file contains the whole transaction. A restart therefore finds
+        every part, even if a checkpoint ran between two parts.
         """
         hosted = self._databases.find_by_creation_index(part.content.database_id)
         if hosted is None:  # pragma: no cover - inconsistent log
@@ -312,7 +322,11 @@ class EntryApplier:
         self._checkpointer.request_checkpoint()
 
     async def _inject_parts(self, hosted: HostedDatabase, unfinished: list[int]) -> None:
-        """Inject the parts of a transaction that are not in the WAL yet, usually the newest."""
+        """Append to the WAL those parts (log entries) of a large transaction that the WAL still lacks.
+
+        ``unfinished`` has the log indexes of the parts so far. Usually only the newest part is
+        missing.
+        """
         while (number := hosted.db.staged_batches) < len(unfinished):
             await self._databases.wait_for_overflow_space()
             data = read_part(unfinished[number], hosted.snapshot_parts, self._storage)
@@ -352,9 +366,10 @@ class EntryApplier:
     def _collect_run(
         self, entries: Sequence[Entry], position: int, hosted: HostedDatabase, first: FramesEntry
     ) -> list[tuple[Entry, FramesEntry]]:
-        """Return the consecutive frames entries of one database, starting at ``position``.
+        """Return the consecutive entries from ``position`` on that write pages to the database ``hosted``.
 
-        Each entry is verified against its predecessor (invariant "exact prefix").
+        Each entry is checked to have been made on top of the previous write (invariant "exact
+        prefix").
         """
         run: list[tuple[Entry, FramesEntry]] = []
         content: EntryContent | None = first

@@ -1,18 +1,18 @@
-"""Checkpoints, which move pages from the virtual WALs into the files so the log can be trimmed.
+"""Checkpoints, which move pages from the in-memory WALs into the database files so the log can be trimmed.
 
-The order of steps follows from the invariants "replay before SQL", "durable base" and "manifest
-before trim":
+A database's base is the log index up to which its file is complete. The order of steps follows from
+the invariants "replay before SQL", "durable base" and "manifest before trim":
 
-1. Sample the new base between two entries.
-2. Make a commit index that covers the base durable.
-3. Write the pages up to the base into the database file.
-4. Write the base file, then the manifest, and then trim the log.
+    1. Take the applied index as the new base, while no entry is being applied.
+    2. Store a commit index that is at least the new base.
+    3. Write the pages up to the new base into the database file.
+    4. Store the new base, then the manifest (which records where the log starts), then trim the log.
 
 Writes continue during all of these steps. Databases are checkpointed one at a time; only a snapshot
 needs all of them at the same index.
 
-A checkpoint that lacks disk space is retried later. Until then its pages stay in the virtual WAL
-and in the log, and the other databases are checkpointed as usual.
+A checkpoint that lacks disk space is retried later. Until then its pages stay in the WAL and in the
+log, and the other databases are checkpointed as usual.
 """
 
 from __future__ import annotations
@@ -73,7 +73,10 @@ class Checkpointer:
         self.completed_count = 0
 
     def request_if_due(self) -> None:
-        """Request a checkpoint if the WALs or the log have grown enough; enforce the hard limit."""
+        """Request a checkpoint if the WALs or the Raft log have grown enough.
+
+        If the WALs have reached their hard size limit, this also holds back further writes.
+        """
         limits = self._limits
         wal_bytes = self._databases.wal_bytes
         if self._held_bytes:  # the next write frees these pages, so do not discount newer ones
@@ -90,10 +93,10 @@ class Checkpointer:
             self._requested.set()
 
     def _update_primary_capacity(self) -> None:
-        """Give the primary database headroom beyond the hard limit, so SQL cannot block etcd.
+        """Let etcd's database accept writes a little beyond the WALs' hard size limit, so SQL cannot block etcd.
 
-        The headroom is a third of the limit. A follower applies entries in order, so there the
-        headroom applies to all databases together.
+        The headroom is a third of the limit. On a leader it applies to the WAL of etcd's database
+        alone. A follower must apply entries in order, so there it applies to all WALs together.
         """
         databases, hard_bytes = self._databases, self._limits.wal_hard_limit_bytes
         headroom_bytes, primary = hard_bytes // 3, databases.primary
@@ -112,10 +115,12 @@ class Checkpointer:
         self._requested.set()
 
     def update_space_pressure(self, is_short: bool, applied_by_all: int) -> None:
-        """Record whether this member's disk is short of space. Cheap enough for every tick.
+        """Record whether this member's disk is short of space.
 
-        While space is short, checkpoints are frequent, and the log retains for other members only
-        the entries after ``applied_by_all``, the lowest applied index of all running members.
+        The call is cheap enough for every tick.
+
+        While space is short, checkpoints run frequently, and the log is trimmed up to
+        ``applied_by_all``, which is the lowest applied index of all running members.
         """
         index = min(applied_by_all, self._applied.index)
         self._changes.low_space_trim_index = index if is_short else 0
@@ -125,20 +130,22 @@ class Checkpointer:
             self._requested.set()
 
     async def wait_for_wal_capacity(self) -> None:
-        """Wait until the virtual WALs may grow again, or until checkpoints lack disk space.
+        """Wait until the in-memory WALs are below their size limit, or checkpoints fail on a full disk.
 
-        On a full disk a follower keeps applying, so that it reaches entries that free space, such
-        as a drop. ``has_memory_for`` limits its memory in that case.
+        On a full disk a follower must keep applying entries, so that it reaches those that free
+        space, such as the drop of a database. ``has_memory_for`` limits its memory use in that
+        case.
         """
         while not (self._databases.primary_wal_capacity.is_set() or self.lacks_space):
             self._may_apply.clear()
             await self._may_apply.wait()
 
     def has_memory_for(self, hosted: HostedDatabase | None) -> bool:
-        """Return whether a follower may inject more pages into a database.
+        """Return whether a follower may add more pages to the in-memory WAL of the database ``hosted``.
 
-        This only limits memory while checkpoints lack disk space. All WALs together may then hold
-        twice the hard limit, and the primary database's WAL may always reach the hard limit.
+        The result is always True unless checkpoints are failing for lack of disk space. In that
+        case all WALs together may grow to twice their hard size limit, and the WAL of etcd's
+        database may always grow to that limit.
         """
         hard_bytes = self._limits.wal_hard_limit_bytes
         if not self.lacks_space or self._databases.wal_bytes < 2 * hard_bytes:
@@ -162,9 +169,9 @@ class Checkpointer:
     async def exclusive(self) -> AsyncIterator[None]:
         """Hold ``lock``, so that no other task checkpoints or replaces the database files.
 
-        This first waits for the start-up replay, because an interrupted checkpoint may have left
-        pages in the files that are newer than their base. It waits without the lock, because the
-        replay may need a snapshot to be installed.
+        This first waits until the log has been replayed at start-up, because an interrupted
+        checkpoint may have left a file with a mix of old and new pages. The lock is not held during
+        that wait, because the replay may need a snapshot to be installed.
         """
         await self._changes.wait_for_replay()
         async with self.lock:
@@ -232,7 +239,10 @@ class Checkpointer:
             return complete
 
     def _repeat_primary_if_due(self, done: list[HostedDatabase]) -> None:
-        """Checkpoint the primary database again if readers of another one prolong the round."""
+        """Remove etcd's database from ``done`` if its WAL has grown enough to need another checkpoint.
+
+        That happens when slow readers of another database prolong the current round of checkpoints.
+        """
         primary = self._databases.primary
         if primary is not None and primary in done:
             unsaved_bytes = primary.db.wal_bytes - primary.db.checkpointed_wal_bytes
@@ -243,10 +253,10 @@ class Checkpointer:
     async def checkpoint_until_complete(
         self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
     ) -> int:
-        """Retry ``checkpoint`` until it completes, and return the new base.
+        """Checkpoint the databases, retrying until complete; return the log index that they reflect.
 
-        Tenants' queries can delay it by at most ``max_reader_age_s``. Raises CopyRefused if the
-        disk is full.
+        SQL clients' queries can delay the checkpoint by at most ``max_reader_age_s``. Raises
+        CopyRefused if the disk is full.
         """
         urgent_s = self._clock.now_s() + self._limits.max_reader_age_s
         try:
@@ -262,7 +272,7 @@ class Checkpointer:
         return index
 
     def _select(self, databases: Sequence[HostedDatabase] | None) -> list[HostedDatabase]:
-        """Return those of ``databases`` that have not been dropped; all of them for None."""
+        """Return those of ``databases`` that have not been dropped, or all databases if the argument is None."""
         return [one for one in self._databases.hosted if databases is None or one in databases]
 
     def _restore_wal_capacity(self) -> None:
@@ -274,12 +284,14 @@ class Checkpointer:
     async def checkpoint(
         self, databases: Sequence[HostedDatabase] | None = None, *, drained: bool = False
     ) -> int | None:
-        """Checkpoint the given databases, or all, at one index. Call it within ``exclusive``.
+        """Checkpoint the given databases, or all, up to one log index.
 
-        Returns the new base, which is durable, or None if readers kept a checkpoint from
-        completing. With ``drained``, it first waits for all batches in flight, so that every entry
-        after the base was made after this call. Raises DiskFull, but only after all threads have
-        stopped writing the files.
+        Call this within ``exclusive``.
+
+        Returns the log index that the files now durably reflect, or None if readers kept a
+        checkpoint from completing. With ``drained``, the method first waits for all write batches
+        in flight, so that every entry after the returned index was made after this call. Raises
+        DiskFull, but only after all threads have stopped writing the files.
         """
         index, runs = await (self._drained_sample if drained else self._sample)(databases)
         self._copied_bytes = self._databases.wal_bytes
@@ -303,7 +315,11 @@ class Checkpointer:
         return index if complete else None
 
     async def _free_wals(self, runs: list[_DatabaseCheckpoint]) -> None:
-        """Free the checkpointed pages. At the hard limit, interrupt readers of any age."""
+        """Free the WAL memory of the pages that have just been checkpointed.
+
+        Old readers that pin these pages are interrupted. If the WALs are at their hard size limit,
+        all such readers are.
+        """
         at_hard_limit = self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes
         for run in runs:
             await run.hosted.free_wal(
@@ -311,9 +327,9 @@ class Checkpointer:
             )
 
     async def _sample(self, chosen: Sequence[HostedDatabase] | None) -> tuple[int, list[_DatabaseCheckpoint]]:
-        """Sample the new base, and each database's state, between two entries.
+        """Return the applied index, and a prepared checkpoint at that index for each database that needs one.
 
-        See invariant "durable base".
+        The apply lock is held meanwhile, so no entry is half applied. See invariant "durable base".
         """
         async with self._applied.lock:
             index = self._applied.index
@@ -321,10 +337,11 @@ class Checkpointer:
         return index, [run for run in runs if run.hosted.needs_checkpoint]
 
     async def _drained_sample(self, chosen: Sequence[HostedDatabase] | None) -> tuple[int, list[_DatabaseCheckpoint]]:
-        """Like ``_sample``, but at a moment when no batch is executing or uncommitted.
+        """Wait until no write batch is executing or uncommitted, then prepare checkpoints at the applied index.
 
-        A database that is created meanwhile executes nothing before the sample, and one that is
-        dropped is left out. Neither event restarts the wait, which could otherwise never end.
+        Returns that index and the checkpoints, as ``_sample`` does. A database that is created
+        during the wait is paused too, and one that is dropped is left out. Neither event restarts
+        the wait, which could otherwise never end.
         """
         while True:
             with self._leadership.pause_new_databases() as gates:
@@ -339,11 +356,12 @@ class Checkpointer:
             await asyncio.sleep(_RETRY_S)
 
     async def drain_database(self, hosted: HostedDatabase) -> None:
-        """Wait until a database has no executing or uncommitted batch.
+        """Wait until a database has no write batch that is executing or uncommitted.
 
-        A batch may need the acknowledgement of a member that is waiting for a snapshot, which in
-        turn waits for this method. To break that deadlock, the speculation is rolled back after an
-        election timeout. Its entries stay in the log, and its clients get an unknown outcome.
+        This can deadlock: a batch may need the acknowledgement of a member that is waiting for a
+        snapshot, and the snapshot waits for this method. In that case the uncommitted batches are
+        rolled back locally after an election timeout. Their entries stay in the log, and their
+        clients get an unknown outcome.
         """
         timeout_s = self._driver.election_timeout_s
         pipeline = self._leadership.pipeline_of(hosted)
@@ -382,7 +400,11 @@ class Checkpointer:
         return complete
 
     def _log_has_waited_too_long(self) -> bool:
-        """Return whether etcd's writes during this round add up to the hard limit of the WALs."""
+        """Return whether the current round of checkpoints has delayed the trimming of the log for too long.
+
+        That is so once etcd has written as many bytes during the round as the hard size limit of
+        the WALs.
+        """
         limits = self._limits
         return self._primary_repeats * limits.wal_soft_limit_bytes >= limits.wal_hard_limit_bytes
 
@@ -415,7 +437,11 @@ def _max_trim_index(hosted: HostedDatabase) -> int:
 
 
 class _DatabaseCheckpoint:
-    """The checkpoint of one database. Create it between two entries: that fixes its new base."""
+    """One run of a checkpoint on one database, up to the log index given at construction.
+
+    Create it while no entry is being applied, because the constructor records the database's state
+    at that index.
+    """
 
     def __init__(self, hosted: HostedDatabase, index: int) -> None:
         self.hosted = hosted
@@ -429,7 +455,8 @@ class _DatabaseCheckpoint:
     def start(self, clock: Clock, confirm_base: Callable[[HostedDatabase], None]) -> None:
         """Queue the checkpoint on the database's checkpoint thread.
 
-        ``confirm_base`` runs first; see ``DatabaseSet.write_pending_base``.
+        The job first calls ``confirm_base``, which finishes recording the previous checkpoint's log
+        index if a full disk prevented that. See ``DatabaseSet.write_pending_base``.
         """
         hosted = self.hosted
 

@@ -30,7 +30,10 @@ MAX_REPORT_AGE_S: Final = 5.0  # an older report is ignored and limits no write
 
 @dataclass(eq=False, repr=False)
 class SpaceMonitor:
-    """Keeps a ``SpaceLedger`` supplied with reports. Event loop only."""
+    """Collects the members' reports of free disk space, and passes them to the ``SpaceLedger``.
+
+    The ledger uses them to decide whether a write fits on every disk. Event loop only.
+    """
 
     _env: ReplicaEnv
     _raft: RawNode
@@ -49,12 +52,15 @@ class SpaceMonitor:
         self._is_low = False  # the state that was last logged
 
     def recent_reports(self) -> dict[int, SpaceReport]:
-        """Return the recent report of each member that has one."""
+        """Return the latest free-space report of each member, by member id, omitting outdated reports."""
         oldest_s = self._env.clock.now_s() - MAX_REPORT_AGE_S
         return {key: report for key, (at_s, report) in self._reports.items() if at_s >= oldest_s}
 
     def poll_if_due(self) -> None:
-        """Measure the disk and, on the leader, poll the members when due. Call this every tick."""
+        """Measure free disk space when due, and on the leader also poll the members for theirs.
+
+        Call this every tick.
+        """
         leads, now_s = self._raft.role is Role.LEADER, self._env.clock.now_s()
         has_changed, self._leads = leads != self._leads, leads
         if has_changed:
@@ -70,17 +76,21 @@ class SpaceMonitor:
             self._ledger.set_alarms(frozenset())
 
     def broadcast_alarms(self) -> None:
-        """Send changed alarms to the members at once, if this member leads."""
+        """Send the current NOSPACE alarms to the other members at once, if this member is the leader."""
         if self._raft.role is Role.LEADER:
             self._poll(self._peers())
 
     async def refresh_reports(self) -> None:
-        """Request a new report from every reachable member, and wait for the responses."""
+        """Request a new free-space report from every reachable member, and wait for the responses."""
         self._measure_local()
         await asyncio.gather(*map(self._call, sorted(self._peers())))
 
     async def serve_report(self, payload: bytes) -> bytes:
-        """Store the leader's reports and alarms, and return the report of this member."""
+        """Serve the leader's poll for free disk space, and return this member's report.
+
+        The request carries the other members' reports and the NOSPACE alarms, which are stored
+        here.
+        """
         term, full_members, rows, *_ = msgpack.unpackb(payload)
         if term >= self._raft.term and self._raft.role is not Role.LEADER:
             now_s = self._alarms_heard_s = self._env.clock.now_s()
@@ -91,7 +101,7 @@ class SpaceMonitor:
         return self._measure_local().encode()
 
     def _peers(self) -> set[int]:
-        """Return the connected members whose version reports free space."""
+        """Return the connected members whose release can report free disk space."""
         transport, version = self._transport, FeatureVersion.FREE_SPACE
         return {peer for peer in transport.connected_peers() if transport.peer_supports(peer, version)}
 
@@ -120,10 +130,10 @@ class SpaceMonitor:
         return report
 
     def _shorten_log_if_short(self, report: SpaceReport) -> None:
-        """Let the checkpointer trim the log early if the retained entries could block writes.
+        """Let the checkpointer trim the log early if this disk is so full that writes could soon be refused.
 
-        An unreachable member would need a snapshot afterwards, so its entries are trimmed only as a
-        last resort.
+        Entries that an unreachable member still needs are trimmed only as a last resort, because
+        that member would then need a snapshot.
         """
         applied = {key: each.applied_index for key, (_, each) in self._reports.items()}
         if self._raft.role is Role.LEADER:  # members of older versions do not report
@@ -136,7 +146,10 @@ class SpaceMonitor:
         self._checkpointer.update_space_pressure(is_short, min(applied.values()))
 
     def _store(self, member_id: int, report: SpaceReport) -> None:
-        """Record a report, and bring the ledger up to date. Learners limit no write."""
+        """Record a member's free-space report, and update the ledger that admits writes.
+
+        The ledger gets only the reports of voters, so a learner's full disk blocks no write.
+        """
         self._reports[member_id] = self._env.clock.now_s(), report
         recent = self.recent_reports()
         self._reports = {key: self._reports[key] for key in recent}
@@ -147,7 +160,7 @@ class SpaceMonitor:
             self._ledger.update_alarms()
 
     def _log_level(self, report: SpaceReport) -> None:
-        """Log once when this disk falls below the SQL floor, and once when it has recovered."""
+        """Log once when free disk space falls below the minimum for SQL writes, and once when it recovers."""
         floor_bytes = report.floors.sql_bytes
         is_low = report.available_bytes < floor_bytes + self._is_low * (floor_bytes // 4)
         if is_low == self._is_low:

@@ -31,7 +31,10 @@ MAX_ARCHIVER_RETENTION_BYTES: Final = 256 << 20  # of log retained for the log a
 
 @dataclass(eq=False, repr=False)
 class StateChanges:
-    """Applies catalog and membership changes, ends the start-up replay, and trims the log."""
+    """Applies the entries that create, drop or limit a database, or change the members.
+
+    It also ends the replay of the log at start-up, and trims the log.
+    """
 
     _env: ReplicaEnv
     _raft: RawNode
@@ -81,7 +84,7 @@ class StateChanges:
 
     # --- databases --------------------------------------------------------------------------
     async def create_database(self, index: int, entry: CreateDatabaseEntry) -> None:
-        """Create the database that the entry at ``index`` describes, and add it to the catalog."""
+        """Create the database that the log entry at ``index`` describes, and add it to the list of databases."""
         if self._databases.find_by_name(entry.name) is not None:  # pragma: no cover - defensive
             raise InvariantBroken(detail=f"entry {index} creates {entry.name} a second time")
         hosted = await self._databases.create(index, entry)
@@ -93,7 +96,10 @@ class StateChanges:
             await self.open_database(hosted)
 
     def drop_database(self, index: int, entry: DropDatabaseEntry) -> None:
-        """Remove a database from the catalog. Its files are deleted later."""
+        """Apply the entry that drops a database: remove it from the list of databases.
+
+        Its files are deleted later.
+        """
         hosted = self._databases.find_by_creation_index(entry.database_id)
         if hosted is None:  # pragma: no cover - inconsistent log
             raise InvariantBroken(detail=f"entry {index} drops {entry.database_id}, which is no more")
@@ -132,7 +138,7 @@ class StateChanges:
         self._open_for_sql.set()
 
     async def open_database(self, hosted: HostedDatabase, start_index: int = 0) -> None:
-        """Open a fully replayed database for SQL, and give it a write pipeline."""
+        """Open a database for SQL after the log has been replayed into it, and create its write pipeline."""
         try:
             await hosted.open_sql()
             if hosted.machine.has_derived_state:
@@ -145,7 +151,7 @@ class StateChanges:
 
     # --- members ----------------------------------------------------------------------------
     def apply_conf_change(self, entry: Entry) -> None:
-        """Apply a committed membership change to the Raft core, the catalog and the transport."""
+        """Apply a committed membership change to the Raft core, the member list and the peer connections."""
         change = decode_conf_change(entry)
         conf_state = self._raft.apply_conf_change(change, index=entry.index)
         catalog = self._env.history.latest.catalog
@@ -168,7 +174,7 @@ class StateChanges:
             self.self_removed.set()
 
     def reset_to_snapshot(self, version: CatalogVersion) -> None:
-        """Continue from the catalog of a snapshot that has just been installed."""
+        """Adopt the members and databases that a just-installed snapshot lists, and reload in-memory state."""
         self._env.history.reset(version)
         self._leadership.stamper.reset(version)
         self._manifest_index = version.index
@@ -181,12 +187,13 @@ class StateChanges:
 
     # --- trimming the log -------------------------------------------------------------------------
     async def trim_log(self, base: int) -> None:
-        """Trim the log up to ``base``, except for entries that followers or the archiver need.
+        """Trim the log up to the index ``base``, but keep entries that followers or the backup archiver need.
 
-        ``base`` must be durable for every database. The manifest is written first (invariant
-        "manifest before trim"). The caller holds the checkpointer's lock, which excludes other
-        trims and snapshot installation. After DiskFull, either start of the log may be durable, and
-        the call may be retried.
+        Every database file must durably contain the entries up to ``base``. The manifest, which
+        records where the log starts, is written first (invariant "manifest before trim"). The
+        caller holds the checkpointer's lock, which excludes other trims and snapshot installation.
+        After DiskFull, the manifest on disk may be the old or the new one, and the call may be
+        retried.
         """
         await self._discard_snapshot(self._env.applied.index)
         limits = self._env.limits
@@ -228,12 +235,15 @@ class StateChanges:
             self._env.file_worker.run(self._storage.publish_compact(done.result()))
 
     async def store_manifest(self, manifest: LogManifest) -> None:
-        """Durably replace the manifest. Raises DiskFull."""
+        """Durably replace the manifest, the file that records where the log starts.
+
+        Raises DiskFull.
+        """
         disk = self._storage.reserve.disk
         await self._env.file_worker.run(lambda: manifests.store(disk, self._datadir.path, manifest))
 
     async def restart_log(self, manifest: LogManifest) -> None:
-        """Durably restart the log after ``manifest``, waiting for disk space if necessary."""
+        """Durably restart the Raft log at the snapshot index in ``manifest``, waiting for disk space if necessary."""
         install = partial(self._storage.install, manifest)
         result = await retry_while_disk_full(lambda: self._env.log_worker.run(install))
         self._env.file_worker.run(self._storage.publish_install(result))

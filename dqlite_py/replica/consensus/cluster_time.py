@@ -44,7 +44,10 @@ class ClusterTimeReading(NamedTuple):
 
 
 class ClockOffset(NamedTuple):
-    """A voter's wall clock minus the local monotonic clock, accurate to ``error_s`` either way."""
+    """The offset of one voter's wall clock from this member's monotonic clock.
+
+    The offset is accurate to plus or minus ``error_s``.
+    """
 
     seconds: float
     error_s: float
@@ -52,9 +55,10 @@ class ClockOffset(NamedTuple):
 
 
 def majority_clock_offset_s(offsets: Sequence[ClockOffset], voters: int) -> float | None:
-    """Return the median of the largest group of clocks that agree; None unless it is a majority.
+    """Return the median offset of the largest group of clocks that agree with each other.
 
-    Of two groups of one size, the one with the smaller spread wins.
+    Returns None unless that group is a majority of the ``voters``. If two groups have the same
+    size, the one with the smaller spread wins.
     """
     best: list[float] = []
     for first in offsets:
@@ -75,10 +79,10 @@ def majority_clock_offset_s(offsets: Sequence[ClockOffset], voters: int) -> floa
 
 
 class ClusterTime:
-    """One member's view of the cluster time. Event loop only.
+    """Computes the cluster time: the wall-clock time on which a majority of the voters' clocks agree.
 
-    The result of a vote is cached for ``_VOTE_VALID_S``, unless the local wall clock jumps or the
-    vote failed.
+    The result is cached for ``_VOTE_VALID_S``, unless the local wall clock jumps or no majority
+    agreed. Event loop only.
     """
 
     def __init__(self, env: ReplicaEnv, transport: PeerTransport) -> None:
@@ -95,7 +99,7 @@ class ClusterTime:
         self._has_warned = False
 
     def read(self) -> ClusterTimeReading:
-        """Return the cluster time now."""
+        """Return the current cluster time, which is the wall-clock time on which a majority of the voters agree."""
         now_s = self._clock.now_s()
         if now_s < self._valid_until_s and abs(self._clock.wall_s() - now_s - self._own_s) <= _OWN_JUMP_S:
             assert self._agreed_s is not None
@@ -137,9 +141,10 @@ class ClusterTime:
             self._warn("writes get no reliable commit time", {"reason": problem})
 
     def _read_own_clock(self) -> tuple[float, float]:
-        """Return the monotonic time and the offset of the wall clock from it.
+        """Return a pair: the monotonic time, and the wall-clock time minus the monotonic time.
 
-        A pause of the process between the two readings would look like a jump, so it is retried.
+        If the process was paused between reading the two clocks, they are read again, because the
+        pause would look like a jump of the wall clock.
         """
         for _ in range(_OWN_ATTEMPTS):
             before_s, wall_s, now_s = self._clock.now_s(), self._clock.wall_s(), self._clock.now_s()
@@ -157,7 +162,10 @@ class ClusterTime:
         return [member for member in members if not member.is_learner and member.id not in older]
 
     def _offset_of(self, voter: Member, now_s: float) -> ClockOffset | None:
-        """Return a voter's offset; None if there is no recent and precise reading of its clock."""
+        """Return the offset of a voter's wall clock from the local monotonic clock.
+
+        Returns None if there is no recent and precise reading of the voter's clock.
+        """
         if voter.id == self._member_id:
             return ClockOffset(self._own_s, 0.0, _name_of(voter))
         clock = self._transport.wall_clock(voter.id)

@@ -1,4 +1,4 @@
-"""Short delays that batch commit notifications on the leader and applies on followers."""
+"""Short delays that let the leader batch commit notifications, and followers apply entries in batches."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class CommitNotifier:
     """
 
     def __init__(self, notify: Callable[[], None], delay_s: float) -> None:
-        """``notify`` sends the current commit index to the followers that lack it."""
+        """Create a notifier that calls ``notify`` to send the commit index to the followers that lack it."""
         self._notify = notify
         self._delay_s = delay_s
         self._last_s = -math.inf  # when a notification was last scheduled
@@ -85,7 +85,11 @@ class ApplyBatcher:
         applied.on_new_waiter = self.flush
 
     def add(self, messages: Sequence[Message], *, more_expected: bool) -> None:
-        """Add committed entries. Flush them unless more are expected and no task is waiting."""
+        """Add committed entries to the pending batch, and submit the batch for applying unless it can wait.
+
+        The batch waits briefly only if more entries are expected and no task is waiting for the
+        applied index.
+        """
         self._pending += messages
         if not more_expected or self._applied.has_waiters:
             self.flush()

@@ -13,14 +13,18 @@ from dqlite_py.replica.core.format_gate import LogFormatGate
 
 
 class CommitStamper:
-    """Stamps a leader's entries, and tracks the committed stamps on every server.
+    """Adds a timestamp to each log entry that a leader proposes.
 
-    Proposed stamps are tentative: each term continues from the last committed stamp. Event loop
-    only.
+    On every server it also tracks the last committed timestamp. A new leader continues from that
+    one, because timestamps that were only proposed may be lost. Event loop only.
     """
 
     def __init__(self, read_time: Callable[[], ClusterTimeReading], window_s: float, start: CatalogVersion) -> None:
-        """``start`` is the catalog at the log's start; ``window_s`` is the downgrade window."""
+        """Create a stamper that continues from ``start``, the cluster's state at the beginning of the log.
+
+        ``window_s`` is how long timestamps are withheld after an upgrade, so that a downgrade
+        remains possible.
+        """
         self.format_gate = LogFormatGate(window_s)
         self._read_time = read_time
         self._steps = 0  # jumps of the cluster time, as of the last reading
@@ -31,7 +35,7 @@ class CommitStamper:
         self.reset(start)
 
     def reset(self, start: CatalogVersion) -> None:
-        """Continue from the beginning of the log, or from a snapshot that replaced the log."""
+        """Reload the last committed timestamp from ``start``, the state at the log's beginning or in a snapshot."""
         state = start.catalog.stamp_state
         self._index = start.index  # the last committed entry that was observed
         self._committed_us = 0 if state is None else state.last_stamp_us
@@ -42,9 +46,9 @@ class CommitStamper:
 
     @property
     def all_members_read_stamps(self) -> bool:
-        """Whether an entry was stamped after the last member was added.
+        """Whether all members are known to support log entries with timestamps, even members that are unreachable.
 
-        That proves that all members read stamps, even those that are unreachable now.
+        The proof is that an entry with a timestamp was committed after the last member was added.
         """
         return self._stamped_index > self._added_index
 
@@ -53,7 +57,7 @@ class CommitStamper:
         self._added_index = index
 
     def observe_committed(self, entries: Sequence[Entry]) -> None:
-        """Record the last stamp among consecutive committed entries."""
+        """Record the timestamp of the newest entry that has one among these consecutive committed entries."""
         for entry in reversed(entries):
             if entry.index <= self._index:
                 break
@@ -67,26 +71,38 @@ class CommitStamper:
         self._index = max(self._index, entries[-1].index)
 
     def _settle_steps(self, stamp: codec.CommitStamp) -> None:
-        """Treat local clock steps as marked if ``stamp`` was made after them by another leader."""
+        """Mark past jumps of the cluster time as already logged, if ``stamp`` has the current time.
+
+        The first timestamp after a jump carries a flag. If another leader has already committed a
+        timestamp after the jump, this member must not flag the same jump again when it leads.
+        """
         reading = self.read_time()
         is_current = abs(stamp.unix_s - reading.unix_s) <= CLOCK_TOLERANCE_S / 2
         if stamp.is_reliable and reading.is_reliable and is_current:
             self._committed_steps = reading.clock_steps
 
     def read_time(self) -> ClusterTimeReading:
-        """Return the cluster time. Every member calls this on each tick, to notice steps."""
+        """Return the cluster time.
+
+        Every member calls this on each tick, so that it notices when that time jumps.
+        """
         reading = self._read_time()
         self._steps = reading.clock_steps
         return reading
 
     def term_started(self) -> None:
-        """Continue from the last committed stamp: all entries of earlier terms are applied."""
+        """Make the timestamps of this leader's new term continue from the last committed timestamp.
+
+        Call this once all entries of earlier terms are applied.
+        """
         self._proposed_us, self._proposed_steps = self._committed_us, self._committed_steps
 
     def stamp(self, data: bytes) -> bytes:
-        """Return entry data with the next stamp; unchanged if it is empty or the gate is closed.
+        """Return the data of a log entry with the current cluster time prepended.
 
-        The caller must append the result to the log, or call ``undo_stamp``.
+        The data is returned unchanged if it is empty, or if timestamps are not enabled yet because
+        a member might not read them. The caller must append the result to the log, or call
+        ``undo_stamp``.
         """
         self._before = self._proposed_us, self._proposed_steps
         if not (data and self.format_gate.is_open):
@@ -106,10 +122,11 @@ class CommitStamper:
         self._proposed_us, self._proposed_steps = self._before
 
     def with_stamp_state(self, catalog: Catalog) -> Catalog:
-        """Return ``catalog`` with the current stamp state, for a manifest or a snapshot.
+        """Return a copy of ``catalog`` (the list of members and databases) that includes the last commit timestamp.
 
-        The state may be newer than the catalog. That is harmless, because a member applies all
-        entries in between before it leads.
+        The copy is stored in a manifest or a snapshot. The timestamp may belong to a later log
+        entry than the catalog does. That is harmless, because a member applies all entries in
+        between before it leads.
         """
         state = StampState(self._committed_us, self.all_members_read_stamps)
         return replace(catalog, stamp_state=state if self.format_gate.is_format_in_use else None)

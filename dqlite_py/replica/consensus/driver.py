@@ -146,10 +146,10 @@ class RaftDriver:
             self._fail(divergence_error(self._member_id, error))
 
     def propose(self, term: int, data: bytes, hosted: HostedDatabase | None = None) -> int | None:
-        """Stamp an entry, append it and send it to the followers; return its index.
+        """Add a timestamp to an entry, append the entry to the log and send it to the followers; return its index.
 
         Returns None unless this member is the leader in exactly ``term`` and accepts proposals.
-        ``hosted`` is the database whose virtual WAL already has the entry's pages. Call
+        ``hosted`` is the database whose in-memory WAL already has the entry's pages. Call
         ``schedule_outputs`` or ``process_outputs`` in the same event loop iteration.
         """
         raft = self.raft
@@ -219,10 +219,11 @@ class RaftDriver:
         self.process_outputs()
 
     def process_outputs(self) -> None:
-        """Process the core's outputs now. A nested call leaves that to the outer one.
+        """Process the Raft core's pending outputs now: send messages, write the log and apply committed entries.
 
-        Calling this directly saves a put an event loop iteration, which costs about as much as the
-        put's own work.
+        A reentrant call returns at once, and the outer call does the work. Compared with
+        ``schedule_outputs``, this saves an event loop iteration, which takes about as long as
+        handling one etcd put.
         """
         if self._processing:
             return
@@ -248,11 +249,12 @@ class RaftDriver:
             self.schedule_outputs()  # yield, or a single member could starve other tasks
 
     def _defer_until_responses_sent(self) -> None:
-        """Defer the core's outputs by three event loop iterations, unless new inputs arrive.
+        """Postpone the Raft core's outputs until pending responses to clients have been sent.
 
-        A response is written to the client's socket at the end of an iteration: this one, the next
-        if a task must wake up first, or the one after if it is batched with other responses. Any
-        work before that would add to the client's latency.
+        Doing that work first would add to the clients' latency. The delay is three event loop
+        iterations, unless new inputs arrive. A response reaches the socket at the end of an
+        iteration: this one, the next if a task must wake up first, or the one after if it is
+        batched with other responses.
         """
         self._has_outputs = True
         if not self._is_deferred:
@@ -317,7 +319,10 @@ class RaftDriver:
                 self._commit_notifier.cancel_notification()
 
     def _append(self, message: Message) -> None:
-        """Queue a storage message for the next write, unless it only raises the commit index."""
+        """Queue the Raft core's request to persist entries or state, for the next write to the log.
+
+        A request that only raises the commit index is not queued; the new index is just remembered.
+        """
         for entry in message.entries:
             while self._removals and self._removals[-1] >= entry.index:
                 self._removals.pop()  # this entry overwrites the removal
@@ -336,9 +341,10 @@ class RaftDriver:
             self._commit = max(self._commit, message.commit)
 
     def _send(self, message: Message) -> None:
-        """Send a message, but withhold the commit of a removal until that is durable locally.
+        """Send a Raft message, hiding that a member's removal is committed until this member has stored that fact.
 
-        The removed member stops when it learns of the commit. If this member then crashed and
+        Until then, the commit index in the message is capped just below the removal. The reason is
+        that the removed member stops when it learns of the commit. If this member then crashed and
         forgot the commit, it would wait forever for the removed member's vote in a cluster of two.
         """
         if self._removals and message.commit >= self._removals[0]:
@@ -347,7 +353,11 @@ class RaftDriver:
         self._transport.send(message, soon=False)
 
     def _on_commit_durable(self, index: int) -> None:
-        """Record a new durable commit index, and resend the messages in which it was withheld."""
+        """Record that the commit index ``index`` is now on disk.
+
+        Messages whose commit index ``_send`` had capped, to hide a member's removal, are sent
+        again.
+        """
         self.durable_commit = max(self.durable_commit, index)
         while self._removals and self._removals[0] <= self.durable_commit:
             self._removals.pop(0)
@@ -388,10 +398,10 @@ class RaftDriver:
             future.add_done_callback(partial(self._on_write_done, messages, batches))
 
     def _batch(self, message: Message) -> AppendBatch | None:
-        """Return the log write that ``message`` requires, or None if it requires none yet.
+        """Return the entries and hard state that must be written for ``message``, or None if nothing must be yet.
 
-        A new commit index alone is not worth a disk write. The stored value is a lower bound that
-        is occasionally written along with entries, and a checkpoint makes it durable first
+        A new commit index alone is not worth a disk write. The stored commit index is only a lower
+        bound. It is occasionally written along with entries, and always before a checkpoint
         (invariant "replay before SQL").
         """
         known = self._hard_state
@@ -443,19 +453,21 @@ class RaftDriver:
         return done.result()
 
     def _fail(self, error: BaseException) -> None:
-        """Stop the driver immediately, and fail the replica.
+        """Stop the driver immediately, and stop the replica with ``error``.
 
-        If the driver ran until the replica's tasks ended, it would acknowledge a resent append,
-        because the core believes that the entries are in the log.
+        The driver must not run on while the replica shuts down. After a failed log write, the Raft
+        core still believes that the entries are stored, and would acknowledge them if the leader
+        resent them.
         """
         self.stop()
         self._tasks.abort(error)
 
     def _acknowledge(self, messages: list[Message], result: LogWriteResult | None = None) -> None:
-        """Send the acknowledgements of durable ``messages``, first to peers, then to the core.
+        """Deliver the responses that were waiting for the log writes in ``messages``, which are now durable.
 
-        Peers come first because the leader is waiting. ``result`` is published before the local
-        core is stepped, since the core may then read the new entries.
+        Responses to peers are sent first, because the leader is waiting for them. Then ``result``
+        makes the new entries readable from storage. Only then does the local Raft core get its
+        responses, because it may read those entries.
         """
         others = False
         for message in messages:
@@ -516,14 +528,18 @@ class RaftDriver:
             await asyncio.shield(self._log_advanced)
 
     async def make_commit_durable(self, index: int) -> None:
-        """Wait until the log up to ``index`` and a commit index that covers it are both durable.
+        """Wait until the log entries up to ``index``, and a commit index of at least ``index``, are on disk.
 
         ``index`` must be committed. On a full disk this waits for space.
         """
         await retry_while_disk_full(partial(self.store_commit, index))
 
     async def store_commit(self, index: int) -> None:
-        """Like ``make_commit_durable``, but raise DiskFull instead of waiting for space."""
+        """Wait until the log entries up to ``index``, and a commit index of at least ``index``, are on disk.
+
+        ``index`` must be committed. Unlike ``make_commit_durable``, this raises DiskFull on a full
+        disk.
+        """
         if self.durable_commit >= index:
             return
         await self.wait_durable(index, waits_for_space=False)

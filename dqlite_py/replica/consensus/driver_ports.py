@@ -17,7 +17,10 @@ class ApplierPort(Protocol):
     own_proposals: deque[tuple[int, int, HostedDatabase]]
 
     def apply_own_proposals(self, term: int, index: int) -> bool:
-        """Apply this leader's own batches up to ``index``; return whether there were any."""
+        """Apply the committed writes up to ``index`` that this leader executed itself.
+
+        Returns whether there were any.
+        """
 
     def submit(self, message: Message) -> None:
         """Apply the committed entries in ``message``, then report that to the Raft core."""
@@ -34,7 +37,10 @@ class ReadIndexListener(Protocol):
     """The receiver of the results of ReadIndex rounds."""
 
     def on_read_confirmed(self, context: bytes, index: int) -> None:
-        """Release the reads of the round ``context`` as soon as ``index`` is applied."""
+        """Handle a confirmed ReadIndex request: let its reads run once ``index`` is applied.
+
+        ``context`` identifies the request.
+        """
 
 
 class SnapshotSenderPort(Protocol):

@@ -1,6 +1,7 @@
-"""The extent of a member's Raft log, which ``--cluster-reset`` requests from the other members.
+"""The peer call that returns the index range of a member's Raft log.
 
-Servers and witnesses serve the call without a leader. Older versions reject it as unknown.
+``--cluster-reset`` sends this call to the other members. Servers and witnesses serve it without a
+leader. Older versions reject it as unknown.
 """
 
 from __future__ import annotations
@@ -38,5 +39,5 @@ def encode(raft: RawNode) -> bytes:
 
 
 def decode(response: bytes) -> LogExtent:
-    """Parse a response; later versions may append fields."""
+    """Parse a member's response to ``LOG_EXTENT_CALL``. Later versions may append fields."""
     return LogExtent(*msgpack.unpackb(response)[:4])

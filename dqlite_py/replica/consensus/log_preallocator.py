@@ -1,4 +1,4 @@
-"""Background allocation of the next log segment and of the disk reserve."""
+"""Background allocation of the next log segment, and of the spare disk space kept for when the disk is full."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _STEP_PAUSE_S: Final = 0.01
 
 
 class LogPreallocator:
-    """Preallocates the next log segment in small steps, and refills the disk reserve."""
+    """Preallocates the next log segment in small steps, and refills the space set aside for a full disk."""
 
     def __init__(self, env: ReplicaEnv, storage: RaftStorage) -> None:
         self._env = env
@@ -24,7 +24,10 @@ class LogPreallocator:
         self.lacks_space = False  # for the segment or for the reserve
 
     def allocate_if_needed(self) -> None:
-        """Start allocating if the spare segment or the reserve is missing. Call this every tick."""
+        """Start allocating the next log segment, or the space set aside for a full disk, if either is missing.
+
+        Call this every tick.
+        """
         if not self._is_allocating and not (self._storage.has_spare() and self._storage.reserve.is_fully_allocated):
             self._is_allocating = True
             self._env.tasks.spawn(self._allocate())

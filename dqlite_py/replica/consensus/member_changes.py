@@ -1,4 +1,4 @@
-"""Membership changes as pure functions: their encoding, validation and effect on the catalog."""
+"""Membership changes as pure functions: their encoding, their validation and their effect on the member list."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ def decode_change_context(data: bytes) -> MemberChangeContext:
 
 
 def apply_member_change(catalog: Catalog, change: ConfChange, context: MemberChangeContext) -> Catalog:
-    """Return the catalog after ``change``. The result is identical on every member."""
+    """Return ``catalog`` (the list of members and databases) with a membership change applied.
+
+    The result is identical on every member.
+    """
     if change.kind is ConfChangeKind.REMOVE_NODE:
         return catalog.without_member(change.node_id)
     member = context.member
@@ -69,10 +72,11 @@ def apply_member_change(catalog: Catalog, change: ConfChange, context: MemberCha
 
 
 def as_new_learner(member: Member) -> Member:
-    """Return the learner record with which a new member starts.
+    """Return the record with which a new member starts. Every new member starts as a learner.
 
-    A member with a name is a server that is joining by itself, and will be promoted. A member
-    without a name was added in advance, and stays a learner if it was added as one.
+    A member that has a name is a running server that asked to join, and is promoted automatically.
+    A member without a name was added before its server started. It is promoted automatically too,
+    unless it was explicitly added as a learner.
     """
     joins = bool(member.name)
     stays = member.is_learner and not joins

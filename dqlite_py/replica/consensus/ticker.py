@@ -13,16 +13,19 @@ from dqlite_py.seams import Clock, delay_to_next_multiple
 class RaftTicker:
     """Generates Raft ticks. A missed tick is not made up for, so a pause causes no burst.
 
-    The CPU cost of an idle member is mostly that of waking up. A follower therefore ticks when its
-    leader's heartbeat arrives, and its timer waits half an interval longer for that. If no
-    heartbeat arrives, the second and all later ticks are on their normal schedule, so election
-    timing is unaffected.
+    An idle member spends most of its CPU time on waking up. To save a wake-up, a follower ticks
+    when its leader's heartbeat arrives, and delays its own timer by half an interval to give the
+    heartbeat time. If heartbeats stop, only the first tick is late, so election timing is
+    unaffected.
     """
 
     def __init__(
         self, driver: RaftDriver, clock: Clock, interval_s: float, tasks: OwnedTasks, on_tick: Callable[[bool], None]
     ) -> None:
-        """``on_tick`` is called on each tick, with whether the tick is an interval or more late."""
+        """Create a ticker that calls ``on_tick(late)`` on each tick.
+
+        ``late`` means a delay of an interval or more.
+        """
         self._driver = driver
         self._clock = clock
         self._interval_s = interval_s

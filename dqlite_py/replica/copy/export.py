@@ -1,11 +1,11 @@
 """Point-in-time copies of database files, for backups, clients and the repair of other members.
 
-A copy is made like a snapshot: a checkpoint brings the file up to one index, and no other
+A copy is made like a snapshot: a checkpoint brings the file up to one log index, and no other
 checkpoint runs while the file is copied. Writers wait neither for the copy nor for a client that
 downloads it slowly.
 
-Administrators, other members and tenants each have their own limit on open copies, so none of these
-groups can lock out another.
+Administrators, other members and tenants (users of SQL databases) each have their own limit on open
+copies, so none of these groups can lock out another.
 """
 
 from __future__ import annotations
@@ -75,13 +75,16 @@ def _require_database(find: Callable[[], HostedDatabase | None]) -> HostedDataba
 
 
 class _CopySlots:
-    """A limit on the open copies of one group of callers."""
+    """Limits how many database copies one group of callers, such as administrators, may have open at once."""
 
     def __init__(self) -> None:
         self._open = 0
 
     def take(self) -> Callable[[], None]:
-        """Take a slot and return the function that frees it. Raises TooManyRequests."""
+        """Count one more open copy, and return the function that releases it.
+
+        Raises TooManyRequests at the limit.
+        """
         if self._open >= MAX_OPEN_COPIES:
             raise TooManyRequests
         self._open += 1
@@ -129,10 +132,12 @@ class DatabaseExporter:
     async def copy(self, find: Callable[[], HostedDatabase | None], *, for_member: bool = False) -> DatabaseCopy:
         """Return a copy of one database at the current applied index or a later one.
 
-        ``find`` returns the database. It is called once copying can start, and its errors
-        propagate. Raises TooManyRequests if the caller's group has too many open copies or if a
-        tenant's copy delays etcd's writes, NoLeader if ``find`` returns None, CopyRefused if the
-        disk lacks space, or DiskFailed.
+        ``find`` returns the database to copy. It is called once copying can start, and its errors
+        propagate.
+
+        Raises TooManyRequests if too many copies are open, or if a copy for a SQL client delays
+        etcd's writes. Raises NoLeader if ``find`` returns None, CopyRefused if the disk lacks
+        space, or DiskFailed.
         """
         tenant = CURRENT_TENANT.get()
         free_slot = self._take_slot(tenant, for_member=for_member)
@@ -169,7 +174,10 @@ class DatabaseExporter:
     async def _checkpointed(
         self, find: Callable[[], HostedDatabase | None]
     ) -> AsyncIterator[tuple[HostedDatabase, int]]:
-        """Checkpoint a database, and yield it with its new base while other checkpoints wait."""
+        """Checkpoint a database, and yield it with the log index that its file now reflects.
+
+        No other checkpoint runs until the block ends, so the file stays unchanged.
+        """
         async with self._checkpointer.exclusive():
             hosted = _require_database(find)
             yield hosted, await self._checkpointer.checkpoint_until_complete([hosted])
@@ -178,7 +186,11 @@ class DatabaseExporter:
     async def _checkpointed_for_tenant(
         self, find: Callable[[], HostedDatabase | None]
     ) -> AsyncIterator[tuple[HostedDatabase, int]]:
-        """Like ``_checkpointed``, but wait for the database's readers without holding a lock."""
+        """Checkpoint a database that a SQL client wants to copy; yield it with its file's log index.
+
+        No other checkpoint runs until the block ends. Unlike ``_checkpointed``, this releases the
+        checkpoint lock between attempts while readers delay the checkpoint.
+        """
         while True:
             async with self._tenant_lock, self._checkpointer.exclusive():
                 hosted = _require_database(find)

@@ -26,11 +26,15 @@ class CatchUpRetention:
         self._sent: dict[int, tuple[int, float]] = {}  # snapshot index and deadline, by member
 
     def snapshot_sent(self, member_id: int, index: int, transfer_s: float) -> None:
-        """Record that a member has received the snapshot at ``index`` within ``transfer_s``."""
+        """Start retaining the log after ``index`` for a member that has just received the snapshot at that index.
+
+        ``transfer_s`` is how long the transfer took. The retention lasts that long plus
+        ``CATCH_UP_RETENTION_S``.
+        """
         self._sent[member_id] = index, self._clock.now_s() + transfer_s + CATCH_UP_RETENTION_S
 
     def retention_indexes(self) -> list[int]:
-        """Return, for each connected recipient, the index after which it needs the log."""
+        """Return, for each connected member that recently got a snapshot, the index after which it needs the log."""
         now_s, progress = self._clock.now_s(), self._raft.progress
         self._sent = {member: sent for member, sent in self._sent.items() if sent[1] > now_s}
         if self._raft.role is not Role.LEADER:

@@ -29,7 +29,11 @@ def page_digests(image: bytes, page_size: int) -> bytes:
 
 
 def find_matching_pages(database: Database, offset: int, wanted_digests: bytes) -> dict[int, bytes]:
-    """(writer) Return the local pages from ``offset`` on that match the digests, by offset."""
+    """(writer) Return the pages of the local database file that match the snapshot sender's digests.
+
+    ``wanted_digests`` has one digest per page, starting at byte ``offset``. The result maps file
+    offsets to pages.
+    """
     page_size, pages = database.page_size, {}
     step = max(1, MAX_FILE_READ_BYTES // page_size)
     count = len(wanted_digests) // DIGEST_BYTES

@@ -1,10 +1,9 @@
 """Online repair: a damaged database file is replaced by a copy from another member.
 
-The log and the vote of the affected member are intact, so it remains a member. It transfers
-leadership, serves the reads that it can, and retains its log from the moment of detection. The copy
-equals what the member's own checkpoint would have written at some index, and its own log provides
-everything after that. A member of an older release refuses the request for a copy, and the next
-member is tried.
+The Raft log and the vote of the affected member are intact, so it remains a member. It gives up
+leadership, serves the reads that it can, and stops trimming its log when it detects the damage. The
+copy reflects some log index, and the member replays its own log from there. A member of an older
+release refuses the request for a copy, and the next member is tried.
 """
 
 from __future__ import annotations
@@ -100,7 +99,10 @@ class RepairSource:
         return bytes(msgpack.packb(response))
 
     async def serve_chunk(self, payload: bytes) -> bytes:
-        """Return the chunk of a copy at an offset. At the end, close it and return no bytes."""
+        """Return the requested chunk of a database copy.
+
+        A request past the end closes the copy and returns no bytes.
+        """
         number, offset = msgpack.unpackb(payload)
         if number not in self._open:  # pragma: no cover - timeout
             raise PeerFailed(detail="the copy has been given up")
@@ -123,7 +125,10 @@ class RepairSource:
 
 @dataclass(slots=True)
 class FetchedDatabaseFile:
-    """Another member's database file, stored at ``path`` and complete up to ``base``."""
+    """A database file downloaded from another member to ``path``.
+
+    It reflects the log up to the index in ``base``.
+    """
 
     path: str
     base: BaseIndex
@@ -241,7 +246,10 @@ class FileRepairer:
         await retry_while_disk_full(lambda: self._env.file_worker.run(remove))
 
     def _needs_our_snapshot(self, member_id: int) -> bool:
-        """Return whether a member needs a snapshot that this damaged leader cannot make."""
+        """Return whether this member leads and the given member is so far behind that it needs a snapshot.
+
+        A leader with a damaged database file cannot make that snapshot.
+        """
         progress = self._driver.raft.progress.get(member_id)
         if progress is None or self._driver.raft.role is not Role.LEADER:  # only a leader tracks progress
             return False
@@ -320,10 +328,10 @@ class FileRepairer:
 
     # --- installing the copy ----------------------------------------------------------------------
     async def _replace(self, hosted: HostedDatabase, received: FetchedDatabaseFile) -> None:
-        """Replace the damaged file by the downloaded one, and replay the log into it.
+        """Replace the damaged file by the downloaded one, and replay the log into the new file.
 
-        For the log, the new file looks like the result of a local checkpoint. A crash at any moment
-        is therefore recovered like a crash during a checkpoint.
+        The new file looks like the result of a local checkpoint, so a crash at any moment is
+        recovered like a crash during a checkpoint.
         """
         await self._env.applied.wait(received.base.index)
         async with self._checkpointer.lock, self._env.applied.lock:

@@ -74,7 +74,11 @@ class PageScrubber:
         return hosted not in self._databases.hosted or bool(hosted.damage.page_numbers)
 
     async def _check_structure(self, hosted: HostedDatabase) -> None:
-        """Check a file's B-trees before its missing checksums are computed from its content."""
+        """Run SQLite's quick check on a small database file whose pages have no checksums yet.
+
+        The missing checksums are then computed from the file's content, and would otherwise hide
+        existing damage.
+        """
         size_bytes = hosted.db.size_bytes
         # Tested first, as the next test scans all checksums.
         if size_bytes > _MAX_QUICK_CHECK_BYTES:  # pragma: no cover - huge database

@@ -1,8 +1,8 @@
 """The wire format of a snapshot transfer between members.
 
 Every message is ``u8 version | u32 crc32 of the body, seeded with the version | msgpack array``,
-big endian. The header and the positions determine the receiver's log and configuration, so they are
-checksummed like the pages.
+big endian. Control messages are checksummed like the pages, because they determine the receiver's
+log position and Raft configuration.
 """
 
 from __future__ import annotations
@@ -36,13 +36,16 @@ class SnapshotFile:
 
     @property
     def record(self) -> DatabaseRecord:
-        """The catalog record that identifies this file's database."""
+        """The name, creation index and page size of this file's database, as a ``DatabaseRecord``."""
         return DatabaseRecord(self.name, self.creation_index, self.page_size)
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotHeader:
-    """The description of a snapshot without its pages. ``catalog`` is a serialized Catalog."""
+    """The description of a snapshot without its pages.
+
+    ``catalog`` is the serialized list of members and databases.
+    """
 
     index: int
     term: int
@@ -63,7 +66,11 @@ class SnapshotChunk:
 
 
 def encode_header(header: SnapshotHeader, *, with_metadata: bool) -> bytes:
-    """Return the payload of a ``snapshot.begin`` call. Older releases cannot read metadata."""
+    """Serialize a snapshot header as the payload of a ``snapshot.begin`` call.
+
+    Without ``with_metadata``, each file's ``metadata`` field is omitted, because older releases
+    cannot read it.
+    """
     files = [astuple(file) if with_metadata else astuple(file)[:-1] for file in header.files]
     return _seal([header.index, header.term, header.conf_state, header.catalog, files])
 

@@ -1,4 +1,4 @@
-"""Receiving a snapshot into a new generation of database files, and installing it."""
+"""Receiving a snapshot into a new directory of database files (a generation), and installing it."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class IncomingSnapshot:
-    """The state of a snapshot that is being received into a new generation of files."""
+    """The progress of a snapshot that is being received into a new directory of database files."""
 
     header: SnapshotHeader
     generation: int
@@ -96,7 +96,7 @@ class SnapshotReceiver:
             return encode_int_pair(incoming.file_number, incoming.offset)
 
     async def discard_if_obsolete(self, applied: int) -> None:
-        """Delete an incoming snapshot whose index the ``applied`` index has already reached."""
+        """Delete a received or partly received snapshot if this member has already applied the log up to its index."""
         async with self._lock:
             incoming = self._incoming
             if incoming is None or self.is_installing or incoming.header.index > applied:
@@ -105,7 +105,10 @@ class SnapshotReceiver:
             await self._env.file_worker.run(lambda: self._remove(incoming.generation, incoming))
 
     async def _store(self, incoming: IncomingSnapshot, job: Callable[[], T]) -> T:
-        """Run a job that writes the files of ``incoming``, and delete them if the disk is full."""
+        """Run a job that writes the files of the snapshot ``incoming``, and return the job's result.
+
+        If the disk is full, the snapshot's files are deleted and CopyRefused is raised.
+        """
 
         def guarded() -> T:
             if incoming.lacks_space:
@@ -162,7 +165,7 @@ class SnapshotReceiver:
         return b""
 
     async def serve_page_digests(self, payload: bytes) -> bytes:
-        """Reuse the local pages that match the sender's digests.
+        """Compare the snapshot sender's page digests with the local database file, and reuse the matching pages.
 
         The response has one byte per page, which is 1 if the page need not be sent.
         """
@@ -184,10 +187,11 @@ class SnapshotReceiver:
         return response
 
     def _adopt(self, incoming: IncomingSnapshot, position: tuple[int, int], reused: dict[int, bytes]) -> bool:
-        """Accept matching local pages, and return False if the transfer has moved on meanwhile.
+        """Use the local pages ``reused`` in the incoming snapshot, so that the sender need not send them.
 
-        A sender that lost its connection may repeat the call while the first search is still
-        running.
+        Returns False, and does nothing, if the transfer is no longer at ``position``. That happens
+        when a sender that lost its connection repeats its request while the first one is still
+        being served.
         """
         if incoming is not self._incoming or position != incoming.position:
             return False
@@ -196,7 +200,7 @@ class SnapshotReceiver:
         return True
 
     def _write_with_reused(self, incoming: IncomingSnapshot, position: tuple[int, int], data: bytes) -> None:
-        """Write a chunk, followed by any reused pages that come directly after it."""
+        """Write a received chunk to the snapshot's file, then any directly following pages that were found locally."""
         if data:
             self._write(incoming, position, data)
         run, at = [], incoming.offset
@@ -235,7 +239,10 @@ class SnapshotReceiver:
             incoming.reused_pages.clear()
 
     async def serve_finish(self, payload: bytes) -> bytes:
-        """Complete the transfer: make the checksums, base files and directory durable."""
+        """Complete a snapshot transfer by making it durable.
+
+        This stores each file's page checksums and log index, and syncs the directory.
+        """
         index, term = decode_int_pair(payload)
         incoming = self._matching(index, term)
         if incoming.file_number != len(incoming.header.files):
@@ -299,8 +306,9 @@ class SnapshotInstaller:
     async def install(self, message: Message) -> None:
         """Install the snapshot that ``message`` refers to. The result is durable on return.
 
-        The receiver has already made the new generation's files durable. Replacing the manifest
-        switches to them atomically. Only then is the log restarted and the old generation deleted.
+        The snapshot's files are already durable in a new directory. Replacing the manifest, which
+        names the current directory, switches to them atomically. Only then is the log restarted and
+        the old directory deleted.
         """
         await self._applier.wait_idle()
         self._env.counters.is_installing_snapshot = True

@@ -1,9 +1,9 @@
-"""Creating snapshots and sending them to members that the log can no longer catch up.
+"""Creating snapshots, and sending them to members that need entries which the log no longer has.
 
-A stage is a copy of all database files right after a complete checkpoint, so it reflects exactly
-one applied index (invariant "atomic snapshot"). Writes pause only until the checkpoint has sampled
-its base, and other checkpoints wait while the files are copied. One stage serves all members that
-need a snapshot.
+A stage is a temporary copy of all database files, made right after a complete checkpoint, so it
+reflects exactly one applied index (invariant "atomic snapshot"). Writes pause only until the
+checkpoint has chosen that index, and other checkpoints wait while the files are copied. One stage
+serves all members that need a snapshot.
 """
 
 from __future__ import annotations
@@ -68,7 +68,10 @@ class _Stage:
 
 @dataclass(eq=False, repr=False)
 class SnapshotSender:
-    """Stages snapshots and streams them to other members. Event loop only."""
+    """Copies the database files to make a snapshot, and streams the copy to other members.
+
+    Event loop only.
+    """
 
     _env: ReplicaEnv
     _databases: DatabaseSet
@@ -89,16 +92,17 @@ class SnapshotSender:
 
     @property
     def retention_index(self) -> int | None:
-        """The index beyond which the log must not be trimmed for snapshot recipients, or None."""
+        """The log index after which entries must be retained for members that receive a snapshot; None if none do."""
         floors, stage = self._retention.retention_indexes(), self._stage
         if stage and (stage.streams or self._env.clock.now_s() - stage.used_s < _RETRY_STREAM_S):
             floors.append(stage.header.index)
         return min(floors, default=None)
 
     def _witness_snapshot(self, witness_id: int) -> Snapshot:
-        """Return a witness's snapshot: only the catalog, at the earliest index that the log allows.
+        """Return the snapshot for a witness, at the earliest index from which the log can continue.
 
-        A witness has no databases, so it needs no stage.
+        A witness stores no databases, so its snapshot has no files, only the list of members and
+        databases.
         """
         # The witness must be in the configuration.
         first_with = self._env.history.first_index_with_member(witness_id)
@@ -108,10 +112,12 @@ class SnapshotSender:
         return Snapshot(index, self._storage.term(index), version.conf_state, data)
 
     def snapshot_for(self, to: int) -> Snapshot:
-        """Return the staged snapshot for member ``to``. The Raft core calls this.
+        """Return the Raft metadata of the prepared snapshot for member ``to``.
 
-        If there is no usable stage from which the log continues, this requests one and raises
-        SnapshotTemporarilyUnavailable.
+        The Raft core calls this.
+
+        If no copy of the database files is ready, or the copy is too old or damaged, this requests
+        a new copy and raises SnapshotTemporarilyUnavailable.
         """
         if self._is_witness(to):
             return self._witness_snapshot(to)
@@ -134,7 +140,7 @@ class SnapshotSender:
         return member is not None and member.is_witness
 
     async def run(self) -> None:
-        """Create stages on request and delete unused ones, until cancelled."""
+        """Copy the database files whenever a snapshot is requested, and delete unused copies, until cancelled."""
         while True:
             try:
                 async with asyncio.timeout(_KEEP_STAGE_S / 2):
@@ -194,7 +200,10 @@ class SnapshotSender:
         self._stage = _Stage(header, directory, self._env.clock.now_s())
 
     async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile]:
-        """Copy all databases of a catalog into ``directory``. Raises CopyRefused or DiskFailed."""
+        """Copy all databases that ``wanted`` lists into ``directory``.
+
+        Raises CopyRefused or DiskFailed.
+        """
         # No checkpoint runs while the lock is held, so the files do not change.
         present = self._databases.databases_in_catalog(wanted)
         try:
@@ -221,7 +230,7 @@ class SnapshotSender:
         )
 
     async def _copy_parts(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
-        """Copy the parts of an incomplete multi-part transaction from the log into the stage."""
+        """Copy the log entries (parts) of a large, still incomplete transaction into a file of the snapshot."""
         record = parts_file_record(hosted.record)
         path, digest, size_bytes = f"{directory}/{record.name}", sha256(), 0
 
@@ -239,7 +248,7 @@ class SnapshotSender:
 
     # --- streaming --------------------------------------------------------------------------
     def send(self, message: Message) -> None:
-        """Stream the staged files to ``message.to``, then send it the message itself."""
+        """Stream the snapshot's files to the member ``message.to``, then send it the Raft snapshot message."""
         stage, snapshot = self._stage, message.snapshot
         assert snapshot is not None
         if self._is_witness(message.to):
@@ -310,7 +319,11 @@ class SnapshotSender:
         await call(to, "snapshot.finish", encode_int_pair(header.index, header.term), timeout_s)
 
     async def _query_reusable_pages(self, to: int, stage: _Stage, file_number: int, offset: int) -> bytes:
-        """Query which of the next pages a member already has. The result is empty if unknown."""
+        """Ask a member which pages of a snapshot file, from ``offset`` on, it already has in its own database.
+
+        Returns one byte per page, which is 1 if the member has the page. The result is empty if
+        that cannot be determined.
+        """
         header, file = stage.header, stage.header.files[file_number]
         if file.name.endswith(PARTS_FILE_SUFFIX) or offset % file.page_size:
             return b""
@@ -329,7 +342,7 @@ class SnapshotSender:
             return b""  # its release does not support the call
 
     async def _send(self, to: int, stage: _Stage, file_number: int, start: int, end: int) -> None:
-        """Send a byte range of one staged file to a member, in chunks."""
+        """Send a byte range of one snapshot file to a member, in chunks."""
         header, limits = stage.header, self._env.limits
         path = f"{stage.directory}/{header.files[file_number].name}"
         while start < end:

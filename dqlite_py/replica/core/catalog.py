@@ -53,9 +53,10 @@ class DatabaseRecord:
 
 
 class StampState(NamedTuple):
-    """The state of commit time stamping that must survive trimming of the log.
+    """The last commit timestamp in the log, and whether all members support such timestamps.
 
-    See ``CommitStamper``.
+    This is stored in manifests and snapshots, so that it survives trimming of the log. See
+    ``CommitStamper``.
     """
 
     last_stamp_us: int = 0
@@ -67,9 +68,10 @@ class Catalog:
     """The members, the databases and the ids of removed members at one log index.
 
     Attributes:
-        parent_cluster_id: the cluster from which a reset or a restore made this one, or 0.
-        branch_index: the last index of the parent's log whose effect this cluster started with.
-        stamp_state: None until stamping has begun. Current only in a manifest or a snapshot.
+        parent_cluster_id: the id of the cluster from which this one was made by a reset or a restore, or 0.
+        branch_index: the last log index of the parent cluster that this cluster's initial data reflects.
+        stamp_state: the last commit timestamp; None until entries carry timestamps. It is up to date only in a
+            catalog that is stored in a manifest or a snapshot.
     """
 
     cluster_id: int = 0
@@ -154,7 +156,7 @@ def unpack_member(data: list[object]) -> Member:
 
 
 def encode(catalog: Catalog) -> bytes:
-    """Serialize a catalog for a manifest or a snapshot."""
+    """Serialize a catalog (the list of members and databases) for a manifest or a snapshot."""
     return bytes(
         msgpack.packb(
             [
@@ -215,7 +217,7 @@ def _unpack_extensions(removed: list[int]) -> dict[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class CatalogVersion:
-    """The catalog and Raft configuration that hold from ``index`` until the next change."""
+    """The members, databases and Raft configuration that hold from log index ``index`` until the next change."""
 
     index: int
     conf_state: ConfState
@@ -223,30 +225,30 @@ class CatalogVersion:
 
 
 class CatalogHistory:
-    """All versions of the catalog between the start of the log and the applied index."""
+    """All versions of the catalog (the list of members and databases) from the log's start to the applied index."""
 
     def __init__(self, first: CatalogVersion) -> None:
         self._versions = [first]
 
     @property
     def latest(self) -> CatalogVersion:
-        """The catalog version at the applied index."""
+        """The members, databases and Raft configuration at the applied index."""
         return self._versions[-1]
 
     def push(self, index: int, *, conf_state: ConfState | None, catalog: Catalog) -> None:
-        """Record the catalog that results from the entry at ``index``."""
+        """Record the members and databases (``catalog``) that result from applying the log entry at ``index``."""
         previous = self.latest
         assert index > previous.index
         self._versions.append(CatalogVersion(index, conf_state or previous.conf_state, catalog))
 
     def version_at(self, index: int) -> CatalogVersion:
-        """Return the catalog version that held right after the entry at ``index`` was applied."""
+        """Return the members, databases and Raft configuration as of the applied log entry at ``index``."""
         position = bisect_right(self._versions, index, key=lambda v: v.index) - 1
         assert position >= 0, (index, self._versions[0].index)
         return self._versions[position]
 
     def first_index_with_member(self, member_id: int) -> int:
-        """Return the earliest retained index from which a current member is in the catalog."""
+        """Return the log index at which a current member was added, or the start of this history if that is later."""
         index = self.latest.index
         for version in reversed(self._versions):
             if version.catalog.member(member_id) is None:

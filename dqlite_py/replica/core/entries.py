@@ -64,14 +64,13 @@ _NEW_QUOTA = struct.Struct(">BBQQ")
 
 
 class CommitStamp(NamedTuple):
-    """The cluster time at which a leader proposed an entry.
+    """The wall-clock time, as agreed by a majority of the voters, at which a leader proposed an entry.
 
     Attributes:
-        unix_s: not less than that of the previous stamp, unless ``follows_clock_step``.
-        is_reliable: whether a majority of the clocks agreed. If not, ``unix_s`` repeats the
-            previous stamp, or is 0 if there is none.
-        follows_clock_step: whether the cluster time jumped, in either direction, since the
-            previous reliable stamp.
+        unix_s: the Unix time. It is not less than that of the previous stamp, unless ``follows_clock_step``.
+        is_reliable: whether a majority of the clocks agreed. If not, ``unix_s`` repeats the previous stamp, or
+            is 0 if there is none.
+        follows_clock_step: whether the agreed time jumped, in either direction, since the previous reliable stamp.
     """
 
     unix_s: float
@@ -128,9 +127,12 @@ EntryContent = FramesEntry | TransactionPartEntry | CreateDatabaseEntry | DropDa
 def encode_frames(
     database: int, term: int, previous: int, metadata: bytes, frames: bytes, *, deltas: bool = False
 ) -> bytes:
-    """Return the entry data for a transaction; ``frames`` is an encoded FrameBatch.
+    """Serialize one SQLite transaction as the data of a log entry.
 
-    Older releases refuse an entry that has ``deltas``.
+    ``frames`` holds its encoded pages.
+
+    ``deltas`` says that some pages are encoded as differences from their previous content. Older
+    releases refuse such an entry.
     """
     version = _DELTAS_VERSION if deltas else _VERSION
     head = _FRAMES_HEAD.pack(_FRAMES_KIND, version, database, term, previous, len(metadata))
@@ -138,14 +140,14 @@ def encode_frames(
 
 
 def encode_part(content: FramesEntry, number: int, total: int) -> bytes:
-    """Return the entry data for one part of a multi-part transaction."""
+    """Serialize one part of a transaction that spans several log entries, as the data of one entry."""
     database, term, previous, metadata, frames = content
     head = _FRAMES_HEAD.pack(_FRAMES_KIND, _PART_VERSION, database, term, previous, len(metadata))
     return b"".join((head, _PART.pack(number, total), metadata, frames))
 
 
 def encode_transaction_abort(database: int, term: int) -> bytes:
-    """Return the entry data that aborts a database's incomplete multi-part transaction."""
+    """Return the data of a log entry that aborts a transaction of which only some entries (parts) were logged."""
     return encode_part(FramesEntry(database, term, 0, b"", b""), 0, 0)
 
 
@@ -158,23 +160,32 @@ def encode_create(name: str, page_size: int, genesis: bytes, quota_bytes: int = 
 
 
 def encode_drop(database: int) -> bytes:
-    """Return the entry data that drops the database with this creation index."""
+    """Return the data of a log entry that drops a database.
+
+    ``database`` is the log index that created it.
+    """
     return _DROP.pack(_DROP_KIND, _VERSION, database)
 
 
 def encode_quota(database: int, quota_bytes: int) -> bytes:
-    """Return the entry data that sets the quota of the database with this creation index."""
+    """Return the data of a log entry that sets a database's quota.
+
+    ``database`` is the log index that created it.
+    """
     return _NEW_QUOTA.pack(_QUOTA_KIND, _VERSION, database, quota_bytes)
 
 
 def with_stamp(data: bytes, unix_us: int, is_reliable: bool, is_stepped: bool) -> bytes:
-    """Prefix non-empty, unstamped entry data with a commit stamp. Older releases refuse it."""
+    """Prepend a commit timestamp to the data of a log entry, which must be non-empty and have no timestamp yet.
+
+    Older releases refuse an entry with a timestamp.
+    """
     flags = is_reliable * _RELIABLE | is_stepped * _STEPPED
     return _STAMP_HEAD.pack(_STAMPED, flags, unix_us) + data
 
 
 def stamp_of(data: bytes) -> CommitStamp | None:
-    """Return the commit stamp in a normal entry's data, or None if it has no stamp."""
+    """Return the commit timestamp in the data of a normal log entry, or None if the entry has none."""
     if not data.startswith(_STAMPED) or len(data) < _STAMP_HEAD.size:
         return None
     _, flags, unix_us = _STAMP_HEAD.unpack_from(data)
@@ -196,7 +207,10 @@ def decode(data: bytes) -> EntryContent | None:
 
 
 def database_id_of(data: bytes) -> int:
-    """Return the creation index of the database that an entry writes pages to; otherwise 0."""
+    """Return the id of the database to which a log entry writes pages, or 0 if the entry writes none.
+
+    A database's id is the log index of the entry that created it.
+    """
     at = _content_start(data)
     if len(data) < at + _FRAMES_HEAD.size or data[at] != _FRAMES_KIND:
         return 0

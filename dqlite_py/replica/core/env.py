@@ -19,10 +19,10 @@ EventLogger = Callable[[str, dict[str, Any]], None]
 
 @dataclass(frozen=True, slots=True)
 class ReplicaEnv:
-    """The seams, limits, loggers and applied state that nearly every component needs.
+    """The clock, disk, threads, limits, loggers and applied state that nearly every component of a replica needs.
 
-    Components that do work are not in here. A constructor takes those as explicit arguments, so
-    its signature shows which other components it calls.
+    The components themselves are not in here. Each constructor takes the components that it calls
+    as explicit arguments, so its signature shows its dependencies.
     """
 
     member_id: int

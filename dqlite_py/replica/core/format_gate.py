@@ -1,4 +1,4 @@
-"""The gate that decides when a leader may log a format that older releases cannot read."""
+"""The decision of when a leader may start to use a log entry format that older releases cannot read."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import math
 
 
 class LogFormatGate:
-    """Opens once all members have supported a log format for the whole downgrade window.
+    """Allows a new log entry format once all members have supported it for a waiting period.
+
+    The period (the downgrade window) lets an operator go back to the older release after an
+    upgrade.
 
     Attributes:
         is_open: whether the format may be logged now.
-        is_format_in_use: whether the window is skipped, because the cluster is new or its log
-            already contains the format. The owner sets it; a member of an older release clears it.
+        is_format_in_use: whether the wait is skipped, because the cluster is new or its log already contains the
+            format. The gate's owner sets this, and ``update`` clears it if a member runs an older release.
     """
 
     def __init__(self, window_s: float) -> None:
@@ -21,7 +24,7 @@ class LogFormatGate:
         self._opens_s = math.inf
 
     def update(self, now_s: float, *, all_support: bool, has_older: bool) -> None:
-        """Open or close the gate.
+        """Recompute ``is_open``, which says whether the leader may write log entries in the new format.
 
         Args:
             now_s: the monotonic time.

@@ -1,7 +1,7 @@
-"""Free-space thresholds: how much of a member's disk each kind of write must leave free.
+"""Free-space thresholds (floors): how much of a member's disk each kind of write must leave free.
 
-As a disk fills, SQL writes are refused first, then temporary files, and etcd's keys last. What
-remains below the last floor is the reserve: it is for the log, for checkpoints, and for the
+As a disk fills, SQL writes are refused first, then temporary files, and etcd writes last. The space
+below the lowest floor is the reserve. It is kept for the log, for checkpoints, and for the
 deletions that free space.
 """
 
@@ -35,10 +35,11 @@ class FreeSpaceFloors:
 
     @staticmethod
     def for_capacity(capacity_bytes: int) -> FreeSpaceFloors:
-        """Return the floors of a file system of this total size; 0 means that it is unknown.
+        """Return the free-space thresholds for a file system of ``capacity_bytes``; pass 0 if the size is unknown.
 
-        SQL leaves 2% free (64 MiB to 1 GiB), and keys leave 0.5% (32 MiB to 256 MiB). On a disk of
-        less than 256 MiB they leave a quarter and an eighth.
+        SQL writes must leave 2% free (64 MiB to 1 GiB), and etcd writes 0.5% (32 MiB to 256 MiB).
+        On a disk of less than 256 MiB, SQL writes must leave a quarter free, and etcd writes an
+        eighth.
         """
         min_bytes = min(64 * _MIB, capacity_bytes // 4 or 64 * _MIB)
         sql_bytes = min(max(capacity_bytes // 50, min_bytes), 1024 * _MIB)
@@ -66,9 +67,10 @@ class SpaceReport(NamedTuple):
 
     @staticmethod
     def measure(disk: Disk, directory: str, pending_bytes: int, applied_index: int) -> SpaceReport:
-        """Measure the disk of a member that has yet to write ``pending_bytes``. Raises DiskFailed.
+        """Measure the free space of the disk that holds ``directory``. Raises DiskFailed.
 
-        This reads no disk block, so the event loop may call it.
+        ``pending_bytes`` is what the member has yet to write for applied entries, and does not
+        count as available. This reads no disk block, so the event loop may call it.
         """
         try:
             free_bytes, capacity_bytes = disk.free_bytes(directory), disk.capacity_bytes(directory)
@@ -87,26 +89,33 @@ class SpaceReport(NamedTuple):
 
     @property
     def floors(self) -> FreeSpaceFloors:
-        """The free-space floors for a disk of this capacity."""
+        """The free space that each kind of write must leave on a disk of this capacity."""
         return FreeSpaceFloors.for_capacity(self.capacity_bytes)
 
 
 def available_temporary_bytes(disk: Disk, directory: str) -> int:
-    """Return how many more bytes of temporary files fit in an existing ``directory``. Blocks."""
+    """Return how many more bytes of temporary files fit in ``directory``, which must exist.
+
+    This is a blocking call.
+    """
     floors = FreeSpaceFloors.for_capacity(disk.capacity_bytes(directory))
     return max(0, disk.free_bytes(directory) - floors.temporary_bytes)
 
 
 def require_temporary_space(disk: Disk, directory: str, size_bytes: int) -> None:
-    """Raise OSError (ENOSPC) unless a temporary file of ``size_bytes`` fits. Blocks."""
+    """Raise OSError (ENOSPC) unless a temporary file of ``size_bytes`` fits on the disk.
+
+    This is a blocking call.
+    """
     if available_temporary_bytes(disk, directory) < max(1, size_bytes):
         raise OSError(errno.ENOSPC, "the remaining free space is reserved for the log")
 
 
 def require_journal_space(disk: Disk, directory: str, size_bytes: int) -> None:
-    """Raise OSError (ENOSPC) unless a statement journal of this size fits above the reserve.
+    """Raise OSError (ENOSPC) if a SQLite statement journal of this size would use space reserved for the log.
 
-    Journals have the lowest floor, because deletions need them on a nearly full disk too.
+    Journals may fill the disk further than other temporary files, because deletions need them on a
+    nearly full disk.
     """
     reserve_bytes = FreeSpaceFloors.for_capacity(disk.capacity_bytes(directory)).reserve_bytes
     if disk.free_bytes(directory) < size_bytes + reserve_bytes:

@@ -13,7 +13,7 @@ from dqlite_py.seams import Worker
 
 
 class OwnedTasks:
-    """Spawns background tasks in the replica's TaskGroup, and records the error that stops it."""
+    """Spawns background tasks in the replica's TaskGroup, and records the first error that stops the replica."""
 
     def __init__(self) -> None:
         self._group: asyncio.TaskGroup | None = None
@@ -85,16 +85,25 @@ class FileWorker:
     """
 
     def __init__(self, worker: Worker, directory: str) -> None:
-        """``directory`` appears in errors for which the operating system reports no file name."""
+        """Wrap ``worker``.
+
+        Errors name ``directory`` as their path if the operating system reports no file name.
+        """
         self._worker = worker
         self._directory = directory
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Queue ``job``; see ``Worker.run``."""
+        """Queue ``job`` on the worker thread, and return a future for its result.
+
+        OSError becomes DiskFailed.
+        """
         return self._worker.run(self._guarded(job))
 
     def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run or queue ``job``; see ``Worker.run_inline_if_idle``."""
+        """Run ``job`` on the calling thread if the worker is idle, or else queue it.
+
+        OSError becomes DiskFailed.
+        """
         # Not covered: unused protocol method.
         return self._worker.run_inline_if_idle(self._guarded(job))  # pragma: no cover
 
@@ -116,14 +125,14 @@ class FileWorker:
 
 
 class FailStopWorker:
-    """A ``Worker`` that runs no further disk job once one has raised DiskFailed.
+    """A worker thread that runs no further disk job once one has raised DiskFailed.
 
-    A job outlives a caller that is cancelled, so its error may reach no one. A later job must not
-    build on what the failed one wrote: after a failed sync, the next sync succeeds without writing
-    the lost pages. Later jobs therefore raise the first error, which stops the replica.
+    If the caller of a job is cancelled, the job still runs, and its error may go unnoticed. A later
+    job must not build on what the failed one wrote: after a failed fsync, the next fsync succeeds
+    without writing the lost pages. Later jobs therefore raise the first error, which stops the
+    replica.
 
-    DiskFull does not count: each job that raises it leaves a state in which the next one writes the
-    same data again.
+    DiskFull is exempt, because after that error the next job writes the same data again.
     """
 
     def __init__(self, worker: Worker) -> None:
@@ -131,11 +140,17 @@ class FailStopWorker:
         self._failure: DiskFailed | None = None
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Queue ``job``; see ``Worker.run``."""
+        """Queue ``job`` on the worker thread.
+
+        If an earlier job had a disk failure, the future raises that instead.
+        """
         return self._worker.run(partial(self._run, job))
 
     def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run or queue a job that does not use the disk, even after a failure."""
+        """Run ``job`` on the calling thread if the worker is idle, or else queue it.
+
+        The job runs even after an earlier disk failure, so it must not use the disk.
+        """
         return self._worker.run_inline_if_idle(job)
 
     def _run(self, job: Callable[[], T]) -> T:

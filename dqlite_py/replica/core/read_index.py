@@ -1,9 +1,9 @@
-"""The applied index, and linearizable reads through batched ReadIndex rounds.
+"""The applied index, and linearizable reads through batched ReadIndex requests (rounds).
 
 See section 6.4 of the Raft dissertation. A round covers only the writes acknowledged before it
-began, so readers that arrive during a round join the next one. Their reads have not run yet, so a
-lost round can be retried. It gets a new context if the leader has changed; otherwise it keeps its
-context, because the response may only be late.
+began, so readers that arrive during a round join the next one. A lost round can be retried, because
+its reads have not run yet. The retry gets a new request id (context) if the leader has changed.
+Otherwise it keeps the id, because the response may only be late.
 """
 
 from __future__ import annotations
@@ -94,7 +94,10 @@ class ReadBarrier:
         begin: Callable[[bytes], None],
         when_applied: Callable[[int, Callable[[], None]], None],
     ) -> None:
-        """``prefix`` makes the contexts of rounds unique across members and restarts."""
+        """Create a barrier.
+
+        ``prefix`` makes its ReadIndex request ids unique across members and restarts.
+        """
         self._clock = clock
         self._prefix = prefix
         self._timeout_s = timeout_s
@@ -112,9 +115,10 @@ class ReadBarrier:
         self.retried_rounds = 0  # rounds that were resent for lack of a response
 
     def join(self, done: BarrierCallback) -> None:
-        """Call ``done(None)`` when a round that starts after this call is confirmed and applied.
+        """Call ``done(None)`` once a local read would be linearizable.
 
-        ``done`` receives RequestTimeout if that takes longer than the request timeout, and
+        That is when a ReadIndex request sent after this call is confirmed, and its index is
+        applied. ``done`` receives RequestTimeout if that takes longer than the request timeout. It
         immediately receives TooManyRequests if too many readers are waiting.
         """
         if self._count_waiting() >= self._max_waiting:
@@ -125,7 +129,7 @@ class ReadBarrier:
             self._start_soon()
 
     def _count_waiting(self) -> int:
-        """Return the number of waiting readers in all stages."""
+        """Return the number of readers that wait for a ReadIndex round to start, to be confirmed or to be applied."""
         count = len(self._waiting)
         if self._round is not None:
             count += len(self._round.readers)
@@ -134,7 +138,11 @@ class ReadBarrier:
         return count
 
     def wait(self) -> Promise[None]:
-        """Like ``join``, but return a promise. A lone reader's round starts immediately."""
+        """Return a promise that resolves once a local read would be linearizable.
+
+        The promise can fail with RequestTimeout or TooManyRequests. While reads arrive one at a
+        time, the ReadIndex request is sent immediately instead of being batched.
+        """
         promise: Promise[None] = Promise()
         first = not (self._expects_more_readers or self._scheduled)
         self.join(promise.resolve_if_pending)
@@ -143,7 +151,7 @@ class ReadBarrier:
         return promise
 
     def _start_soon(self) -> None:
-        """Schedule a round for all readers that arrive in this event loop iteration."""
+        """Schedule one ReadIndex request for all readers that arrive in this event loop iteration."""
         if not self._scheduled:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._start_scheduled_round)
@@ -167,7 +175,7 @@ class ReadBarrier:
         self._begin(context)
 
     def on_read_confirmed(self, context: bytes, index: int) -> None:
-        """Handle a ReadState: release the round's readers once ``index`` is applied."""
+        """Handle Raft's confirmation of a ReadIndex request: let its readers proceed once ``index`` is applied."""
         current = self._round
         if current is None or current.context != context:
             return  # the round was abandoned
@@ -183,14 +191,17 @@ class ReadBarrier:
         self._start()
 
     def restart_round(self) -> None:
-        """Restart the unconfirmed round after a leader change, as it may never get a response."""
+        """Resend the pending ReadIndex request after a leader change, because it may never get a response."""
         if self._round is not None:
             self._waiting[:0] = self._round.readers
             self._round = None
             self._start_soon()  # not immediately: the caller is still handling the change
 
     def check_timeouts(self) -> None:
-        """Fail readers that have timed out, and resend an unconfirmed round. Call it every tick."""
+        """Fail readers that have timed out, and resend a ReadIndex request that got no response.
+
+        Call this every tick.
+        """
         now_s = self._clock.now_s()
         self._waiting = self._expire(self._waiting, now_s)
         for confirmed in self._confirmed:

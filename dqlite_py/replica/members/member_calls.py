@@ -19,10 +19,10 @@ MemberIdFactory = Callable[[Sequence[str], float, Iterable[int]], int]
 
 
 class MembershipCalls:
-    """Sends membership requests to the leader, and serves them there. Event loop only.
+    """Sends membership requests to the leader, and serves them on the leader. Event loop only.
 
-    The leader's response starts with its applied index, which the caller waits for.
-    ``ReplicaPort`` documents the errors of each request.
+    Each response carries the leader's applied index, and the requesting member waits until it has
+    applied that index too. ``ReplicaPort`` documents the errors of each request.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class MembershipCalls:
         return self._reply()
 
     async def promote_member(self, member_id: int) -> None:
-        """Promote a learner that has caught up to a voter."""
+        """Promote a learner to a voter, provided that it has caught up with the log."""
         await self._change("member.promote", member_id)
 
     async def _serve_promote(self, payload: bytes) -> bytes:

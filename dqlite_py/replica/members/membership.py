@@ -136,8 +136,9 @@ class MembershipChanger:
         """Wait until a learner has all entries that the log holds now.
 
         Raises LearnerNotReady if that takes longer than an election timeout, because as a voter it
-        could block writes for that long. A percentage of the log would be a poor criterion, since
-        the rest of a long log may take minutes. See section 4.2.1 of the Raft dissertation.
+        could block writes for that long. The criterion is time rather than a percentage of the log,
+        because the last few percent of a long log may take minutes. See section 4.2.1 of the Raft
+        dissertation.
         """
         member, last_index = self._catalog().member(member_id), self._raft.last_index
         if member is None or not member.is_learner or not self._leadership.is_serving:
@@ -151,10 +152,11 @@ class MembershipChanger:
             raise LearnerNotReady
 
     async def _confirm_remaining_voters(self, leaving: int) -> set[int]:
-        """Return the members that respond within an election timeout.
+        """Before a member is removed, return the members that respond within an election timeout.
 
-        The wait ends early once they are a majority of the voters without ``leaving``. A connection
-        alone proves nothing: a member that has lost power appears connected for seconds.
+        The wait ends early once they are a majority of the voters that remain without ``leaving``.
+        A connection alone proves nothing: a member that has lost power appears connected for
+        seconds.
         """
         active = {self._env.member_id}
         rest = {m.id for m in self._catalog().members if not m.is_learner} - {leaving}
@@ -179,11 +181,11 @@ class MembershipChanger:
         return condition()
 
     async def serve_match_indexes(self, payload: bytes) -> bytes:
-        """Return each server's match index to a witness, which uses them to trim its log.
+        """Serve a witness's request for each server's Raft match index, which the witness uses to trim its log.
 
         The indexes are capped at the commit index, because another leader may overwrite later
-        entries. The request reports whether the witness retains every entry that a server lacks.
-        Raises NotLeader.
+        entries. In the request, the witness reports whether it still has every entry that a server
+        lacks. Raises NotLeader.
         """
         if self._raft.role is not Role.LEADER:
             raise NotLeader
@@ -306,10 +308,10 @@ class MembershipChanger:
         return progress is not None and progress.recent_active
 
     async def try_transfer_leadership(self, first_index: int, *, avoid: Collection[int] = ()) -> bool:
-        """Try to transfer leadership if an active server has the log up to ``first_index``.
+        """Try to transfer leadership to an active server whose log reaches at least ``first_index``.
 
         Returns whether there is such a server. This member remains the leader if there is none or
-        the transfer fails. See ``transfer_leadership`` for ``avoid``.
+        the transfer fails. Members in ``avoid`` are chosen last.
         """
         servers = self.other_server_ids()
         ready = [

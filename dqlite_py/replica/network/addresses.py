@@ -44,7 +44,11 @@ class AddressLookup:
                 await self._query_peers()
 
     async def _query_peers(self) -> None:
-        """Request and dial the addresses known to each connected peer that supports the call."""
+        """Ask the connected peers for the member addresses that they know, and dial those
+        addresses.
+
+        Peers whose release does not support the request are skipped.
+        """
         transport = self._transport
         for member_id in sorted(transport.connected_peers()):
             if not transport.peer_supports(member_id, FeatureVersion.PEER_INFO):
@@ -65,16 +69,16 @@ PEER_URLS_FILE_FORMAT: Final = 1
 
 
 class PeerUrlPublisher:
-    """Updates this member's peer URLs in the member list after it has moved.
+    """Updates this member's peer URLs in the member list after its address has changed.
 
-    Members dial the URLs in the member list. As in etcd, the configured URLs are used when a member
-    bootstraps or joins a cluster, and ``member update`` overrides them. In addition, a member
-    counts as moved if its configured URLs differ from those of its previous start, which a state
-    file records.
+    Members dial the URLs in the member list. As in etcd, a member's configured URLs enter the list
+    when it bootstraps or joins a cluster, and ``member update`` overrides them. In addition, this
+    class updates the list if the configured URLs differ from those of the previous start, which a
+    state file records.
     """
 
     def __init__(self, env: ReplicaEnv, urls: Sequence[str], peer_view: PeerView, router: CallRouter) -> None:
-        """``urls`` are the peer URLs that this process was started with."""
+        """Create a publisher for ``urls``, the peer URLs that this process was started with."""
         self._env = env
         self._urls = urls
         self._path = f"{env.directory}/{PEER_URLS_FILE}"
@@ -111,10 +115,12 @@ class PeerUrlPublisher:
         return True
 
     def _has_moved(self, record: Member) -> bool | None:
-        """Return whether the configured URLs should replace the listed ones; None if undecided.
+        """Return whether this member's configured peer URLs should replace those in the member list.
 
-        Older releases wrote no state file, and an operator may have updated the member list since.
-        Without the file, the list is kept if any peer reaches this member at a listed URL.
+        Returns None if it is too early to decide. Normally a state file records the URLs of the
+        previous start, but older releases wrote no such file. Without the file, the list is kept if
+        any peer reaches this member at a listed URL, because an operator may have updated the list
+        on purpose.
         """
         if self._previous_urls:
             return set(self._previous_urls) != set(self._urls)
@@ -134,10 +140,12 @@ class PeerUrlPublisher:
         return None
 
     async def _update(self, member_id: int) -> None:
-        """Send the new URLs to the leader, trying every connected peer if no leader is known.
+        """Send this member's new peer URLs to the leader.
 
-        A leader of an older release dials only listed addresses. It never reaches a member that has
-        moved, but that member can reach it.
+        If no leader is known, try every connected peer.
+
+        A leader of an older release dials only the addresses in the member list. A member whose
+        address has changed therefore never hears from that leader, but can still connect to it.
         """
         transport, method = self._peer_view.transport, "member.update"
         request = msgpack.packb([member_id, list(self._urls), None, None])

@@ -27,7 +27,7 @@ class RejectionLogLimiter:
         self._last_s: dict[tuple[str, str], float] = {}
 
     def should_log(self, host: str, reason: str, now_s: float) -> bool:
-        """Record a rejection; return whether the last minute had none for this host and reason."""
+        """Record a rejected connection; return True if it is the first in a minute for this host and reason."""
         last_s = self._last_s.pop((host, reason), None)
         if len(self._last_s) >= MAX_TRACKED_REJECTIONS:
             del self._last_s[next(iter(self._last_s))]  # evict the least recent

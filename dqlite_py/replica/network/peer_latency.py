@@ -30,7 +30,7 @@ _OVERLOAD_TIMEOUT_FACTOR: Final = 4
 
 
 def recommended_election_timeout_ms(round_trip_s: float, election_timeout_s: float) -> int:
-    """Return the election timeout that an RTT requires, or 0 if the given timeout is enough.
+    """Return the election timeout that a round-trip time requires, or 0 if the given timeout is enough.
 
     An election takes two round trips, for the pre-vote and the vote. A lost packet adds a third.
     """
@@ -56,9 +56,9 @@ class PeerLatencyMonitor:
         return {one: self._transport.counters.peers[one] for one in self._transport.peer_ids()}
 
     def recommended_timeouts_ms(self) -> dict[int, int]:
-        """Return the election timeout that an operator must configure for each peer, or 0.
+        """Return, for each peer, the election timeout that an operator should configure because of its long RTT.
 
-        The value is 0 unless the peer's RTT is too long for automatic adaptation.
+        The value is 0 if the automatic adaptation of the timeout is enough for that peer.
         """
         longest_s = self._env.limits.tick_interval_s * self._env.limits.max_election_ticks
         return {
@@ -67,9 +67,10 @@ class PeerLatencyMonitor:
         }
 
     def quorum_rtt_s(self) -> float | None:
-        """Return the RTT to the nearest quorum; 0 if not measured yet, None if there is no quorum.
+        """Return the round-trip time within which a quorum of voters responds to this member.
 
-        This reuses Raft's commit rule, by giving each voter an index that is higher the shorter its
+        Returns 0 if that is not measured yet, and None if there is no quorum. The computation
+        reuses Raft's commit rule: each voter gets a fake match index that is higher the shorter its
         RTT is.
         """
         peers = self._peers()
@@ -79,7 +80,10 @@ class PeerLatencyMonitor:
         return None if far_us == _UNREACHABLE_US else far_us / 1e6
 
     def adapt_if_due(self) -> None:
-        """Adapt the timeout periodically, and at once under overload. Call this on every tick."""
+        """Adapt the election timeout periodically, and at once if this member is overloaded.
+
+        Call this every tick.
+        """
         now_s = self._env.clock.now_s()
         self._detect_overload(now_s)
         if now_s < self._due_s:
@@ -89,7 +93,10 @@ class PeerLatencyMonitor:
         self._warn_if_too_slow()
 
     def _detect_overload(self, now_s: float) -> None:
-        """Treat two stalls within the window as overload; a single one may be a paused process."""
+        """Detect overload of this member, which is two stalls of the event loop within a short time.
+
+        A single stall does not count, because the process may merely have been paused.
+        """
         limits = self._env.limits
         lateness_s = now_s - self._last_tick_s - limits.tick_interval_s
         self._last_tick_s = now_s
@@ -113,7 +120,10 @@ class PeerLatencyMonitor:
         )
 
     def _warn_if_too_slow(self) -> None:
-        """Warn if a peer needs a longer timeout than adaptation allows, once per new maximum."""
+        """Log a warning if a peer's RTT needs a longer election timeout than automatic adaptation allows.
+
+        The warning is repeated only when the needed timeout reaches a new maximum.
+        """
         wanted = self.recommended_timeouts_ms()
         farthest = max(wanted, key=wanted.__getitem__, default=0)
         if wanted and wanted[farthest] > self._warned_ms:

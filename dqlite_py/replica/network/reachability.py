@@ -40,7 +40,10 @@ class UnreachablePeers:
         self._logged: dict[int, tuple[str, str]] = {}  # the last reason and remedy logged
 
     def connect(self, transport: PeerTransport, raft: RawNode) -> None:
-        """Set the components whose state determines the advice. Call this first."""
+        """Set the components whose state determines the advice for the operator.
+
+        Call this before any other method.
+        """
         self._transport = transport
         self._raft = raft
 
@@ -77,7 +80,10 @@ class UnreachablePeers:
                 )
 
     def _remedy(self, member_id: int) -> str:
-        """Return the advice for an unreachable member, destructive only where that applies."""
+        """Return the operator's next step for an unreachable member.
+
+        A destructive step is advised only if it applies.
+        """
         if member_id in self._transport.listening_peers():
             return ADVICE_HANDSHAKE_FAILS
         catalog = self._env.history.latest.catalog
@@ -92,10 +98,10 @@ class UnreachablePeers:
         return f"start it, wherever it is now; {advice}"
 
     def advice_without_quorum(self) -> str:
-        """Return the advice for this member when it is not connected to a quorum.
+        """Return advice for the operator when this member is not connected to a quorum.
 
-        A reset is offered only if this member can be reset and no unreachable member shows a sign
-        of life, such as a failed handshake or an inbound connection.
+        A cluster reset is suggested only if it is possible on this member, and no unreachable
+        member shows a sign of life, such as a failed handshake or an inbound connection.
         """
         catalog, transport = self._env.history.latest.catalog, self._transport
         alive = (transport.listening_peers() | transport.inbound_members()) - transport.connected_peers()
@@ -137,7 +143,7 @@ class PeerView:
 
     @property
     def catalog(self) -> Catalog:
-        """The catalog at this member's applied index."""
+        """The list of members and databases at this member's applied index."""
         return self._env.history.latest.catalog
 
     def common_protocol_version(self) -> int:

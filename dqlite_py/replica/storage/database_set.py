@@ -1,8 +1,9 @@
 """The set of databases on one replica: creating, opening, replacing and deleting their files.
 
-Database files live in the directory of the current generation. A received snapshot creates a new
-generation, and replacing the manifest switches to it (invariant "atomic snapshot"). Each database
-also has a base file, which records the log index up to which the database file is complete.
+All database files live in one numbered directory, called a generation. A received snapshot is
+written into a new generation, and replacing the manifest file switches to it (invariant "atomic
+snapshot"). Each database also has a base file, which records the log index up to which the database
+file is complete.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ class DatabaseSet:
     def __init__(
         self, seams: DatabaseSeams, paths: DataDir, files: Worker, limits: ReplicaLimits, reserve: DiskReserve
     ) -> None:
-        """``files`` is the worker thread for small durable file operations."""
+        """Create an empty set.
+
+        ``files`` is the worker thread on which small durable file operations run.
+        """
         self._overflow_disk = seams.disk  # temporary files must not use the reserve
         self._seams = replace(
             seams,
@@ -119,7 +123,10 @@ class DatabaseSet:
         return None
 
     def generation_directory(self, generation: int) -> str:
-        """Return the directory of one generation's database files."""
+        """Return the directory of the database files of a ``generation``.
+
+        Each installed snapshot starts a new one.
+        """
         return self._paths.generation_path(generation)
 
     @property
@@ -132,7 +139,7 @@ class DatabaseSet:
         return self._paths.database_path(generation, record.file_name)
 
     def base_file_path(self, generation: int, record: DatabaseRecord) -> str:
-        """Return the path of a database's base file."""
+        """Return the path of a database's base file, which records the log index that the database file reflects."""
         return self._paths.base_index_path(generation, record.file_name)
 
     def checksum_file(self, generation: int, record: DatabaseRecord) -> ChecksumFile:
@@ -150,9 +157,10 @@ class DatabaseSet:
             self.operations_waiting_for_space -= 1
 
     async def wait_for_overflow_space(self) -> None:
-        """Wait while the disk is full and the virtual WALs hold twice their hard limit.
+        """Wait while the disk is full and the in-memory WALs hold twice their hard size limit.
 
-        Pages that do not fit in an overflow file stay in memory, so this wait limits memory use.
+        The pages of a large transaction normally spill to a file. On a full disk they stay in
+        memory, so this wait limits memory use.
         """
 
         def require_space() -> None:
@@ -172,11 +180,12 @@ class DatabaseSet:
         self._seams.disk.sync_dir(self.generation_directory(self.generation))
 
     async def open_existing(self, record: DatabaseRecord, *, has_other_servers: bool = False) -> HostedDatabase:
-        """Open an existing database file for replay, and add the database to the set.
+        """Open an existing database file so that the log can be replayed into it, and add the database to the set.
 
-        Raises CorruptFile if the file or its base file is missing, or if the file is not a
-        database. If the cluster ``has_other_servers``, a missing or invalid database file is not an
-        error: the database is hosted on a placeholder, and runs no SQL until the file is repaired.
+        Raises CorruptFile if the file is missing or is not a database, or if the base file that
+        records its log index is missing. With ``has_other_servers``, a missing or invalid database
+        file is not an error: an empty placeholder is opened instead, and no SQL runs until another
+        server has supplied a copy.
         """
         path = self.file_path(self.generation, record)
         base_path = self.base_file_path(self.generation, record)
@@ -215,7 +224,11 @@ class DatabaseSet:
         return hosted
 
     async def load_snapshot_parts(self, hosted: HostedDatabase, start: int) -> None:
-        """Load the transaction parts, if any, that came with the snapshot at index ``start``."""
+        """Load the first entries (parts) of a large transaction that was incomplete in the snapshot at ``start``.
+
+        Such parts arrive in a separate file of the snapshot, because they precede the local log.
+        Usually there are none.
+        """
         record = parts_file_record(hosted.record)
         path = self.file_path(self.generation, record)
         base_path = self.base_file_path(self.generation, record)
@@ -233,11 +246,13 @@ class DatabaseSet:
             hosted.partial_indexes = hosted.snapshot_parts.log_indexes
 
     async def create(self, index: int, entry: CreateDatabaseEntry) -> HostedDatabase:
-        """Create the database that the entry at ``index`` describes, or reopen it during replay.
+        """Create the database that the log entry at ``index`` describes, or reopen it during replay.
 
-        The file and its directory are synced before the base file that makes it valid is written. A
-        damaged file is tolerated during replay: a later entry may drop the database, and the member
-        list that says whether a repair is possible is known only at the end of the log.
+        The database file and its directory are synced first. Only then is the base file written,
+        which records the file's log index and marks it as valid.
+
+        A damaged file is tolerated during replay. A later entry may drop the database, and whether
+        another server can supply a copy is known only at the end of the log.
         """
         record = DatabaseRecord(entry.name, index, entry.page_size, entry.quota_bytes)
         path = self.file_path(self.generation, record)
@@ -304,10 +319,10 @@ class DatabaseSet:
         return HostedDatabase(self._context, record, database, checksum_file, undo, machine, base)
 
     def _temporary_files(self, record: DatabaseRecord) -> TemporaryFiles:
-        """Return a database's temporary files.
+        """Return the object that creates SQLite's temporary files for a database, with their free-space checks.
 
-        The primary database's journals have no free-space floor, because deleting keys must not
-        fail.
+        The statement journals of etcd's database are exempt from the check, because deleting keys
+        must not fail.
         """
         disk, directory = self._overflow_disk, f"{self._paths.path}/{TEMPORARY_DIRECTORY}"
         journals = None if record.name == PRIMARY_DATABASE else partial(require_journal_space, disk, directory)
@@ -316,9 +331,11 @@ class DatabaseSet:
     def _store_checksums(
         self, record: DatabaseRecord, base: BaseIndex, checksums: PageChecksums, checksum_file: ChecksumFile
     ) -> None:
-        """Durably store the checksums of the pages that were restored from the undo file.
+        """Durably store the checksums of pages that were restored at start-up, after an interrupted checkpoint.
 
-        Otherwise the stored checksums would describe newer pages once the undo file is rewritten.
+        The pages come from the undo file, which holds their content from before that checkpoint.
+        Without this step, the stored checksums would no longer match them once the undo file is
+        rewritten.
         """
         if checksums.unsaved_pages:
             try:
@@ -330,12 +347,15 @@ class DatabaseSet:
     async def replace_damaged_file(
         self, hosted: HostedDatabase, received: str, base: BaseIndex, checksums: array[int], timestamp: str
     ) -> HostedDatabase:
-        """Replace a damaged database file by the one at ``received``, and open that for replay.
+        """Replace a damaged database file by the file at ``received``, and open the new file for log replay.
 
-        The new base is first written next to the old one. Then the damaged file is moved away, and
-        the new checksums, base and file are moved into place. Whichever file a crash leaves
-        therefore has its own base, and the log has the rest. The damaged file is kept under a name
-        that starts with ``timestamp``, along with the most recent earlier ones.
+        ``base`` has the log index that the new file reflects. It is first stored next to the old
+        file's index. Then the damaged file is moved away, and the new checksums, index and file are
+        moved into place. After a crash, the file that remains therefore has its matching index, and
+        the log has all later writes.
+
+        The damaged file is kept under a name that starts with ``timestamp``. Only the most recent
+        damaged files are kept.
         """
         record = hosted.record
         # If the file lacks the last write, the replay provides newer metadata.
@@ -387,11 +407,13 @@ class DatabaseSet:
         return deque([make_way, swap, tidy])
 
     async def store_base(self, hosted: HostedDatabase, base: BaseIndex) -> None:
-        """Durably record that the database file is complete up to ``base``. Raises DiskFull.
+        """Durably record that the database file reflects the log up to the index in ``base``.
 
-        This runs on the checkpoint thread, because the caller may be cancelled, and the next
-        checkpoint must save undo pages for the base that is on disk by then. See invariant "durable
-        base".
+        Raises DiskFull.
+
+        The write runs on the checkpoint thread, so that it precedes the next checkpoint even if the
+        caller is cancelled. That checkpoint must know which index is on disk, because it saves the
+        old pages that a crash recovery needs to return to that index. See invariant "durable base".
         """
 
         def job() -> None:
@@ -402,10 +424,11 @@ class DatabaseSet:
         hosted.advance_base(base)
 
     def write_pending_base(self, hosted: HostedDatabase) -> None:
-        """(checkpoint thread) Write the base given to ``store_base``, unless it is already written.
+        """(checkpoint thread) Finish recording the log index that a database file reflects (its base).
 
-        After a failed write, either the old or the new base may be durable. No checkpoint may write
-        pages until that is settled, because an undo file is valid for only one base. Raises
+        ``store_base`` sets the pending value. After a failed write, either the old or the new base
+        may be on disk. No checkpoint may write pages until this call succeeds, because the old
+        pages that a checkpoint saves for crash recovery are valid for only one base. Raises
         DiskFull.
         """
         base = self._pending_bases.get(hosted)
@@ -435,12 +458,13 @@ class DatabaseSet:
         return [hosted for hosted in self.databases_with_open_files if hosted.record.creation_index in wanted]
 
     async def close_dropped(self, hosted: HostedDatabase, index: int) -> None:
-        """Close the database that was dropped at ``index``, and free its disk space.
+        """Close the database that the log entry at ``index`` dropped, and free its disk space.
 
-        The files remain, nearly empty, because the log may still start before ``index``. Their base
-        is set to ``index``, so a replay writes nothing into them. The caller holds the
-        checkpointer's lock and has made a commit index that covers ``index`` durable. Raises
-        DiskFull, after which the call may be retried.
+        Its files remain, nearly empty, because a restart may still replay entries from before the
+        drop. They are marked as complete up to ``index``, so a replay writes nothing into them.
+
+        The caller holds the checkpointer's lock, and the commit index on disk is at least
+        ``index``. Raises DiskFull, after which the call may be retried.
         """
         if hosted not in self._dropped:  # pragma: no cover - concurrent drop
             return  # a snapshot has replaced all databases meanwhile
@@ -456,8 +480,9 @@ class DatabaseSet:
     async def remove_obsolete_files(self, start: int) -> None:
         """Delete the files that are obsolete now that the log is trimmed up to ``start``.
 
-        These are the files of databases dropped up to ``start``, and the transaction parts that
-        came with a snapshot. The log is never trimmed while such parts are still needed.
+        These are the files of databases dropped up to ``start``, and the files in which a snapshot
+        delivered the first entries of an incomplete transaction. The log is never trimmed while
+        such entries are still needed.
         """
         gone = [record for index, record in self._truncated if index <= start]
         for hosted in self.hosted:
@@ -489,7 +514,7 @@ class DatabaseSet:
             await one.close()
 
     async def remove_generation(self, generation: int) -> None:
-        """Delete the files of a generation that has been superseded."""
+        """Delete an old directory of database files (a generation), after a snapshot has replaced it."""
         directory = self.generation_directory(generation)
 
         def job() -> None:
@@ -501,7 +526,7 @@ class DatabaseSet:
 
     @property
     def wal_bytes(self) -> int:
-        """The memory that all virtual WALs use together."""
+        """The bytes of memory that the in-memory WALs of all databases use together."""
         total = 0
         for number, hosted in list(self._nonempty_wals.items()):
             held = hosted.db.wal_bytes
@@ -512,14 +537,17 @@ class DatabaseSet:
 
 
 def _resume(steps: deque[Callable[[], None]]) -> None:
-    """Run and remove ``steps`` in order; after an error, another call repeats the failed one."""
+    """Run ``steps`` in order, removing each one from the queue once it has succeeded.
+
+    After an error, calling this again resumes at the failed step.
+    """
     while steps:
         steps[0]()
         steps.popleft()
 
 
 def require_base_committed(datadir: DataDir, name: str, base: int, commit: int) -> None:
-    """Raise CorruptFile if a database's base lies beyond the durable commit index."""
+    """Raise CorruptFile if a database file reflects a log index (``base``) beyond the stored commit index."""
     if commit < base:
         raise CorruptFile(
             path=datadir.raft_path,
@@ -539,8 +567,9 @@ def truncate_file(disk: Disk, path: str, length: int) -> None:
 def restore_undo_pages(
     disk: Disk, path: str, page_size: int, pages: Iterable[tuple[int, bytes]], checksums: PageChecksums
 ) -> None:
-    """Durably write undo pages into a closed database file, and update their checksums.
+    """Undo an interrupted checkpoint by writing the saved old ``pages`` back into a database file.
 
+    The database must be closed. The pages are synced to disk, and their checksums are updated.
     Raises DiskFailed.
     """
     file = None

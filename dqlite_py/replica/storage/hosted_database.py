@@ -1,9 +1,12 @@
 """One database on one replica: its file, its threads and its position in the log.
 
-Only the writer thread changes the virtual WAL, so executing a batch, injecting frames and rolling
-back never overlap. ``speculation`` lists the batches that this member executed as leader, each with
-the term and index of its proposal. A committed entry that matches the first of them needs no
-injection (invariant "exact prefix").
+Only the writer thread changes the database's virtual (in-memory) WAL. It executes batches of writes
+on the leader, appends (injects) the pages of committed entries on a follower, and rolls back, so
+these never overlap.
+
+``speculation`` lists the batches that this member executed as leader and that are not yet
+committed, each with the term and index of its entry. When the first of them commits, its pages are
+already in the WAL (invariant "exact prefix").
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ def _ignore_commit(_batch: SpeculativeBatch) -> None:
 
 @dataclass(slots=True, eq=False)
 class SpeculativeBatch:
-    """A batch that this leader has executed and proposed, but that is not yet committed."""
+    """A batch of writes that this leader has executed and proposed, but that is not yet committed."""
 
     term: int
     index: int
@@ -156,7 +159,10 @@ class HostedDatabase:
         self.is_rolling_back = False  # a rollback has been requested and has not finished
 
     def _make_readers(self, workers: WorkerFactory) -> None:
-        """Create the reader threads. On the primary database, SQL and etcd have separate pools."""
+        """Create the database's reader threads.
+
+        In the primary database, SQL queries and etcd reads have separate pools.
+        """
 
         def pool(role: str, size: int) -> list[Worker]:
             return [workers.create_worker(f"{self.record.name}-{role}-{n}") for n in range(size)]
@@ -182,10 +188,11 @@ class HostedDatabase:
 
     # --- following the log ------------------------------------------------------------------
     def verify_log_prefix(self, index: int, entry: FramesEntry, entry_term: int, previous: int) -> None:
-        """Verify that ``entry`` was made in ``entry_term``, on top of the write at ``previous``.
+        """Verify that the pages in ``entry`` were produced on the database state to which they are being applied.
 
-        Raises InvariantBroken otherwise, because page images on another prefix would corrupt the
-        file.
+        The entry must have been made in ``entry_term``, directly after the write at log index
+        ``previous``. Raises InvariantBroken otherwise, because the pages would corrupt the
+        database.
         """
         if entry.term != entry_term or entry.previous_index != previous:
             raise InvariantBroken(
@@ -195,10 +202,11 @@ class HostedDatabase:
             )
 
     async def inject_frames(self, batches: Sequence[tuple[int, FramesEntry]]) -> None:
-        """Append committed page images to the virtual WAL, in order, and make them visible.
+        """Append the page images of committed entries to the in-memory WAL, in order, and make them visible.
 
-        Any speculation must have been rolled back. If a multi-part transaction is incomplete, this
-        must be its last part, and all earlier parts must have been injected.
+        Any uncommitted writes of this member must have been rolled back. If a transaction that
+        spans several entries is incomplete, this must be its last entry, and the earlier ones must
+        already be in the WAL.
         """
         assert not self.speculation
         assert not self.is_rolling_back
@@ -217,9 +225,10 @@ class HostedDatabase:
         self.last_metadata = batches[-1][1].metadata
 
     def _handle_missing_page(self, error: CorruptFile) -> None:
-        """Handle a delta whose base page is damaged: the file needs repair.
+        """Start a repair because a logged page difference (delta) could not be applied to the damaged local page.
 
-        See invariant "exact delta base".
+        During the start-up replay the error is only recorded, because a later entry may overwrite
+        the page. See invariant "exact delta base".
         """
         if not self.is_sql_open:
             self.damage.missing_page_error = self.damage.missing_page_error or error
@@ -227,7 +236,11 @@ class HostedDatabase:
             raise error
 
     def _track_first_unsaved(self, index: int) -> None:
-        """Track the first entry that the file lacks, after a transaction ended at ``index``."""
+        """Update the oldest log index that the database file does not reflect yet, after a transaction committed.
+
+        ``index`` is the transaction's last entry. The log must be retained from the recorded index
+        until a checkpoint.
+        """
         unfinished, self.partial_indexes = self.partial_indexes, None
         if unfinished:
             self._unsaved_multi_part.append((unfinished[0], index))
@@ -236,25 +249,28 @@ class HostedDatabase:
             self._first_unsaved = index
 
     async def inject_part(self, part: bytes) -> None:
-        """Inject one part of an incomplete transaction. Readers cannot see its pages yet."""
+        """Append to the WAL one entry (part) of a transaction that spans several.
+
+        Readers cannot see its pages yet.
+        """
         await self.writer.run(lambda: self.db.stage_frames(frames.decode(part)))
         self._nonempty_wals[self.record.creation_index] = self
 
     async def discard_partial_transaction(self) -> None:
-        """Discard the parts of an incomplete transaction, if any, because it was aborted."""
+        """Discard what was applied so far of an aborted transaction that spans several log entries, if any."""
         if self.partial_indexes is not None:
             self.partial_indexes = None
             if self.db.staged_batches:
                 await self.writer.run(self.db.discard_staged_frames)
 
     def store_checksums(self, base: BaseIndex) -> None:
-        """(checkpoint thread) Durably store the file's page checksums as of ``base``."""
+        """(checkpoint thread) Durably store the database file's page checksums, as of log index ``base``."""
         checksums = self.db.checksums
         self._checksum_file.store(base, checksums.checksums, checksums.unsaved_pages)
         checksums.unsaved_pages.clear()
 
     def advance_base(self, base: BaseIndex) -> None:
-        """Record that the database file is durably complete up to ``base``."""
+        """Record in memory that the database file durably reflects the log up to the index in ``base``."""
         self.base_index, self.base_write_index, self.base_metadata = (
             base.index,
             base.last_write_index,
@@ -265,7 +281,10 @@ class HostedDatabase:
         self._first_unsaved = min([base.index + 1, *(first for first, _ in self._unsaved_multi_part)])
 
     def skip_checkpointed_entry(self, index: int, entry: FramesEntry) -> None:
-        """Skip an entry that the file already contains, but record its metadata if needed."""
+        """During replay, skip an entry whose pages are already in the database file.
+
+        If the entry is the last write in the file, its state-machine metadata is still recorded.
+        """
         if index == self.base_write_index:
             self.base_metadata = entry.metadata
             if index == self.last_write_index:
@@ -279,15 +298,15 @@ class HostedDatabase:
         return min(first, self.partial_indexes[0]) if self.partial_indexes else first
 
     def add_speculative_batch(self, batch: SpeculativeBatch) -> None:
-        """Record a batch that this member has executed and just proposed."""
+        """Record a batch of writes that this leader has executed and just proposed, until it is committed."""
         self._nonempty_wals[self.record.creation_index] = self
         self.speculation.append(batch)
         self.visible_write_index = batch.index
 
     def commit_speculative_batch(self, term: int, index: int) -> SpeculativeBatch | None:
-        """Mark the oldest speculative batch as committed and return it, if it is (term, index).
+        """Mark this leader's oldest uncommitted batch as committed if it is at (term, index), and return it.
 
-        Returns None if the committed entry is not that batch.
+        Returns None if there is no such batch, or if it was proposed at another term or index.
         """
         if not self.speculation:
             return None
@@ -301,7 +320,7 @@ class HostedDatabase:
         return head
 
     async def open_sql(self) -> None:
-        """Allow SQL, now that all frames up to the durable commit index have been replayed."""
+        """Allow SQL on this database, now that the log has been replayed up to the stored commit index."""
         if self.damage.missing_page_error is not None and self.db.has_lost_pages():
             self.damage.unusable_file_error = self.damage.unusable_file_error or self.damage.missing_page_error
         if self.damage.unusable_file_error is not None:
@@ -339,7 +358,7 @@ class HostedDatabase:
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Whether the file lacks committed writes, or the virtual WAL holds memory."""
+        """Whether the database file lacks committed writes, or the in-memory WAL is not empty."""
         return self.last_write_index != self.base_write_index or self.db.wal_bytes > 0
 
     # --- rollback ---------------------------------------------------------------------------
@@ -349,7 +368,10 @@ class HostedDatabase:
             await asyncio.shield(self._rollback)
 
     def begin_rollback(self) -> None:
-        """Discard the speculative batches. A task must then run ``finish_rollback``."""
+        """Start to roll back the writes that this member executed as leader but that are not committed.
+
+        A task must then run ``finish_rollback``.
+        """
         assert self._rollback is None
         self._rollback = asyncio.get_running_loop().create_future()
         self.is_rolling_back = True
@@ -357,10 +379,10 @@ class HostedDatabase:
         self.visible_write_index = self.last_write_index
 
     async def finish_rollback(self) -> None:
-        """Reset the virtual WAL to the committed position, so that injection can continue.
+        """Remove all uncommitted pages from the in-memory WAL, so that entries from the log can be applied again.
 
-        The job queues behind any executing batch. Readers of the speculative state are interrupted,
-        and the rollback is retried until all of them have ended.
+        The rollback waits for any batch that is executing. Readers that may see the uncommitted
+        pages are interrupted, and the rollback is retried until all of them have ended.
         """
         rolling = self._rollback
         assert rolling is not None
@@ -384,10 +406,12 @@ class HostedDatabase:
                 waiter.set_result(False)
 
     async def wait_for_repair(self, error: CorruptFile, within_s: float = 0.0) -> None:
-        """Wait for the repair of the damage that a reader found. This method always raises.
+        """Wait until the damaged database file is repaired, then raise an error.
 
-        It raises ReadInterrupted when the file has been replaced, so that the reader retries, and
-        ``error`` if no repair is possible. It raises RequestTimeout after ``within_s``, which
+        This method never returns normally.
+
+        It raises ReadInterrupted when the file has been replaced, so that the reader retries. It
+        raises ``error`` if no repair is possible, and RequestTimeout after ``within_s``, which
         defaults to the request timeout.
         """
         if not self._try_repair(error):  # pragma: no cover - tested on real servers
@@ -406,7 +430,10 @@ class HostedDatabase:
 
     # --- reading ----------------------------------------------------------------------------
     def finish_batches_up_to(self, number: int) -> None:
-        """Record that all batches up to ``number`` have committed or changed nothing."""
+        """Record that all write batches up to sequence ``number`` have committed or changed nothing.
+
+        This wakes the readers that were waiting because they may have seen those batches.
+        """
         if number <= self.finished_batch_number:
             return
         self.finished_batch_number = number
@@ -445,14 +472,18 @@ class HostedDatabase:
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
 
     async def read_committed(self, query: Callable[[SqlConnection], T]) -> T:
-        """Run ``query``, and return its result once every batch that it may have seen is committed.
+        """Run ``query``, and return its result once every write that it may have seen is committed.
 
         See invariant "respond after commit".
         """
         return (await self.read_committed_with_index(query))[0]
 
     async def read_committed_with_index(self, query: Callable[[SqlConnection], T]) -> tuple[T, int]:
-        """Like ``read_committed``, but also return the newest index that was certainly seen."""
+        """Run ``query``, and wait until every write that it may have seen is committed.
+
+        Returns a pair: the result, and the log index of the newest write that the query certainly
+        saw.
+        """
         attempts = ReadAttempts()
         while True:
             await self.wait_for_rollback()
@@ -492,10 +523,11 @@ class HostedDatabase:
         return self._tenant_read_scheduler.run(as_tenant)
 
     def _must_tenant_yield(self, wal_bytes_at_start: int) -> bool:
-        """(reader) Return whether a tenant's query must release its snapshot.
+        """(reader) Return whether a SQL client's query must end its read transaction now.
 
-        On the primary database it must do so long before the pages that it pins would block etcd's
-        writes.
+        A read transaction pins pages in the WAL. It must end while SQL queries are suspended for a
+        checkpoint. On etcd's database it must also end once the WAL has grown considerably during
+        the query, long before a full WAL would block etcd's writes.
         """
         if self._tenants_suspended is not None:
             return True
@@ -506,7 +538,7 @@ class HostedDatabase:
         return has_grown and 2 * wal_bytes >= limits.wal_hard_limit_bytes
 
     def suspend_tenant_reads(self) -> None:
-        """Interrupt tenants' queries and briefly admit none, so that a checkpoint can complete."""
+        """Interrupt SQL clients' queries and briefly admit none, so that a checkpoint can finish."""
         if self._tenants_suspended is not None:
             self._tenants_suspended.cancel()
         loop = asyncio.get_running_loop()
@@ -551,9 +583,9 @@ class HostedDatabase:
     def read_inline(self, query: Callable[[SqlConnection], T]) -> tuple[T, int] | None:
         """Run a short one-statement query on the event loop, as a fast path.
 
-        Returns the result and the newest index that the query certainly saw. Returns None if the
-        caller must use ``read`` instead: uncommitted data is visible, the connections are closed,
-        or a rollback is running.
+        Returns the result and the log index of the newest write that the query certainly saw.
+        Returns None if the caller must use ``read`` instead: uncommitted data is visible, the
+        connections are closed, or a rollback is running.
         """
         settled = self.batch_number <= self.finished_batch_number and self._rollback is None
         if not settled or not self.is_sql_open or self.db.is_dormant:
@@ -590,10 +622,12 @@ class HostedDatabase:
             self.db.resume_readers()
 
     async def _try_free_wal(self) -> bool:
-        """Try to free the WAL. Return False only if readers prevent it.
+        """Try once to free the WAL memory of checkpointed pages.
 
-        If the writer is busy, this returns True, because the writer frees the WAL before each
-        batch.
+        Return False only if readers prevent that.
+
+        If the writer thread is busy, this returns True, because that thread frees the memory before
+        its next batch anyway.
         """
         database = self.db
         if self._rollback is not None or database.has_open_transaction or database.staged_batches:

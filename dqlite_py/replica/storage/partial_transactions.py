@@ -1,7 +1,8 @@
-"""Storage for the parts of a multi-part transaction that precede the start of the log.
+"""Storage for the first entries (parts) of a large transaction, when they precede the start of the local log.
 
-A snapshot can be taken between two parts, and the recipient's log then starts there. The snapshot
-therefore carries the earlier parts in a separate file (invariant "multi-part transactions").
+A large transaction spans several log entries. A snapshot can be taken between two of them, and the
+recipient's log then starts there. The snapshot therefore carries the earlier entries in a separate
+file (invariant "multi-part transactions").
 """
 
 from __future__ import annotations
@@ -22,15 +23,23 @@ _HEAD: Final = struct.Struct(">QI")  # the log index and length of a part
 
 
 def parts_file_record(record: DatabaseRecord) -> DatabaseRecord:
-    """Return the record under which a database's parts file is stored and sent like a database."""
+    """Return a ``DatabaseRecord`` that names the file with the log entries of a database's incomplete transaction.
+
+    With this record, a snapshot can store and send that file as if it were another database.
+    """
     return DatabaseRecord(record.name + PARTS_FILE_SUFFIX, record.creation_index, record.page_size)
 
 
 class SnapshotPartsFile:
-    """A file with the transaction parts that arrived in a snapshot and are not in the local log."""
+    """A file with the first log entries (parts) of a large transaction that was incomplete in a received snapshot.
+
+    These entries precede the snapshot's index, so they are not in the local log.
+    """
 
     def __init__(self, disk: Disk, path: str, page_size: int, checksums: array[int] | None) -> None:
-        """Index the parts in the file at ``path``. Raises CorruptFile or DiskFailed.
+        """Scan the file at ``path`` for the positions of the log entries in it.
+
+        Raises CorruptFile or DiskFailed.
 
         ``checksums`` has one checksum per ``page_size`` bytes of the file. It is None if an older
         release received the file.
@@ -48,7 +57,7 @@ class SnapshotPartsFile:
 
     @property
     def log_indexes(self) -> list[int]:
-        """The log indexes of the parts in this file."""
+        """The log indexes of the entries that this file contains."""
         return list(self._extents)
 
     def get(self, index: int) -> bytes | None:
@@ -74,11 +83,15 @@ class SnapshotPartsFile:
 
 
 def read_part(index: int, received: SnapshotPartsFile | None, storage: RaftStorage) -> bytes:
-    """Return the entry data of an earlier part, from the snapshot's parts file or from the log."""
+    """Return the data of the log entry at ``index``, which is one part of a large transaction.
+
+    ``received`` is the file with the parts that arrived in a snapshot, or None. Parts that are not
+    in that file are read from the log.
+    """
     data = None if received is None else received.get(index)
     return storage.entries(index, index + 1, 1)[0].data if data is None else data
 
 
 def pack_part(index: int, data: bytes) -> bytes:
-    """Serialize one part in the format that ``SnapshotPartsFile`` reads."""
+    """Serialize one log entry of an incomplete transaction, with its index, for ``SnapshotPartsFile`` to read."""
     return _HEAD.pack(index, len(data)) + data

@@ -5,9 +5,9 @@ connection has a virtual clock that advances by the duration of its reads, and t
 the lowest clock runs next. A connection that was idle restarts at the current virtual time, so it
 cannot accumulate credit. A connection with unsent responses is skipped until its client catches up.
 
-Users share the threads before their connections do, so more connections give a user no more time. A
-free thread goes to the user with the fewest running reads, then to the one whose reads have taken
-the least time.
+The scheduler first chooses a user and then one of that user's connections, so opening more
+connections gains nothing. A free thread goes to the user with the fewest running reads; in a tie,
+to the one whose reads have taken the least time.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _PRIORITY = attrgetter("running", "clock_s")
 
 
 class _ConnectionQueue:
-    """The waiting reads and the virtual clock of one client connection."""
+    """The waiting reads of one client connection, and the thread time that it has used (its virtual clock)."""
 
     __slots__ = ("_client", "clock_s", "cost_s", "queued", "waiting")
 
@@ -56,12 +56,16 @@ class _ConnectionQueue:
 
     @property
     def backlogged_client(self) -> ClientState | None:
-        """The client, if it must first receive earlier responses; otherwise None."""
+        """This connection's client if its reads are paused because it has a backlog of unsent responses; else None."""
         client = None if self._client is None else self._client()
         return client if client is not None and client.reads_paused else None
 
     def record_duration(self, seconds: float, expected_s: float) -> None:
-        """Charge a finished read. The cost estimate rises immediately but falls gradually."""
+        """Add the duration of a finished read to the thread time that this connection has used.
+
+        ``expected_s`` was added in advance, and is subtracted again. The estimate for the next
+        read's duration rises immediately but falls gradually.
+        """
         cost_s = max(seconds, MIN_READ_COST_S)
         self.clock_s += cost_s - expected_s
         self.cost_s = max(cost_s, (self.cost_s + cost_s) / 2)
@@ -75,7 +79,11 @@ class ReadAttempts:
         self._stop = ReadCancellation()
 
     def begin(self, stop: ReadCancellation) -> None:
-        """(reader) Start an attempt. A retry is interrupted only if the WALs are full."""
+        """(reader) Start an attempt to run the read.
+
+        A read that was already interrupted once is protected: it is interrupted again only if the
+        WALs are full.
+        """
         stop.is_protected = self._interrupted > 0
         self._stop = stop
 
@@ -105,10 +113,13 @@ class _Read(Generic[T]):
 
 
 class _UserQueue:
-    """The waiting reads of one user, ordered by the virtual clocks of the user's connections."""
+    """The waiting reads of one user. The connection that has used the least thread time goes first."""
 
     def __init__(self, max_threads: int, serve: Callable[[], None]) -> None:
-        """``serve`` is called when a read that was held back may start."""
+        """Create an empty queue.
+
+        ``serve`` is called when a read that was paused for a slow client may start.
+        """
         self.max_threads = max_threads
         self._serve = serve
         self._connections: WeakKeyDictionary[Any, _ConnectionQueue] = WeakKeyDictionary()

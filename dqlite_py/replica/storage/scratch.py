@@ -23,15 +23,18 @@ _CHECKED_BYTES = 1 << 20  # a file grows by this much between two checks of the 
 class ScratchDirectory:
     """A directory of temporary files, and a worker thread for the job that uses them.
 
-    The files never take the free space that is reserved for the log: a write fails with ENOSPC
-    first. A read of bytes other than those written fails with EIO. A file is open once at a time.
-    The owner calls ``close``. The next start deletes what a crash leaves behind.
+    A write fails with ENOSPC rather than use the free space that is reserved for the log. Reads are
+    checksummed, and fail with EIO if the data is damaged. A file must not be open twice at the same
+    time. The owner calls ``close``. After a crash, the next start deletes the files.
     """
 
     def __init__(
         self, disk: Disk, directory: str, worker: Worker, spawn: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
-        """``spawn`` runs the cleanup, which outlives the owner's call."""
+        """Set up a scratch directory.
+
+        ``spawn`` starts the background task that awaits the deletion after ``close``.
+        """
         self._disk = disk
         self._directory = directory
         self._worker = worker
@@ -86,7 +89,7 @@ class ScratchDirectory:
 
 
 class _ScratchFile:
-    """A file with a checksum for each block, which checks the free space and syncs as it grows."""
+    """A temporary file that verifies a checksum for each block read, and checks free space and syncs as it grows."""
 
     def __init__(self, file: DiskFile, checksums: array[int], require_space: Callable[[int], None]) -> None:
         self._file = file

@@ -16,16 +16,20 @@ from dqlite_py.seams import Disk, Worker
 class ResultSpool:
     """A temporary file for a query result that is too large for memory. The owner closes it.
 
-    Spooling lets a read transaction end as soon as SQLite has produced all rows, however slow the
-    client is, so the read does not pin pages in the WAL. The file is created by the first write. It
-    is reopened for each chunk, because a query may outlive its client and must not write to a
-    descriptor that has been reused.
+    Writing the rows to a file lets the read transaction end as soon as SQLite has produced them,
+    however slow the client is, so the read does not pin pages in the WAL. The file is created by
+    the first write. It is reopened for each chunk, because a query may outlive its client and must
+    not write to a descriptor that has been reused.
     """
 
     def __init__(
         self, disk: Disk, path: str, files: Worker, spawn: Callable[[Coroutine[Any, Any, None]], None]
     ) -> None:
-        """``files`` is the worker that reads the file; ``spawn`` runs its deletion."""
+        """Set up a temporary result file at ``path``, without creating it yet.
+
+        ``files`` is the worker thread that reads and deletes the file. ``spawn`` starts the task
+        that deletes it.
+        """
         self._disk = disk
         self._path = path
         self._files = files

@@ -1,9 +1,10 @@
 """Starting and stopping the write pipelines as this member gains and loses leadership.
 
-Execution starts when the no-op of the member's own term is committed and applied, because only then
-is everything from earlier terms in place (invariant "exact prefix"). It stops as soon as the role
-or the term changes, and speculation is rolled back before any other entry is injected. Each
-database has its own pipeline, so a failed speculation affects only that database.
+A leader starts to execute writes when the no-op of its own term is committed and applied, because
+only then is everything from earlier terms in place (invariant "exact prefix"). It stops as soon as
+the role or the term changes. Writes that were executed but not committed (the speculation) are
+rolled back before any other entry is applied. Each database has its own pipeline, so a rollback
+affects only that database.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ class _PipelineSlot:
 
 
 class Leadership:
-    """Follows the Raft role, and runs each database's pipeline while leading. Event loop only."""
+    """Tracks this member's Raft role, and runs each database's write pipeline while it leads.
+
+    Event loop only.
+    """
 
     def __init__(
         self,
@@ -80,13 +84,19 @@ class Leadership:
         return self._transaction_bytes
 
     def can_log_deltas(self) -> bool:
-        """Return whether all members accept pages that are logged as deltas."""
+        """Return whether pages may be logged as differences from their previous content.
+
+        That requires the support of all members.
+        """
         return self.deltas_format_gate.is_open
 
     def update_format_gates(self) -> None:
-        """Recompute which log formats all members support. Call it each tick and on member changes.
+        """Recompute which log entry formats the leader may use.
 
-        No leader logs deltas or stamps during the downgrade window that follows an upgrade.
+        Call this every tick and when the members change.
+
+        A format needs the support of all members. Page differences and commit timestamps also stay
+        off for a while after an upgrade, so that a downgrade remains possible.
         """
         limits, peer_view = self._env.limits, self._peer_view
         version = peer_view.common_protocol_version()
@@ -107,18 +117,21 @@ class Leadership:
         )
 
     def on_member_proposed(self, index: int) -> None:
-        """Stop stamping: the entry at ``index`` adds a member whose version is unknown."""
+        """Suspend commit timestamps in log entries, because the entry at ``index`` adds a member.
+
+        The new member's version is unknown, so it may be unable to read entries with timestamps.
+        """
         self._joining_index = index
         self.update_format_gates()
 
     def on_tick(self) -> None:
-        """Update the format gates, and fail queued commands whose deadline has passed."""
+        """Recompute which log formats all members support, and fail queued commands whose deadline has passed."""
         self.update_format_gates()
         for slot in list(self._slots.values()):
             slot.pipeline.expire_requests()
 
     def run_held_batches(self) -> None:
-        """Let every pipeline run the batches that it held back, for example for WAL capacity."""
+        """Let every pipeline run the write batches that it has held back, for example because the WALs were full."""
         for slot in list(self._slots.values()):
             slot.pipeline.run_next_batch()
 
@@ -137,9 +150,10 @@ class Leadership:
 
     @contextmanager
     def pause_new_databases(self) -> Iterator[ExitStack]:
-        """Pause batches in each database that is attached within the block, until the block ends.
+        """Pause writes in every database that is opened during the ``with`` block, until the block ends.
 
-        The caller may add other resume callbacks to the yielded stack. Blocks must not be nested.
+        Yields an ExitStack, to which the caller may add callbacks that resume other databases.
+        Blocks must not be nested.
         """
         assert self._gates is None
         with ExitStack() as self._gates:
@@ -191,13 +205,19 @@ class Leadership:
             self._stop_pipeline(slot)
 
     def add_listener(self, listener: LeadershipListener) -> None:
-        """Add a leadership listener. It is notified immediately if this member already serves."""
+        """Add a leadership listener.
+
+        It is notified immediately if this member already serves writes as leader.
+        """
         self._listeners.append(listener)
         if self.is_serving:
             listener.leadership_started(self.term)
 
     def next_leadership_change(self) -> asyncio.Future[None]:
-        """Return a shared future for the next change of leader, term or serving state."""
+        """Return a shared future that completes at the next change of leadership.
+
+        That is a new leader or term, or this leader starting or ceasing to serve writes.
+        """
         if self._next_change is None:
             self._next_change = asyncio.get_running_loop().create_future()
         return self._next_change
@@ -279,15 +299,17 @@ class Leadership:
             self._stop_pipeline(slot)
 
     def stop_speculation(self, hosted: HostedDatabase) -> None:
-        """Roll back any speculation, because another leader's pages are about to be injected."""
+        """Roll back this member's uncommitted writes to a database, before another leader's are applied."""
         pipeline = self.pipeline_of(hosted)
         if pipeline is not None and (pipeline.term or hosted.speculation):
             self.roll_back_speculation(hosted)
 
     def roll_back_speculation(self, hosted: HostedDatabase) -> None:
-        """Roll back a database's speculation, after a refused proposal or before an injection.
+        """Stop a database's pipeline, and roll back the writes that this member has executed but not yet committed.
 
-        If this member still leads, the pipeline restarts once all of its proposals are applied.
+        This is needed when Raft refuses a proposal, and before another leader's pages are applied.
+        If this member still leads, the pipeline restarts once all entries that it proposed are
+        applied.
         """
         slot = self._slots[hosted.record.creation_index]
         slot.start_index = self._raft.last_index

@@ -39,10 +39,17 @@ class PipelineOwner(Protocol):
         """Stop the pipeline, and roll back a batch that could not be proposed."""
 
     def max_transaction_bytes(self) -> int:
-        """Return a transaction's size limit: above an entry's if all members support parts."""
+        """Return how many bytes of pages one transaction may change.
+
+        The limit exceeds the size of one log entry only if all members support transactions that
+        span several entries.
+        """
 
     def can_log_deltas(self) -> bool:
-        """Return whether all members support deltas."""
+        """Return whether pages may be logged as differences from their previous content.
+
+        That requires the support of all members.
+        """
 
 
 class WritePipeline:
@@ -58,7 +65,10 @@ class WritePipeline:
         owner: PipelineOwner,
         ledger: SpaceLedger,
     ) -> None:
-        """Create a stopped pipeline. ``wal_capacity`` is set while the virtual WALs may grow."""
+        """Create a stopped pipeline.
+
+        The event ``wal_capacity`` is set while the in-memory WALs are below their limit.
+        """
         self._hosted = hosted
         self._machine = hosted.machine
         self._limits = env.limits
@@ -103,9 +113,12 @@ class WritePipeline:
         return waiting + len(self._executing or ()) + proposed
 
     def start(self, term: int, on_open: Callable[[], None]) -> None:
-        """Start executing in ``term``, whose no-op must be committed and applied locally.
+        """Start executing writes in ``term``.
 
-        ``on_open`` is called when the state machine's opening transaction has committed.
+        The leader's no-op entry of that term must already be applied locally.
+
+        The first transaction runs ``StateMachine.open``, and ``on_open`` is called when it has
+        committed.
         """
         assert not self._hosted.speculation
         assert self._executing is None
@@ -121,11 +134,11 @@ class WritePipeline:
         self.run_next_batch()
 
     def stop(self) -> bool:
-        """Stop executing, fail all requests, and return whether a rollback is needed.
+        """Stop executing, fail all requests, and return whether the database must be rolled back.
 
-        Proposed batches fail with LeaderChanged, as their outcome is unknown. All other requests
-        had no effect and fail with NotLeader, so they may be sent to another member. That includes
-        a transaction whose last part was not proposed.
+        Requests that were already proposed fail with LeaderChanged, as their outcome is unknown.
+        All other requests had no effect and fail with NotLeader, so they may be sent to another
+        member. That includes a large transaction of which only some log entries were proposed.
         """
         proposed = list(self._hosted.speculation)
         self._hosted.speculation.clear()
@@ -153,8 +166,9 @@ class WritePipeline:
     ) -> Promise[Any]:
         """Queue a command, and return a promise that resolves once its result is committed.
 
-        A maintenance step gets its own entry and alternates with batches of other
-        commands, so that a client waits for at most one step. A step is never delayed for batching.
+        A maintenance step is one step of a long job, such as a compaction. It gets its own log
+        entry and is never delayed for batching. Steps alternate with batches of other commands, so
+        that a client waits for at most one step.
 
         The promise fails with RequestTimeout if the command has not run by ``deadline_s``. Raises
         TooManyRequests if the queue is full, or NotLeader.
@@ -176,9 +190,9 @@ class WritePipeline:
         self.run_next_batch()
 
     def expire_requests(self) -> None:
-        """Fail queued commands whose deadline has passed with RequestTimeout. They never ran.
+        """Fail the queued commands whose deadline has passed, with RequestTimeout. They never ran.
 
-        Call this every tick. It also resumes the pipeline after the space ledger has paused it.
+        Call this every tick. It also retries writes that were paused because a disk is nearly full.
         """
         self._queue.expire()
         self._steps.expire()
@@ -261,10 +275,11 @@ class WritePipeline:
             self._execute_commands(batch_requests)
 
     def _next_batch(self) -> list[WriteRequest]:
-        """Take either one maintenance step or the queued commands, alternating between the two.
+        """Dequeue the requests to execute next: one step of a maintenance job, or a batch of client commands.
 
-        Returns no requests while commands are delayed for batching. No step starts while the WAL
-        has many unsaved pages, because it could fill the WAL and block all writes.
+        The two kinds alternate. The result is empty while commands are waiting for more to join
+        their batch. No maintenance step starts while the WAL has many pages that are not
+        checkpointed, because the step could fill the WAL and block all writes.
         """
         queued, steps, db = len(self._queue.waiting), self._steps, self._hosted.db
         unsaved_bytes = db.wal_bytes - db.checkpointed_wal_bytes if steps.waiting else 0
@@ -393,7 +408,11 @@ class WritePipeline:
     def _on_executed(
         self, epoch: int, number: int, batch_requests: list[WriteRequest], done: asyncio.Future[ExecutedBatch]
     ) -> None:
-        """Handle a finished batch. Errors stop the replica; the event loop would only log them."""
+        """Handle a batch that the writer thread has executed: propose it to Raft, and start the next batch.
+
+        An unexpected error is caught and stops the replica, because the event loop would only log
+        it.
+        """
         if done.cancelled():  # pragma: no cover - shutdown race
             return
         error = done.exception()
@@ -421,7 +440,10 @@ class WritePipeline:
             self._tasks.fail(failure)
 
     def _split(self, batch_requests: list[WriteRequest]) -> None:
-        """Requeue a batch that was too large for one entry, and halve the batch size for now."""
+        """Requeue a batch that was too large for one log entry, and halve the batch size for now.
+
+        A batch of a single request fails with RequestTooLarge instead.
+        """
         if len(batch_requests) == 1:
             fail_promise(batch_requests[0].promise, RequestTooLarge())
             self._max_batch_commands = self._limits.max_batch_commands
@@ -448,7 +470,7 @@ class WritePipeline:
         self._on_proposed(number, batch_requests, outcome, metadata, index)
 
     def _charge(self, index: int, logged_bytes: int) -> None:
-        """Charge the disk space of a proposed batch to the space ledger."""
+        """Count the disk space that a proposed batch needs against each member's free space."""
         if self._budget is not None:
             self._budget.charge_ledger(index)
         else:
@@ -458,7 +480,7 @@ class WritePipeline:
     def _on_proposed(
         self, number: int, batch_requests: list[WriteRequest], outcome: BatchOutcome, metadata: bytes, index: int
     ) -> None:
-        """Record a batch as speculative, now that its last entry is proposed."""
+        """Record an executed batch as waiting for its commit, now that its last log entry is proposed."""
         if self._machine.on_results is not None:
             self._machine.on_results(outcome.results, index, True)
         # The opening transaction has no results.
@@ -505,7 +527,10 @@ class WritePipeline:
         self._barrier.join(confirmed)
 
     def _count_finished(self, number: int) -> None:
-        """Mark the batches up to ``number`` as finished, stopping at the first uncommitted one."""
+        """Mark the batches up to sequence ``number`` as finished, so that readers that saw them may return.
+
+        The first uncommitted batch and all later ones stay unfinished.
+        """
         speculation = self._hosted.speculation
         self._hosted.finish_batches_up_to(speculation[0].batch_number - 1 if speculation else number)
 

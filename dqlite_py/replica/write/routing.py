@@ -71,8 +71,9 @@ class LeaderRouter:
         self._handlers[method] = handler
 
     async def _wait_before_retry(self, deadline_s: float, size_bytes: int) -> None:
-        """Wait for a leadership change, but at most a tick, as a reconnect is not signaled.
+        """Wait before a request to the leader is retried: until leadership changes, but for at most one tick.
 
+        The short limit is needed because a restored connection to the same leader wakes no waiter.
         Raises RequestTimeout after the deadline, or TooManyRequests if the waiting requests are too
         many or too large.
         """
@@ -142,16 +143,20 @@ class LeaderRouter:
 
     # --- calls ------------------------------------------------------------------------------
     async def call_leader(self, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Run a registered peer call on the leader; see ``ReplicaPort.call_leader``.
+        """Run the registered peer call ``method`` on the leader, and return its response.
 
-        A remote leader rechecks its own refusals. This member does so too, because a leader of an
-        older release does not, and so that later local reads agree with the refusal.
+        See ``ReplicaPort.call_leader``.
+
+        A refusal that may be based on stale state is retried once after a read barrier. A remote
+        leader does that too, unless it runs an older release. The local barrier also ensures that
+        later reads on this member agree with the refusal.
         """
         attempt = partial(self._call_leader, method, payload, timeout_s)
         return await self._recheck(attempt, accepted_term=self._leadership.term)
 
     async def _recheck(self, attempt: Callable[[], Awaitable[bytes]], *, accepted_term: int = 0) -> bytes:
-        """Run ``attempt``; if its refusal may be stale, run it once more after a read barrier.
+        """Run ``attempt``, and retry it once after a read barrier if its refusal may be based on
+        stale state.
 
         The second attempt sees everything that was acknowledged before the request arrived, so its
         outcome is final. Errors of the barrier propagate.

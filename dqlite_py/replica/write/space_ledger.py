@@ -1,7 +1,8 @@
-"""The leader's account of every member's disk: reported space, minus writes that are under way.
+"""The leader's estimate of every member's free disk space: the reported space, minus writes that are under way.
 
-A report covers the log up to the member's applied index. The ledger adds what was proposed after
-that index, and what running transactions have reserved. See DESIGN.md, "Admission by free space".
+A member's report reflects the log up to its applied index. The ledger subtracts the space for
+entries proposed after that index, and the space that running transactions have reserved. See
+DESIGN.md, "Admission by free space".
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _RECLAIM_S: Final = 4.0
 
 
 class DiskCost(NamedTuple):
-    """The disk space that writes need on a server and on a witness until they are checkpointed."""
+    """The bytes of disk space that writes need until they are checkpointed, on a server and on a log-only witness."""
 
     server_bytes: int
     witness_bytes: int  # a witness stores only the log
@@ -46,7 +47,7 @@ class SpaceReservation(Protocol):
 
 
 class _Totals(NamedTuple):
-    """The total disk cost of everything that this member has proposed since it started."""
+    """The cumulative bytes of disk space needed by all writes that this member has proposed since it started."""
 
     server_bytes: int
     witness_bytes: int
@@ -54,7 +55,11 @@ class _Totals(NamedTuple):
 
 
 class _Account(NamedTuple):
-    """One member's disk. Its available space is a base value minus the matching running total."""
+    """The leader's estimate of the free space on one member's disk.
+
+    The available bytes are ``base_bytes`` minus the ledger's cumulative total of proposed bytes, so
+    a new write updates only that total. ``keys_base_bytes`` is the same for etcd's writes alone.
+    """
 
     member: Member
     floors: FreeSpaceFloors
@@ -69,7 +74,11 @@ class SpaceLedger:
     """
 
     def __init__(self, alarms_changed: Callable[[frozenset[int]], None], now_s: Callable[[], float]) -> None:
-        """``alarms_changed`` receives the ids of the members that have no space for keys."""
+        """Create an empty ledger.
+
+        ``alarms_changed`` is called with the ids of the members that lack disk space for etcd
+        writes, when that set changes.
+        """
         self._alarms_changed = alarms_changed
         self._now_s = now_s
         self._paused_until_s = -math.inf
@@ -81,7 +90,11 @@ class SpaceLedger:
         self.reservations: dict[int, SpaceReservation] = {}  # by the creation index of the database
 
     def charge(self, index: int, server_bytes: int, witness_bytes: int, *, keys: bool) -> None:
-        """Count a write that ends with the entry at ``index``, until reports cover it."""
+        """Count the disk space of a proposed write against every member's free space.
+
+        ``index`` is the write's last log entry. The charge applies to a member until it reports its
+        free space at that index or a later one.
+        """
         before = self._totals
         self._charges.append((index, before))
         self._totals = _Totals(
@@ -91,11 +104,17 @@ class SpaceLedger:
         )
 
     def clear_charges(self) -> None:
-        """Discard the charges after a change of role, as their indexes may be reused."""
+        """Forget the disk space counted for proposed writes, after a change of role.
+
+        Their log indexes may be reused.
+        """
         self._charges.clear()
 
     def update_from_reports(self, reports: Iterable[tuple[Member, SpaceReport]]) -> None:
-        """Rebuild the accounts from the members' reports. A member without one limits no write."""
+        """Recompute each member's available disk space from its free-space report.
+
+        A member that is not in ``reports`` is not checked, so it blocks no write.
+        """
         accounts: list[_Account] = []
         charges = self._charges
         for member, report in sorted(reports, key=lambda pair: pair[1].applied_index):
@@ -120,7 +139,10 @@ class SpaceLedger:
 
     @property
     def needs_fresh_reports(self) -> bool:
-        """Whether unreported writes exceed 1/16 of any server's space above the SQL floor."""
+        """Whether so much was written since the members reported their free space that they must report again.
+
+        That is so if those writes exceed 1/16 of the space that any server has left for SQL writes.
+        """
         if not self._charges:
             return False
         total_bytes = self._totals.server_bytes
@@ -135,13 +157,16 @@ class SpaceLedger:
     # SQL writes in progress do not count here: they leave the space for keys free, and part of
     # their cost is already in the reports.
     def raise_alarms_for_batch(self, cost_bytes: int) -> None:
-        """Raise the NOSPACE alarm of each member on which a batch of this cost would not fit."""
+        """Raise the NOSPACE alarm of each member that lacks disk space for ``cost_bytes`` more of etcd writes."""
         if self._totals.keys_bytes + cost_bytes > self._keys_limit_bytes:
             full = {each.member.id for each in self._accounts if self._free_bytes_for_keys(each) < cost_bytes}
             self.set_alarms(self.full_members | full)
 
     def update_alarms(self) -> None:
-        """Raise or clear each member's NOSPACE alarm. Clearing needs a margin against flapping."""
+        """Raise or clear each member's NOSPACE alarm.
+
+        An alarm is cleared only with a margin of space, to avoid flapping.
+        """
         full = set()
         for account in self._accounts:
             is_raised = account.member.id in self.full_members
@@ -150,7 +175,7 @@ class SpaceLedger:
         self.set_alarms(frozenset(full))
 
     def set_alarms(self, member_ids: frozenset[int]) -> None:
-        """Set the members that have no space for keys, and report any change."""
+        """Set the members that have a NOSPACE alarm, and call ``alarms_changed`` if that set has changed."""
         if member_ids != self.full_members:
             self.full_members = member_ids
             self._alarms_changed(member_ids)
@@ -160,10 +185,11 @@ class SpaceLedger:
 
     # --- SQL ------------------------------------------------------------------------------------
     def pace_deletion(self, cost: DiskCost) -> None:
-        """Count a deletion that was admitted below the reserve, and pause SQL writes if necessary.
+        """Throttle SQL writes after a deletion was allowed to use the disk space reserved for the log and checkpoints.
 
-        Such deletions may use the size of the reserve per ``_RECLAIM_S``, in bursts of half that
-        size.
+        The pause is proportional to the deletion's ``cost``. On average, such deletions may write
+        as many bytes as that reserve holds every ``_RECLAIM_S`` seconds, in bursts of half that
+        amount.
         """
         reserve_bytes = min((each.floors.reserve_bytes for each in self._accounts), default=0)
         if reserve_bytes:
@@ -172,17 +198,20 @@ class SpaceLedger:
 
     @property
     def are_sql_writes_paused(self) -> bool:
-        """Whether SQL writes must wait until the space of recent deletions is reclaimed."""
+        """Whether SQL writes must wait while a nearly full disk recovers from recent deletions.
+
+        Deletions use disk space at first, which the next checkpoint frees.
+        """
         return self._now_s() < self._paused_until_s
 
     def find_shortage(
         self, cost: DiskCost, floor_of: Callable[[FreeSpaceFloors], int | None], own: SpaceReservation | None = None
     ) -> SpaceShortage | None:
-        """(any thread) Return the first member's shortage if a write does not fit; otherwise None.
+        """(any thread) Check whether a write fits on every voter's disk; return the first shortage found, or None.
 
-        ``floor_of`` selects the floor that must remain free, or returns None to skip a member. A
-        transaction sets its ``cost`` before it calls this, so that of two concurrent transactions
-        at least one sees the other.
+        ``floor_of`` selects how many bytes must remain free on a member's disk, or returns None to
+        skip that member. A transaction must publish its ``cost`` in its reservation before it calls
+        this, so that of two concurrent transactions at least one sees the other.
         """
         # Reservations are read first, because each is charged before it is released.
         others = [each.cost for each in tuple(self.reservations.values()) if each is not own]

@@ -24,14 +24,18 @@ _RESERVE: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("reserve_bytes")
 
 
 class WriteBudget:
-    """Enforces the quota and the free-space floors for one database's writes on the leader.
+    """Enforces one database's size quota, and the minimum free space on each member's disk, on the leader.
 
     It implements ``sqlite.batch.TransactionBudget``. Methods marked (writer) run on the database's
     writer thread, and the others on the event loop.
     """
 
     def __init__(self, hosted: HostedDatabase, intent: WriteIntent, ledger: SpaceLedger, large_bytes: int) -> None:
-        """A transaction of more than ``large_bytes`` of pages goes through the overflow file."""
+        """Create the budget of one database.
+
+        A transaction that writes more than ``large_bytes`` of pages spills them to a file, and so
+        needs more disk space.
+        """
         self._hosted = hosted
         self._intent = intent
         self._ledger = ledger
@@ -43,16 +47,19 @@ class WriteBudget:
         self._overdraws = False  # the running transaction is a small deletion below the reserve
 
     def reserve(self) -> None:
-        """Register with the ledger, so that other databases see the next transaction's cost."""
+        """Start reserving disk space for this database's next transaction.
+
+        Concurrent writes to other databases then cannot count on the same space.
+        """
         self._ledger.reservations[self._hosted.record.creation_index] = self
 
     def release(self) -> None:
-        """Remove the reservation of a transaction that has ended or has been charged."""
+        """Release the disk space reserved for a transaction, after it has ended or has been counted as proposed."""
         self._ledger.reservations.pop(self._hosted.record.creation_index, None)
         self.cost = NO_DISK_COST
 
     def charge_ledger(self, index: int) -> None:
-        """Turn the reservation into a charge for the transaction that was proposed at ``index``."""
+        """Count a transaction's reserved disk space as used, now that it is proposed at log index ``index``."""
         self._ledger.charge(index, *self.cost, keys=False)
         self._growth_left_bytes -= self._growth_taken_bytes
         if self._overdraws:
@@ -66,9 +73,10 @@ class WriteBudget:
         self._intent.reset()
 
     def check_usage(self, written_bytes: int, size_bytes: int) -> StatementError | None:
-        """(writer) Return SQLITE_FULL if the transaction exceeds the quota or the free space.
+        """(writer) Return a SQLITE_FULL error if the transaction exceeds the quota or a member's free space.
 
-        This quota check is approximate. The state machine checks it exactly when a request ends.
+        This quota check is approximate. The state machine checks the quota exactly when a request
+        ends.
         """
         renew_slice()  # a few steps of a statement can write hundreds of megabytes
         quota_bytes, intent = self._hosted.record.quota_bytes, self._intent
@@ -79,7 +87,10 @@ class WriteBudget:
         return self.check_free_space(written_bytes, size_bytes, deletes=intent.only_deletes)
 
     def check_free_space(self, written_bytes: int, size_bytes: int, *, deletes: bool = False) -> StatementError | None:
-        """(writer) Like ``check_usage``, but check only the free space and not the quota."""
+        """(writer) Return a SQLITE_FULL error if the transaction does not fit on some member's disk; otherwise None.
+
+        Unlike ``check_usage``, this ignores the database's quota.
+        """
         # Rolling back a savepoint does not shrink the overflow file.
         written_bytes = max(written_bytes, self.cost.witness_bytes)
         growth_bytes = max(0, size_bytes - self._start_bytes)
@@ -97,9 +108,12 @@ class WriteBudget:
         return self._spend_on_deletion(cost)
 
     def _spend_on_deletion(self, cost: DiskCost) -> StatementError | None:
-        """Admit a deletion if it leaves the reserve free.
+        """Decide whether a deletion may run on a nearly full disk.
 
-        A small one is always admitted, but paced.
+        Return None if so, or else a SQLITE_FULL error.
+
+        A deletion may run if it leaves the space reserved for the log and checkpoints free. A small
+        deletion may even use that space, but later writes are then throttled.
         """
         if self._ledger.find_shortage(cost, _RESERVE, self) is None:
             return None
@@ -114,16 +128,21 @@ class WriteBudget:
 
 
 def write_budget_for(hosted: HostedDatabase, ledger: SpaceLedger, limits: ReplicaLimits) -> WriteBudget | None:
-    """Return the write budget of a database, or None if its state machine has no write intent."""
+    """Return the object that enforces a database's quota and disk-space limits.
+
+    Returns None if the database's state machine is not subject to them.
+    """
     intent, large_bytes = hosted.machine.write_intent, limits.multi_part_threshold_bytes
     return None if intent is None else WriteBudget(hosted, intent, ledger, large_bytes)
 
 
 def disk_cost_of(written_bytes: int, growth_bytes: int, large_bytes: int) -> DiskCost:
-    """Return the disk space that a transaction needs until it is checkpointed.
+    """Return the bytes of disk space that a transaction needs until it is checkpointed.
 
-    Every page is in the log. In a small transaction it also extends the file or is saved in the
-    undo file. In a large one it is in the overflow file, and may extend the file too.
+    Every written page is stored twice. One copy is in the Raft log. For a small transaction, the
+    other copy either extends the database file or is the old page that the checkpoint saves for
+    crash recovery. For a large transaction, the other copy is in the file to which the WAL spills,
+    and growth of the database file counts in addition.
     """
     extra_bytes = min(growth_bytes, written_bytes) if written_bytes > large_bytes else 0
     return DiskCost(2 * written_bytes + extra_bytes, written_bytes)

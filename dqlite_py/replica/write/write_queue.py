@@ -35,7 +35,10 @@ from dqlite_py.sqlite.replacement import ReplacementSource
 
 
 def resolve_promise(promise: Promise[Any], value: Any) -> None:
-    """Resolve a promise with ``value``, or fail it if that is a DqliteError, unless it is done."""
+    """Resolve a promise with ``value``, or fail the promise if ``value`` is a DqliteError.
+
+    Does nothing if the promise is already done.
+    """
     if promise.done():
         return
     if isinstance(value, DqliteError):
@@ -120,17 +123,20 @@ _ENOUGH_FRACTION = 0.9  # of the expected commands; a few are always late
 class BatchDelay:
     """Decides whether queued commands should wait for more, so that they share one log entry.
 
-    Every entry costs the whole cluster messages and disk writes, regardless of its size. While a
-    batch is uncommitted, another one starts only for many commands or large ones. When no batch is
-    in flight, the clients of the previous batch are likely to send again, so a short delay collects
-    most of them. A single client, or one of a few, is never delayed.
+    Every log entry causes messages and disk writes on all members, however small it is. So while
+    one batch is uncommitted, a second one starts only if it has many commands or large ones. When
+    no batch is in flight, the clients of the previous batch are likely to send again, so a short
+    delay collects most of their commands. With only a few clients there is no such delay.
 
-    The expected number of commands is recomputed at each commit, as those resolved plus those
-    queued meanwhile. A drop in load therefore costs only one delay.
+    The number of commands to wait for is recomputed at each commit: the commands just resolved plus
+    those queued meanwhile. A drop in load therefore causes only one needless delay.
     """
 
     def __init__(self, limits: ReplicaLimits, pump: Callable[[], None]) -> None:
-        """``pump`` is called when the delay has elapsed."""
+        """Create a batch delay.
+
+        ``pump`` is called to run the next batch when the delay has elapsed.
+        """
         self._limits = limits
         self._on_elapsed = pump
         self.expected_commands = 0  # 1 means that commands arrive one at a time
@@ -138,7 +144,7 @@ class BatchDelay:
         self._has_elapsed = False
 
     def record_commit(self, resolved: int, queued: int) -> None:
-        """Update the expected number of commands after a batch has committed."""
+        """After a batch has committed, update the number of commands that the next batch should wait for."""
         self.expected_commands = resolved + queued
 
     def should_wait(self, commands: int, size_bytes: int = 0, *, on_top: bool) -> bool:
@@ -188,7 +194,10 @@ class WriterScheduler:
         pump: Callable[[], None],
         transaction_bytes: Callable[[], int],
     ) -> None:
-        """``pump`` is called whenever the pipeline may be able to start new work."""
+        """Create a scheduler.
+
+        It calls ``pump`` whenever the write pipeline may be able to start new work.
+        """
         self._max_transaction_bytes = transaction_bytes
         self._hosted = hosted
         self._limits = limits
@@ -202,10 +211,10 @@ class WriterScheduler:
 
     # --- called for clients -----------------------------------------------------------------------
     async def begin_transaction(self, limit_s: float) -> InteractiveTransaction:
-        """Wait for the write lock, and begin an interactive transaction.
+        """Wait for the write lock, and begin a transaction that spans several requests of one client.
 
-        Once its client has been idle for ``limit_s`` in total, a waiting writer ends the
-        transaction. Raises NotLeader, LeaderChanged or RequestTimeout.
+        Once the client has been idle for ``limit_s`` in total, the transaction is rolled back if
+        another writer is waiting. Raises NotLeader, LeaderChanged or RequestTimeout.
         """
         transaction = InteractiveTransaction(self, self._hosted, limit_s)
         lock_granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -227,12 +236,18 @@ class WriterScheduler:
 
     @property
     def max_replacement_bytes(self) -> float:
-        """The largest file that may replace the database: any size if it can be sent in parts."""
+        """The size of the largest file that may replace the database's contents, as in a restore.
+
+        There is no limit if all members support transactions that span several log entries.
+        """
         max_bytes = self._max_transaction_bytes()
         return math.inf if max_bytes > self._limits.max_entry_frames_bytes else max_bytes
 
     def commit_current(self, last: Callable[[], BatchOutcome]) -> Promise[Any]:
-        """Queue the commit of the current transaction. The pipeline runs ``last`` on the writer."""
+        """Queue the commit of the transaction that holds the write lock, and return a promise for its result.
+
+        ``last`` performs the SQLite commit. The write pipeline runs it on the writer thread.
+        """
         assert self.current_transaction is not None
         self.current_transaction.mark_ended()
         promise: Promise[Any] = Promise()
@@ -267,7 +282,7 @@ class WriterScheduler:
         return bool(self.waiting_transactions)
 
     def is_transaction_next(self, queued: int) -> bool:
-        """Return whether a waiting transaction goes before the ``queued`` commands."""
+        """Return whether a waiting interactive transaction gets the write lock before the queued commands do."""
         return self.has_waiting_transaction and (self.batch_ran_last or not queued)
 
     def grant_write_lock(self) -> None:
@@ -278,9 +293,10 @@ class WriterScheduler:
         lock_granted.set_result(None)
 
     def take_pending_commit(self, queued: int) -> PendingCommit | None:
-        """Return the current transaction's pending commit, or None if it has not requested one.
+        """Remove and return the commit request of the transaction that holds the write lock, or None.
 
-        An overdue transaction is rolled back if other writers are waiting.
+        If the transaction has instead exceeded its idle time limit and other writers are waiting,
+        it is rolled back.
         """
         last, self._pending_commit = self._pending_commit, None
         if last is not None:
@@ -315,8 +331,8 @@ PendingCommit = tuple[WriteRequest, Callable[[], BatchOutcome]]
 class InteractiveTransaction:
     """A transaction that spans several requests of one client. Event loop only.
 
-    It holds the database's write lock. It begins when there is no speculation and a read barrier
-    has confirmed the leadership, so it sees only committed state (invariant "exclusive
+    It holds the database's write lock. It begins only when all earlier writes are committed and a
+    read barrier has confirmed the leadership, so it sees only committed state (invariant "exclusive
     transaction"). The client's idle time is limited, but the limit is enforced only when another
     writer is waiting.
     """
@@ -335,7 +351,10 @@ class InteractiveTransaction:
         self.max_replacement_bytes = 0.0  # set by ``begin``
 
     def start_idle_timer(self, on_overdue: Callable[[], None]) -> None:
-        """Start counting the client's idle time. ``on_overdue`` is called when it is used up."""
+        """Start counting the client's idle time.
+
+        ``on_overdue`` is called when the total exceeds the idle limit.
+        """
         self._on_overdue = on_overdue
         self._resume_idle_timer()
 
@@ -399,25 +418,31 @@ class InteractiveTransaction:
             self._resume_idle_timer()
 
     def commit(self, last: Callable[[SqlConnection], T]) -> Awaitable[T]:
-        """Run ``last`` and commit. The awaitable yields its result once Raft has committed too.
+        """Run the function ``last`` in the transaction, then commit; the awaitable yields the function's result.
 
-        Any error ends the transaction: that of ``last``, TransactionEnded, RequestTooLarge,
-        NotLeader (no effect) or OutcomeUnknown.
+        The result is available once Raft has committed the transaction. Any error ends the
+        transaction. The possible errors are those of ``last``, TransactionEnded, RequestTooLarge,
+        NotLeader (no effect) and OutcomeUnknown.
         """
         database = self._hosted.db
         return self._finish(lambda: (database.run_in_transaction(last), database.commit()))
 
     def reserve_space(self, size_bytes: int) -> None:
-        """(writer) Reserve disk space for a replacement of this size; raises RequestRefused."""
+        """(writer) Reserve disk space for replacing the database's contents by a file of ``size_bytes``.
+
+        Raises RequestRefused if a member lacks the space.
+        """
         budget = self._hosted.db.budget
         if isinstance(budget, WriteBudget) and (refusal := budget.check_free_space(size_bytes, size_bytes)):
             raise refusal
 
     def commit_replacement(self, last: Callable[[SqlConnection], tuple[T, ReplacementSource | None]]) -> Awaitable[T]:
-        """Like ``commit``, but commit the pages that ``last`` returns instead of what was written.
+        """Replace the database's whole contents and commit, discarding this transaction's writes.
 
-        If ``last`` returns no pages, nothing is committed. ``last`` enforces
-        ``max_replacement_bytes``. RequestTooLarge means that the disk is full.
+        ``last`` runs in the transaction and returns a pair: the result for the awaitable, and the
+        source of the new pages. If that source is None, nothing is committed. ``last`` must enforce
+        ``max_replacement_bytes``. The errors are those of ``commit``, but RequestTooLarge means
+        that the disk is full.
         """
         database = self._hosted.db
 
