@@ -348,8 +348,8 @@ class ReplicaPort(Protocol):
     def read_barrier(self) -> Awaitable[None]:
         """Wait until all writes acknowledged before this call are visible to local readers.
 
-        This is ReadIndex, from section 6.4 of the Raft dissertation. Raises NoLeader, LeaderChanged
-        or RequestTimeout.
+        This is ReadIndex, from section 6.4 of the Raft dissertation. Raises RequestTimeout,
+        TooManyRequests if too many readers are waiting, or NoLeader if the replica stops.
         """
 
     async def read(self, query: Callable[[SqlConnection], T]) -> T:

@@ -140,8 +140,9 @@ class ReadBarrier:
     def wait(self) -> Promise[None]:
         """Return a promise that resolves once a local read would be linearizable.
 
-        The promise can fail with RequestTimeout or TooManyRequests. While reads arrive one at a
-        time, the ReadIndex request is sent immediately instead of being batched.
+        The promise can fail with RequestTimeout, TooManyRequests, or the error given to
+        ``fail_all``. While reads arrive one at a time, the ReadIndex request is sent immediately
+        instead of being batched.
         """
         promise: Promise[None] = Promise()
         first = not (self._expects_more_readers or self._scheduled)
