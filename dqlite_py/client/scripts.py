@@ -93,7 +93,7 @@ class ScriptRunner:
             merged = list(inserts.merge_inserts(texts)) if may_merge else texts
             if len(merged) < len(texts) and await self._try_in_one_request(merged):
                 return
-        await session.execute_in_one_request(texts)
+        await session.commit_batch(texts)
 
     async def _in_order(self, parts: Sequence[tuple[str, str]]) -> None:
         """Run statements in order, and stop at the first that fails.
@@ -160,7 +160,7 @@ class ScriptRunner:
     async def _try_in_one_request(self, texts: Sequence[str]) -> bool:
         """Commit statements in one request. Return False if one fails, which undoes all of them."""
         try:
-            await self._session.execute_in_one_request(texts)
+            await self._session.commit_batch(texts)
         except Error as error:
             if not _is_statement_error(error):
                 raise

@@ -202,7 +202,7 @@ class DriverSession:
         rows.last_insert_rowid = None
         return rows
 
-    async def execute_in_one_request(self, texts: Sequence[str]) -> None:
+    async def commit_batch(self, texts: Sequence[str]) -> None:
         """Run statements as one transaction in a single request, without calling the trace
         callback.
         """

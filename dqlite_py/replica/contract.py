@@ -65,8 +65,8 @@ class WriteIntent(Protocol):
 class StateMachine(Protocol):
     """The state machine that is stored in one database.
 
-    Methods marked (writer) run only on the leader, on the database's writer thread, inside a
-    transaction. Methods marked (loop) run on the event loop.
+    Methods marked "on the writer thread" run only on the leader, on the database's writer thread, inside a
+    transaction.
     """
 
     validates_before_writing: bool
@@ -85,7 +85,7 @@ class StateMachine(Protocol):
 
     @property
     def on_results(self) -> Callable[[Sequence[Any], int, bool], None] | None:
-        """(loop) An optional callback that receives the results of each executed batch of commands.
+        """(on the event loop) An optional callback that receives the results of each executed batch of commands.
 
         It has three arguments: the results, including refusals; the index of the last log entry
         that the results depend on; and whether the batch itself produced that entry (False if the
@@ -93,13 +93,13 @@ class StateMachine(Protocol):
         """
 
     def can_run_inline(self, command: Any) -> bool:
-        """(loop) Return whether ``command`` takes well under a millisecond at any database size.
+        """(on the event loop) Return whether ``command`` takes well under a millisecond at any database size.
 
         Such a command may be executed inline on the event loop.
         """
 
     def open(self, session: SqlConnection, newest: bytes = b"") -> None:
-        """(writer) Create the schema if it is missing, and load counters from SQLite.
+        """(on the writer thread) Create the schema if it is missing, and load counters from SQLite.
 
         ``newest`` is the metadata of the last entry that changed the database, or empty if that is
         unknown. This method runs in its own transaction, before the first batch of each term and
@@ -107,33 +107,35 @@ class StateMachine(Protocol):
         """
 
     def execute(self, session: SqlConnection, command: Any) -> Any:
-        """(writer) Execute one command inside its savepoint and return its result.
+        """(on the writer thread) Execute one command inside its savepoint and return its result.
 
         Raise ``RequestRefused`` for a definite refusal: the savepoint is then rolled back, and the
         client receives the error. The method must not commit, roll back, or leave a savepoint open.
         """
 
     def save_counters(self) -> Any:
-        """(writer) Return the in-memory counters, so that a savepoint rollback can restore them."""
+        """(on the writer thread) Return the in-memory counters, so that a savepoint rollback can restore them."""
 
     def restore_counters(self, mark: Any) -> None:
-        """(writer) Restore the in-memory counters that ``save_counters`` returned, when a savepoint is rolled back."""
+        """(on the writer thread) Restore the in-memory counters that ``save_counters`` returned,
+        when a savepoint is rolled back.
+        """
 
     def entry_metadata(self) -> bytes:
-        """(writer) Return up to 1 KiB of metadata about this batch, to be stored in its log entry.
+        """(on the writer thread) Return up to 1 KiB of metadata about this batch, to be stored in its log entry.
 
         Every member passes the metadata to ``before_apply`` and ``on_applied``.
         """
 
     def on_applied(self, index: int, note: bytes) -> None:
-        """(loop) Handle the committed entry at ``index``, whose pages local readers can now see.
+        """(on the event loop) Handle the committed entry at ``index``, whose pages local readers can now see.
 
         Called in log order on every member, including the leader. It must be fast and must not
         raise.
         """
 
     def before_apply(self, note: bytes) -> None:
-        """(loop) Prepare for a committed entry whose pages are about to become visible to local readers.
+        """(on the event loop) Prepare for a committed entry whose pages are about to become visible to local readers.
 
         The etcd store uses this to raise its compact revision before the compacted rows disappear.
         The method is not called on the leader that executed the entry, where the pages are already
@@ -141,10 +143,10 @@ class StateMachine(Protocol):
         """
 
     def reload_state(self, session: SqlConnection) -> None:
-        """(loop) Rebuild in-memory state after the start-up replay or a snapshot installation."""
+        """(on the event loop) Rebuild in-memory state after the start-up replay or a snapshot installation."""
 
     def set_quota(self, quota_bytes: int) -> None:
-        """(loop) Set the database's size quota in bytes; 0 means no quota."""
+        """(on the event loop) Set the database's size quota in bytes; 0 means no quota."""
 
 
 class PrimaryStateMachine(StateMachine, Protocol):
@@ -155,19 +157,19 @@ class PrimaryStateMachine(StateMachine, Protocol):
     """
 
     def set_full_members(self, member_ids: frozenset[int]) -> None:
-        """(loop) Set the members that lack disk space. While there are any, refuse to add data."""
+        """(on the event loop) Set the members that lack disk space. While there are any, refuse to add data."""
 
     def encode_command(self, command: Any) -> bytes:
-        """(loop) Serialize a command for forwarding to the leader."""
+        """(on the event loop) Serialize a command for forwarding to the leader."""
 
     def decode_command(self, data: bytes) -> Any:
-        """(loop) Parse a command that ``encode_command`` serialized."""
+        """(on the event loop) Parse a command that ``encode_command`` serialized."""
 
     def encode_result(self, result: Any) -> bytes:
-        """(loop) Serialize a result for the member that forwarded the command."""
+        """(on the event loop) Serialize a result for the member that forwarded the command."""
 
     def decode_result(self, data: bytes) -> Any:
-        """(loop) Parse a result that ``encode_result`` serialized."""
+        """(on the event loop) Parse a result that ``encode_result`` serialized."""
 
 
 @dataclass(frozen=True, slots=True)

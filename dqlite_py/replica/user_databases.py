@@ -86,7 +86,8 @@ class StreamingQuery(StreamedRead):
         self._batch_number = self._rollbacks = 0
 
     def on_start(self, stop: ReadCancellation | None) -> None:
-        """(reader) Before each attempt of the query, record the database's newest write and its count of rollbacks.
+        """(on a reader thread) Before each attempt of the query, record the database's newest write
+        and its count of rollbacks.
 
         The count later shows whether data that the query saw was rolled back. See ``StreamedRead``.
         """
@@ -95,7 +96,7 @@ class StreamingQuery(StreamedRead):
             self.last_write_index = self._hosted.visible_write_index  # the snapshot includes this
 
     def __call__(self, session: SqlConnection) -> None:
-        """(reader) Run the query.
+        """(on a reader thread) Run the query.
 
         Raises ReadOvertaken if this is a retry and an unfinished attempt already sent rows.
         """
@@ -111,7 +112,7 @@ class StreamingQuery(StreamedRead):
 
     @property
     def should_yield(self) -> bool:
-        """(reader) Whether the query should release its thread and snapshot.
+        """(on a reader thread) Whether the query should release its thread and snapshot.
 
         That is so if other reads wait for the thread, the query is being stopped, or the WALs are
         full.
@@ -121,7 +122,7 @@ class StreamingQuery(StreamedRead):
         return ends or not self._has_wal_capacity()
 
     def try_start_sending(self) -> bool:
-        """(reader) Return whether rows may be sent. After True, the query is never restarted."""
+        """(on a reader thread) Return whether rows may be sent. After True, the query is never restarted."""
         if not self.has_sent_rows:
             # The order of these reads matters. A rollback is flagged before its batches count as
             # finished, and it cannot complete while this query runs.
@@ -392,7 +393,7 @@ class UserDatabases:
                 await asyncio.sleep(_RETRY_S)
 
     def _has_wal_capacity(self, hosted: HostedDatabase) -> bool:
-        """(any thread) Return whether the in-memory WALs are below their hard size limit.
+        """(on any thread) Return whether the in-memory WALs are below their hard size limit.
 
         At that limit all readers are interrupted.
         """
@@ -429,7 +430,7 @@ class UserDatabases:
         return 0 if hosted is None else hosted.db.size_bytes
 
     def read_on_caller_thread(self, name: str, query: Callable[[SqlConnection], T | None]) -> T | None:
-        """(any thread) Run a one-statement query on the calling thread, as a fast path, and return its result.
+        """(on any thread) Run a one-statement query on the calling thread, as a fast path, and return its result.
 
         Returns None if the caller must use ``read`` instead, for example because the query may have
         seen uncommitted data or the database does not exist. See

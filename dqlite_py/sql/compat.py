@@ -112,7 +112,7 @@ async def call_with_connection_state(
 
 
 def _foreign_key_state(connection: pb.Connection, session: SqlConnection) -> tuple[bool, bool]:
-    """(reader) Return a pair: whether the client's connection enforces foreign keys, and whether
+    """(on a reader thread) Return a pair: whether the client's connection enforces foreign keys, and whether
     the schema declares any.
     """
     state = values.decode_connection_state(connection)

@@ -249,7 +249,7 @@ class FeedReader:
         return events, reached, last
 
     def _events(self, place: _FeedPosition, chunks: Sequence[ChangeChunk]) -> tuple[list[FeedEvent], _FeedPosition]:
-        """(reader) Decode chunks of the change log into events, and return the new position too."""
+        """(on a reader thread) Decode chunks of the change log into events, and return the new position too."""
         events: list[FeedEvent] = []
         changes: list[Change] = []
         for chunk in chunks:

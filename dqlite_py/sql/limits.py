@@ -88,7 +88,7 @@ class CpuDeadline:
         return self.stopped or STATEMENT_SUPERVISOR.is_interrupted(self) or is_read_cancelled()
 
     def is_overdue(self) -> bool:
-        """(watchdog) Return whether the statements have used up their CPU time or have been
+        """(on the watchdog thread) Return whether the statements have used up their CPU time or have been
         cancelled.
 
         Unlike ``is_expired``, this may be called from another thread, and never blocks.
@@ -105,7 +105,7 @@ class CpuDeadline:
         return used_s > ends_s
 
     def page_faults(self) -> int:
-        """(watchdog) Return the number of page faults of the thread that runs the statements."""
+        """(on the watchdog thread) Return the number of page faults of the thread that runs the statements."""
         return page_faults(self._thread[1])
 
     def client_error(self, error: StatementError) -> StatementError:

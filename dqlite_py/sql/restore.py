@@ -68,12 +68,12 @@ class _SpooledUpload:
     cpu_deadline: CpuDeadline | None = None  # set once the commit has begun
 
     def create(self) -> None:
-        """(worker) Create the empty file. Raises StatementError."""
+        """(on a worker thread) Create the empty file. Raises StatementError."""
         with as_restore_errors():
             self.scratch.create(UPLOAD_FILE).close()
 
     def append(self, data: bytes) -> None:
-        """(worker) Append a chunk to the file. Raises StatementError."""
+        """(on a worker thread) Append a chunk to the file. Raises StatementError."""
         with as_restore_errors(), closing(self.scratch.open(UPLOAD_FILE)) as file:
             file.pwrite(data, self.size_bytes)
         self.digest.update(data)
@@ -259,7 +259,7 @@ def _replacement(
     cpu_deadline: CpuDeadline,
     session: SqlConnection,
 ) -> tuple[SqlOutcome, ReplacementSource | None]:
-    """(writer) Run the last checks of a restore, and return its outcome and the source of the
+    """(on the writer thread) Run the last checks of a restore, and return its outcome and the source of the
     database's new pages.
 
     The source is None if a restore with the same idempotency key has already been committed. Raises

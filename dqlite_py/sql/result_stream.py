@@ -187,7 +187,7 @@ class ResultStream:
         that another SQLite version has built.
         """
         touched = statements.table_access()
-        if touched.needs_leader and not self._ignores_version:
+        if touched.uses_other_version_index and not self._ignores_version:
             raise NotCapable
         return touched.read_tables
 

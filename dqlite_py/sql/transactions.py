@@ -379,7 +379,7 @@ class LeaderTransactions:
 
 
 def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.TransactRequest) -> pb.Result:
-    """(writer) Run a statement or write a blob; raises StatementError."""
+    """(on the writer thread) Run a statement or write a blob; raises StatementError."""
     writer, cpu_deadline = transaction.writer, transaction.cpu_deadline
     statements = StatementRunner(
         session,
@@ -419,7 +419,7 @@ def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.
 def _run_batch(
     session: SqlConnection, transaction: _OpenTransaction, request: pb.TransactRequest, results: list[pb.Result]
 ) -> None:
-    """(writer) Run a batch of statements, and append the result of each to ``results``.
+    """(on the writer thread) Run a batch of statements, and append the result of each to ``results``.
 
     The batch stops early once the results exceed a size limit; the client then sends the remaining
     statements again. Raises StatementError at the first statement that fails.

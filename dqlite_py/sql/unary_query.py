@@ -29,7 +29,7 @@ NEEDS_LEADER_ERROR: Final = request_error(
 def run_short_query(
     session: object, request: pb.QueryRequest, version: int, tenant: str
 ) -> tuple[pb.QueryResponse, bool]:
-    """(reader) Run a query within small limits on time and result size.
+    """(on a reader thread) Run a query within small limits on time and result size.
 
     Return a pair: the response, and whether the query was fast enough to run on the event loop in
     future. A query can succeed without being fast enough, because SQLite cannot always be
@@ -47,7 +47,7 @@ def run_short_query(
 def run_query_batch(
     session: object, request: pb.QueryRequest, version: int, tenant: str, limit_s: float
 ) -> tuple[pb.QueryResponse, bool]:
-    """(reader) Run all queries of a request on the same snapshot.
+    """(on a reader thread) Run all queries of a request on the same snapshot.
 
     Return a pair: the combined response, and False. As in ``run_short_query``, the flag says
     whether the request may run on the event loop in future, which a batch never may.
@@ -69,7 +69,7 @@ def run_query_batch(
 def run_buffered_query(
     session: object, request: pb.QueryRequest, version: int, max_bytes: int, deadline: CpuDeadline
 ) -> pb.QueryResponse | None:
-    """(reader) Run a query and return all its rows in one response.
+    """(on a reader thread) Run a query and return all its rows in one response.
 
     Return None if the query must run on the leader, because it uses an SQL index that another
     SQLite version has built. ``version`` is the database version from which ``PRAGMA data_version``
@@ -88,7 +88,7 @@ def run_buffered_query(
     except StatementError as error:
         return pb.QueryResponse(error=values.encode_error(error))
     touched = statements.table_access()
-    if touched.needs_leader:
+    if touched.uses_other_version_index:
         return None
     rows = result.rows[: request.max_rows or None]
     response = pb.QueryResponse(

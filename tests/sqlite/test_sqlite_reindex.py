@@ -132,9 +132,9 @@ def test_a_query_needs_the_leader_if_it_uses_an_index_of_another_version() -> No
     schema = reindex.SchemaCache(partial(schema_token, session))
     uses, spares = "SELECT id FROM t WHERE r || '' = ?", "SELECT id FROM t WHERE r = ?"
     schema.refresh(session)
-    assert schema.needs_leader(session, uses, ("0.3",))
-    assert not schema.needs_leader(session, spares, (0.3,))
-    assert not schema.needs_leader(session, "SELECT nonsense FROM t", ())
+    assert schema.uses_other_version_index(session, uses, ("0.3",))
+    assert not schema.uses_other_version_index(session, spares, (0.3,))
+    assert not schema.uses_other_version_index(session, "SELECT nonsense FROM t", ())
     reindex.write_version_stamp(session)
     schema.refresh(session)
-    assert not schema.needs_leader(session, uses, ("0.3",))
+    assert not schema.uses_other_version_index(session, uses, ("0.3",))

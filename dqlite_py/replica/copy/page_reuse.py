@@ -29,7 +29,7 @@ def page_digests(image: bytes, page_size: int) -> bytes:
 
 
 def find_matching_pages(database: Database, offset: int, wanted_digests: bytes) -> dict[int, bytes]:
-    """(writer) Return the pages of the local database file that match the snapshot sender's digests.
+    """(on the writer thread) Return the pages of the local database file that match the snapshot sender's digests.
 
     ``wanted_digests`` has one digest per page, starting at byte ``offset``. The result maps file
     offsets to pages.

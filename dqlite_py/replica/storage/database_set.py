@@ -424,7 +424,7 @@ class DatabaseSet:
         hosted.advance_base(base)
 
     def write_pending_base(self, hosted: HostedDatabase) -> None:
-        """(checkpoint thread) Finish recording the log index that a database file reflects (its base).
+        """(on the checkpoint thread) Finish recording the log index that a database file reflects (its base).
 
         ``store_base`` sets the pending value. After a failed write, either the old or the new base
         may be on disk. No checkpoint may write pages until this call succeeds, because the old

@@ -33,7 +33,7 @@ def copy_error_from(path: str, error: OSError) -> CopyRefused | DiskFailed:
 def copy_database_file(
     database: Database, disk: Disk, path: str, chunk_bytes: int, may_continue: Callable[[], bool] | None = None
 ) -> tuple[int, bytes]:
-    """(checkpoint thread) Copy a database's file to ``path``; return the copy's size and SHA-256.
+    """(on the checkpoint thread) Copy a database's file to ``path``; return the copy's size and SHA-256.
 
     The directory must exist. Raises OSError, with ENOSPC if the copy would use space reserved
     for the log. Raises TooManyRequests as soon as ``may_continue`` returns False.

@@ -264,7 +264,7 @@ class HostedDatabase:
                 await self.writer.run(self.db.discard_staged_frames)
 
     def store_checksums(self, base: BaseIndex) -> None:
-        """(checkpoint thread) Durably store the database file's page checksums, as of log index ``base``."""
+        """(on the checkpoint thread) Durably store the database file's page checksums, as of log index ``base``."""
         checksums = self.db.checksums
         self._checksum_file.store(base, checksums.checksums, checksums.unsaved_pages)
         checksums.unsaved_pages.clear()
@@ -523,7 +523,7 @@ class HostedDatabase:
         return self._tenant_read_scheduler.run(as_tenant)
 
     def _must_tenant_yield(self, wal_bytes_at_start: int) -> bool:
-        """(reader) Return whether a SQL client's query must end its read transaction now.
+        """(on a reader thread) Return whether a SQL client's query must end its read transaction now.
 
         A read transaction pins pages in the WAL. It must end while SQL queries are suspended for a
         checkpoint. On etcd's database it must also end once the WAL has grown considerably during
@@ -555,7 +555,7 @@ class HostedDatabase:
         return await waiter
 
     def read_on_caller_thread(self, query: Callable[[SqlConnection], T | None]) -> T | None:
-        """(any thread) Run a one-statement query on the calling thread, as a fast path.
+        """(on any thread) Run a one-statement query on the calling thread, as a fast path.
 
         Returns None if the caller must use ``read`` instead: the query may have seen uncommitted
         data, the connections are closed, a rollback is running, or ``max_caller_thread_readers``

@@ -79,7 +79,7 @@ class ReadAttempts:
         self._stop = ReadCancellation()
 
     def begin(self, stop: ReadCancellation) -> None:
-        """(reader) Start an attempt to run the read.
+        """(on a reader thread) Start an attempt to run the read.
 
         A read that was already interrupted once is protected: it is interrupted again only if the
         WALs are full.
@@ -108,7 +108,7 @@ class _Read(Generic[T]):
         self.stop = ReadCancellation()
 
     def run(self) -> T:
-        """(reader) Run the read's job."""
+        """(on a reader thread) Run the read's job."""
         return self.job(self.stop)
 
 

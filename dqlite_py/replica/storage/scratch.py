@@ -42,11 +42,11 @@ class ScratchDirectory:
         self._checksums: dict[str, array[int]] = {}  # by file name
 
     def run(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """(loop) Run ``job`` on the worker thread, after all earlier jobs."""
+        """(on the event loop) Run ``job`` on the worker thread, after all earlier jobs."""
         return self._worker.run(job)
 
     def close(self) -> None:
-        """(loop) Delete the files once the queued jobs have ended, and stop the worker."""
+        """(on the event loop) Delete the files once the queued jobs have ended, and stop the worker."""
         try:
             removed = self._worker.run(self._remove_all)
         except ServerStopped:
@@ -66,24 +66,24 @@ class ScratchDirectory:
                 raise classify_disk_error(self._directory, error) from error
 
     def create(self, name: str) -> DiskFile:
-        """(worker) Create an empty file and open it. Raises OSError."""
+        """(on a worker thread) Create an empty file and open it. Raises OSError."""
         self._disk.mkdir(self._directory)
         self._disk.open(f"{self._directory}/{name}", create=True).close()
         self._checksums[name] = array("I")
         return self.open(name)
 
     def open(self, name: str) -> DiskFile:
-        """(worker) Open an existing file. Raises OSError."""
+        """(on a worker thread) Open an existing file. Raises OSError."""
         file = self._disk.open(f"{self._directory}/{name}")
         require_space = partial(require_temporary_space, self._disk, self._directory)
         return _ScratchFile(file, self._checksums[name], require_space)
 
     def exists(self, name: str) -> bool:
-        """(worker) Return whether a file exists."""
+        """(on a worker thread) Return whether a file exists."""
         return self._disk.exists(f"{self._directory}/{name}")
 
     def remove(self, name: str) -> None:
-        """(worker) Delete a file. Raises OSError."""
+        """(on a worker thread) Delete a file. Raises OSError."""
         self._disk.unlink(f"{self._directory}/{name}")
         del self._checksums[name]
 

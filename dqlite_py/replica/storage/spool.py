@@ -40,12 +40,12 @@ class ResultSpool:
 
     # --- writing, on the reader thread ------------------------------------------------------------
     def restart(self) -> None:
-        """(reader) Discard the chunks written so far, because the query is being retried."""
+        """(on a reader thread) Discard the chunks written so far, because the query is being retried."""
         self._size_bytes = 0
         self._checksums.clear()
 
     def append(self, data: bytes) -> None:
-        """(reader) Append a chunk. Raises CopyRefused if the disk lacks space."""
+        """(on a reader thread) Append a chunk. Raises CopyRefused if the disk lacks space."""
         try:
             directory = self._path.rpartition("/")[0]
             if not self._exists:
@@ -63,7 +63,7 @@ class ResultSpool:
 
     # --- reading, on the event loop ---------------------------------------------------------------
     async def read(self, offset: int, length: int) -> bytes:
-        """(loop) Return a chunk that was appended. Raises CorruptFile if it is damaged."""
+        """(on the event loop) Return a chunk that was appended. Raises CorruptFile if it is damaged."""
         expected = self._checksums[offset]
 
         def job() -> tuple[bytes, int]:
@@ -79,7 +79,7 @@ class ResultSpool:
         return data
 
     def close(self) -> None:
-        """(loop) Delete the file in the background."""
+        """(on the event loop) Delete the file in the background."""
         self._closed = True
         if self._exists:
             self._spawn(self._remove())

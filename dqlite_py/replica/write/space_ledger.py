@@ -207,7 +207,7 @@ class SpaceLedger:
     def find_shortage(
         self, cost: DiskCost, floor_of: Callable[[FreeSpaceFloors], int | None], own: SpaceReservation | None = None
     ) -> SpaceShortage | None:
-        """(any thread) Check whether a write fits on every voter's disk; return the first shortage found, or None.
+        """(on any thread) Check whether a write fits on every voter's disk; return the first shortage found, or None.
 
         ``floor_of`` selects how many bytes must remain free on a member's disk, or returns None to
         skip that member. A transaction must publish its ``cost`` in its reservation before it calls

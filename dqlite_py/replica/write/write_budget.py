@@ -26,7 +26,7 @@ _RESERVE: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("reserve_bytes")
 class WriteBudget:
     """Enforces one database's size quota, and the minimum free space on each member's disk, on the leader.
 
-    It implements ``sqlite.batch.TransactionBudget``. Methods marked (writer) run on the database's
+    It implements ``sqlite.batch.TransactionBudget``. Methods marked "on the writer thread" run on the database's
     writer thread, and the others on the event loop.
     """
 
@@ -67,13 +67,14 @@ class WriteBudget:
         self.release()
 
     def begin(self) -> None:
-        """(writer) Reset the budget at the start of a transaction."""
+        """(on the writer thread) Reset the budget at the start of a transaction."""
         self.cost, self._growth_taken_bytes, self._overdraws = NO_DISK_COST, 0, False
         self._start_bytes = self._hosted.db.size_bytes
         self._intent.reset()
 
     def check_usage(self, written_bytes: int, size_bytes: int) -> StatementError | None:
-        """(writer) Return a SQLITE_FULL error if the transaction exceeds the quota or a member's free space.
+        """(on the writer thread) Return a SQLITE_FULL error if the transaction exceeds the quota or
+        a member's free space.
 
         This quota check is approximate. The state machine checks the quota exactly when a request
         ends.
@@ -87,7 +88,8 @@ class WriteBudget:
         return self.check_free_space(written_bytes, size_bytes, deletes=intent.only_deletes)
 
     def check_free_space(self, written_bytes: int, size_bytes: int, *, deletes: bool = False) -> StatementError | None:
-        """(writer) Return a SQLITE_FULL error if the transaction does not fit on some member's disk; otherwise None.
+        """(on the writer thread) Return a SQLITE_FULL error if the transaction does not fit on some
+        member's disk; otherwise None.
 
         Unlike ``check_usage``, this ignores the database's quota.
         """

@@ -428,7 +428,7 @@ class InteractiveTransaction:
         return self._finish(lambda: (database.run_in_transaction(last), database.commit()))
 
     def reserve_space(self, size_bytes: int) -> None:
-        """(writer) Reserve disk space for replacing the database's contents by a file of ``size_bytes``.
+        """(on the writer thread) Reserve disk space for replacing the database's contents by a file of ``size_bytes``.
 
         Raises RequestRefused if a member lacks the space.
         """

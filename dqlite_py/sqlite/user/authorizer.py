@@ -225,7 +225,7 @@ class Authorizer:
                 schema, parameters = self._schema, self._parameters
                 schema.refresh(connection)
                 touched.finalize(has_virtual_tables=schema.has_virtual_tables)
-                touched.needs_leader = schema.needs_leader(connection, self.sql, parameters)
+                touched.uses_other_version_index = schema.uses_other_version_index(connection, self.sql, parameters)
             finally:
                 self.enabled = was_enabled
         return touched

@@ -318,7 +318,7 @@ class SchemaCache:
             self._token = token
         return token
 
-    def needs_leader(self, session: Connection, sql: str, parameters: Any) -> bool:
+    def uses_other_version_index(self, session: Connection, sql: str, parameters: Any) -> bool:
         """Return whether a query must run on the leader because of a SQLite version difference.
 
         That is so if it uses an index that another SQLite version has built, and whose entries may

@@ -773,7 +773,7 @@ def _run_direct_query(
             rows = _fetch(cursor, chunk_rows, MAX_INLINE_RESULT_BYTES) if chunk_rows else None
         if authorizer.call_count != tracer.authorizer_calls:
             tracer.columns = describe_statement(connection, rewritten, parameters, USER_STATEMENT_FLAG)
-        if rows is None or authorizer.final_table_access(connection).needs_leader:
+        if rows is None or authorizer.final_table_access(connection).uses_other_version_index:
             cursor.close(True)
             return None
     except BaseException as error:

@@ -57,7 +57,7 @@ class TableAccess:
 
     read_tables: TableSet = NO_TABLES
     written_tables: TableSet = NO_TABLES
-    needs_leader: bool = False  # it uses an index that another SQLite version has built
+    uses_other_version_index: bool = False  # it uses an index that another SQLite version has built
     _has_records: bool = False
     is_final: bool = False
     is_savepoint: bool = False  # it creates, releases or rolls back to a savepoint
