@@ -103,6 +103,18 @@ def test_the_fast_path_obeys_and_replenishes_flow_control_windows() -> None:
     assert len(echo.at_once) > 60
 
 
+def test_falling_back_for_a_header_table_update_uses_the_send_window_only_once() -> None:
+    async def scene(site: PortHarness) -> None:
+        peer = await site.connect(h2.settings())
+        request = b"x" * 895  # 900 bytes with the gRPC prefix
+        assert await ask(peer, request) == (Code.OK, [request])
+        await peer.send(h2.settings((h2.HEADER_TABLE_SIZE, 0)))
+        for _ in range(h2.DEFAULT_WINDOW // 900 - 1):
+            assert await ask(peer, request) == (Code.OK, [request])
+
+    serving(scene, Echo().method)
+
+
 def test_pending_fast_path_calls_count_against_the_stream_limit() -> None:
     async def scene(site: PortHarness) -> None:
         peer = await site.connect()

@@ -298,7 +298,7 @@ class H2Connection:
         The caller then writes the response, whose body is one DATA frame, directly to the socket.
         Returns False, and does not record the request, if the response cannot be sent immediately.
         """
-        fits = self.sender.reserve_single_frame(response_bytes) and not self.encoder.is_size_update_due
+        fits = not self.encoder.is_size_update_due and self.sender.reserve_single_frame(response_bytes)
         if fits:
             self._account_fast_path_request(stream_id, flow_bytes, now_s)
         return fits
