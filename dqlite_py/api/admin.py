@@ -38,7 +38,7 @@ class AdminHandlers:
     def routes(self) -> list[Route]:
         """Return the routes of the Admin service.
 
-        A learner serves them too, and none needs a quorum.
+        These calls need no quorum, and even a Raft learner serves them.
         """
         return [
             make_route(f"/dqlite.v1.Admin/{name}", handler, access, allowed_on_learner=True)

@@ -166,10 +166,10 @@ class AuditTrail:
         self.has_own_event = False  # the call is logged whatever its outcome
 
     def record_denial(self, error: BaseException) -> None:
-        """Write ``error`` to the audit log if it is an access denial.
+        """Write ``error`` to the audit log if it means that the caller was denied access.
 
-        Nothing is written if the denial was already logged, or if the call gets an audit line
-        anyway when it ends.
+        To avoid duplicates, two cases are skipped: the same error was already logged, or this kind
+        of call is always logged when it ends.
         """
         if self.has_own_event or error is self._denial or self.outcome_of_error(error) is not AuditOutcome.DENIED:
             return
@@ -202,9 +202,9 @@ class AuditTrail:
     ) -> None:
         """Write the audit log line of a call that has ended.
 
-        ``outcome`` is the success or failure that the call's response reported, if any, and
-        ``error`` is the exception that ended the call, if any. The error decides the logged
-        outcome, unless the response had already reported success.
+        ``outcome`` is the result that the call's response reported, if any. ``error`` is the
+        exception that ended the call, if any. A call that reported success is logged as successful,
+        even if an error followed. Otherwise the error determines the logged result.
         """
         if error is not None and outcome is not AuditOutcome.OK:
             outcome, fields = self.outcome_of_error(error), {**fields, "reason": _reason(error)}
@@ -250,8 +250,8 @@ def audit_event_for(route: Route) -> AuditEvent | None:
 def needs_audit_trail(route: Route) -> bool:
     """Return whether a route's handler must be wrapped for audit logging by `with_audit`.
 
-    Streams and administrative calls are wrapped. Ordinary unary calls are not, for speed; the
-    authorization check itself logs their denials.
+    Streams and administrative calls are wrapped. Ordinary unary calls are not, for speed. If such a
+    call is denied, the authorization check writes the audit log line instead.
     """
     is_listed = _method(route.path) in AUDIT_EVENTS
     return is_listed or route.kind is not MethodKind.UNARY or audit_event_for(route) is not None

@@ -37,8 +37,8 @@ def routes(route_table: RouteTable) -> list[Route]:
     """Return the routes of etcd's Lock and Election services.
 
     Their handlers work by calling the KV, Lease and Watch routes in ``route_table``. If such an
-    inner call fails, the client gets the gRPC code UNKNOWN, as in etcd. Only the codes UNAVAILABLE
-    and INTERNAL are passed on unchanged.
+    inner call fails with the gRPC code UNAVAILABLE or INTERNAL, the client gets that code. Any
+    other code becomes UNKNOWN, as in etcd.
     """
     wait_queue = LockWaitQueue()
     locks, elections = LockService(wait_queue), ElectionService(wait_queue)
@@ -84,12 +84,12 @@ class _StopWatch(Exception):
 
 
 class InProcessClient:
-    """Calls this server's own KV, Lease and Watch handlers on behalf of a client's Lock or Election
-    call.
+    """Calls this server's KV, Lease and Watch handlers to implement a Lock or Election call.
 
-    The inner calls use that client's credentials. They do not inherit its ``hasleader`` metadata,
-    which was checked when the client's call began. As in etcd, a client that waits for a lock
-    therefore keeps waiting when the cluster loses its leader.
+    The inner calls use the credentials of the client that made the outer call. They do not inherit
+    etcd's require-leader option (the ``hasleader`` metadata), which is checked only when the outer
+    call begins. As in etcd, a client that waits for a lock keeps waiting when the cluster loses its
+    leader.
     """
 
     def __init__(self, route_table: Mapping[str, Route], caller: CallContext) -> None:

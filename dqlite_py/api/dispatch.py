@@ -104,9 +104,9 @@ class CallDispatcher:
     async def run(self, route: Route, call: CallContext, *arguments: Any) -> Any:
         """Run a route's handler for a call that did not arrive over gRPC, and return its result.
 
-        ``arguments`` are passed to the handler before ``call``. Raises GrpcError if the deadline
-        passes or the handler fails; in the latter case the handler's error is the cause.
-        BodyReadError and MalformedJson propagate unchanged.
+        The handler is called as ``handler(*arguments, call)``. Raises GrpcError if the deadline
+        passes. An error of the handler is also converted to GrpcError, with the original error as
+        its cause. Only BodyReadError and MalformedJson propagate unchanged.
         """
         loop = asyncio.get_running_loop()
         self.calls_started[route.path] += 1

@@ -44,12 +44,13 @@ class ChangesHandler:
             reader.close()
 
     async def _stream_interval(self, reader: FeedReader, send: SendResponse, call: CallContext) -> None:
-        """Send the database's changes to the client for one heartbeat interval, or until this
-        member loses its leader.
+        """Stream a database's row changes to the client for one heartbeat interval.
 
-        The member catches up with the leader just before each interval. If it has no changes to
-        send then, it sends a heartbeat, which tells the client that it is up to date. Later in the
-        interval the member cannot be sure of that, so it sends no further heartbeat.
+        Returns early if this member loses its leader.
+
+        The caller has just made this member catch up with the leader. If there are no changes at
+        the start, the client gets a heartbeat, which means "you are up to date". No heartbeat is
+        sent later in the interval, because this member may have fallen behind again.
         """
         replica, now_s = self._feeds.replica, asyncio.get_running_loop().time
         end_s = now_s() + HEARTBEAT_INTERVAL_S

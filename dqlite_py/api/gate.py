@@ -65,8 +65,8 @@ class AccessGate:
     async def run_as_caller(self, call: CallContext, work: Callable[[Caller | None], Awaitable[T]]) -> T:
         """Authenticate the call, then run ``work`` with the authenticated user as its argument.
 
-        Streaming handlers use this to authorize each message separately. The argument is None while
-        authentication is off. Raises InvalidAuthToken.
+        ``work`` receives None while authentication is off. Streaming handlers use this method to
+        authorize each message separately. Raises InvalidAuthToken.
         """
         if self._auth.cache.is_auth_disabled:
             return await work(None)
@@ -194,13 +194,14 @@ class AccessGate:
     async def _run_with_auth_retry(
         self, call: CallContext, access: Access, work: Callable[[CallContext], Awaitable[T]], trail: AuditTrail
     ) -> T:
-        """Authorize the call and run ``work``; retry if this member's copy of the users and roles
-        was out of date.
+        """Authorize the call and run ``work``, retrying if the cached users and roles were stale.
 
-        ``work`` signals that case by raising AuthOldRevision or UserEmpty, and has then had no
-        effect. Unlike with etcd, a client therefore never sees AuthOldRevision for a token that is
-        still valid. The error does reach the client if a retry cannot help: when the call has no
-        token, or a JWT that contains an old auth revision.
+        ``work`` reports stale data by raising AuthOldRevision or UserEmpty before it changes
+        anything. This method then waits for the current users and roles, and tries again.
+
+        The error reaches the client only if retrying does not help. That happens when the call has
+        no token, or has a JWT that was issued before the users or roles last changed. etcd, in
+        contrast, can return AuthOldRevision for a token that is still valid.
         """
         last: Caller | None = ANONYMOUS_CALLER
         try:
@@ -301,8 +302,10 @@ class _LeaderMonitor:
 
 
 def _requirement(access: Access, request: object) -> PermissionCheck:
-    """Return the permission check that a stream's user must keep passing for as long as the stream
-    runs.
+    """Return a function that checks whether a user may continue to receive a stream.
+
+    The function requires the root role for a root-only route, and read permission on the keys for a
+    Range request. Otherwise it only requires a valid user.
     """
     if access in ROOT_LEVELS:
         return AuthState.require_root

@@ -248,7 +248,8 @@ class JsonGateway:
 class _Offloader:
     """Runs large JSON conversions in a worker thread, so that they do not block the event loop.
 
-    There is only one worker, so the event loop still gets the GIL about half of the time.
+    It uses a single worker, because each further thread would compete with the event loop for the
+    GIL.
     """
 
     def __init__(self) -> None:

@@ -23,10 +23,10 @@ class HeaderFiller:
         self._bound_fill = self.fill  # bound once, because every response needs it
 
     def fill_when_done(self, work: Awaitable[R]) -> Awaitable[R]:
-        """Return an awaitable for the response of ``work``, with the cluster id, member id and term
-        set in its header.
+        """Return an awaitable that waits for a response and then fills in the response's header.
 
-        If ``work`` is a Promise (this project's lightweight future), the result is a Promise too.
+        ``work`` produces the response. The header gets the cluster id, member id and Raft term. If
+        ``work`` is a Promise (this project's lightweight future), the result is a Promise too.
         """
         return work.then(self._bound_fill) if isinstance(work, Promise) else self._fill_later(work)
 

@@ -67,9 +67,9 @@ class HealthPages:
         self.check_stats = HealthCheckStats()
 
     def pages_by_path(self) -> dict[str, PageHandler]:
-        """Return the page handlers by URL path.
+        """Return a mapping from URL path, such as /health, to the function that serves it.
 
-        Each check of /livez and /readyz also has its own path.
+        The individual health checks have paths too, such as /readyz/linearizable_read.
         """
         local = {"serializable_read": self._local_read}
         cluster: dict[str, HealthCheck] = {
@@ -158,7 +158,11 @@ async def _error_text(attempt: Awaitable[None]) -> str:
 
 
 def _check_pages(root: str, checks: Mapping[str, HealthCheck], counts: HealthCheckStats) -> dict[str, PageHandler]:
-    """Return a page at ``root`` that runs all ``checks``, and one page for each check."""
+    """Return the HTTP handlers of a group of health checks, by URL path.
+
+    The path ``root``, such as /readyz, runs all ``checks``. The path ``root/NAME`` runs only the
+    named check.
+    """
 
     async def all_checks_page(query: QueryParams) -> PageResponse:
         excluded = {*query.get("exclude", ())}  # unknown names are ignored

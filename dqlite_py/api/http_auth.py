@@ -52,11 +52,11 @@ class HttpAuthenticator:
     """
 
     def __init__(self, auth_service: AuthService, origins: Collection[str], hosts: Collection[str] = ()) -> None:
-        """Create an authenticator that accepts browser requests from the web origins in
-        ``origins``.
+        """Create an authenticator for HTTP requests.
 
-        The origin "*" lets any web page send read-only requests to etcd's JSON gateway, and nothing
-        else. ``hosts`` are this server's host names, in lower case.
+        ``origins`` lists the web origins whose pages may send requests from a browser. The entry
+        "*" has a limited meaning: any page may send read-only requests to etcd's JSON gateway.
+        ``hosts`` lists this server's own host names, in lower case.
         """
         self.auth_service = auth_service
         self._origins = frozenset(origins) - {"*"}
@@ -108,16 +108,18 @@ class HttpAuthenticator:
             self.reject_cross_origin(request)
 
     def _may_be_dns_rebinding(self, request: WebRequest) -> bool:
-        """Return whether a request with an Accept-Language header may come from a web page that
-        uses DNS rebinding.
+        """Return whether a request may come from a web page that uses DNS rebinding.
 
-        That is assumed if the request has no TLS, has no Sec-Fetch-Mode header, and names a host
-        that this server does not know.
+        Call this only for a request with an Accept-Language header, which suggests a browser. The
+        request is suspect if all of these hold:
 
-        A rebinding page seems to read from its own site, so the browser sends neither Origin nor,
-        without TLS, any Sec-Fetch header. Only Accept-Language then reveals the browser: a page
-        cannot remove that header, and few other programs send it. A page cannot add a Sec-Fetch
-        header either.
+        - It does not use TLS.
+        - It has no Sec-Fetch-Mode header.
+        - Its Host header names a host that this server does not know.
+
+        The browser treats a rebinding request as same-origin. It sends no Origin header and,
+        without TLS, no Sec-Fetch header. Only Accept-Language reveals the browser, because few
+        other programs send it. A page can neither remove that header nor add a Sec-Fetch header.
         """
         if request.secure or "sec-fetch-mode" in request.headers:
             return False
@@ -177,7 +179,10 @@ class HttpAuthenticator:
         return None
 
     def invalidate_login(self, request: WebRequest) -> bool:
-        """Drop the cached token for the request's password, and return whether there was one."""
+        """Drop the auth token that is cached for the request's user name and password.
+
+        Returns whether a token was cached.
+        """
         header = request.headers.get("authorization", "")
         digest = self._digest(header[len(BASIC_AUTH_PREFIX) :].strip())
         return (

@@ -9,9 +9,10 @@ JOIN_PATH_PREFIX = "/dqlite.v1.Join/"
 
 
 def join_routes(service: JoinService) -> list[Route]:
-    """Return the routes through which new servers join the cluster.
+    """Return the gRPC routes through which new servers join the cluster.
 
-    A learner serves them too, because the leader decides on each join.
+    Even a Raft learner may accept these calls, because the decision on each join is left to the
+    leader.
     """
     # No login is needed: a joiner proves that it knows the cluster token instead.
     return [

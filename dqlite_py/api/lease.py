@@ -22,8 +22,9 @@ RenewalResult = rpc.LeaseKeepAliveResponse | DqliteError
 
 
 class _PendingRenewal(NamedTuple):
-    """A lease renewal in flight, whose response must be sent after those of earlier requests on the
-    stream.
+    """A lease renewal that has been started, but whose response has not been sent yet.
+
+    The responses on a keep-alive stream must be sent in request order.
     """
 
     lease: int
@@ -42,7 +43,10 @@ class _PendingRenewal(NamedTuple):
 
 
 async def _completed_batches(renewals: asyncio.Queue[_PendingRenewal | None]) -> AsyncIterator[list[_PendingRenewal]]:
-    """Yield completed renewals in request order, batching those that are ready together."""
+    """Wait for the queued lease renewals, and yield them in request order as they complete.
+
+    Consecutive renewals that are already complete are yielded together in one list.
+    """
     ready: list[_PendingRenewal] = []
     while (renewal := await renewals.get()) is not None:
         if not renewal.renewed.done():
@@ -59,9 +63,9 @@ async def _completed_batches(renewals: asyncio.Queue[_PendingRenewal | None]) ->
 
 
 def run_without_auth(_call: CallContext, work: Callable[[Caller | None], Awaitable[Any]]) -> Awaitable[Any]:
-    """Run ``work`` without an authenticated user, by passing it None.
+    """Call ``work(None)``, where None means that there is no authenticated user.
 
-    This is the default for routes that are built without access checks.
+    Routes that are built without access checks use this function in place of authentication.
     """
     return work(None)
 
@@ -122,10 +126,9 @@ class _KeepAliveHandler:
 def routes(service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller = run_without_auth) -> list[Route]:
     """Return the routes of etcd's Lease service.
 
-    Errors that ``service`` raises pass through the handlers unchanged.
-
-    ``as_caller`` authenticates each renewal separately, because a keep-alive stream may outlive its
-    auth token.
+    Errors that ``service`` raises pass through the handlers unchanged. A keep-alive stream may
+    outlive its auth token. Its handler therefore calls the function ``as_caller`` to authenticate
+    the client again for each renewal.
     """
     keep_alive = _KeepAliveHandler(service, headers, as_caller).keep_alive
 

@@ -118,11 +118,12 @@ class ClientPortServer:
 
 
 def connection_limits(files: int, memory_bytes: int) -> ConnectionLimits:
-    """Return the limits on client connections for a process that may open ``files`` descriptors.
+    """Return the limits on client connections, given the process's resource limits.
 
-    Clients get at most a third of the descriptors. A replica that cannot open its own files stops,
-    so a connection flood would otherwise stop one member after another. Idle connections may also
-    take at most an eighth of ``memory_bytes``.
+    ``files`` is the number of file descriptors that the process may open. Clients get at most a
+    third of them. Without this limit, a flood of connections could use up all descriptors, and a
+    member stops when it cannot open its own files. Idle connections may also use at most an eighth
+    of ``memory_bytes``.
     """
     defaults = ConnectionLimits()
     connections = min(defaults.max_connections, files // 3, memory_bytes // 8 // IDLE_CONNECTION_BYTES)

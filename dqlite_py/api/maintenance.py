@@ -146,5 +146,5 @@ def _status_errors(leader_id: int, alarms: Collection[tuple[int, int]]) -> list[
 
 
 def _alarm_access(request: rpc.AlarmRequest) -> Access:
-    """Return an Alarm request's access level: any user may list, only root may change."""
+    """Return who may make an Alarm request: any user to list alarms, only root to change them."""
     return Access.ANY_USER if request.action == rpc.AlarmRequest.GET else Access.ROOT

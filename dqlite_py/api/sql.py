@@ -41,10 +41,10 @@ _REVOKED_IN_COMMIT: Final = (
 
 
 class _SqlHandlers:
-    """Handlers of the SQL service.
+    """The gRPC handlers of the SQL service.
 
-    They end a stream whose permission is revoked, and redact responses to users who may write but
-    not read.
+    They end a running stream if its user loses the necessary permission. For a user who may write
+    but not read, they remove rows and error details from the responses.
     """
 
     def __init__(self, service: SqlService, as_caller: RunAsCaller) -> None:

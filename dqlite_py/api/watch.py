@@ -88,12 +88,11 @@ class WatchAuthorizer:
             self._reason = _format_refusal(refusal)
 
     def denial_reason(self, request: rpc.WatchCreateRequest) -> str:
-        """Return etcd's error message if the client may not watch the requested keys, and otherwise
-        an empty string.
+        """Return why the client may not watch the requested keys, or an empty string if it may.
 
-        The permission is checked again even if ``authorize`` has accepted the request. The request
-        may have been queued since then, and a permission that was revoked in that time would
-        otherwise go unnoticed.
+        The reason is etcd's error message. The permission is checked again even if ``authorize``
+        has already accepted the request, because it may have been revoked while the request was
+        queued.
         """
         if request is self._last_request and self._reason:
             return self._reason

@@ -13,10 +13,11 @@ T = TypeVar("T")
 
 
 class PendingCall(Generic[T]):
-    """A replacement for ``concurrent.futures.Future`` that holds no lock in Python code.
+    """A lock-free future, through which another thread waits for a coroutine's result.
 
-    A signal handler that raises inside a method of ``Future`` can leave its lock held, and the
-    event loop then blocks on that lock for ever. This class uses only atomic operations.
+    ``concurrent.futures.Future`` is not safe here. If a signal handler raises inside one of its
+    methods, its lock can stay held, and the event loop then blocks for ever. This class uses only
+    atomic operations.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -53,7 +54,10 @@ class PendingCall(Generic[T]):
             self._finish(None)
 
     def add_done_callback(self, callback: Callable[[PendingCall[T]], object]) -> None:
-        """Call ``callback`` when the call has ended, on any thread and possibly more than once."""
+        """Register ``callback`` to be called when the coroutine has ended.
+
+        The callback may run on any thread, and may run more than once.
+        """
         self._callbacks.append(callback)
         if self._outcomes:
             callback(self)

@@ -59,9 +59,10 @@ class MemberThread:
         forks.register_fork_listener(self)
 
     def leave_behind(self) -> None:
-        """Mark the member as belonging to the parent process. Called in the child after a fork.
+        """Disown the embedded member in a child process after a fork.
 
-        The object is never freed in the child, so that the child does not close the member's files.
+        The member keeps running in the parent. The child never frees this object, because that
+        would close the member's files.
         """
         forks.leak_reference(self)
         self.is_in_parent_process = True
@@ -163,9 +164,9 @@ class MemberThread:
 
 
 async def _stop_at_exit(stop: asyncio.Event) -> None:
-    """Set the ``stop`` event once the program's main thread has ended.
+    """Wait until the program's main thread has ended, then set ``stop`` to stop the member.
 
-    Python waits for the member's thread before it exits, so the member must then stop by itself.
+    Python does not exit while the member's thread is running, so the program would otherwise hang.
     """
     while threading.main_thread().is_alive():  # noqa: ASYNC110 - it sets no event
         await asyncio.sleep(EXIT_POLL_S)

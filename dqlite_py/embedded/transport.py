@@ -38,11 +38,11 @@ MAX_QUEUED_REQUESTS: Final = 16  # the driver sends at most two at a time
 
 
 class InProcessStream:
-    """A streaming call to the member in this process. It is cancelled when garbage collected.
+    """A streaming call to the cluster member that runs in this process.
 
-    As with gRPC, interrupting ``send`` or ``receive`` also cancels the call. It is then unknown
-    whether the message was transferred, so continuing could match responses with the wrong
-    requests.
+    The call is cancelled when this object is garbage collected. As with gRPC, it is also cancelled
+    if ``send`` or ``receive`` is interrupted. An interrupted message may or may not have been
+    transferred, so later responses could be matched with the wrong requests.
     """
 
     handler_call: PendingCall[None] | None = None

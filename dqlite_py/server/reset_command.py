@@ -103,9 +103,9 @@ async def probe_other_members(
 ) -> list[MemberProbeResult]:
     """Try to connect to the other members, and return for each whether it is still running.
 
-    A member that is listed in ``--cluster-reset-ignore`` counts as unreachable if its address
-    accepts connections but the handshake fails. Raises InvalidSetting if that flag lists an unknown
-    member.
+    An address may accept the connection but fail the handshake. That normally counts as a sign of a
+    running member. For the members listed in ``--cluster-reset-ignore``, it counts as unreachable
+    instead. Raises InvalidSetting if that flag lists an unknown member.
     """
     assert datadir.identity is not None
     ids = {key: member.id for member in others for key in (member.name, f"{member.id:x}")}

@@ -190,11 +190,14 @@ def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbe
 
 
 def _can_catch_up(server: LogExtent, witness: LogExtent) -> bool:
-    """Return whether the witness's Raft log still has every entry that the server needs to catch
-    up.
+    """Return whether a server can catch up from the Raft log of a witness.
 
-    The result is also False if the server's last term is older than the term at the start of the
-    witness's log. The end of the server's log has then diverged.
+    A witness is a voter that stores the log but no databases. Catching up is impossible in two
+    cases:
+
+    - The server's log ends before the witness's log starts, so entries are missing.
+    - The server's last term is older than the term at the start of the witness's log, so the logs
+      have diverged.
     """
     return server.last_index >= witness.start_index and server.last_term >= witness.start_term
 

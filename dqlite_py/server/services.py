@@ -205,8 +205,10 @@ class ServerServices:
             await self.watch_hub.reauthorize_watchers()
 
     def _serve_members(self, membership: ClusterMembership) -> None:
-        """Build the services that manage membership: etcd's Cluster service, joining, responses to
-        servers that are not members yet, and automatic promotion of learners.
+        """Build the services that manage cluster membership.
+
+        They serve etcd's Cluster API, join requests, and other requests from servers that are not
+        members yet. They also promote learners automatically.
         """
         config, replica, random_bytes = self._config, self._replica, self._world.random.randbytes
         token = membership.token

@@ -86,11 +86,11 @@ class ServerTls:
     enrollment: EnrollmentService | None = None  # only with the certificates of install.sh
 
     def serve_enrollment(self, token: ClusterToken, member_info: RunningMemberInfo | None = None) -> None:
-        """Start serving enrollment requests, through which a machine that has only the cluster
-        ``token`` and no certificate yet can contact this member.
+        """Start serving enrollment requests, the first contact of a machine that wants to join.
 
-        ``member_info`` describes this member, and is None until the member is running. Does nothing
-        unless the server uses the certificates that install.sh creates.
+        Such a machine has no certificate yet, and authenticates with the cluster's secret
+        ``token``. ``member_info`` describes this member, and is None until the member is running.
+        Does nothing unless the server uses the certificates that install.sh creates.
         """
         if self.enrollment is not None:
             self.enrollment.token, self.enrollment.member_info = token, member_info
@@ -146,9 +146,12 @@ def _periodic_work(
 ) -> list[Callable[[], None]]:
     """Return the callbacks that the certificate renewal task runs periodically.
 
-    They close connections whose certificate was signed by a CA that is no longer trusted. The
-    service that enrolls new machines, if there is one, also runs these callbacks for its requests.
-    The list then includes a callback that resets that service's rate limit for audit logging.
+    Each TLS context that can be reloaded gets a callback. It closes connections whose certificate
+    was signed by a CA that is no longer trusted.
+
+    ``enrollment`` is the service that admits new machines, or None. If it is given, it receives the
+    same callbacks, and runs them before each of its responses. The returned list then has one more
+    callback, which resets the rate limit of that service's audit logging.
     """
     contexts = [clients] if peers is None else [clients, peers.server_context, peers.client_context]
     work = [context.close_untrusted for context in contexts if isinstance(context, ReloadingTlsContext)]

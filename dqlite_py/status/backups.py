@@ -20,7 +20,7 @@ REDACTED_DETAILS_HINT: Final = "the server's log, or `dqlite-py status` as the c
 class _Problem(NamedTuple):
     """A backup problem that one member reports.
 
-    Problems with the same ``summary`` are merged into one line of the status.
+    If several members report the same ``summary``, the cluster status shows it only once.
     """
 
     summary: str

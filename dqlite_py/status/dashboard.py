@@ -189,7 +189,8 @@ class ClusterDashboard:
     def _slow_calls(self) -> DashboardTile:
         """Return the dashboard tile that counts the slow requests of the last hour.
 
-        Its note names any member that started during that hour.
+        If a member started later than the others, the tile's caption says that its count covers
+        less time.
         """
         lines = {member_id: self._series(report, "slow_calls") for member_id, report in self._reports.items()}
         spans_s = {member_id: _span_s(line) for member_id, line in lines.items()}

@@ -34,9 +34,10 @@ def is_low_on_space(disk: DiskSpace) -> bool:
 
 
 def is_too_full_for_puts(disk: DiskSpace) -> bool:
-    """Return whether a disk is so full that etcd puts are refused.
+    """Return whether a member's disk is so full that the member refuses etcd puts.
 
-    A NOSPACE alarm of that member is then due to the disk.
+    If so, the member's NOSPACE alarm is attributed to the full disk rather than to the storage
+    quota.
     """
     return disk.available_bytes < _FULL_FACTOR * disk.keys_floor_bytes
 

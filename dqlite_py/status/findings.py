@@ -86,7 +86,10 @@ class ClusterView:
 
     @property
     def members(self) -> tuple[rpc_pb2.Member, ...]:
-        """The member list of the server with the highest term and applied index."""
+        """The cluster's members, according to the most up-to-date server that responded.
+
+        Servers are compared by Raft term, and then by applied index.
+        """
         with_members = [report for report in self.reports if report.members]
         newest = max(
             with_members, key=lambda report: (report.status.raftTerm, report.status.raftAppliedIndex), default=None
@@ -283,9 +286,11 @@ def _has_quorum(now: ClusterView) -> bool:
 def _is_available(now: ClusterView, member: rpc_pb2.Member) -> bool:
     """Return whether a member appears to be running.
 
-    A member that was queried must have responded. For any other member, the peer connections of the
-    responding servers decide. If they report nothing about it, the member counts as running if it
-    has ever started.
+    The first rule that applies decides:
+
+    - If the member's status was requested, the member must have responded.
+    - If other servers report on the member, one of them must be connected to it.
+    - Otherwise the member counts as running if it has ever started.
     """
     if _was_queried(now, member):
         return now.report_of(member.ID) is not None
@@ -421,10 +426,10 @@ def _unlisted(now: ClusterView) -> Iterator[Finding]:
 
 
 def _not_started(now: ClusterView) -> Iterator[Finding]:
-    """Yield a finding (a problem with its remedy) for each member that was added but has never
-    started.
+    """Yield a warning for each member that was added to the cluster but has never started.
 
-    A learner that awaits promotion is also reported, if its own status was not queried.
+    Also yields one for each learner that awaits promotion, unless the learner's own status was
+    requested.
     """
     for member in now.members:
         name = member_name(now, member.ID)
@@ -448,11 +453,10 @@ def _was_queried(now: ClusterView, member: rpc_pb2.Member) -> bool:
 
 
 def _behind(before: ClusterView, now: ClusterView) -> Iterator[Finding]:
-    """Yield a finding (a problem with its remedy) for each server that lags behind, and for each
-    learner that is ready for promotion.
+    """Yield a warning for each server that lags behind, and each learner that can be promoted.
 
-    ``before`` holds earlier status reports. A server lags if it has still not applied the entries
-    that were committed by then.
+    ``before`` holds the status reports from an earlier poll. A server lags if it has still not
+    applied the log entries that were already committed at that poll.
     """
     goal, newest = max_commit_index(before), max_commit_index(now)
     for report in now.reports:
@@ -539,10 +543,10 @@ def _alarm_remedy(kind: str, revision: int) -> str:
 
 
 def _unconnected(now: ClusterView) -> Iterator[Finding]:
-    """Yield a finding (a problem with its remedy) for each member that appears to be down, although
-    its own status was not queried.
+    """Yield a warning for each member to which no responding server has a peer connection.
 
-    The evidence is that none of the responding servers has a peer connection to it.
+    Such a member is probably down. This check covers only members whose own status was not
+    requested.
     """
     for member in now.members:
         seen = now.peer_observations(member.ID)
@@ -617,9 +621,9 @@ def _certificates(now: ClusterView, now_s: float) -> Iterator[Finding]:
 def needs_renewal(file: admin_pb2.DatedFile, now_s: float) -> bool:
     """Return whether a certificate or revocation list is due for renewal.
 
-    A certificate is due within 30 days of its expiry. A short-lived one is due only in the last
-    third of its lifetime, because it would otherwise always be due. Revocation lists are replaced
-    frequently, so they are due only once expired.
+    A certificate is due within 30 days of its expiry. That rule would make a short-lived
+    certificate due all the time, so such a certificate is due only in the last third of its
+    lifetime. Revocation lists are replaced frequently, so they are due only once expired.
     """
     if file.kind == "revocations":
         return file.ends_s < now_s

@@ -83,8 +83,8 @@ class OverviewCollector:
     async def _fetch_report(self, member_id: int) -> bytes | str:
         """Request a member's status report over the peer connection.
 
-        Returns the encoded report as bytes, or the reason for a failure as a string. The string is
-        empty if the member runs a release that does not support the request.
+        On success, returns the encoded report as bytes. On failure, returns the reason as a string.
+        An empty string means that the member's release is too old to support the request.
         """
         try:
             return await self._replica.call_member(member_id, REPORT_PEER_CALL, b"", REPORT_TIMEOUT_S)

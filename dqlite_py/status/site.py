@@ -32,11 +32,10 @@ if TYPE_CHECKING:
 
 
 def lazy_overview(replica: Replica) -> Callable[[bool], Awaitable[dict[str, Any]]]:
-    """Return a function that builds the cluster overview for `dqlite-py top`, importing the
-    necessary modules on first use.
+    """Return a function that builds the cluster overview for `dqlite-py top`.
 
-    The function's argument says whether to include backup locations and errors, which only the root
-    user may see.
+    The function imports the necessary modules on its first call. It takes one boolean argument:
+    whether to include backup locations and errors, which only the root user may see.
     """
 
     @cache

@@ -64,10 +64,10 @@ async def download_database(run: RouteCaller, request: pb.BackupRequest, scratch
 
 
 class _BackupBody:
-    """Writes the body of a backup response.
+    """Writes a database backup into the body of an HTTP response.
 
-    It can compress the body with gzip, and can change a SQLite file's header from WAL mode to
-    rollback journal mode.
+    On request, it compresses the backup with gzip. It can also mark a SQLite file as using a
+    rollback journal instead of WAL, by rewriting the file's header.
     """
 
     def __init__(self, response: BufferedResponse, scratch: RequestTempFiles, *, compress: bool, no_wal: bool) -> None:

@@ -74,11 +74,11 @@ class ChangeFeedHandler:
             await feed_writer.end(strip_error_prefix(refused.text), is_retryable=is_retryable)
 
     async def _follow(self, request: WebRequest, changes_request: pb.ChangesRequest, feed_writer: _FeedWriter) -> None:
-        """Log in, and stream the database's changes to the HTTP client. Raises GrpcError.
+        """Authenticate the HTTP client, and stream the database's row changes to it.
 
-        The login happens before this member catches up with the leader, so it may rely on outdated
-        users and roles. If the stream is refused for that reason before anything was sent, this
-        method logs in again and retries once.
+        The first login uses this member's copy of the users and roles, which may be stale. If stale
+        data causes a refusal before anything was sent, this method logs in again and retries once.
+        Raises GrpcError.
         """
         try:
             await self._dispatcher.run(self._route, await self._log_in(request), changes_request, feed_writer.send)

@@ -286,7 +286,10 @@ def _decompress(body: bytes, max_bytes: int) -> bytes:
 
 
 class _RequestContext(NamedTuple):
-    """One HTTP request with its options, its response, and a way to call routes as its user."""
+    """The state of one SQL-over-HTTP request: the request, its URL options and its response.
+
+    It also holds a function that calls this server's gRPC handlers with the client's credentials.
+    """
 
     request: WebRequest
     options: UrlOptions
@@ -309,10 +312,12 @@ class _RequestContext(NamedTuple):
 
 
 async def _respond(context: _RequestContext, count: int, run: Callable[[ResultsWriter], Awaitable[None]]) -> None:
-    """Send the HTTP response for a request with ``count`` SQL strings.
+    """Call ``run`` to execute a request's SQL and write the results, then finish the response.
 
-    ``run`` executes the SQL and writes the results. If it raises GrpcError after it has changed the
-    database or started the response, the remaining strings get that error as their result.
+    ``count`` is the number of SQL strings in the request; each needs one result. If ``run`` raises
+    GrpcError, the error normally propagates. That is no longer possible once the database may have
+    changed or the response has started. Each remaining SQL string then gets the error as its
+    result.
     """
     results = ResultsWriter(context.response, context.options)
     try:

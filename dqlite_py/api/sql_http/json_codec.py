@@ -82,10 +82,11 @@ def parse_statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Sta
 
 
 def parse_sql_body(body: bytes) -> Sequence[pb.Statement]:
-    """Split a body of plain SQL text into statements, each of which gets its own result.
+    """Split a request body of plain SQL text into statements, each of which gets its own result.
 
-    Text that contains transaction control, such as BEGIN, is returned unsplit as a single item. It
-    then stops at its first error instead of going on to COMMIT.
+    Text that contains transaction control, such as BEGIN, is not split, but returned as one item.
+    Execution of an item stops at the first error, so a COMMIT after a failed statement does not
+    run.
     """
     try:
         text = body.decode()
@@ -202,11 +203,11 @@ def _blob_to_array(value: Any, max_bytes: int = BLOB_ARRAY_CHUNK_BYTES) -> list[
 
 
 def expand_blob_arrays(text: bytes) -> Iterator[bytes]:
-    """Yield the JSON ``text`` in chunks, with its long blobs rewritten as arrays of byte values.
+    """Yield the JSON ``text`` in chunks, with long blobs converted to arrays of byte values.
 
-    The JSON encoder writes a long blob as a hex string behind a random marker, because building the
-    whole array at once would hold the GIL for too long. This function replaces those strings a
-    chunk at a time.
+    Encoding a long blob as an array in one step would hold the GIL for too long. The JSON encoder
+    therefore writes a placeholder: a string with a random prefix and the blob in hex. This function
+    converts those placeholders to arrays, one chunk at a time.
     """
     before, *rest = text.split(_LONG_BLOB_PREFIX)
     yield before

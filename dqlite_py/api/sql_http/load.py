@@ -137,11 +137,10 @@ class UploadedBody:
             yield text.strip()
 
     def _reserve(self, size_bytes: int) -> None:
-        """Count a long statement of the dump against the memory limit that all uploads share.
+        """Reserve ``size_bytes`` of memory for a long SQL statement in the uploaded dump.
 
-        Raises GrpcError if the limit is exceeded.
-
-        The reservation lasts until ``release_memory`` is called.
+        All uploads share one memory limit. Raises GrpcError if the reservation would exceed it. The
+        reservation lasts until ``release_memory`` is called.
         """
         if size_bytes <= _longest_bytes.get(self, _UNCOUNTED_BYTES):
             return
@@ -272,11 +271,10 @@ class DatabaseLoader:
 
     @asynccontextmanager
     async def _ensured_database(self) -> AsyncIterator[None]:
-        """A context manager for loading a file or dump, which first creates the target database if
-        it is missing.
+        """A context manager that creates the target database of an upload if it is missing.
 
-        If the load fails, a database that was created here is dropped again, unless a client has
-        written to it.
+        If the ``async with`` block fails, the newly created database is dropped again, unless a
+        client has written to it.
         """
         name = self._options.database
         is_created = not self._exists and await create_database(self._run, name)

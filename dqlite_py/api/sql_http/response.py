@@ -48,7 +48,7 @@ class BufferedResponse:
         self._content_type = content_type
 
     def buffer(self, data: bytes) -> bool:
-        """Append data to the buffer, and return whether the caller should now `flush`."""
+        """Append data to the response's buffer, and return whether it is full and needs a `flush`."""
         self._parts.append(data)
         self._buffered_bytes += len(data)
         return self._buffered_bytes > FLUSH_THRESHOLD_BYTES
@@ -94,10 +94,11 @@ class BufferedResponse:
         await self._response.write(body)
 
     async def send_refusal(self, refused: GrpcError) -> None:
-        """Send a gRPC error as the corresponding HTTP error status, for a request that changed
-        nothing.
+        """Send the HTTP error status that corresponds to a gRPC error.
 
-        If the response has already started, this raises BodyReadError to abort it.
+        Use this only if the request has not changed the database. If the response has already
+        started, the status cannot be sent, so this method aborts the response by raising
+        BodyReadError.
         """
         if self.has_started:
             raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, refused.text)  # aborts the response
@@ -141,10 +142,10 @@ class ResultsWriter:
         self._version = 0  # the newest version of the database that the request wrote or read
 
     def observe_version(self, version: int) -> None:
-        """Record the database version (a number that grows with each commit) that a statement wrote
-        or read.
+        """Record the database version that a statement wrote or read.
 
-        The highest version supplies rqlite's response fields "raft_index" and "sequence_number".
+        The version is a number that grows with each commit. The response reports the highest
+        recorded version in rqlite's fields "raft_index" and "sequence_number".
         """
         self._version = max(self._version, version)
 
@@ -217,14 +218,14 @@ class ResultsWriter:
         await self._response.end()
 
     async def end_with_refusal(self, refused: GrpcError, count: int) -> None:
-        """Finish the response after the gRPC error ``refused`` has stopped the request.
+        """Finish the HTTP response of a request that the gRPC error ``refused`` has stopped.
 
-        ``count`` is the number of SQL strings in the request. Each one that has no result yet gets
-        the error as its result.
+        There are two cases:
 
-        If the request has certainly not changed the database and the response has not started, the
-        error is re-raised instead. It then becomes an HTTP error status, after which some clients
-        retry on the next server.
+        - The database is certainly unchanged, and the response has not started. The error is
+          re-raised and becomes an HTTP error status. Some clients then retry on the next server.
+        - Otherwise, each SQL string that has no result yet gets the error as its result. ``count``
+          is the total number of SQL strings in the request.
         """
         is_unknown = self.writes_in_flight and is_outcome_unknown(refused)
         if not (is_unknown or self.has_written or self._response.has_started):

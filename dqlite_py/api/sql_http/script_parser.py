@@ -118,11 +118,10 @@ def _step(sql: str, parameters: Sequence[pb.Parameters], *, is_last: bool) -> Sc
 
 
 def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterator[ScriptStep]:
-    """Yield the statements of one SQL string, and distribute the string's positional values among
-    them.
+    """Pair each statement of a multi-statement SQL string with its positional parameters.
 
-    Each statement takes as many values as it has placeholders. If the totals differ, a single
-    failing step is yielded instead.
+    The statements take their parameters from ``values`` in order, one for each placeholder. If the
+    number of values is wrong, this yields only one item, which carries the error.
     """
     counts = [parse_placeholders(sql)[0] for sql in parts]
     if sum(counts) != len(values):
@@ -150,9 +149,10 @@ class TransactionNesting:
         return self._began or bool(self._savepoints)
 
     def apply(self, control: TransactionControl) -> pb.StatementError | None:
-        """Update the tracked state for a statement such as BEGIN, COMMIT or SAVEPOINT.
+        """Update the tracked transaction state for a statement such as BEGIN, COMMIT or SAVEPOINT.
 
-        Return SQLite's error if the statement is invalid in this state, else None.
+        Returns None if the statement is valid. Otherwise returns the error that SQLite would
+        report, for example for a COMMIT outside a transaction.
         """
         verb = control.verb
         if verb == "BEGIN":

@@ -374,8 +374,8 @@ class HttpScriptRunner:
     async def _commit(self, stream: bidi_call.InProcessBidiCall, results: int) -> None:
         """Commit the open transaction.
 
-        ``results`` is the number of results in the HTTP response that belong to this transaction.
-        If the commit times out, they are all reported as having an unknown outcome.
+        ``results`` is the number of entries that this transaction has in the HTTP response's array
+        of results. If the commit times out, each of those entries says that the outcome is unknown.
         """
         self._started_s = time.perf_counter()
         self._results.writes_in_flight = max(1, results)

@@ -63,14 +63,14 @@ class RouteCaller(Protocol):
 async def write_one(
     run: RouteCaller, options: UrlOptions, answer: BufferedResponse, statements: Sequence[pb.Statement]
 ) -> RouteCaller | None:
-    """Run a request that consists of one write statement, and send the response.
+    """The fast path for the most common HTTP request: a single write statement.
 
-    This is the fast path for the most common request.
+    Executes the statement through the function ``run``. If the write succeeds and returns no rows,
+    sends the HTTP response and returns None.
 
-    Returns None if the response was sent. If the write failed or returned rows, nothing is sent,
-    and the caller must fall back to the general code. The return value is then a replacement for
-    ``run``: its first call returns or raises the saved outcome, so that the write does not run
-    twice.
+    Otherwise nothing is sent, and the caller must handle the request on the general path. The write
+    must not run twice, so this function returns a wrapper to use there instead of ``run``. The
+    wrapper's first call replays the saved response or error. Later calls go to ``run``.
     """
     request = _request(statements, options, options.connection)
     outcome: pb.ExecuteResponse | GrpcError
@@ -143,13 +143,14 @@ class HttpStatementRunner:
 
     # --- writing ----------------------------------------------------------------------------
     async def write_each(self, statements: Sequence[pb.Statement]) -> None:
-        """Run writes as if each were its own transaction: one failure does not stop the rest.
+        """Run write statements as if each had its own transaction, continuing after failures.
 
-        For speed, the statements go to the leader as one batch. If a statement fails, the whole
-        batch is rolled back, and the statements that preceded the failed one are sent again. More
-        failures are then likely, so later batches ask the leader to continue after errors. Those
-        batches are also smaller, because a leader that runs an earlier release cannot continue
-        after an error.
+        For speed, the statements go to the leader as one batch. If a statement fails, the leader
+        rolls back the whole batch. The statements before the failed one are then sent again.
+
+        One failure makes more failures likely, so later batches ask the leader to continue after
+        errors. A leader that runs an earlier release cannot do that. Later batches are therefore
+        also smaller, which limits the repeated work.
         """
         if len(statements) == 1:
             await self.write_atomically(statements)
@@ -211,9 +212,9 @@ class HttpStatementRunner:
     ) -> pb.ExecuteResponse:
         """Run write statements on the leader with one Execute call, and return its response.
 
-        ``results`` is the number of results in the HTTP response that belong to this call, by
-        default one per statement. If the call times out, they are all reported as having an unknown
-        outcome.
+        ``results`` is the number of entries that these statements have in the HTTP response's array
+        of results. The default is one per statement. If the call times out, each of those entries
+        says that the outcome is unknown.
         """
         request = _request(statements, self._options, self.connection, each=each)
         self._results.writes_in_flight = results or len(statements)
@@ -369,12 +370,11 @@ class HttpStatementRunner:
 
     # --- databases --------------------------------------------------------------------------
     async def _call_creating_database(self, path: str, request: Any) -> Any:
-        """Call the gRPC method at ``path``.
+        """Call the gRPC method at ``path``, creating the request's database if it is missing.
 
-        If the database is missing and the request may create it, create it and retry.
-
-        A request that would fail on an empty database gets that error instead, and no database is
-        created.
+        The database is created only if the URL options allow that. The request is first tried on an
+        empty scratch database. If it fails there, that error response is returned, and no database
+        is created.
         """
         try:
             return await self._run(path, request)
@@ -387,10 +387,10 @@ class HttpStatementRunner:
 
 
 def require_creatable_database(refused: GrpcError, options: UrlOptions) -> None:
-    """Check that the error ``refused`` can be resolved by creating the database.
+    """Raise GrpcError unless a failed request may be retried after creating its database.
 
-    Returns normally if the database is missing and the URL options allow creating it. Otherwise
-    raises GrpcError.
+    That requires two things: the error ``refused`` says that the database does not exist, and the
+    URL options allow creating it.
     """
     if not isinstance(refused.__cause__, DatabaseNotFound):
         raise refused
