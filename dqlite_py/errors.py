@@ -69,9 +69,10 @@ class DamagedPage(CorruptFile):
 
 
 class DamagedTail(CorruptFile):
-    """The last batch of writes in the Raft log has a damaged header, not just a torn one.
+    """The last batch of writes in the Raft log has a corrupt header.
 
-    The batch may contain acknowledged entries or a vote, so the member must not start.
+    An interrupted write cannot explain the damage. The batch may contain acknowledged entries or a
+    vote, so the member must not start.
     """
 
 
@@ -123,10 +124,10 @@ class StartRefused(DqliteError):
 
 
 class DataOutOfStep(Fatal, StartRefused):
-    """This member's data conflicts with the rest of the cluster.
+    """This member's data conflicts with the data of the rest of the cluster.
 
-    The cause is that an old copy of a data directory was put back, here or on other members. This
-    is not a bug. The operator must act as ``reason`` describes.
+    This happens when a data directory was replaced by an old copy of itself, on this member or on
+    others. It is not a bug. ``reason`` tells the operator what to do.
     """
 
 
@@ -202,9 +203,9 @@ class SnapshotDamaged(OutcomeUnknown):
 class RequestRefused(DqliteError):
     """Base class of the errors for a request that was rejected and had no effect.
 
-    ``MAY_BE_STALE`` is true for a rejection that the leader decides from its applied state alone,
-    without committing a log entry. That state may be out of date. Such a request is therefore
-    retried once, after a read barrier has confirmed the leadership, before the error is returned.
+    A subclass sets ``MAY_BE_STALE`` if the leader decides that rejection from its local state,
+    without committing a log entry. That state may be out of date. After such an error, the server
+    confirms the leadership with a read barrier and retries the request once.
     """
 
     MAY_BE_STALE: ClassVar[bool] = False
@@ -278,9 +279,9 @@ class EmptyKey(RequestRefused):
 
 
 class KeyNotFound(RequestRefused):
-    """A put sets ignore_value or ignore_lease, but its key does not exist.
+    """A put sets ``ignore_value`` or ``ignore_lease``, but its key does not exist.
 
-    This is also the error for an operation of a Txn that contains no request.
+    The same error is used when a Txn contains an empty operation.
     """
 
 
@@ -325,7 +326,10 @@ class StreamedFilter(RequestRefused):
 
 
 class WatchCanceled(RequestRefused):
-    """A watch that a lock or election request waits on was rejected or cancelled."""
+    """A lock or election request failed, because its internal watch was rejected or cancelled.
+
+    Such a request uses a watch to wait for changes of the lock's or election's keys.
+    """
 
 
 class SessionExpired(RequestRefused):
@@ -472,17 +476,17 @@ class ReadInterrupted(DqliteError):
 
 
 class ReadOvertaken(RequestRefused):
-    """A long read was interrupted by concurrent writes, and the server has given up on it.
+    """A long read failed because concurrent writes interrupted it.
 
-    Either every retry was interrupted too, or the read cannot be retried because some of its rows
-    were already sent.
+    The server normally retries an interrupted read. It raises this error if every retry was
+    interrupted too, or if a retry is impossible because some rows were already sent to the client.
     """
 
 
 class ReadersBusy(DqliteError):
-    """An operation needs a database exclusively, but reads or a checkpoint are still running.
+    """An operation needs exclusive access to a database, but reads or a checkpoint are running.
 
-    The reads have been interrupted, so the caller should retry soon.
+    The running reads have been told to stop, so the caller should retry the operation soon.
     """
 
 

@@ -63,12 +63,14 @@ class Worker(Protocol):
         """
 
     def run_inline_if_idle(self, job: Callable[[], T]) -> asyncio.Future[T]:
-        """Run a very short ``job``, on the calling thread if the worker is idle. Return a future.
+        """Run a very short ``job`` on the calling thread if the worker is idle, or else queue it.
 
-        Use this for a job that takes well under a millisecond and rarely waits for the disk,
-        because a thread switch would take longer than the job. The worker is idle if all earlier
-        jobs have finished and their futures are done. The job may then run inline, and the returned
-        future is already done. Otherwise the job is queued as by ``run``.
+        Return a future for the job's result. If the job ran inline, the future is already done. The
+        worker is idle if all earlier jobs have finished and their futures are done. An
+        implementation may queue the job even then.
+
+        Use this for a job that takes well under a millisecond and rarely waits for the disk. A
+        thread switch would take longer than such a job.
         """
 
     def close(self) -> None:
@@ -196,10 +198,11 @@ class Stream(Protocol):
         """Queue bytes to be sent; never blocks."""
 
     async def receive(self, take: Callable[[bytes], None]) -> NoReturn:
-        """Call ``take`` with any buffered input, and then with each chunk as soon as it arrives.
+        """Pass all incoming bytes to the callback ``take``, until the stream ends.
 
-        Raises ``ConnectionError`` when the stream ends. If ``take`` raises, it is not called again
-        and its exception propagates.
+        ``take`` first gets any buffered input, and then each chunk as soon as it arrives. Raises
+        ``ConnectionError`` when the stream ends. If ``take`` raises, it is not called again and its
+        exception propagates.
         """
 
     def buffered_bytes(self) -> int:

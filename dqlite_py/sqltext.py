@@ -118,7 +118,10 @@ def is_complete(text: str) -> bool:
 
 
 def cache_by_sql(analyze: Callable[[str], T]) -> Callable[[str], T]:
-    """Decorate a function of SQL text with an LRU cache that skips very long texts."""
+    """Add an LRU cache to a function whose only argument is SQL text.
+
+    Very long texts are not cached.
+    """
     cached = lru_cache(MAX_CACHED_STATEMENTS)(analyze)
 
     @wraps(analyze)
@@ -135,10 +138,11 @@ def token_texts(sql: str) -> Iterator[str]:
 
 @cache_by_sql
 def statement_verb(sql: str) -> str:
-    """Return the keyword that gives a statement's type, in upper case; empty if there is none.
+    """Return the keyword that gives a statement's type, such as SELECT; empty if there is none.
 
-    After WITH, this is the keyword of the main statement. "ROLLBACK TO" counts as a verb of its
-    own, because it does not end the transaction.
+    The keyword is in upper case. For a statement that begins with WITH, it is the keyword of the
+    main statement. ``ROLLBACK TO`` is distinguished from ``ROLLBACK``, because it does not end the
+    transaction.
     """
     if plain := _PLAIN_VERB.match(sql):
         return plain[1].upper()
@@ -152,7 +156,10 @@ def statement_verb(sql: str) -> str:
 
 
 def _outer_words(sql: str) -> Iterator[str]:
-    """Yield the tokens outside of parentheses in upper case, without tokenizing what is inside."""
+    """Yield the tokens of ``sql`` that are outside of parentheses, in upper case.
+
+    The text inside parentheses is skipped without being tokenized.
+    """
     position = depth = 0
     while token := TOKEN.match(sql, position):
         word, position = token.group(), token.end()

@@ -28,12 +28,12 @@ RESTART_GRACE_S: Final = 6.0  # for servers that have responded before
 
 @contextmanager
 def monitor_first_connection(targets: Sequence[ServerTarget], give_up: Callable[[], None]) -> Iterator[None]:
-    """Monitor the SQL driver's first connection to a server during the ``with`` block.
+    """Abort the SQL driver's first connection in the ``with`` block if no server can respond.
 
     The driver keeps retrying, because a server may be starting or electing a leader. Meanwhile, a
-    thread prints a notice and probes the servers in ``targets``. If none of them can respond, the
-    thread calls ``give_up``, which must make the driver's call fail. The block then raises
-    CallRefused with a diagnosis for each server.
+    thread prints a "still trying" notice and probes the servers in ``targets``. If none of them can
+    respond, the thread calls ``give_up``, which must make the driver's call fail. The block then
+    raises CallRefused with a diagnosis for each server.
     """
     finished, began_s = threading.Event(), time.monotonic()
     obstacles: list[FailureDiagnosis] = []

@@ -86,8 +86,8 @@ RENEW_CERTIFICATE_ADVICE: Final = "put a new one into the files of --cert-file a
 class FailureDiagnosis:
     """The cause of failed calls to a server, and a remedy for the user.
 
-    ``cause`` and ``remedy`` are empty if unknown. ``is_permanent`` is true if the server's address
-    is wrong, so that retrying is pointless.
+    ``cause`` and ``remedy`` are empty if unknown. ``is_permanent`` is true if the user gave a wrong
+    address for the server, so that retrying is pointless.
     """
 
     cause: str = ""
@@ -216,10 +216,11 @@ def _diagnose_tls(target: ServerTarget) -> FailureDiagnosis:
 
 
 def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
-    """Check whether ``target`` is a peer port, a metrics port or another program's port.
+    """Check whether the user has given the address of a port that does not serve clients.
 
-    Return a diagnosis that says which, or an empty diagnosis if the port speaks HTTP/2, as a client
-    port does.
+    The port of ``target`` may be a peer port, a metrics port or another program's port. Return a
+    diagnosis that says which. The diagnosis is empty if the port speaks HTTP/2, as a client port
+    does.
     """
     with _opened(target, verify=False, protocol="h2") as stream:
         if _speaks_http2(stream):

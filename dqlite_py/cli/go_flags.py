@@ -70,10 +70,10 @@ def as_options(arguments: Sequence[str], is_switch: Mapping[str, bool]) -> list[
 
 
 def _remedy(word: str, options: Sequence[str], is_switch: Mapping[str, bool]) -> str:
-    """Return a hint for the error about ``word``, an argument that is neither a flag nor a value.
+    """Return a hint that helps the user to correct a stray command-line argument.
 
-    ``options`` are the flags that were parsed before ``word``. The hint is empty if the mistake is
-    not a common one.
+    ``word`` is that argument: it is neither a flag nor a flag's value. ``options`` are the flags
+    that were parsed before it. The hint is empty if the mistake is not a common one.
     """
     name, _, value = options[-1].removeprefix("--").partition("=") if options else ("", "", "")
     if is_switch.get(name) and word.lower() in ("true", "false"):

@@ -132,7 +132,7 @@ def membership_role(member: rpc_pb2.Member) -> str:
 
 
 def member_row(member: rpc_pb2.Member) -> dict[str, Any]:
-    """Return one member as a row of the JSON output."""
+    """Return the description of one cluster member as a dict, for JSON output."""
     return {
         "id": f"{member.ID:x}",
         "name": member.name,
@@ -208,7 +208,10 @@ def _explain(text: str) -> None:
 
 
 def _print(members: Sequence[rpc_pb2.Member], output: str, explanation: str = "") -> None:
-    """Print the members and, unless the output is JSON, an explanatory paragraph."""
+    """Print the cluster's members as a table, or as JSON if ``output`` is ``json``.
+
+    A table is followed by the paragraph ``explanation``, if one is given.
+    """
     if output == "json":
         print_rows([member_row(one) for one in members], output)
         return

@@ -40,9 +40,10 @@ def print_table(rows: Sequence[Mapping[str, Any]], *, optional: Collection[str] 
 
 
 def table_lines(rows: Sequence[Mapping[str, Any]], width: int, optional: Collection[str] = ()) -> Iterator[str]:
-    """Format ``rows`` as an aligned table that is ``width`` characters wide, and yield its lines.
+    """Format ``rows`` as an aligned table for ``width`` characters, and yield its lines.
 
-    See ``print_table`` for what happens to columns that do not fit.
+    A column named in ``optional`` is omitted if it does not fit. Any other column that does not fit
+    moves to separate lines below each row.
     """
     if not rows:
         return

@@ -72,11 +72,11 @@ def run_server(config_file: str | None = None, check_config: str | None = None, 
 
 
 def _run(config: ServerConfig, given: dict[str, Any], path: str | None, in_file: dict[str, Any]) -> int:
-    """Set up logging, do what ``config`` selects, and return the exit code.
+    """Set up logging, run the server in the configured mode, and return the exit code.
 
-    This runs a server, or runs a witness (a member that only votes), or performs
-    ``--cluster-reset``. ``given`` holds the command line's flags, ``path`` names the settings file,
-    if any, and ``in_file`` is that file's content.
+    The modes are a regular server, a witness (a member that only votes), and ``--cluster-reset``.
+    ``given`` holds the command line's flags. ``path`` names the settings file, if any, and
+    ``in_file`` is that file's content.
     """
     set_up_logging(config.observability)
     log.info("dqlite-py", extra={"version": PRODUCT_VERSION, "serves_etcd": SERVER_VERSION})
@@ -152,10 +152,10 @@ def _log_failure(task: asyncio.Future[None]) -> None:
 
 
 async def _exit_despite_statements(stop: asyncio.Event) -> None:
-    """Force the process to exit if an SQL statement is still running shortly after ``stop`` is set.
+    """Force the process to exit if a running SQL statement blocks the server's shutdown.
 
-    SQLite cannot interrupt every statement. Exiting loses no data, because every acknowledged write
-    is in the Raft log.
+    The statement gets a short grace period after the event ``stop`` is set. SQLite cannot interrupt
+    every statement. Exiting loses no data, because every acknowledged write is in the Raft log.
     """
     await stop.wait()
     await asyncio.sleep(ARCHIVE_FLUSH_DEADLINE_S + STATEMENT_EXIT_GRACE_S)
@@ -212,10 +212,11 @@ def _tune_gc_after_start() -> None:
 
 
 def find_stop_reason(error: BaseException) -> DqliteError | None:
-    """Return the expected error that explains why the server stopped, or None if it hit a bug.
+    """Return the operational error that stopped the server, or None if the cause was a bug.
 
-    An expected error is a StartRefused or a Fatal: either ``error`` itself, or a member of it if it
-    is an exception group. InvariantBroken counts as a bug, so that its traceback is printed.
+    Operational errors are StartRefused (the server cannot start) and Fatal (such as a disk
+    failure). If ``error`` is an exception group, its members are searched. InvariantBroken counts
+    as a bug, so that its traceback is printed.
     """
     if isinstance(error, BaseExceptionGroup):
         reasons = [find_stop_reason(inner) for inner in error.exceptions]
@@ -256,10 +257,10 @@ class ServerProcess:
             signal.signal(number, signal.SIG_IGN)
 
     async def notify_systemd_forever(self) -> None:
-        """Send the server's state to systemd periodically, until cancelled.
+        """Send the server's state and watchdog pings to systemd periodically, until cancelled.
 
-        This runs on the server's event loop, so the watchdog fires if the loop hangs. Each message
-        has the full state, so a lost one does no harm.
+        This runs on the server's event loop, so systemd's watchdog fires if the loop hangs. Each
+        message has the full state, so a lost message does no harm.
         """
         while self._manager.is_enabled:
             await asyncio.sleep(min(self._manager.watchdog_timeout_s / 2, NOTIFY_INTERVAL_S))
@@ -292,10 +293,11 @@ class ServerProcess:
         return f"{member} serves as {role}, {len(replica.members())} members"
 
     def etcd_activity(self) -> tuple[int, int] | None:
-        """Return etcd's current revision and this server's count of range requests.
+        """Return the current revision of the etcd keys, and this server's count of range requests.
 
-        The CPU throttle for SQL compares successive results to detect whether etcd clients are
-        active. Return None if the server has not opened its data yet.
+        The server limits the CPU time of SQL statements while etcd clients are active. It detects
+        that activity by comparing successive results of this method. Return None if the server has
+        not opened its data yet.
         """
         if self._server is None:
             return None

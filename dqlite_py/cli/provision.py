@@ -103,10 +103,10 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
 
 
 def _resume(directory: str) -> None:
-    """Fetch this machine's certificates, if install.sh could not because no server was reachable.
+    """Fetch this machine's TLS certificates, if install.sh could not reach a server to get them.
 
-    With --initial-cluster, wait for a server indefinitely. With --server, give up after
-    ``MAX_JOIN_ATTEMPTS``.
+    If install.sh was run with ``--initial-cluster``, retry indefinitely. If it was run with
+    ``--server``, give up after ``MAX_JOIN_ATTEMPTS``.
     """
     try:
         with open(os.path.join(directory, CERTIFICATES_PENDING_FILE)) as file:

@@ -120,10 +120,9 @@ def _call_error(error: Any, target: ServerTarget) -> ServerCallFailed:
 def call_first_available(targets: list[ServerTarget], request: Message) -> tuple[ServerTarget, Any]:
     """Send ``request`` to each server in turn until one succeeds.
 
-    Return that server and its response.
-
-    Use this only for idempotent requests. Raises CallRefused if all servers fail. The exception
-    then reports "connection refused" only if no server failed in a more informative way.
+    Return that server and its response. Use this only for idempotent requests. Raises CallRefused
+    if all servers fail. For the error message, any other failure is preferred to "connection
+    refused", which says the least.
     """
     refused: CallRefused | None = None
     for target in targets:

@@ -155,8 +155,8 @@ def _existing(path: str) -> str:
 def _require_known(words: tuple[str, ...]) -> None:
     """Raise UsageError if the arguments of ``service install`` contain an unknown flag.
 
-    Without this check, the mistake would show only when the server starts, at the end of the
-    installation.
+    Without this check, a mistyped flag would be noticed only at the end of the installation, when
+    the server starts.
     """
     known = [*_OWN_FLAGS, *(f"--{name}" for name in known_flags())]
     for word in words:

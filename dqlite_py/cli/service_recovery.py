@@ -185,10 +185,10 @@ def _settings_file(unit: SystemdUnit) -> str:
 
 
 def _settings(unit: SystemdUnit, flags: Sequence[str]) -> ServerConfig:
-    """Return the configuration that the systemd unit's server would have if started with ``flags``.
+    """Return the configuration that the systemd service's server would load from ``flags``.
 
-    This changes the process's working directory to the unit's, so that relative paths resolve as
-    they do for the service.
+    As a side effect, this process changes to the service's working directory. Relative paths then
+    resolve as they do for the service.
     """
     os.chdir(unit.working_directory)
     given = dict(flag.removeprefix("--").partition("=")[::2] for flag in flags)
@@ -207,10 +207,11 @@ def _is_generated(unit: SystemdUnit) -> bool:
 
 
 def _joining_settings(unit: SystemdUnit, server: str) -> ServerConfig:
-    """Return the configuration with which the service will join the cluster at the URLs ``server``.
+    """Return the configuration with which the systemd service will rejoin a cluster.
 
-    Raises StartRefused if the service would not join that cluster, and its settings cannot be
-    changed automatically.
+    ``server`` holds that cluster's URLs, separated by commas. If it is empty, the service's
+    configured URLs are used. Raises StartRefused if no URL is known. Also raises it if the user
+    must edit the service's settings, because install.sh did not generate them.
     """
     is_generated = _is_generated(unit)
     if server and is_generated:
@@ -229,12 +230,10 @@ def _joining_settings(unit: SystemdUnit, server: str) -> ServerConfig:
 
 
 def _require_other_cluster(config: ServerConfig) -> None:
-    """Check that this server can join the cluster that ``config`` names.
+    """Check that this server can leave its cluster for the cluster given by ``--server``.
 
-    Raises StartRefused if not.
-
-    That cluster must be reachable, must accept the configured token, and must differ from the
-    cluster that this server is already a member of.
+    The new cluster must be reachable and must accept the configured join token. Its cluster id must
+    differ from the id in this server's data directory. Raises StartRefused if a check fails.
     """
     if not config.join.token:
         raise StartRefused(reason="joining needs the cluster's token; set `token-file`")
@@ -285,8 +284,9 @@ def _set_aside(directory: Path) -> Path | None:
     """Move a member's files into a new subdirectory of its data directory, and return that path.
 
     Return None if there are no files. The data directory itself is not renamed, because it may be a
-    mount point. The token file moves first and the identity file last, so that a server refuses to
-    start if a crash interrupts the move. Raises DiskFailed.
+    mount point. The file with the join token moves first, and the file with the member's identity
+    moves last. If a crash interrupts the move, the server therefore refuses to start. Raises
+    DiskFailed.
     """
     partial, disk, aside = directory / _PARTIAL, OsDisk(), None
     if not (directory / LOCK_FILE).exists() and not (directory / IDENTITY_FILE).exists():

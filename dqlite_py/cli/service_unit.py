@@ -103,7 +103,11 @@ def _id_of(name: str, *, is_group: bool) -> int:
 
 
 def _split(words: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
-    """Return the program and the normalized flags of a server's command line."""
+    """Split the systemd unit's command line into the command and the server's flags.
+
+    The command ends with the word ``server``. The flags are normalized to ``--name=value``. Raises
+    StartRefused if the command line does not start a server, or is invalid.
+    """
     if "server" not in words:
         raise StartRefused(reason=f"ExecStart= of {SERVICE_NAME} does not run `dqlite-py server`")
     first_flag = words.index("server") + 1

@@ -71,9 +71,10 @@ TIMELINE_OPTION = click.option(
 
 
 def recovery_target_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Add --until, --revision and --timeline, which select a recovery point, to a command.
+    """Add the options for point-in-time recovery to a click command.
 
-    The command receives them as one ``RecoveryTarget``, in its argument ``point``.
+    The options are ``--until``, ``--revision`` and ``--timeline``. The command receives them as one
+    ``RecoveryTarget``, in its argument ``point``.
     """
 
     @wraps(function)

@@ -166,12 +166,12 @@ def _connect(database: str, targets: Sequence[ServerTarget]) -> Connection:
 
 
 def _upload(connection: Connection, path: str, saved: SavedDatabase, targets: Sequence[ServerTarget]) -> None:
-    """Upload the SQLite file ``path`` to the connection's database, with its saved settings.
+    """Restore the connection's database from the SQLite file ``path``, including its settings.
 
-    The settings are the size quota and the size limit of the change log. A new database gets its
-    settings first, so that the content arrives last, in one transaction. An interruption then
-    leaves at most an empty database, which the next attempt reuses. Raises SnapshotRefused and the
-    driver's errors.
+    The settings are the database's size quota and its ``PRAGMA change_log`` value, as the backup
+    recorded them. A new database gets its settings first. The content then arrives in one
+    transaction. An interruption therefore leaves at most an empty database, which the next attempt
+    reuses. Raises SnapshotRefused and the SQL driver's errors.
     """
     servers, name = connection.session.servers, connection.session.settings.database
     with monitor_first_connection(targets, servers.interrupt):

@@ -82,7 +82,7 @@ def _ca_notes(view: ClusterView) -> list[str]:
 def _poll_until_stable(
     view: ClusterView, refresh: Callable[[ClusterView], ClusterView]
 ) -> tuple[ClusterView, list[Finding]]:
-    """Query the servers repeatedly while a problem may be transient, such as during an election.
+    """Query the servers' status until transient problems, such as an election, have passed.
 
     Stop after ``TRANSIENT_GRACE_S`` at the latest. Return the last state of the cluster, and the
     problems found in it.

@@ -32,8 +32,9 @@ def survey_cluster(targets: Sequence[ServerTarget], tls: ClientTlsOptions, *, al
 
 
 def refresh_survey(view: ClusterView, tls: ClientTlsOptions, *, all_members: bool) -> ClusterView:
-    """Query the status of the servers that responded in ``view`` again; return the results.
+    """Repeat a status query of the cluster's servers, and return the new results.
 
+    ``view`` holds the previous results. Servers that were unreachable then are not queried again.
     If ``all_members`` is true, also query any members that have not been queried yet.
     """
     taken_s = time.monotonic()
@@ -45,10 +46,10 @@ def refresh_survey(view: ClusterView, tls: ClientTlsOptions, *, all_members: boo
 
 
 def _with_others(view: ClusterView, tls: ClientTlsOptions) -> ClusterView:
-    """Query the members that ``view`` lists but has no status for, and return the extended view.
+    """Query the status of the cluster's members that have not been queried yet.
 
-    ``view`` holds the results of the status queries so far. The step is repeated, because the new
-    responses may list further members.
+    ``view`` holds the responses so far, which include member lists. Return a view with the new
+    responses added. Members that appear only in the new responses are queried too.
     """
     for _ in range(MAX_DISCOVERY_ROUNDS):
         others = [
@@ -75,10 +76,10 @@ def _build_view(taken_s: float, queried: Iterable[ServerReport | UnreachableServ
 
 
 def _drop_port_advice(silence: UnreachableServer, listed: Collection[str]) -> UnreachableServer:
-    """Remove the "wrong port" advice for a server that accepts connections but hangs.
+    """Remove the "wrong port" advice from a timeout error if the port is known to be right.
 
-    The advice is removed only if the address is in ``listed``, the client addresses that members
-    advertise. The port is then known to be right.
+    ``silence`` describes a server that did not respond. Its port is known to be right if its
+    address is in ``listed``, the client addresses that the members advertise.
     """
     is_hanging = silence.reason == NO_RESPONSE_TEXT and str(silence.target) in listed
     return replace(silence, remedy="") if is_hanging else silence
@@ -144,7 +145,7 @@ def _describe(server: ServerConnection) -> admin_pb2.DescribeResponse | None:
 
 
 def _members(server: ServerConnection) -> tuple[rpc_pb2.Member, ...]:
-    """Return a server's member list, or nothing if it refuses the request."""
+    """Return the cluster's member list as one server reports it; empty if the request fails."""
     try:
         return tuple(server.call(rpc_pb2.MemberListRequest(linearizable=False)).members)
     except ServerCallFailed:

@@ -96,10 +96,10 @@ def rotate_command(data_dir: str, new_token: str | None, new_token_file: str | N
 
 
 def _warn_of_ca(path: Path, token: ClusterToken | None) -> None:
-    """Warn that rotating the cluster's token does not replace its CA.
+    """Warn that rotating the cluster's join token does not replace the cluster's CA.
 
-    A holder of the former token may have the CA's private key, and could still sign certificates.
-    Nothing is printed unless dqlite-py manages the CA.
+    Someone who had the old token may also have the CA's private key, and could still sign
+    certificates. Nothing is printed unless dqlite-py manages the CA.
     """
     names = common_names(str(path / PKI_DIRECTORY / CA_BUNDLE_FILE))
     if not any(map(is_managed_ca_name, names)):

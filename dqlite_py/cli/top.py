@@ -111,9 +111,10 @@ def render_overview(overview: Mapping[str, Any], width: int) -> Iterator[StyledL
 def _table(
     heads: Sequence[str], rows: Sequence[tuple[Sequence[str], Sequence[Mapping[str, Any]]]], width: int
 ) -> Iterator[StyledLine]:
-    """Yield the styled lines of a table for a terminal that is ``width`` characters wide.
+    """Yield the styled lines of a ``top`` table for a terminal of ``width`` characters.
 
-    If there is enough space, each row ends with a sparkline of its first metric over the last hour.
+    Each item of ``rows`` is a pair: the row's cells, and its metrics. If there is enough space, a
+    row ends with a sparkline that shows its first metric over the last hour.
     """
     texts = [[printable(cell.replace("\u202f", " ")) for cell in cells] for cells, _ in rows]
     full = [cells for cells in texts if len(cells) == len(heads)]

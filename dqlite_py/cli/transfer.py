@@ -58,7 +58,11 @@ def export_command() -> None:
 
 @contextmanager
 def _progress(rows: int, label: str) -> Iterator[ProgressCallback]:
-    """Show a progress bar for ``rows`` on standard error, if that is a terminal."""
+    """Show a progress bar for an import or export, and yield a function that advances it.
+
+    ``rows`` is the total number of steps. The bar appears on standard error, only if that is a
+    terminal.
+    """
     hidden = not sys.stderr.isatty()
     with click.progressbar(length=rows, label=label, file=sys.stderr, hidden=hidden, update_min_steps=1000) as bar:
         yield bar.update
@@ -219,8 +223,8 @@ def _import_etcd_snapshot(
 ) -> KeyspaceSummary:
     """Import an etcd snapshot into a new SQLite file of etcd keys in ``directory``.
 
-    If ``followed`` is a server, also import that server's later changes until the user presses
-    Ctrl-C.
+    ``followed`` is an optional running etcd server. If it is given, its changes since the snapshot
+    are imported too, until the user presses Ctrl-C.
     """
     with keyspace.create_keyspace(directory) as session:
         with source as bolt, _progress(2 * etcd_file.count_changes(bolt), "imported") as on_progress:

@@ -115,8 +115,8 @@ def _require_free_space(path: str) -> None:
 def _require_no_dangling_link(path: str) -> None:
     """Raise InvalidSetting if the data directory or an ancestor is a dangling symbolic link.
 
-    The link may lead to a disk that is not mounted. The server would then start as a new member
-    without its data.
+    Such a link may point to a disk that is not mounted. Without this check, the server would start
+    as a new member without its data.
     """
     link = os.path.abspath(path)
     while link != os.path.dirname(link):

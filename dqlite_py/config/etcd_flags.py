@@ -1,7 +1,8 @@
-"""etcd's flags and feature gates that have no effect here, each with the reason.
+"""The flags and feature gates of etcd that this server does not implement, with the reasons.
 
-Together with SETTINGS, these are all flags of etcd 3.5, 3.6 and 3.7. A flag that is set to etcd's
-default is accepted silently. A flag moves from here to SETTINGS when the server implements it.
+Together with the server's own settings (``SETTINGS``), they cover all flags of etcd 3.5, 3.6 and
+3.7. A flag that is set to etcd's default is accepted silently. When the server implements a flag,
+the flag moves from this module to ``SETTINGS``.
 """
 
 from __future__ import annotations
@@ -231,10 +232,10 @@ def _pairs(setting: str, value: Any) -> list[tuple[str, str]]:
 
 
 def flags_set_by_gates(gates: Mapping[str, bool]) -> dict[str, bool]:
-    """Translate etcd's feature gates into the boolean flags that they stand for, by flag name.
+    """Translate etcd's ``--feature-gates`` into the values of the equivalent boolean flags.
 
-    ``gates`` is the parsed value of ``--feature-gates``. A gate that is not listed takes the value
-    of the gate AllAlpha, if that is listed.
+    ``gates`` maps gate names to whether they are enabled. The result maps flag names to values.
+    etcd's special gate ``AllAlpha``, if given, is the default for gates that are not in ``gates``.
     """
     named = {gate: gates.get(gate, gates.get(ALL_ALPHA)) for gate in GATE_FLAGS}
     return {GATE_FLAGS[gate]: is_open for gate, is_open in named.items() if is_open is not None}

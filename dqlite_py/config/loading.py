@@ -122,12 +122,12 @@ def _idle_backup_settings(sources: SettingSources, values: Mapping[str, Any]) ->
 
 
 def _peer_urls_from_initial_cluster(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
-    """Derive this server's peer URLs from ``--initial-cluster``, if that lists several members.
+    """Derive this server's peer URL settings from its entry in ``--initial-cluster``.
 
-    Return the derived settings by flag name. This lets the same command line start every server.
-    Advertised URLs that were given explicitly, as in the output of ``etcdctl member add``, take
-    precedence. ``listens`` is true if ``--listen-peer-urls`` was given, and that setting is then
-    kept.
+    This lets the same command line start every server. Return the settings by flag name, or an
+    empty dict unless the flag lists this server and at least one other. An explicit
+    ``--initial-advertise-peer-urls`` takes precedence over the entry. The listen URLs are derived
+    too, unless ``listens`` says that the user gave ``--listen-peer-urls``.
     """
     listed = dict(values["initial-cluster"])
     if len(listed) < 2 or values["name"] not in listed:
@@ -165,10 +165,10 @@ def _peer_urls_for_joining(values: Mapping[str, Any], *, listens: bool) -> dict[
 
 
 def _peer_urls_from_last_start(data_dir: str) -> dict[str, Any]:
-    """Return the peer URL settings of the previous start, for a restart that gives none.
+    """Return the peer URL settings that this server used at its previous start, by flag name.
 
-    The first start may have derived its peer URLs from ``--server``, and a restart may omit that
-    flag.
+    This is for a restart without peer URL flags. The first start may have derived the URLs from
+    ``--server``, and a restart may omit that flag too.
     """
     urls = data_directory.last_peer_urls(data_dir)
     if not urls:
@@ -243,11 +243,15 @@ def _client_urls_at_peer_host(peer_urls: Sequence[str], listened: Sequence[str])
 
 
 def _advertised(values: Mapping[str, Any], setting: str, listened: str) -> tuple[str, ...]:
-    """Return the URLs to advertise: those given in ``setting``, or else the listen URLs.
+    """Return the client or peer URLs that this server advertises to others.
 
-    Others cannot dial a wildcard address such as 0.0.0.0, so falling back to one raises
-    InvalidSetting. An explicitly advertised wildcard is accepted, because etcd's examples for a
-    single server use one. It is rejected only as the peer URL of a server that has peers.
+    These are the value of the flag named by ``setting``. If that flag is not set, the listen URLs
+    in the flag named by ``listened`` are used.
+
+    Raises InvalidSetting if such a listen URL has a wildcard host such as 0.0.0.0, which others
+    cannot dial. An explicitly advertised wildcard is accepted, because etcd's single-server
+    examples use one. The exception is a peer URL in a cluster of several servers, where a wildcard
+    is always rejected.
     """
     given: tuple[str, ...] = values[setting]
     has_others = bool(values["server"]) or len(values["initial-cluster"]) > 1
@@ -363,11 +367,9 @@ def _require_both(cert_file: str, key_file: str, prefix: str) -> None:
 
 
 def _require_plain(urls: Sequence[str], port: TlsPort) -> None:
-    """Raise InvalidSetting if any of ``urls`` requires TLS.
+    """Raise InvalidSetting if a port without a certificate has a listen URL that requires TLS.
 
-    Called for a port without a certificate.
-
-    The error message is the same as etcd's.
+    ``urls`` are the listen URLs of ``port``. The error message is the same as etcd's.
     """
     for url in urls:
         if Endpoint.parse("listen-urls", url).uses_tls:

@@ -166,7 +166,10 @@ def integer_parser(low: int | None, high: int = MAX_INTEGER, *, zero: int = 0) -
 
 
 def integer_or_zero_parser(low: int) -> Callable[[str, Any], int]:
-    """Return a parser for integers of at least ``low``, and for 0, which selects a default."""
+    """Return a parser for an integer setting that must be either 0 or at least ``low``.
+
+    The value 0 stands for the setting's default, and is returned unchanged.
+    """
 
     def parse(setting: str, value: Any) -> int:
         return integer_parser(None)(setting, value) and integer_parser(low)(setting, value)
@@ -218,7 +221,10 @@ def parse_duration_s(text: str) -> float | None:
 
 
 def unsigned_duration_s(text: str) -> float | None:
-    """Parse a Go duration that has no sign, with no upper limit. Return None if it is invalid."""
+    """Parse an unsigned Go duration such as ``1h30m`` into seconds; return None if it is invalid.
+
+    Unlike Go, this function accepts durations of any length.
+    """
     if text == "0":
         return 0.0
     total_s, position = 0.0, 0

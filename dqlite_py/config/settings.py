@@ -72,10 +72,11 @@ class MemberConfig:
 
     @property
     def serves_only_local_clients(self) -> bool:
-        """Whether the member is reachable from other machines on its peer URLs only.
+        """Whether this member advertises a remote address to peers, but not to clients.
 
         This is the case if all advertised client URLs are loopback addresses or Unix sockets, and
-        no advertised peer URL is a loopback address.
+        no advertised peer URL is a loopback address. Only clients on the member's own machine can
+        then use its advertised URLs.
         """
         clients = [Endpoint.parse("", url) for url in self.advertise_client_urls]
         peers = [Endpoint.parse("", url) for url in self.advertise_peer_urls]
@@ -445,10 +446,11 @@ class MaintenanceConfig:
 
 @dataclass(frozen=True, slots=True)
 class TlsPort:
-    """The naming of the TLS flags of one port: the client port or the peer port.
+    """The words that distinguish the TLS flags of the client port from those of the peer port.
 
-    ``TlsConfig`` declares each TLS setting once, with placeholders in its flag name and help text.
-    This class holds the words for those placeholders, such as the flag prefix ``peer-``.
+    There is one instance per port. ``TlsConfig`` declares each TLS setting once, with placeholders
+    in its flag name and help text. An instance supplies the values for the placeholders, such as
+    the flag prefix ``peer-``.
     """
 
     name: str
@@ -632,7 +634,10 @@ def with_values(config: Any, values: Mapping[str, Any], port: TlsPort | None = N
 
 
 def _all_settings(config: Any, port: TlsPort | None = None) -> Iterator[Setting]:
-    """Yield the settings in ``config``, those of nested configs first."""
+    """Yield the declarations of all settings in the configuration dataclass ``config``.
+
+    The settings of nested dataclasses are included, and come first.
+    """
     for part, of in _parts(config).values():
         yield from _all_settings(part, of)
     yield from _declared(config, port).values()

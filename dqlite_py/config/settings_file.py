@@ -115,11 +115,11 @@ def _is_table(value: Any) -> bool:
 def _settings(
     settings: SettingsFile, entries: list[SettingsEntry], known: Iterable[str]
 ) -> Iterator[tuple[str, SettingsEntry]]:
-    """Yield (setting name, entry) for each entry of a settings file whose key is in ``known``.
+    """Match the entries of a settings file to the setting names in ``known``.
 
-    Case, dashes and underscores are ignored, so ``data_dir`` and ``Data-Dir`` both match data-dir.
-    An unknown key adds a warning to ``settings.notices``, or raises InvalidSetting if ignoring it
-    would be dangerous.
+    Yield a (setting name, entry) pair for each match. Case, dashes and underscores are ignored, so
+    ``data_dir`` and ``Data-Dir`` both match ``data-dir``. An unknown key adds a warning to
+    ``settings.notices``. If ignoring the key would be dangerous, InvalidSetting is raised instead.
     """
     names = {normalize_name(name): name for name in known}
     given = {names.get(normalize_name(entry.key)) for entry in entries}

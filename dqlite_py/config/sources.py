@@ -76,9 +76,11 @@ class SettingsFile(dict[str, Any]):
 class SettingSources:
     """Looks up settings in flags, environment variables and a file, with etcd's precedence.
 
-    A file that is not empty replaces the other sources, except for ``RECOVERY_ONLY_FLAGS`` on the
-    command line. Otherwise a flag overrides a variable, and DQLITE_PY_NAME overrides ETCD_NAME. The
-    keys of ``flags`` and ``file`` are flag names; a flag whose value is None was not given.
+    If the settings file is not empty, variables and flags are ignored. Only the disaster recovery
+    flags, such as ``--cluster-reset``, still apply then. Without a file, a flag overrides a
+    variable, and ``DQLITE_PY_*`` overrides ``ETCD_*``.
+
+    The keys of ``flags`` and ``file`` are flag names. A flag whose value is None was not given.
     """
 
     def __init__(self, flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]) -> None:

@@ -220,12 +220,13 @@ def export_keyspace(
 
 
 def _preserve_revision(session: apsw.Connection, warn: WarningCallback) -> None:
-    """Make sure that an etcd restored from the export starts at the current revision.
+    """Compact the exported history if etcd would otherwise restart at an older revision.
 
-    etcd does not store its current revision. It starts at the revision of the newest change or at
-    the compact revision, whichever is higher. Data imported from kine can be ahead of both, because
-    kine's bookkeeping rows use up revisions. In that case, this function compacts the history at
-    the current revision and calls ``warn``.
+    An etcd snapshot does not record the current revision. etcd uses the revision of the newest
+    change or the compact revision, whichever is higher. The current revision can be higher than
+    both after an import from kine (k3s's etcd emulation), whose bookkeeping rows consume revisions.
+    This function then compacts at the current revision, and reports the loss of history to
+    ``warn``.
     """
     revision = store.current_revision(session)
     compact_revision = store.get_meta(session, store.META_COMPACT_REVISION, 0)

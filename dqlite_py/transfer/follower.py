@@ -13,15 +13,17 @@ from dqlite_py.transfer.keyspace import KeyChange
 
 
 class WatchFollower:
-    """Adds the events of a watch on a running etcd to the imported copy of that etcd's keys.
+    """Keeps an imported copy of etcd's keys up to date with the running etcd.
 
-    The events keep their original revisions.
+    The caller watches that etcd and passes the events to this class. The events are stored with
+    their original revisions.
     """
 
     def __init__(self, session: apsw.Connection, compact_revision: int) -> None:
-        """Prepare to add watch events to ``session``, the SQLite database with the imported keys.
+        """Prepare to store etcd's watch events in ``session``, the SQLite database of an import.
 
-        ``keyspace.finish_import`` must not have run on it yet.
+        The import must still be in progress: ``keyspace.finish_import`` must not have been called
+        yet.
         """
         self._session = session
         self._first = compact_revision  # compaction may have removed the newest change
@@ -40,7 +42,7 @@ class WatchFollower:
         return {lease for lease in named if not leases.lease_exists(self._session, lease)}
 
     def add_lease(self, lease: int, ttl_s: int) -> None:
-        """Add a lease to the keyspace."""
+        """Add an etcd lease, with its TTL in seconds, to the imported data."""
         leases.insert_lease(self._session, lease, ttl_s)
 
     def apply_events(self, events: Iterable[kv_pb2.Event]) -> None:

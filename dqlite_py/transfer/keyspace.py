@@ -64,7 +64,10 @@ def change_from(pair: kv_pb2.KeyValue, main: int, sub: int, *, is_deletion: bool
 
 
 class KeyspaceSummary(NamedTuple):
-    """The key count, lease count and revisions of a keyspace."""
+    """Statistics of imported or exported etcd data.
+
+    They are the numbers of keys and leases, the current revision and the compact revision.
+    """
 
     keys: int
     leases: int
@@ -154,9 +157,11 @@ def verify_changes(session: apsw.Connection, expected: Iterable[KeyChange], on_p
 
 
 def finish_import(session: apsw.Connection, revision: int, compact_revision: int) -> KeyspaceSummary:
-    """Complete an import: attach keys to their leases, and compact at ``compact_revision``.
+    """Complete an import of etcd data into ``session``, and return statistics of the result.
 
-    The current revision is set to ``revision``, unless the newest imported change is later.
+    Keys are attached to their leases, and the history is compacted at ``compact_revision``. The
+    current revision becomes ``revision`` or the revision of the newest imported change, whichever
+    is higher.
     """
     revision = max(revision, store.current_revision(session))
     with session:
@@ -182,7 +187,10 @@ def newest_change_revision(session: apsw.Connection) -> int:
 
 
 def summarize(session: apsw.Connection) -> KeyspaceSummary:
-    """Return the key count, lease count and revisions of a keyspace."""
+    """Return statistics of the etcd data in ``session``.
+
+    They are the numbers of keys and leases, the current revision and the compact revision.
+    """
     return KeyspaceSummary(
         store.count_keys(session, b"\0", store.OPEN_RANGE_END, store.UNBOUNDED_ID),
         len(leases.load_leases(session)),
@@ -231,14 +239,15 @@ def read_leases(session: apsw.Connection) -> list[tuple[int, int]]:
 
 
 def count_changes(session: apsw.Connection) -> int:
-    """Return the number of key changes in a keyspace."""
+    """Return the number of puts and deletions in the etcd key history stored in ``session``."""
     return int(session.execute("SELECT COUNT(*) FROM revisions").get)
 
 
 def with_periodic_sync(path: str, on_progress: ProgressCallback) -> ProgressCallback:
-    """Wrap a progress callback so that it also fsyncs the file at ``path`` periodically.
+    """Wrap a progress callback so that it also fsyncs the output file ``path`` periodically.
 
-    A single large fsync at the end would stall the Raft log writes of a server on the same disk.
+    Otherwise one large fsync would be needed at the end. That could stall the Raft log writes of a
+    server that uses the same disk.
     """
     rows = 0
 

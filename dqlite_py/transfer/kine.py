@@ -154,10 +154,11 @@ def _key(name: bytes) -> bytes:
 
 
 def _split_version(stored: bytes) -> tuple[int, bytes]:
-    """Split kine's stored form of the etcd key ``compact_rev_key`` into (version, value).
+    """Decode the value that kine stores for the etcd key ``compact_rev_key``.
 
-    kube-apiserver writes this key, and kine stores it as ``VERSION|VALUE``. Older versions of kine
-    stored only the version; the value is then "0".
+    kube-apiserver uses this key to coordinate compactions. kine (k3s's etcd emulation) stores the
+    key's etcd version and its value together, as ``VERSION|VALUE``. Return the pair (version,
+    value). Older kine releases stored only ``VERSION``, and the returned value is then "0".
     """
     version, bar, value = stored.partition(b"|")
     return int(version) if version.isdigit() else 0, value if bar else b"0"
@@ -186,10 +187,12 @@ class ExportedRow(NamedTuple):
 def split_revisions(session: apsw.Connection) -> int:
     """Rewrite etcd's key history so that each revision changes only one key, as kine requires.
 
-    Return the resulting compact revision. If one revision deleted several keys, as when a lease
-    expires, the history is compacted up to and including that revision. If one revision put several
-    keys, all history is compacted, and all but one of those puts move to new revisions at the end.
-    Kubernetes never puts several keys in one revision.
+    Return the resulting compact revision. There are two cases:
+
+    - A revision deleted several keys, as when a lease expires. The history is compacted up to and
+      including that revision.
+    - A revision put several keys, which Kubernetes never does. All history is compacted. One put
+      keeps its revision, and each of the others gets a new revision after the current one.
     """
     if store.find_key(session, APISERVER_COMPACT_KEY, store.UNBOUNDED_ID, with_value=False) is not None:
         raise TransferRefused(reason=f"kine keeps {APISERVER_COMPACT_KEY.decode()} for itself: delete that key")

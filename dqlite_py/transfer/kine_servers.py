@@ -38,8 +38,9 @@ class _ServerTable:
     def __init__(self, name: str, connection: Any, row_name: str, schema: str, unbuffered: Callable[[], Any]) -> None:
         """Check the columns of kine's table, and read its row count and revision numbers.
 
-        ``row_name`` is the SQL expression for a key's name as bytes, and ``schema`` is the SQL
-        expression for the current schema. ``unbuffered`` returns a cursor that streams rows. Raises
+        Three arguments adapt the queries to PostgreSQL or MySQL. ``row_name`` is an SQL expression
+        that selects a key's name as bytes. ``schema`` is an SQL expression for the current schema.
+        ``unbuffered`` is a function that returns a cursor which streams rows. Raises
         TransferRefused if the table is missing.
         """
         self.name = name

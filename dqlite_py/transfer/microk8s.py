@@ -140,7 +140,11 @@ def _count_frames(path: str) -> int | None:
 
 
 def _tls_context(cluster: DqliteCluster) -> ssl.SSLContext:
-    """Return a context that presents the cluster's certificate and trusts only that one."""
+    """Return a TLS context for connecting to the servers of Canonical's dqlite.
+
+    All servers of such a cluster share one certificate. The context presents that certificate, and
+    trusts no other.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False  # the shared certificate names only the first node
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

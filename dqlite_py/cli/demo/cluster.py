@@ -60,7 +60,11 @@ class DemoClient:
         return response.kvs[0].value.decode() if response.kvs else None
 
     def get_prefix(self, prefix: str, *, local: bool = False) -> dict[str, str]:
-        """Read all keys under ``prefix`` at one revision; ``local`` makes the read serializable."""
+        """Read all keys under ``prefix`` at one revision.
+
+        With ``local``, the server uses its own data without consulting the leader (a serializable
+        read).
+        """
         values: dict[str, str] = {}
         key, end, revision = prefix.encode(), prefix_end(prefix), 0
         while True:
@@ -344,7 +348,10 @@ class LoadResult:
 
     @property
     def failover_pause_s(self) -> float:
-        """Seconds from killing the leader until the first put sent after the kill was acknowledged."""
+        """Seconds for which writes were unavailable after the demo killed the leader.
+
+        Only puts sent after the kill count. The pause ends when the first of them is acknowledged.
+        """
         return self.recovered_s - self.killed_s
 
 

@@ -60,9 +60,10 @@ class WriteBatch:
 
 
 def format_error_location(number: int, work: str | WriteBatch) -> str:
-    """Return text such as "line 7" or "lines 7 to 9" that says where in the input ``work`` failed.
+    """Return the location of a failed statement or batch, as "line 7" or "lines 7 to 9".
 
-    ``work`` is a batch of statements, or a single statement that starts on line ``number``.
+    If ``work`` is a single statement, ``number`` is the input line on which it starts. A batch
+    records its own line numbers.
     """
     return work.error_location if isinstance(work, WriteBatch) else f"line {number}"
 

@@ -46,9 +46,10 @@ def escape_formula(cell: str) -> str:
 
 
 def unescape_formula(cell: str) -> str:
-    """Remove the leading apostrophe that keeps a spreadsheet from running a cell as a formula.
+    """Remove the apostrophe that a CSV export puts before a cell that looks like a formula.
 
-    This reverses ``escape_formula``. Other cells are unchanged.
+    The apostrophe keeps spreadsheets from running the cell. This function reverses
+    ``escape_formula``. Other cells are unchanged.
     """
     return cell[1:] if HAS_FORMULA_ESCAPE.match(cell) else cell
 
@@ -142,7 +143,11 @@ def normalize_decimal_comma(cell: str, separator: str) -> str:
 
 
 def coerce_rows(rows: Iterator[list[str]], types: Sequence[str], separator: str) -> Iterator[list[str | None]]:
-    """Yield rows padded or cut to the table's columns. An empty numeric cell becomes NULL."""
+    """Yield CSV rows converted for insertion into a table with the column types ``types``.
+
+    Each row is padded or truncated to the number of columns. An empty cell in a numeric column
+    becomes NULL.
+    """
     numeric = [NUMERIC_TYPE_PATTERN.search(one) is not None for one in types]
     for row in rows:
         cells = row[: len(types)] + [""] * (len(types) - len(row))
@@ -185,7 +190,7 @@ def detect_encoding(prefix: bytes) -> str:
 def _lines(
     path: str, encoding: str, separator: str, on_progress: Callable[[int], Any] = lambda _: None
 ) -> Iterator[list[str]]:
-    """Yield the cells of each line that is not empty."""
+    """Parse the CSV file ``path``, and yield each non-empty row as a list of cells."""
     csv.field_size_limit(MAX_CELL_CHARACTERS)
     with open(path, "rb") as raw, TextIOWrapper(raw, encoding, newline="") as text:
         above = len(re.findall(r"\Asep=.\s*\Z", text.readline()))  # Excel's separator hint
@@ -237,7 +242,10 @@ def _is_heading(path: str, first: Sequence[str], columns: Sequence[str]) -> bool
 
 
 def _infer_types(sheet: CsvFile) -> list[str]:
-    """Infer the column types, and check that no line has too many cells."""
+    """Return the SQL type of each column of a CSV file: INTEGER, REAL or TEXT.
+
+    Raises ClickException if a row has more cells than there are columns.
+    """
     width = len(sheet.column_names)
     integers, reals, seen = [True] * width, [True] * width, [False] * width
     # The decimal separators seen in each column.

@@ -100,9 +100,9 @@ def restore_database(shell: SqlShell, path: str) -> None:
 
 
 def run_sql_file(shell: SqlShell, path: str) -> None:
-    """Run the statements of a file as one transaction, streaming them if the file is large.
+    """Run the statements of an SQL file as one transaction, streaming them if the file is large.
 
-    A file that contains BEGIN, COMMIT or SAVEPOINT controls its own transactions.
+    If the file contains BEGIN, COMMIT or SAVEPOINT, the shell adds no transaction of its own.
     """
     with open(path, "rb") as raw:
         require_text(path, raw.read(len(SQLITE_MAGIC)))

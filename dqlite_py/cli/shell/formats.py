@@ -1,8 +1,9 @@
-"""Output formats for query results. Each yields lines, so a result need not fit in memory.
+"""Output formats for the query results of the SQL shell.
 
-``OUTPUT_MODES`` holds the formats that ``--mode`` selects. ``SQLITE3_MODES`` holds those of the
-sqlite3 shell's flags, such as ``-csv``. Other programs parse that output, so it leaves values
-unchanged and has no header row unless one is requested.
+Each format yields lines, so a result need not fit in memory. ``OUTPUT_MODES`` holds the formats
+that ``--mode`` selects. ``SQLITE3_MODES`` holds the formats that imitate the sqlite3 shell's flags,
+such as ``-csv``. These imitations are meant to be parsed by programs. They leave values unchanged,
+and print a header row only on request.
 """
 
 from __future__ import annotations
@@ -71,8 +72,8 @@ def format_csv(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -
 def format_sqlite3_csv(names: Sequence[str], rows: Iterator[ResultRow], heading: bool) -> Iterator[str]:
     """Yield the rows as CSV lines, quoted as by the sqlite3 shell's ``-csv``.
 
-    A column name that a spreadsheet would run as a formula is escaped. Values are not escaped in
-    that way.
+    Column names are escaped if a spreadsheet would run them as formulas. Values get no such
+    protection.
     """
     for cells in chain([tuple(map(escape_formula, names))] if heading else (), rows):
         yield ",".join("" if one is None else _in_quotes(format_value(one)) for one in cells)
@@ -102,7 +103,10 @@ def _object(values: dict[str, Any]) -> str:
 
 
 def format_name_value_lines(names: Sequence[str], rows: Iterator[ResultRow], _heading: bool) -> Iterator[str]:
-    """Yield a line for each value, ``name = value``, and an empty one between rows."""
+    """Yield query results with one line per column, in the form ``name = value``.
+
+    An empty line separates the rows.
+    """
     width = max(map(display_width, names))
     for number, row in enumerate(rows):
         if number:

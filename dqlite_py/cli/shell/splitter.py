@@ -14,10 +14,11 @@ TRANSACTION_VERBS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "
 
 
 def first_transaction(text: str) -> list[str]:
-    """Return the statements in the first transaction of the SQL script ``text``, for a dry run.
+    """Return the statements in the first transaction of the SQL script ``text``.
 
-    Return an empty list if the script enables a pragma that changes how statements behave. The dry
-    run does not apply pragmas, so it could then reject valid SQL.
+    The shell tests these statements on an empty local database before it creates a new database for
+    the script. That test does not apply pragmas. If the script enables a pragma that changes how
+    statements behave, the test could reject valid SQL, so the result is an empty list.
     """
     parts = [part for part in sqltext.split_statements(text) if sqltext.statement_verb(part)]
     pragmas = [parse_pragma(part) for part in parts if sqltext.statement_verb(part) == "PRAGMA"]
@@ -32,9 +33,10 @@ def first_transaction(text: str) -> list[str]:
 
 
 def leading_statements(texts: Iterable[tuple[int, str]], characters: int) -> str:
-    """Return the beginning of a script as one string of whole statements.
+    """Return the first statements of an SQL script, joined into one string.
 
-    Statements are taken from ``texts`` until their total length is at least ``characters``.
+    ``texts`` yields (line number, statement) pairs. Whole statements are taken until their total
+    length is at least ``characters``.
     """
     taken = []
     for _, text in texts:
@@ -53,13 +55,14 @@ _SPACE: Final = re.compile(r"\s*+\Z")
 
 
 class SingleStatement(str):
-    """Text that is exactly one SQL statement, and never a dot command."""
+    """A string that the SQL shell treats as exactly one SQL statement, never as a dot command."""
 
 
 def split_input(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
     """Split input lines into dot commands and SQL statements, and yield each with its line number.
 
-    INPUT_PAUSE, the marker for a pause in the input, is passed through.
+    ``lines`` may contain the marker INPUT_PAUSE, which means that no more input is available yet.
+    The marker is yielded unchanged.
     """
     splitter, number = _Splitter(), 0
     for line in lines:

@@ -142,12 +142,11 @@ class SqlShell:
                 raise ScriptAborted(str(error)) from None
 
     def dry_run_if_pending(self, text: str) -> None:
-        """Try out SQL locally, before creating the database requested with ``--create``.
+        """Test SQL on an empty local database before ``--create`` creates the real database.
 
-        The first transaction of ``text`` runs on an empty database, and OperationalError is raised
-        if it fails. This avoids creating a database for statements that then fail. The statements
-        count as one transaction unless they begin or end transactions themselves. Does nothing if
-        the database already exists.
+        This avoids creating a database for statements that then fail. Only the first transaction of
+        ``text`` is tested. Without explicit transaction statements, that is all of ``text``. Raises
+        OperationalError if the test fails. Does nothing if no database is waiting to be created.
         """
         first = first_transaction(text) if self._pending_database else []
         if first:
@@ -230,7 +229,7 @@ class SqlShell:
         return monitor_connection_loss(self._targets, current_servers)
 
     def run_input(self, text: str | WriteBatch, command: Callable[[SqlShell, str], Any]) -> None:
-        """Run one unit of input: a dot command, a batch, or a sequence of statements."""
+        """Run one input item: a dot command, SQL text, or a batch of write statements."""
         with self.monitor_servers():
             if isinstance(text, WriteBatch):
                 self._run_batch(text)
