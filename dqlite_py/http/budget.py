@@ -33,12 +33,11 @@ class RequestMemoryBudget:
         self._tenant_holders: dict[BudgetHolder, None] = {}
 
     def reserve(self, size_bytes: int, holder: BudgetHolder) -> bool:
-        """Reserve ``size_bytes`` for the request ``holder``; fail older requests to make space.
+        """Reserve ``size_bytes`` of the memory budget for the incomplete request ``holder``.
 
-        A negative size releases bytes.
-
-        Returns False if ``holder`` itself would be the next request to fail. Nothing is reserved
-        then, and the caller must still release what ``holder`` reserved earlier.
+        If the budget is used up, older requests are failed to make space. A negative size releases
+        bytes. Returns False if ``holder`` itself would be the next request to fail. Nothing is
+        reserved then, and the caller must still release what ``holder`` reserved earlier.
         """
         while size_bytes > self.available_bytes:
             has_other_tenants = len(self._tenant_holders) > (holder in self._tenant_holders)
@@ -62,11 +61,12 @@ class RequestMemoryBudget:
 
 
 class UnreadInput:
-    """Counts received bytes that no handler has read yet against the request memory budget.
+    """Accounts for the memory of received bytes that no request handler has read yet.
 
-    An example is a request body that waits for a password check. Small amounts are not counted.
-    ``abort`` is called when the budget needs the memory back, and must end the request or
-    connection that holds the input.
+    An example is a request body that waits for a password check. The bytes count against the
+    server's memory budget for incomplete requests, unless the amount is small. ``abort`` is called
+    when the budget needs the memory back. It must end the request or connection that holds the
+    input.
     """
 
     __slots__ = ("_abort", "_budget", "_charged_bytes")

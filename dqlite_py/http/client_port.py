@@ -315,8 +315,8 @@ class TlsHandshakeProtocol(asyncio.Protocol):
 class ProtocolDetector(asyncio.Protocol):
     """Detects a connection's HTTP version from its first bytes, and starts the matching server.
 
-    On a TLS port, ``handshake`` is the protocol that ran the TLS handshake. The detector replaces
-    that protocol in the registry of open connections.
+    On a TLS port, ``handshake`` is the asyncio protocol object that ran the TLS handshake. The
+    detector takes its place in the registry of open connections.
     """
 
     has_made_request = False
@@ -398,10 +398,11 @@ class ProtocolDetector(asyncio.Protocol):
 
 
 class _Http1Adapter:
-    """Gives an HTTP/1.1 connection the interface with which the listener manages connections.
+    """Wraps an HTTP/1.1 connection so that the server can manage it like any other connection.
 
-    That interface is ``ServedConnection``. The adapter also receives the connection's events, to
-    update the metrics and the registry of open connections.
+    The adapter implements ``ServedConnection``, the interface for closing connections and checking
+    timeouts. It also receives the connection's events, to update the metrics and the registry of
+    open connections.
     """
 
     def __init__(self, port: ClientPort, secure: bool) -> None:

@@ -55,12 +55,14 @@ class ServedConnection(Protocol):
 class ConnectionLimits:
     """Limits on the number of client connections and on the memory of their unsent responses.
 
-    At the limit per IP address, a new connection replaces the oldest connection that has never made
-    a request, or else the one that has been idle longest. So a client that holds unused connections
-    cannot lock out other clients behind the same address.
+    When an IP address is at its limit, a new connection from it replaces an existing one. The
+    server closes the oldest connection that has never made a request, or else the one that has been
+    idle longest. A client that holds unused connections thus cannot lock out other clients behind
+    the same address.
 
-    Tenants (SQL users or databases) have a lower priority. At the total or the per-address limit,
-    the tenant with the most connections loses one before any other client is rejected.
+    Tenants (SQL users or databases) have a lower priority than other clients. At the total or the
+    per-address limit, the server closes a tenant's connection rather than reject a new client. It
+    chooses the tenant with the most connections.
     """
 
     max_connections: int = 10_000
@@ -94,12 +96,11 @@ class _AddressConnections:
             del self.used[connection]
 
     def count_unused(self) -> int:
-        """Return the number of connections that have never made a request.
+        """Return how many connections from this client address have never made a request.
 
-        It may be an overestimate.
-
-        To avoid a linear search during a flood, only the oldest entries of ``unused`` are checked.
-        Those that have made a request by now move to ``used``.
+        The result may be too high. To avoid a linear search during a flood, the check starts at the
+        oldest entry of ``unused`` and stops at the first one that is still unused. The entries
+        before that one move to ``used``.
         """
         while self.unused and (oldest := next(iter(self.unused))).has_made_request:
             del self.unused[oldest]
@@ -107,10 +108,10 @@ class _AddressConnections:
         return len(self.unused)
 
     def longest_idle(self) -> ServedConnection | None:
-        """Return the connection to close at the connection limit, or None if all are busy.
+        """Choose which connection to close when this client address is at its connection limit.
 
-        That is the oldest connection that has never made a request, or else the one that has been
-        idle longest.
+        Returns the oldest connection that has never made a request, or else the one that has been
+        idle longest. Returns None if all are busy.
         """
         if self.count_unused():
             return next(iter(self.unused))
@@ -119,15 +120,13 @@ class _AddressConnections:
 
 
 class ResponseBackpressure:
-    """Delays the read requests of clients that are slow to receive their unary gRPC responses.
+    """Delays the database reads of clients that are slow to receive their unary gRPC responses.
 
     All clients together may have ``max_bytes`` of queued responses. No client is paused below that
     total, because a connection may belong to a proxy with many users, and one stalled response must
-    not delay the others.
-
-    Above the total, each client that has queued more than an equal share is paused. A client
-    resumes when its queued bytes fall to half of its share, or when the total falls to half of
-    ``max_bytes``.
+    not delay the others. Above the total, each client that has queued more than an equal share is
+    paused. A client resumes when its queued bytes fall to half of its share, or when the total
+    falls to half of ``max_bytes``.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -138,9 +137,10 @@ class ResponseBackpressure:
         self.pause_count = 0  # how often a client was paused
 
     def set_backlog(self, client: ClientState, size_bytes: int) -> None:
-        """Record the bytes of a client's queued unary responses; pause or resume its requests.
+        """Record how many bytes of unary gRPC responses are waiting to be sent to a client.
 
-        Pass 0 when the client disconnects.
+        Depending on the amount, this pauses or resumes the client's read requests. Pass 0 when the
+        client disconnects.
         """
         backlogs = self._bytes_by_client
         before_bytes = backlogs.pop(client, 0)
@@ -224,9 +224,10 @@ class ConnectionRegistry:
         return True
 
     def _evict_one(self, tenant_connections: dict[ServedConnection, int]) -> None:
-        """Close one connection of a tenant (an SQL user or database) to make space for another.
+        """Close one connection of a tenant (an SQL user or database) to make space for a new one.
 
-        The oldest idle connection is chosen, or the oldest of all if none is idle.
+        This closes the tenant's oldest idle connection. If none is idle, it closes the tenant's
+        oldest connection.
         """
         idle = (one for one in tenant_connections if one.idle_since_s is not None)
         victim = next(idle, None) or next(iter(tenant_connections))
@@ -294,11 +295,11 @@ class ConnectionRegistry:
     ) -> None:
         """Record a connection's unsent response bytes, and enforce the memory limits on them.
 
-        ``unary_backlog_bytes`` is the part that belongs to unary responses. A client that never
-        opens its flow-control window forces the server to hold every response, so its read requests
-        may be paused; see ``ResponseBackpressure``. If the total still exceeds the limit, the
-        connection with the most unsent bytes is closed. Tenants (SQL clients) have smaller limits
-        of their own.
+        A client that never opens its flow-control window forces the server to hold every response.
+        The server first pauses the read requests of such a client, based on
+        ``unary_backlog_bytes``, the unsent bytes of unary gRPC responses. If the total of all
+        connections still exceeds the limit, the connection with the most unsent bytes is closed.
+        Tenants (SQL clients) have smaller limits of their own.
         """
         self._set_unsent(connection, unsent_bytes)
         if self.unsent_bytes > self._limits.max_unsent_bytes:

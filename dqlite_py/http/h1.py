@@ -138,7 +138,8 @@ class Http1Protocol(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Buffer bytes from the client.
 
-        If an SQL client sent a large chunk, pause reading so that others run first.
+        After a large chunk from an SQL client, stop reading from the socket until a later event
+        loop iteration. An upload then does not delay other clients.
         """
         self._transport.on_data(data)
         tenant = self.client.tenant
@@ -241,10 +242,11 @@ class Http1Protocol(asyncio.Protocol):
         return reusable
 
     async def _wait_for_tenant_share(self, share: TenantLoopShare) -> None:
-        """Delay an SQL request if SQL clients have used up their event loop time budget.
+        """Delay an SQL request if SQL clients have used up their time in this event loop iteration.
 
-        Requests are delayed only while non-SQL clients are active. For a non-SQL client, this only
-        records the time of the request.
+        SQL requests are delayed only while non-SQL clients are active. A request from a non-SQL
+        client is never delayed: this method only records its time, to know that such clients are
+        active.
         """
         now_s = asyncio.get_running_loop().time()
         if self.client.tenant is None:
@@ -560,11 +562,12 @@ class BufferedTransport:
             raise asyncio.CancelledError
 
     async def linger_before_close(self, *, unread: bool) -> None:
-        """Half-close and discard input for a short time, so that the client can read the response.
+        """Before closing the socket, give the client a short time to read the last response.
 
-        Closing a socket with ``unread`` input makes the kernel send a reset, which destroys
-        responses in flight. Where half-closing is impossible, as with TLS, this waits only if there
-        is unread input.
+        This half-closes the connection and discards further input. Closing a socket with unread
+        input would make the kernel send a TCP reset, which destroys responses in flight. Where
+        half-closing is impossible, as with TLS, this waits only if ``unread`` says that input
+        remains.
         """
         if self._ended:
             return

@@ -386,10 +386,11 @@ class H2Protocol(asyncio.Protocol):
         self.schedule_flush()  # nothing to write, but the count of unsent bytes must be updated
 
     def on_ping_ack(self, payload: bytes) -> None:
-        """Send the final GOAWAY of a graceful shutdown once the shutdown PING is acknowledged.
+        """Handle a PING acknowledgement; during a graceful shutdown, send the final GOAWAY.
 
-        That PING followed a first GOAWAY, so every stream that the client opened before it saw the
-        first GOAWAY has arrived by now.
+        A graceful shutdown sends a first GOAWAY and then a PING. The acknowledgement of that PING
+        proves that the client has seen the GOAWAY. All streams that the client opened earlier have
+        therefore arrived.
         """
         if payload == SHUTDOWN_PING and self._is_closing:
             for stream in list(self.connection.streams.values()):
@@ -409,8 +410,8 @@ class H2Protocol(asyncio.Protocol):
     def _close_after_flush(self, transport: asyncio.Transport) -> None:
         """Close the connection once its output is written.
 
-        Where useful, the socket first stays open briefly and discards input, so that a TCP reset
-        does not destroy output that the peer has not read yet.
+        The socket may first stay open briefly while the server discards its input. Closing with
+        unread input would cause a TCP reset, which destroys output that the peer has not read yet.
         """
         if self._skips_linger or transport.is_closing():
             transport.close()

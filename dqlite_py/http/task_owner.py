@@ -48,21 +48,23 @@ class TaskOwner:
         return task
 
     def watch_promise(self, promise: Promise[Any], on_done: Callable[[Promise[Any]], None]) -> None:
-        """Call ``on_done(promise)`` in the event loop iteration after the promise is resolved.
+        """Call ``on_done(promise)`` soon after ``promise``, a lightweight future, completes.
 
-        The callbacks of all promises resolved in one iteration run as one batch. The code that
-        resolves them can run the batch sooner with ``Promise.flush_callbacks``. ``close`` cancels
-        the promise.
+        The callbacks of all promises that complete in one event loop iteration run as one batch in
+        the next iteration. The code that completes the promises can run the batch sooner with
+        ``Promise.flush_callbacks``. Closing this ``TaskOwner`` cancels the promise.
         """
         self._promises[promise] = on_done
         promise.flush_callbacks = self._deliver_callback
         promise.add_done_callback(self._on_resolved_callback)
 
     def call_after_delivery(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` at the end of the batch of promise callbacks that is running now.
+        """Call ``callback`` after the current batch of completed requests has been handled.
 
-        This lets a connection send the responses of a whole batch in one write. If no batch is
-        running, ``callback`` is called in the next event loop iteration.
+        Requests that complete in the same event loop iteration have their completion callbacks run
+        as one batch. Waiting for the end of the batch lets a connection send all of their responses
+        in one write. If no batch is running, ``callback`` is called in the next event loop
+        iteration.
         """
         if self._after_delivery is None:
             self._loop.call_soon(callback)

@@ -32,10 +32,12 @@ class TenantLoopShare(LoopShare):
         self.backlogged: set[object] = set()  # connections with much unprocessed input
 
     def is_contended(self, now_s: float) -> bool:
-        """Return whether SQL clients must give way to other clients, and set their time budget.
+        """Return whether SQL clients must give way to other clients on the event loop.
 
-        If many SQL connections have a backlog of unprocessed input, the result is False and they
-        keep the larger budget, because that input takes memory.
+        That is the case if a non-SQL client has made a request recently. As a side effect, this
+        sets the time that SQL clients may use per event loop iteration: short if the result is
+        True, longer otherwise. The result is always False while many SQL connections have
+        unprocessed input, because that input takes memory.
         """
         are_others_active = now_s - self.last_non_tenant_request_s < CONTENDED_FOR_S
         contended = are_others_active and len(self.backlogged) <= MAX_BACKLOGGED_CONNECTIONS
@@ -55,7 +57,10 @@ class UsageByTenant(Generic[C]):
         self._sums: dict[str, int] = {}
 
     def set_usage(self, tenant: str, connection: C, amount: int) -> None:
-        """Set a connection's tracked amount, such as its unsent bytes; 0 removes the connection."""
+        """Record how much of a resource a tenant's connection uses, such as unsent bytes.
+
+        A tenant is an SQL user or database. An amount of 0 removes the connection.
+        """
         amounts = self._amounts.setdefault(tenant, {})
         change = amount - amounts.pop(connection, 0)
         self.total += change
@@ -66,10 +71,11 @@ class UsageByTenant(Generic[C]):
             del self._amounts[tenant], self._sums[tenant]
 
     def largest_tenant_usage(self) -> dict[C, int]:
-        """Find the tenant (SQL user or database) with the largest total usage.
+        """Return the per-connection usage of the tenant that uses the most of a resource.
 
-        Returns a mapping from each of its connections to that connection's amount, such as its
-        unsent bytes. The mapping is empty if there are no tenants.
+        A tenant is an SQL user or database, and the resource may be unsent bytes, for example. The
+        result maps each of that tenant's connections to its amount. It is empty if there are no
+        tenants.
         """
         if not self._sums:
             return {}

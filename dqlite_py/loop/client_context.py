@@ -22,10 +22,10 @@ UNIDENTIFIED_TENANT = "unidentified"
 
 
 class AuthCheckClient:
-    """A placeholder for the current client during the reads that check its permissions.
+    """A placeholder client to which the server attributes the database reads of permission checks.
 
-    The server pauses the reads of a client that is slow to receive responses. Permission checks
-    must not wait, so they are attributed to this placeholder, which is never paused.
+    The server pauses the read requests of a client that is slow to receive responses. Permission
+    checks must not wait, so they run as this placeholder, which is never paused.
     """
 
 
@@ -60,11 +60,15 @@ class ClientState:
                 self.on_tenant(tenant)
 
     def call_when_resumed(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once, when the client's paused reads may continue or it disconnects."""
+        """Call ``callback`` once, when the client's read requests may run again or it disconnects.
+
+        The server pauses a client's read requests while too many responses are waiting to be sent
+        to it.
+        """
         self._resume_callbacks.append(callback)
 
     def resume_reads(self) -> None:
-        """End the backpressure on this client, and start the reads that were waiting."""
+        """Start the client's read requests that were paused because it received responses slowly."""
         self.reads_paused = False
         callbacks, self._resume_callbacks = self._resume_callbacks, []
         for callback in callbacks:
@@ -91,5 +95,5 @@ def bypass_backpressure() -> Iterator[None]:
 
 
 def is_backpressured(client: object | None) -> bool:
-    """Return whether ``client`` must receive its queued responses before its reads may run."""
+    """Return whether ``client`` has so many unsent responses that its read requests must wait."""
     return isinstance(client, ClientState) and client.reads_paused

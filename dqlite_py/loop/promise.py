@@ -50,10 +50,11 @@ class Promise(Generic[T]):
         return changed
 
     def retry_on(self, errors: tuple[type[BaseException], ...], retry: Callable[[], Awaitable[T]]) -> None:
-        """Register ``retry()`` to supply the result if the promise fails with one of ``errors``.
+        """Register a fallback that supplies the result if the promise fails with one of ``errors``.
 
-        ``retry`` runs only when the promise is awaited. Code that uses a callback must check
-        ``needs_retry``.
+        The fallback is the async function ``retry``. It runs only when the promise is awaited. Code
+        that uses a callback instead of awaiting must check ``needs_retry``, and await the promise
+        if that is True.
         """
         self._retry_errors = errors
         self._retry = retry

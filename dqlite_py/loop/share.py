@@ -17,11 +17,9 @@ class LoopShare:
     """Limits tenants (SQL users or databases) to ``budget_s`` seconds per event loop iteration.
 
     Further work is deferred to later iterations, round-robin across tenants. Everything else on the
-    loop therefore waits for at most the budget plus one work item, however much is queued. While
-    ``TENANT_THROTTLE`` slows tenants down because the loop lags, a pause also follows each used-up
-    budget.
-
-    Use it only on the event loop.
+    loop therefore waits for at most the budget plus one work item, however much is queued. If the
+    event loop lags, ``TENANT_THROTTLE`` also adds a pause each time the budget is used up. Use this
+    class only on the event loop.
     """
 
     def __init__(self, budget_s: float) -> None:

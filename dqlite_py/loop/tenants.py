@@ -16,7 +16,7 @@ _USER_FACTOR: Final = 2
 
 
 class Tenant(NamedTuple):
-    """The user and database to which SQL work is charged, for quotas and fair scheduling.
+    """The user and database that SQL work belongs to, for quotas and fair scheduling.
 
     ``user`` is empty if authentication is disabled.
     """
@@ -26,7 +26,10 @@ class Tenant(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The key for fair scheduling: ``user NAME``, or ``database NAME`` if there is no user."""
+        """The name under which the scheduler groups this tenant's SQL work.
+
+        It is ``user NAME``, or ``database NAME`` if there is no user.
+        """
         return f"user {self.user}" if self.user else f"database {self.database}"
 
 
@@ -36,11 +39,13 @@ CURRENT_TENANT: ContextVar[Tenant | None] = ContextVar("tenant", default=None)
 
 @contextmanager
 def charged_to(tenant: Tenant) -> Iterator[None]:
-    """Charge the work in the ``with`` block, and the tasks that it starts, to ``tenant``.
+    """Attribute the work in the ``with`` block to ``tenant``, for quotas and fair scheduling.
 
-    A tenant is an SQL user and database. Keep the block narrow: a read of shared state inside it,
-    such as the users and roles, would queue behind the tenant's queries and delay every client that
-    needs the result.
+    A tenant is an SQL user and database. Tasks that the block starts are attributed to the tenant
+    too.
+
+    Keep the block narrow, and do not read shared state in it, such as the users and roles. Such a
+    read would queue behind the tenant's queries, and delay every client that needs its result.
     """
     token = CURRENT_TENANT.set(tenant)
     try:
@@ -115,9 +120,10 @@ class FairQuota:
             pass
 
     def _grant_next(self, tenant: Tenant) -> bool:
-        """Grant the oldest waiting request of ``tenant``; return False if it must still wait.
+        """Give quota to the oldest waiting request of ``tenant`` (an SQL user and database).
 
-        After a grant, the tenant moves to the end of the round-robin order.
+        Returns False if the request must still wait. After a grant, the tenant moves to the end of
+        the round-robin order.
         """
         queue = self._waiters[tenant]
         amount, granted = queue[0]

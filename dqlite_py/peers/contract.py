@@ -76,7 +76,7 @@ class PeerIdentity:
 class PeerInfo:
     """The versions and URLs that an authenticated peer sent in its handshake.
 
-    A peer that speaks protocol version 2 sends no such details.
+    A peer that speaks version 2 of the peer protocol sends no such details.
     """
 
     protocol_version: int  # the highest that both sides support
@@ -128,9 +128,10 @@ class PeerCounters:
 
     @property
     def min_round_trip_s(self) -> float:
-        """The minimum of the last ten round-trip times; 0 until there are ten.
+        """The lowest of the last ten round-trip times to the peer, in seconds.
 
-        The larger samples include waits for the CPU, for a retransmission, or behind queued data.
+        It is 0 until there are ten samples. The minimum is used because larger samples include
+        waits for the CPU, for a retransmission, or behind queued data.
         """
         last = self.last_round_trips_s
         return min(last) if len(last) == RTT_SAMPLE_COUNT else 0.0
@@ -163,14 +164,16 @@ class PeerHandler(Protocol):
         """
 
     def on_input_drained(self) -> None:
-        """Called after all frames of one read have been delivered, to process them as a batch."""
+        """Called after all frames from one socket read have been delivered to the handler.
+
+        The handler can then process those messages as one batch.
+        """
 
     def on_call(self, from_id: int, method: str, payload: bytes) -> PeerCallResult:
-        """Serve an RPC from a peer; this may be an ``async def``.
+        """Serve an RPC from a peer. The implementation may be an ``async def``.
 
-        A DqliteError is raised at the caller.
-
-        Any other exception, and any Fatal, goes to ``on_error``, and the caller gets PeerFailed.
+        If it raises a DqliteError, the calling peer receives that error. Fatal errors and all other
+        exceptions are passed to ``on_error`` instead, and the calling peer receives PeerFailed.
         """
 
     def on_unreachable(self, member_id: int) -> None:
@@ -187,9 +190,9 @@ class PeerHandler(Protocol):
         """
 
     def is_removed(self, member_id: int) -> bool:
-        """Return whether this member id was removed from the cluster.
+        """Return whether the member with this id was removed from the cluster.
 
-        The handshake then notifies it.
+        If so, the transport notifies that member of its removal during the handshake.
         """
 
     def on_removed_from_cluster(self, member_id: int) -> None:

@@ -81,7 +81,10 @@ class FrameSplitter:
         self._needed_bytes = LENGTH_PREFIX_BYTES  # buffer size at which parsing can continue
 
     def feed(self, data: bytes, on_frame: Callable[[bytes], None]) -> None:
-        """Pass each body that ``data`` completes to ``on_frame``; FrameError if one is too long."""
+        """Add received bytes, and call ``on_frame`` with the body of each complete frame.
+
+        Raises FrameError if a frame exceeds the size limit.
+        """
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed_bytes:
@@ -116,9 +119,10 @@ def _too_long(length: int, limit_bytes: int) -> FrameError:
 
 
 async def read_frame_body(stream: Stream, limit_bytes: int, prefix: bytes = b"") -> bytes:
-    """Read the next frame and return its body. ``prefix`` is the part of its length already read.
+    """Read the next length-prefixed frame from ``stream``, and return its body.
 
-    Raises FrameError, without reading the body, if it exceeds ``limit_bytes``. Raises
+    ``prefix`` holds any bytes of the length field that the caller has already read. Raises
+    FrameError, without reading the body, if the body exceeds ``limit_bytes``. Raises
     ConnectionError if the stream ends.
     """
     (length,) = _length.unpack(prefix + await stream.read_exactly(LENGTH_PREFIX_BYTES - len(prefix)))
@@ -187,7 +191,7 @@ def decode_message(content: list[Any]) -> Message:
 
 
 def encode_failure(call_id: int, error: DqliteError) -> bytes:
-    """Return the FAILURE frame that makes a call raise ``error`` at its caller."""
+    """Return the frame that reports a failed RPC to the calling member, which raises ``error``."""
     try:
         return encode_frame([FrameKind.FAILURE.value, call_id, to_wire(error)])
     except (TypeError, OverflowError):
@@ -316,10 +320,10 @@ class SendQueue:
         return is_congested and method.startswith(limits.bulk_methods)
 
     def put(self, frame: bytes, *, soon: bool = True) -> bool:
-        """Queue a frame; return False, and do nothing, if the queue is full.
+        """Queue a frame for sending; return False, and do nothing, if the queue is full.
 
-        Frames are sent in order. If ``soon`` is False, the caller must flush the transport in this
-        event loop iteration.
+        Frames are sent in order, by default in the next event loop iteration. With ``soon=False``,
+        no write is scheduled, and the caller must flush the transport in this iteration.
         """
         frames, limits = self._frames, self._limits
         unsent_bytes = self._unsent_bytes + len(frame)

@@ -60,10 +60,10 @@ _ACCEPTOR_LABEL = b"dqlite-py peer handshake 1: acceptor proves\0"
 
 @dataclass(frozen=True, slots=True)
 class ConnectionEpoch:
-    """Identifies a connection attempt, so that the acceptor can recognize the newer of two
-    connections from one member.
+    """A sequence number for a member's connection attempts, with the id of the dialing process.
 
-    Only attempts by the same process can be compared; a restart begins a new sequence.
+    If a member opens two connections, the accepting side uses this to recognize the newer one. Only
+    attempts by the same process can be compared; a restart begins a new sequence.
     """
 
     incarnation: bytes  # random, and different after each restart
@@ -76,9 +76,9 @@ class ConnectionEpoch:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The dialer's first handshake frame.
+    """The first frame of a peer handshake, sent by the member that opened the connection.
 
-    It is authenticated once ``Handshaker.accept`` returns it.
+    Its content can be trusted only after ``Handshaker.accept`` has returned it.
     """
 
     lowest_version: int
@@ -95,8 +95,10 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class HandshakeResult:
-    """The result of a successful handshake for the dialer: the peer's details, and whether the
-    dialer has been removed.
+    """The result of a successful peer handshake, as seen by the connecting member.
+
+    It holds the other member's versions and URLs, and says whether the connecting member has been
+    removed from the cluster.
     """
 
     peer_info: PeerInfo
@@ -122,11 +124,12 @@ class Handshaker:
     former_secret: bytes = b""
 
     async def initiate(self, stream: Stream, to_id: int, epoch: ConnectionEpoch, address: str = "") -> HandshakeResult:
-        """Run the handshake as the dialer, and return the acceptor's welcome.
+        """Run the peer handshake on an outbound connection, and return the other member's details.
 
-        ``address`` is the dialed address, which the acceptor may not know to be its own. Raises
-        ConnectionError, and AuthenticationFailed or ClusterIdMismatch whichever side detects them.
-        The caller must apply a timeout, and close the stream on failure.
+        ``address`` is the dialed address. It is sent to the other member, which may not know that
+        it is reachable there. Raises ConnectionError if the connection fails. Raises
+        AuthenticationFailed or ClusterIdMismatch if either side detects that problem. The caller
+        must apply a timeout, and close the stream on failure.
         """
         supported = self.identity.versions
         sent = self._hello_frame(to_id, epoch, address)
@@ -152,11 +155,14 @@ class Handshaker:
                 raise FrameError("an unexpected frame at the end of the handshake")
 
     async def accept(self, stream: Stream, body: bytes) -> Hello:
-        """Run the handshake as the acceptor, and return the authenticated hello.
+        """Run the peer handshake on an inbound connection, and authenticate the connecting member.
 
-        ``body`` is the hello frame as it was read. The result's ``peer_info`` has the negotiated
-        version. Raises like ``initiate``, after sending the rejection to the dialer. The caller
-        must call ``send_welcome`` when it is ready for the dialer's frames.
+        ``body`` is that member's first frame (the hello), which the caller has already read.
+        Returns the parsed hello, whose ``peer_info`` has the negotiated protocol version. The
+        caller must call ``send_welcome`` when it is ready for the member's frames.
+
+        Raises ConnectionError, AuthenticationFailed or ClusterIdMismatch. A rejection is sent to
+        the connecting member before it is raised.
         """
         # The proof covers the received bytes, because a newer hello may have fields unknown here.
         received = len(body).to_bytes(LENGTH_PREFIX_BYTES, "big") + body
@@ -178,9 +184,10 @@ class Handshaker:
         return hello
 
     def send_welcome(self, stream: Stream, hello: Hello, *, is_removed: bool) -> None:
-        """Send the acceptor's last handshake frame.
+        """Finish the handshake of an inbound peer connection by sending its last frame.
 
-        With ``is_removed``, it says that the dialer is no longer a member.
+        With ``is_removed``, the frame notifies the connecting member that it was removed from the
+        cluster.
         """
         frame: list[Any] = ["welcome"]
         if hello.peer_info.protocol_version >= FeatureVersion.PEER_INFO:
@@ -188,10 +195,10 @@ class Handshaker:
         stream.write(encode_frame(frame))
 
     def is_from_former_cluster(self, hello: Hello) -> bool:
-        """Return whether the dialer still uses a cluster id that this cluster had before a reset.
+        """Return whether a connecting server presents an earlier id of this cluster.
 
-        Such a dialer is no longer a member. Always False if its protocol version is too old to be
-        notified of that.
+        A cluster reset assigns a new cluster id, so such a server is no longer a member. Returns
+        False if the server's protocol version is too old for a removal notice.
         """
         supports_notice = hello.peer_info.protocol_version >= FeatureVersion.PEER_INFO
         return supports_notice and hello.cluster_id in self.identity.former_cluster_ids
@@ -229,7 +236,10 @@ class Handshaker:
         return {"product": own.product_version, "sqlite": own.sqlite_version, "peer_urls": urls}
 
     def _check_hello(self, hello: Hello) -> DqliteError | None:
-        """Return an error for a wrong cluster id, member id or version in a hello, or None."""
+        """Validate a connecting member's first handshake frame; return the error, or None.
+
+        This checks the cluster id, the member id and the protocol version.
+        """
         if hello.cluster_id != self.identity.cluster_id and not self.is_from_former_cluster(hello):
             return ClusterIdMismatch()
         if hello.to_id != self.identity.member_id or hello.from_id == self.identity.member_id:
@@ -246,9 +256,11 @@ class Handshaker:
         return [self.secret, self.former_secret] if self.former_secret else [self.secret]
 
     def _shared_secret(self, hello: Hello) -> bytes:
-        """Return the newest secret that the dialer claims to know too.
+        """Choose the cluster secret for a handshake: the newest one that both sides know.
 
-        A dialer of an older release lists none, and is assumed to have the former secret.
+        While the secret is being changed, a member knows both the current and the former secret.
+        The connecting member lists the ids of its secrets in ``hello``. An older release lists
+        none, and is assumed to have the former secret.
         """
         if not hello.secret_ids:
             return self.former_secret or self.secret
@@ -263,15 +275,18 @@ def _proof(secret: bytes, label: bytes, hello_frame: bytes, version: int, nonce:
 
 
 def _key_id(secret: bytes) -> bytes:
-    """Return a public identifier of a secret.
+    """Return a public identifier of a cluster secret, which a peer handshake can send openly.
 
-    It reveals no more about the secret than the handshake's HMACs do.
+    The identifier reveals no more about the secret than the handshake's HMACs do.
     """
     return hmac.digest(secret, _KEY_LABEL, "sha256")[:KEY_ID_BYTES]
 
 
 def is_peer_probe(body: bytes) -> bool:
-    """Return whether the first frame of a connection is a non-member's probe instead of a hello."""
+    """Return whether a connection's first frame is a request from a server outside the cluster.
+
+    Such a request is called a peer probe. A member starts with a handshake frame instead.
+    """
     return bool(decode_frame_body(body)[0] == PEER_PROBE_MAGIC)
 
 
@@ -314,7 +329,7 @@ def _decode(body: bytes) -> list[Any]:
 
 
 def _extensions(more: list[Any]) -> dict[Any, Any]:
-    """Return the extension map that follows a frame's known fields, or an empty one."""
+    """Return the map of optional fields at the end of a handshake frame; empty if there is none."""
     return more[0] if more and isinstance(more[0], dict) else {}
 
 

@@ -227,11 +227,17 @@ class InboundRegistry:
         return frozenset(self._live)
 
     def dialed_addresses(self) -> frozenset[str]:
-        """Return the addresses at which connected members dialed this one; "" if unreported."""
+        """Return the addresses that the connected members used to reach this member.
+
+        The set contains "" if some member did not report the address that it dialed.
+        """
         return frozenset(connection.dialed_address for connection in self._live.values())
 
     def send(self, message: Message) -> bool:
-        """Send a message over its recipient's inbound connection; return whether that worked."""
+        """Send a Raft message over the connection that its recipient opened to this member.
+
+        Returns False if there is no such connection or the message was dropped.
+        """
         connection = self._live.get(message.to)
         return connection is not None and connection.send(message)
 
@@ -282,8 +288,8 @@ class InboundRegistry:
     def _check_hello(self, hello: Hello) -> DqliteError | None:
         """Return the error with which to reject a new inbound connection, or None to accept it.
 
-        It is rejected if the same process already has a newer connection, or if too many members
-        are connected.
+        A connection is rejected if the dialing process has already opened a newer one, or if too
+        many members are connected.
         """
         live = self._live.get(hello.from_id)
         if live is None and len(self._live) >= self._limits.max_inbound_members:

@@ -201,7 +201,11 @@ class OutboundPeer:
         return list(dict.fromkeys([*self._listed_addresses, *self._fallback_addresses]))
 
     def set_addresses(self, addresses: Sequence[str]) -> None:
-        """Replace the peer's listed addresses; reconnect if the current one is removed."""
+        """Replace the addresses at which to dial the peer.
+
+        If the established connection uses an address that is not in the new list, it is closed and
+        the peer is dialed again.
+        """
         if self._listed_addresses == tuple(addresses):
             return
         self._listed_addresses = tuple(addresses)
@@ -211,7 +215,10 @@ class OutboundPeer:
         self.skip_backoff()
 
     def set_fallback_addresses(self, addresses: Iterable[str]) -> None:
-        """Replace the addresses to try after the listed ones. An established connection is kept."""
+        """Set extra addresses to dial if the peer is unreachable at its regular addresses.
+
+        They replace the previous extra addresses. An established connection is kept.
+        """
         self._fallback_addresses = tuple(addresses)
 
     def skip_backoff(self) -> None:
@@ -261,9 +268,9 @@ class OutboundPeer:
         self._calls.discard(call)
 
     def cancel_call(self, call: PendingCall, method: str) -> None:
-        """Ask the peer to stop a potentially large SQL call, which could otherwise run for minutes.
+        """Ask the peer to cancel an RPC that may run for minutes, such as a large SQL request.
 
-        Best effort.
+        This is best effort. It does nothing for methods outside ``limits.bulk_methods``.
         """
         if call.sent and self._stream is not None and method.startswith(self._limits.bulk_methods):
             call_id = call.call_id.to_bytes(8, "big")
@@ -408,8 +415,9 @@ class OutboundPeer:
     def _deliver(self, message: Message) -> None:
         """Pass a Raft message that arrived on this outbound connection to the handler.
 
-        A peer normally sends over a connection that it dialed itself. It uses this one only while
-        its member list lacks this member.
+        A peer normally sends over a connection that it dialed itself. It uses the outbound
+        connection of the local member only if the local member is missing from the peer's member
+        list.
         """
         if message.from_ != self.member_id:
             raise FrameError(f"a message from {message.from_:x} to {message.to:x}")

@@ -125,7 +125,11 @@ class PeerTransport:
                 self._start(peer)
 
     def set_fallback_urls(self, member_id: int, urls: Sequence[str]) -> None:
-        """Also try ``urls`` for a disconnected peer, until its next handshake."""
+        """Add ``urls`` to the addresses at which a disconnected peer is dialed.
+
+        They are tried after the peer's regular URLs, and are forgotten at its next handshake. Does
+        nothing if the peer is connected.
+        """
         peer = self._peers.get(member_id)
         if peer is not None and not peer.connected:
             peer_info = self._peer_infos.get(member_id)
@@ -140,9 +144,9 @@ class PeerTransport:
         self._env.handshaker.former_secret = former_secret
 
     def set_probe_handler(self, probe_handler: PeerProbeHandler) -> None:
-        """Set the handler for probes from servers that are not members.
+        """Set the handler for probes: requests from servers that are not cluster members.
 
-        Without one they are rejected.
+        Without a handler, probes are rejected.
         """
         self._inbound.probe_handler = probe_handler
 
@@ -179,25 +183,24 @@ class PeerTransport:
         return self._inbound.connected_members()
 
     def dialed_addresses(self) -> frozenset[str]:
-        """Return the addresses at which the currently connected members dialed this one.
+        """Return the addresses that the connected members used to reach this member.
 
-        An empty string stands for a member whose version does not report it. Such a member dials
-        only the addresses in the member list.
+        An empty string stands for a member that runs an older release and does not report the
+        address. Such a member dials only the addresses in the member list.
         """
         return self._inbound.dialed_addresses()
 
     def send(self, message: Message, *, soon: bool = True) -> None:
-        """Queue a Raft message.
-
-        Never blocks or raises; a dropped message triggers ``on_unreachable``.
+        """Queue a Raft message for another member. Never blocks or raises.
 
         The message is sent in the next event loop iteration. If ``soon`` is False, the caller must
-        call ``flush``. Messages to one peer arrive in order or not at all.
+        call ``flush``. Messages to one peer arrive in order or not at all. A dropped message
+        triggers the handler's ``on_unreachable``.
 
-        A message to a member that is not a peer uses that member's inbound connection, if there is
-        one: after downtime, this member's leader may be newer than its member list. Otherwise the
-        message is dropped silently, because Raft may learn of a member before or after the list
-        does.
+        The recipient may be missing from the peers given to ``set_peers``. For example, a new
+        member may have joined and become leader while this member was down. The message then uses
+        the connection that the recipient opened. If there is none, the message is dropped silently,
+        because Raft and the peer list may learn of a member at different times.
         """
         peer = self._peers.get(message.to)
         if peer is not None:

@@ -1,4 +1,4 @@
-"""An estimate of a peer's wall clock, built from the readings in its pongs."""
+"""An estimate of a peer's wall clock, built from the timestamps in its responses to pings."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ _DRIFT: Final = 1e-3  # the largest rate difference that is assumed between two 
 
 
 class PeerClockEstimate:
-    """Lower and upper bounds on a peer's wall clock minus the local monotonic clock, in seconds.
+    """An estimate of a peer's wall clock, kept as an offset from the local monotonic clock.
 
-    The local wall clock is not involved, so a jump of it does not change the estimate.
+    ``min_offset_s`` and ``max_offset_s`` are the lower and upper bounds of the offset, in seconds.
+    The local wall clock is not involved, so the estimate is unaffected if that clock jumps.
     """
 
     __slots__ = ("max_offset_s", "measured_at_s", "min_offset_s")
@@ -22,11 +23,12 @@ class PeerClockEstimate:
         self.measured_at_s = -math.inf  # monotonic time at which the ping of the last pong was sent
 
     def observe(self, wall_s: float, sent_s: float, received_s: float) -> None:
-        """Record that the peer read ``wall_s`` between two local monotonic times.
+        """Update the estimate of the peer's clock with the timestamp from one ping response.
 
-        A reading that is consistent with the bounds narrows them, so a ping that waited behind a
-        backlog loses no precision. A reading that contradicts them replaces them: the peer's clock
-        was set.
+        The peer's wall clock showed ``wall_s`` at some moment between the local monotonic times
+        ``sent_s`` and ``received_s``. That gives a range for the offset between the two clocks. The
+        range is intersected with the previous one, so a slow ping loses no precision. If the two do
+        not overlap, the peer's clock was set, and the new range replaces the old one.
         """
         lowest_s, highest_s = wall_s - received_s, wall_s - sent_s
         drift_s = (received_s - self.measured_at_s) * _DRIFT

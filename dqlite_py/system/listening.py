@@ -37,9 +37,9 @@ async def listen_at(
     /etc/hosts often maps localhost to ::1 even where IPv6 is disabled. With port 0, all sockets get
     the same free port.
 
-    As in etcd, ``0.0.0.0`` and ``::`` each mean all IPv4 and IPv6 addresses. A wildcard covers only
-    its own family if the same port also appears with the other family in ``all_addresses``, the
-    list of all addresses that the caller listens on.
+    As in etcd, ``0.0.0.0`` and ``::`` each mean all IPv4 and IPv6 addresses. There is one
+    exception. ``all_addresses`` lists every address that the caller listens on. If it has the same
+    port with the other IP version, the wildcard covers only its own IP version.
 
     Raises OSError, and leaves no socket open, if the machine has none of the addresses or if one
     cannot be bound. Listening on only some of them could send clients of the host name to another

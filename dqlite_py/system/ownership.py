@@ -15,12 +15,13 @@ _SETS: Final = 3  # effective, permitted, inheritable; version 3 has two such st
 
 @contextmanager
 def as_owner_of(path: str) -> Iterator[None]:
-    """Create files as the owner of ``path`` if this process is root and the owner is not.
+    """Make a root process create files as the owner of the directory ``path``, within the block.
 
-    The effective user and group change, so every file has the right owner from its creation and
-    an interrupted command leaves nothing to repair. On Linux the process keeps root's
-    capabilities, so it can still read snapshots, keys and its own program. Capabilities belong
-    to a thread and are inherited: enter before starting the threads that need them.
+    Does nothing if the process is not root, if ``path`` is not a directory, or if root owns it. The
+    effective user and group change, so every file has the right owner from its creation, and an
+    interrupted command leaves nothing to repair. On Linux the process keeps root's capabilities, so
+    it can still read snapshots, keys and its own program. A thread inherits capabilities from the
+    thread that starts it, so enter the block before starting threads that need them.
     """
     status = os.stat(path) if os.geteuid() == 0 and os.path.isdir(path) else None
     if status is None or status.st_uid == 0:
@@ -38,7 +39,10 @@ def as_owner_of(path: str) -> Iterator[None]:
 
 
 def _regain_capabilities() -> None:
-    """Make the permitted capabilities effective again; see capabilities(7). Raises OSError."""
+    """Restore root's Linux capabilities after the effective user id has changed.
+
+    This copies the permitted set to the effective set; see capabilities(7). Raises OSError.
+    """
     libc = ctypes.CDLL(None, use_errno=True)
     if not hasattr(libc, "capset"):
         return  # not Linux: the process has the rights of the owner

@@ -114,10 +114,12 @@ class TenantRoundRobin:
         return started
 
     def charge(self, job: SliceJob, cpu_s: float, now_s: float) -> None:
-        """Make the job's tenant (user or database) owe a pause for ``cpu_s`` seconds of CPU time.
+        """Convert the CPU time of an SQL job into a pause that its user or database must take.
 
-        The pause replaces any estimate that was charged for the same slice before. A tenant that
-        owes too much pause time gets no new slice until that time has passed.
+        This is how SQL is slowed down while the event loop lags. ``cpu_s`` is the CPU time of one
+        time slice. If a pause was already estimated for that slice, the new pause replaces it. A
+        user or database that has accumulated too much pause time gets no new slice until that time
+        has passed.
         """
         debts = self._debts = {name: end_s for name, end_s in self._debts.items() if end_s > now_s}
         end_s = debts.setdefault(job.tenant, now_s) - job.prepaid_pause_s
@@ -178,10 +180,11 @@ class TimeSliceScheduler:
                     return
 
     def _charge(self, job: SliceJob, now_s: float) -> None:
-        """Charge the job's tenant (user or database) for the CPU time of the finished time slice.
+        """Account for the CPU time that an SQL job used in the time slice that just ended.
 
-        While SQL is throttled, a tenant pays for CPU time with pauses. An estimated pause was
-        charged when the slice began; this replaces the estimate with the measured value.
+        While the event loop lags, the job's user or database must pause in proportion to its CPU
+        time. The pause was estimated when the slice began. This method corrects it with the
+        measured CPU time.
         """
         if job.slice_start_cpu_s is not None:
             slots = self._long if job.is_long else self._short

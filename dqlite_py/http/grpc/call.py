@@ -566,10 +566,11 @@ class UnaryCall(SingleRequestCall):
             self._work = owner.create_task(self._run(work), begun=work)
 
     def _on_promise_done(self, promise: Promise[Any]) -> None:
-        """Send the result or error of the promise (a lightweight future) that the handler returned.
+        """Send the response or error of a unary gRPC call whose handler has completed.
 
-        If the promise failed with an error for which it has a retry function, run the retry in a
-        task instead.
+        ``promise`` is the lightweight future that the handler returned. A handler can register a
+        retry function on it for certain errors. After such an error, this method starts a task that
+        runs the retry and sends its outcome.
         """
         self._work = None  # free the result, which may be large, while its copy is queued
         if promise.error is not None and promise.needs_retry:
@@ -597,9 +598,11 @@ class UnaryCall(SingleRequestCall):
             self._send_response(response)
 
     async def _send_lazy_message(self, message: LazyMessage) -> None:
-        """Send a unary response whose parts are produced as the client receives them.
+        """Send a large unary gRPC response, generating each part only when it is needed.
 
-        The response is never compressed, because the prefix needs its length in advance.
+        The next part is generated once the client has received most of the earlier ones. The
+        response is never compressed, because gRPC sends a message's length first, and the
+        compressed length is not known in advance.
         """
         left_bytes = message.size_bytes
         async with aclosing(message.parts) as parts:
@@ -622,9 +625,9 @@ class UnaryCall(SingleRequestCall):
 class BidiCall(GrpcCall):
     """A bidirectional streaming gRPC call.
 
-    The handler normally starts immediately. On a connection with many streams, a method marked
-    ``waits_for_first_request`` starts its handler only when the first request arrives, so that
-    unused streams cost little.
+    The handler normally starts immediately. The exception is a method marked
+    ``waits_for_first_request`` on a connection with many streams. Its handler starts only when the
+    first request message arrives, so that unused streams cost little.
     """
 
     __slots__ = ("_client_done", "_message_waiter", "_queue", "_queued_bytes", "_withheld_window_bytes", "started")

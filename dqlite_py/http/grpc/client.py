@@ -63,10 +63,10 @@ class ResponseTemplate(NamedTuple):
 
 
 def _prefix_struct(block: bytes) -> Struct:
-    """Return a ``Struct`` for the bytes that precede a unary request or response message.
+    """Return a ``struct.Struct`` for the framing bytes before a unary gRPC message.
 
-    These are a HEADERS frame that contains ``block``, the header of a DATA frame, and gRPC's length
-    prefix.
+    The framing has three parts: a HEADERS frame with the encoded headers ``block``, the header of a
+    DATA frame, and gRPC's length prefix.
     """
     return Struct(f"{_HEAD}{len(block)}s{_HEAD[1:]}{_PREFIX}")
 

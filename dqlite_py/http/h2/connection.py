@@ -153,10 +153,10 @@ class H2Connection:
             self._end_locally(stream)
 
     def send_body_part(self, stream: H2Stream, chunks: Sequence[bytes]) -> None:
-        """Send one part of a large unary response that is generated piece by piece.
+        """Send one part of a large unary gRPC response that is generated incrementally.
 
-        Bytes that must be queued count toward the client's unsent responses, which can pause its
-        read requests.
+        Bytes that cannot be sent immediately are queued. If too many are queued, the server pauses
+        the client's read requests.
         """
         self.sender.send_body_part(stream, chunks)
 
@@ -293,10 +293,11 @@ class H2Connection:
         return stream
 
     def reserve_fast_path_response(self, stream_id: int, flow_bytes: int, response_bytes: int, now_s: float) -> bool:
-        """Record a request that is served without a stream object, and update flow control.
+        """Account for a request whose response the caller will write directly to the socket.
 
-        The caller then writes the response, whose body is one DATA frame, directly to the socket.
-        Returns False, and does not record the request, if the response cannot be sent immediately.
+        This is the fast path, which creates no stream object. The method records the request and
+        updates the flow-control windows. The response body must be one DATA frame. Returns False,
+        and does not record the request, if the response cannot be sent immediately.
         """
         fits = not self.encoder.is_size_update_due and self.sender.reserve_single_frame(response_bytes)
         if fits:
@@ -399,7 +400,10 @@ class H2Connection:
             self._handler.on_stream_reset(stream, code)
 
     def _is_old(self, stream: H2Stream | None) -> bool:
-        """Return whether a stream has been open too long to be part of a rapid-reset attack."""
+        """Return whether a stream is old enough that the peer may reset it without penalty.
+
+        Resets of young streams are rate-limited, to defend against the HTTP/2 rapid-reset attack.
+        """
         return stream is not None and self.last_received_s - stream.started_s >= self._limits.free_reset_age_s
 
     def on_settings(self, payload: bytes) -> None:
@@ -552,7 +556,11 @@ class H2Connection:
 
 
 class ClosedStreamHistory:
-    """Recent ids of streams that this side reset, that expired, or that the peer skipped."""
+    """Remembers why recent HTTP/2 streams are not open, to handle late frames for them.
+
+    It records the streams that this side reset, the streams whose deadline has passed, and the
+    stream ids that the peer skipped.
+    """
 
     __slots__ = ("_expected_resets", "_gaps", "_resets")
 

@@ -228,10 +228,10 @@ class FrameSender:
             self.unary_backlog_bytes += length
 
     def send_body_part(self, stream: H2Stream, chunks: Iterable[bytes]) -> None:
-        """Send one part of a large unary response that is generated piece by piece.
+        """Send one part of a large unary gRPC response that is generated incrementally.
 
-        Bytes that must be queued are added to ``unary_backlog_bytes``, which is used to slow the
-        client down.
+        Bytes that cannot be sent immediately are queued, and counted in ``unary_backlog_bytes``.
+        The server pauses the client's read requests when that count is too high.
         """
         for chunk in chunks:
             self.send_data(stream, chunk, end=False)

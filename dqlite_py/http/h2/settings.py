@@ -175,10 +175,11 @@ class LargeHeadBudget:
         self._sizes: dict[int, int] = {}  # by stream id
 
     def admit(self, stream_id: int, size_bytes: int, alive: Container[int]) -> None:
-        """Add a request's header size to the connection's total, or refuse the request.
+        """Count a request's large headers against the connection's limit on their total size.
 
-        A request that would exceed the limit raises H2StreamError (REFUSED_STREAM). ``alive``
-        contains the ids of the streams that are still open.
+        Raises H2StreamError (REFUSED_STREAM) if the request would exceed the limit. ``alive``
+        contains the ids of the streams that are still open; only their headers count toward the
+        total.
         """
         if self._bytes + size_bytes > self._max_bytes:
             self._sizes = {one: size for one, size in self._sizes.items() if one in alive}

@@ -23,11 +23,12 @@ class UntrustedServer(Exception):
 
 
 def find_ca_bundle(files: TlsFiles) -> bytes:
-    """Return the PEM bundle with which clients can verify the certificate of ``files``.
+    """Return the CA certificates, as PEM, that clients need to verify this server.
 
-    That is the CA file if it verifies the certificate, or else the certificate itself if it is
-    self-signed. Otherwise the result is empty, and clients must get the CA elsewhere. A private key
-    in the same file is omitted. Raises ValueError naming an unusable file.
+    ``files`` names the server's certificate and CA file. The result is the CA file's content if it
+    verifies the certificate, or else the certificate itself if it is self-signed. Otherwise the
+    result is empty, and clients must get the CA elsewhere. Private keys are never included. Raises
+    ValueError naming an unusable file.
     """
     for path in (files.ca_bundle, files.certificate):
         if path and _verifies(bundle := _bundle(path), files):

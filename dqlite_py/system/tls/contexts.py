@@ -128,8 +128,8 @@ class HandshakeMonitor:
         limit; on the client port it limits CPU use.
 
         When the limit is reached, slow handshakes stop counting against it, so that silent
-        connections cannot lock out others. They still hold file descriptors until the event loop's
-        timeout ends them, so new handshakes are also rejected when descriptors run low.
+        connections cannot lock out others. Slow handshakes still hold file descriptors until they
+        time out. New handshakes are therefore also rejected when descriptors run low.
         """
         under_way = self._in_progress
         if handshake in under_way:
@@ -572,9 +572,10 @@ class _ReportingObject(_TrackedObject):
             monitor.on_handshake_done(self)
 
     def _is_diverted(self, responder: PlaintextResponder, monitor: HandshakeMonitor | None) -> bool:
-        """Return whether the input so far may be an unencrypted request for ``responder``.
+        """Return whether the client seems to be sending a plaintext request instead of TLS.
 
-        Once such a request is complete, this writes the response to the connection.
+        The first bytes are compared with the request prefix that ``responder`` handles. Once such a
+        request is complete, this method writes the response of ``responder`` to the connection.
         """
         received = self.incoming.read()
         if not responder.prefix.startswith(received[: len(responder.prefix)]):
@@ -610,7 +611,7 @@ def _require_admitted(connection: ssl.SSLObject) -> None:
 
 
 class _CheckingObject(_TrackedObject):
-    """The client-side TLS state of a connection, with allowlist and revocation checks."""
+    """A client's ``SSLObject`` that rejects revoked or disallowed server certificates."""
 
     def do_handshake(self) -> None:
         """Continue the handshake; raise ssl.SSLError if the server is revoked or not allowed."""

@@ -31,7 +31,10 @@ def anchor_of(certificate: bytes) -> TrustAnchor:
 
 
 def anchors_in(path: str) -> frozenset[TrustAnchor]:
-    """Return the (subject, public key) pair of each CA in a file; ValueError if it has none."""
+    """Return the (subject, public key) pair of each CA certificate in a file.
+
+    Raises ValueError if the file has no certificate.
+    """
     return frozenset(anchor_of(block.der) for block in pem.strip_trust_settings(pem.read_certificates(path)))
 
 
