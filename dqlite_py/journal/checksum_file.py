@@ -151,7 +151,11 @@ class ChecksumFile:
 
 
 class _Content(NamedTuple):
-    """The page checksums parsed from one checksum file, and how much of that file is valid."""
+    """The page checksums parsed from one checksum file, and how much of that file is valid.
+
+    ``checksums`` is None if the file is invalid or stale. The file is valid up to offset ``end``,
+    and known to be durable up to offset ``synced_end``.
+    """
 
     checksums: array[int] | None  # None if they are older than the base
     entry_metadata: bytes  # of the base's last entry
@@ -160,12 +164,15 @@ class _Content(NamedTuple):
 
 
 def _parse(data: bytes, base: BaseIndex) -> _Content:
-    """Parse a checksum file, for a database file that reflects the Raft log up to ``base``.
+    """Parse the bytes of a page checksum file, which has one batch of checksums per checkpoint.
 
-    The file has one batch of checksums per checkpoint. The result also says up to which offset the
-    file is known to be durable. The first batch is durable, because it is synced before the file is
-    renamed into place. So is everything up to the first batch for ``base``, because that batch is
-    synced before ``base`` itself is stored.
+    ``base`` is the Raft log index that the database file reflects. Checksums that are older than
+    the database file are stale, and are returned as None.
+
+    The result also says up to which offset the checksum file is known to be durable. The first
+    batch is synced before the file is renamed into place, so it is always durable. The batch for
+    ``base`` is synced before ``base`` itself is stored, so everything up to the first such batch is
+    durable too.
     """
     if data[: _FILE_HEADER.size] != _FILE_HEADER.pack(_MAGIC, FORMAT_VERSION):
         return _Content(None, b"", 0, 0)

@@ -103,8 +103,9 @@ class DataDir:
 
     @staticmethod
     def has_identity(disk: Disk, path: str) -> bool:
-        """Return whether the directory ``path`` belongs to a cluster, without opening or locking
-        it.
+        """Return whether the data directory ``path`` belongs to a cluster, without locking it.
+
+        The directory need not be open.
         """
         return disk.exists(f"{path}/{IDENTITY_FILE}")
 
@@ -213,8 +214,7 @@ class DataDir:
         return self._disk.exists(f"{self.path}/{name}")
 
     def store_state_file(self, name: str, fields: Mapping[str, Any]) -> None:
-        """Atomically and durably write ``fields``, which are JSON values, to the state file
-        ``name``.
+        """Atomically and durably write ``fields`` as JSON to the state file ``name``.
 
         Raises DiskFailed.
         """

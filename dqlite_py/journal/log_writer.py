@@ -56,10 +56,11 @@ class AppendBatch(NamedTuple):
 
 
 class LogWriteResult(NamedTuple):
-    """The result of a log write. Pass the results to ``RaftStorage.publish`` in write order.
+    """The result of one write to the Raft log: the entries written and their file locations.
 
-    ``started_segment`` is true if the write started a segment. If nothing had to be written,
-    ``written_bytes`` is 0 and ``synced`` is false.
+    Pass the results to ``RaftStorage.publish`` in write order, to make the entries readable.
+    ``started_segment`` is true if the write started a new segment file. If nothing had to be
+    written, ``written_bytes`` is 0 and ``synced`` is false.
     """
 
     segment: LogSegment
@@ -72,13 +73,15 @@ class LogWriteResult(NamedTuple):
 
 
 class LogWriter:
-    """Appends batches to the segment files. All methods block and must run on the same thread.
+    """Appends batches of Raft entries to the log's segment files.
 
-    After a DiskFailed, every later call fails too: the state of the file after a failed sync is
+    All methods block and must run on the same thread.
+
+    After a DiskFailed, every later call fails too. The state of the file after a failed sync is
     unknown, and a second sync that succeeds does not prove that the data was written.
 
-    DiskFull is the exception. The call has no effect and the writer stays usable: before its next
-    write, it durably erases whatever the failed call left. After a crash in between, the failed
+    A call that raises DiskFull has no effect, and the writer stays usable. Before its next write,
+    the writer durably erases whatever the failed call left. After a crash in between, the failed
     batch is complete, torn or absent, like any batch that was not acknowledged.
     """
 
@@ -104,21 +107,20 @@ class LogWriter:
 
     @property
     def unallocated_bytes(self) -> int:
-        """The additional disk space that the log needs to have two segments' worth of capacity.
+        """The bytes that the log must still allocate to have two segments' worth of unused space.
 
-        Segment files are preallocated, so the free disk space drops by a whole segment at a time.
-        Subtracting this value gives a measure of free space that drops smoothly as entries are
-        written. Thread-safe.
+        The log preallocates its segment files, so the free disk space drops by a whole segment at a
+        time. Free disk space minus this value drops smoothly as entries are written. Thread-safe.
         """
         unused_bytes = max(0, self._segments[-1].header.length - self._end)
         return max(0, 2 * self._limits.segment_bytes - unused_bytes - self._spares.allocated_bytes)
 
     def write(self, batches: Sequence[AppendBatch]) -> LogWriteResult:
-        """Append all ``batches`` in one write, which is durable on return.
+        """Durably append the Raft entries and hard state of all ``batches``, in one write.
 
-        If only the commit index changed, nothing is written until the next call that has to write.
-        Losing a commit index in a crash is harmless, and this way every batch on disk was synced
-        before the next one was written.
+        If only the commit index changed, it is kept in memory and stored with the next write.
+        Losing a commit index in a crash is harmless. Writing it without a sync would break a rule
+        that recovery relies on: every batch on disk is synced before the next one is written.
         """
         if self._failure is not None:
             raise self._failure
@@ -222,9 +224,11 @@ class LogWriter:
         return result
 
     def close(self) -> None:
-        """Append a final batch with the latest commit index to the log, if one is needed.
+        """Finish the Raft log at shutdown by appending an empty batch with the latest commit index.
 
-        At the next start, this batch proves that all earlier batches were completely written.
+        At the next start, this batch proves that all earlier batches were completely written. It is
+        omitted if the log already ends with such a batch, after a disk failure, or if the disk is
+        full.
         """
         needs_final_batch = self._ends_with_entries or self._pending_hard_state is not None
         if needs_final_batch and self._failure is None:

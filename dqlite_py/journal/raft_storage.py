@@ -194,10 +194,10 @@ class RaftStorage:
 
     @property
     def unallocated_bytes(self) -> int:
-        """The additional disk space that the log needs to have two segments' worth of capacity.
+        """The bytes that the log must still allocate to have two segments' worth of unused space.
 
-        Segment files are preallocated. Subtracting this value from the free disk space gives a
-        measure that drops smoothly as entries are written. Thread-safe.
+        The log preallocates its segment files, so the free disk space drops by a whole segment at a
+        time. Free disk space minus this value drops smoothly as entries are written. Thread-safe.
         """
         return self._writer.unallocated_bytes
 
@@ -245,10 +245,10 @@ class RaftStorage:
         return entries
 
     def retained_tail_start(self, end: int, max_entries: int, max_bytes: int) -> int:
-        """Return the index through which to compact the log so that a limited tail remains.
+        """Return the last log index to compact away, so that only a limited tail remains.
 
-        The tail is the longest run of entries that ends at ``end`` and has at most ``max_entries``
-        entries and ``max_bytes`` bytes.
+        The tail of entries ends at index ``end``. It is as long as possible, but has at most
+        ``max_entries`` entries and ``max_bytes`` bytes.
         """
         index, size = end, 0
         lowest = max(self._index.start, end - max_entries)

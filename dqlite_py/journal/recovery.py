@@ -209,12 +209,13 @@ def _read_batches(state: RecoveredLog, segment: LogSegment, data: bytes) -> tupl
 def require_torn_tail(path: str, data: bytes, seed: int, at: int, used: int) -> None:
     """Raise an error unless the invalid bytes at the end of the log look like a torn write.
 
-    The invalid bytes are ``data[at:used]``. A crash leaves some sectors of the last batch
-    unwritten, so they are zero, whereas a completely written batch has no zero sector.
+    The invalid bytes begin at offset ``at`` of ``data``, and end at offset ``used``. A crash leaves
+    some disk sectors of the last write (a batch) unwritten, so they contain only zeros. A
+    completely written batch never has such a sector.
 
-    Raises CorruptFile if the damaged batch was completely written, or if more data follows it and
-    so proves that it had been synced. Raises DamagedTail if a crash cannot be distinguished from
-    other damage.
+    Raises CorruptFile if the damaged batch was completely written. Also raises CorruptFile if more
+    data follows the batch, which proves that the batch had been synced. Raises DamagedTail if a
+    crash cannot be distinguished from other damage.
     """
     later = _find_batch(data, seed, at + 8, used)
     if later:
@@ -234,7 +235,10 @@ def _sector_end(offset: int) -> int:
 
 
 def _has_unwritten_sector(data: bytes, start: int, end: int) -> bool:
-    """Return whether any sector has only zeros within the range [start, end)."""
+    """Return whether ``data[start:end]`` has a disk sector of only zeros, a sign of a torn write.
+
+    Of a sector that is partly outside the range, only the part inside is checked.
+    """
     while start < end:
         stop = min(_sector_end(start), end)
         if not any(data[start:stop]):
@@ -244,7 +248,10 @@ def _has_unwritten_sector(data: bytes, start: int, end: int) -> bool:
 
 
 def _find_batch(data: bytes, seed: int, start: int, end: int) -> int:
-    """Return the offset of the first valid batch header in [start, end), or 0."""
+    """Search a log segment's bytes for a valid batch header, and return its offset, or 0 if none.
+
+    A batch is the data of one write to the Raft log. The search covers ``data[start:end]``.
+    """
     at = data.find(_MAGIC_BYTES, start, end)
     while at >= 0:
         # Not covered: one chance in 2^32.

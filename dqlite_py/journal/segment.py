@@ -97,10 +97,11 @@ def decode_header(path: str, data: bytes) -> SegmentHeader:
 
 
 def checksum_seed(sequence: int) -> int:
-    """Return the CRC seed of a segment. Each record's seed is this value XOR the record's offset.
+    """Return the seed for the CRCs in the log segment numbered ``sequence``.
 
-    CRC-32 gives different results for the same bytes with different seeds, so a record that was
-    copied from another offset or segment never validates.
+    The CRC-32 of each record is seeded with this value XOR the record's offset. The same bytes give
+    different CRCs with different seeds. A record that was copied from another offset or segment
+    therefore fails its check.
     """
     return crc32(sequence.to_bytes(8, "little"))
 
@@ -174,7 +175,10 @@ def max_batch_bytes(entries: Sequence[Entry]) -> int:
 
 
 def batch_length_at(data: bytes, seed: int, offset: int) -> int:
-    """Return the length of the batch at ``offset``, or 0 if there is no valid batch header."""
+    """Return the length in bytes of the batch (one log write) at ``offset`` in a segment.
+
+    Returns 0 if there is no valid batch header at that offset.
+    """
     if offset + BATCH_OVERHEAD_BYTES > len(data):
         return 0
     magic, checksum, body_bytes, count, durable = _BATCH.unpack_from(data, offset)
@@ -188,7 +192,10 @@ def batch_length_at(data: bytes, seed: int, offset: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class DecodedBatch:
-    """The hard state and entry locations of one valid batch, and the offset at which it ends."""
+    """The decoded content of one write to the Raft log: its hard state and entry locations.
+
+    ``end_offset`` is the offset in the segment file at which the batch ends.
+    """
 
     hard_state: HardState | None
     locations: list[EntryLocation]
@@ -266,9 +273,10 @@ def _checked_record_at(data: bytes, at: int, seed: int) -> bytes | None:
 
 
 class LogIndex:
-    """An in-memory index of the terms and file locations of the entries ``start + 1 .. last``.
+    """An in-memory table of the term and file location of each entry in the Raft log.
 
-    It uses 24 bytes per entry, and lookups take constant time.
+    ``start`` is the index of the last compacted entry, and the table begins with the entry after
+    it. The table uses 24 bytes per entry, and lookups take constant time.
     """
 
     def __init__(self, start: int, start_term: int) -> None:
@@ -303,9 +311,10 @@ class LogIndex:
     def add_entry(self, sequence: int, location: EntryLocation) -> None:
         """Record the location of a log entry, which is stored in the segment numbered ``sequence``.
 
-        The entry replaces all entries from its index on, and must not leave a gap. An entry at or
-        before ``start``, the last compacted index, is not added but still removes all later
-        entries. An entry exactly at ``start`` sets ``start_term``.
+        The entry replaces all entries from its index on, and must not leave a gap.
+
+        An entry that is already compacted is not added, but it still removes all later entries. If
+        it is the last compacted entry, its term is saved as ``start_term``.
         """
         slot = location.index - self.start - 1
         if slot < 0:

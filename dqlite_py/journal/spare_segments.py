@@ -62,10 +62,10 @@ class SpareSegmentPool:
         return 0 if spare is None else spare.length
 
     def path_for_reuse(self) -> str | None:
-        """Return a new path for a compacted segment file that should be recycled, or else None.
+        """Return the path to which a compacted segment file should be renamed for reuse, or None.
 
-        A file is recycled as a future segment only if the disk is full and no other file is queued
-        for recycling.
+        None means that the file should be deleted. A file is reused as a future segment only if the
+        disk is full and no other file is queued for reuse.
         """
         return self._new_path("used") if self._lacks_space and not self._reusable else None
 
@@ -195,7 +195,10 @@ class SpareSegmentPool:
 
 
 def write_zeros(file: DiskFile, start: int, end: int) -> None:
-    """Overwrite ``[start, end)`` with zeros; durable on return. Raises OSError."""
+    """Durably overwrite the bytes of ``file`` from ``start`` up to ``end`` with zeros.
+
+    Raises OSError.
+    """
     zeros = bytes(min(end - start, ZEROING_CHUNK_BYTES))
     for at in range(start, end, len(zeros) or 1):
         file.pwrite(zeros[: end - at], at)

@@ -158,9 +158,10 @@ class BatchRunner:
             wal.budget_check = partial(self._spend, self.budget, frames)
 
     def _spend(self, budget: TransactionBudget, first: int, frame: int) -> None:
-        """Abort the running transaction if it has written more than ``budget`` allows.
+        """Abort the running transaction if it has written more pages than ``budget`` allows.
 
-        ``first`` is the transaction's first WAL frame, and ``frame`` is the one just written.
+        ``first`` is the transaction's first WAL frame, and ``frame`` is the one just written. The
+        frames are also counted against the process-wide memory limit for open transactions.
         """
         wal = self._wal
         # Frames can be limited in memory only if the WAL has overflow files.
@@ -347,8 +348,8 @@ class BatchRunner:
     def _as_fatal(self, error: apsw.Error) -> DqliteError:
         """Translate an error of BEGIN, SAVEPOINT, RELEASE or COMMIT into a fatal server error.
 
-        No client request can cause such an error. Only running out of memory is not treated as
-        fatal.
+        These statements are the server's own, so their failure cannot be a client's fault. An
+        out-of-memory error is the exception: it is returned as OutOfMemory, which is not fatal.
         """
         failure = translate_error(error, self._path)
         if isinstance(failure, RequestRefused) and not isinstance(failure, OutOfMemory):

@@ -42,14 +42,16 @@ def checkpoint_frames(
     page_count: int,
     before_writing: Callable[[set[int]], None],
 ) -> bool:
-    """Durably copy the first ``frames`` frames of the WAL, which must be committed, to ``file``.
+    """Durably copy the pages of the first ``frames`` WAL frames to the database ``file``.
 
-    ``page_count`` is the database size at that frame. If a reader would be affected, nothing is
-    written and False is returned; the call never waits. ``before_writing`` receives the numbers of
-    the pages that will be written. The caller holds CHECKPOINT_LOCK.
+    The frames must be committed. ``page_count`` is the database size in pages at the last of them.
+    The caller holds CHECKPOINT_LOCK. The callback ``before_writing`` receives the numbers of the
+    pages that will be written.
+
+    Returns False, without writing or waiting, if a running read has an older snapshot.
 
     Raises apsw.Error or any error of ``before_writing``. After DiskFull the file may have only some
-    of the pages. Readers still find all of them in the WAL, and the next call writes all of them
+    of the pages. Readers still find all pages in the WAL, and the next call writes all of them
     again.
     """
     if frames <= wal.checkpointed_frames:

@@ -343,7 +343,10 @@ class Database:
 
     @property
     def checkpointed_wal_bytes(self) -> int:
-        """The size of the checkpointed frames that the WAL retains for readers. Thread-safe."""
+        """The bytes of WAL frames that are already checkpointed but not yet freed. Thread-safe.
+
+        The WAL retains these frames while readers may need them.
+        """
         return self._wal.checkpointed_frames * self._wal.frame_bytes
 
     @property
@@ -379,10 +382,11 @@ class Database:
         return self._position
 
     def stage_frames(self, batch: FrameBatch) -> None:
-        """Append part of a large committed transaction to the WAL without making it visible.
+        """Append one part of a large replicated transaction to the WAL, invisible to readers.
 
-        ``inject_commit`` appends the last part and publishes all parts. Until then
-        ``discard_staged_frames`` can remove them. Raises like ``inject_commit``.
+        ``inject_commit`` appends the last part and makes all parts visible. Until then,
+        ``discard_staged_frames`` can remove the parts. Raises InvariantBroken if the WAL has other
+        frames that Raft has not committed, or if a local write transaction is open.
         """
         self._staged_frames = self._inject(batch, is_last=False)
         self.staged_batches += 1
@@ -459,9 +463,9 @@ class Database:
         return opened.runner, position
 
     def _prune_superseded(self) -> None:
-        """Free the memory of WAL page images that later committed frames have replaced.
+        """Free the memory of WAL page images for which the WAL has a newer committed image.
 
-        This pays off because the pages of SQL indexes are rewritten very often.
+        This saves much memory, because the pages of SQL indexes are rewritten very often.
         """
         end = self._committed  # read before the pins, so that a later pin cannot be older
         pinned = self._pins.latest_pinned() or WalPosition(self._wal.generation, 0, 0)
@@ -469,10 +473,10 @@ class Database:
             prune_superseded_pages(self._wal, self._index, self._frame_offset(pinned), self._frame_offset(end))
 
     def _frame_offset(self, position: WalPosition) -> int:
-        """Return how many of the frames now in the WAL are at or before ``position``.
+        """Convert ``position`` to a count of frames from the current start of the WAL.
 
-        This differs from ``position.max_frame``, which also counts the frames that checkpoints have
-        removed. Writer thread only.
+        The result can be lower than ``position.max_frame``, which also counts the frames that were
+        removed from the WAL after a checkpoint. Writer thread only.
         """
         return position.max_frame - self._wal.dropped_frames
 
@@ -546,10 +550,11 @@ class Database:
         return any(images[at] == LOST_PAGE for number, at in newest.items() if number <= page_count)
 
     def _page_reader_at(self, end: WalPosition) -> PreviousPageReader:
-        """Return a function that reads a page as it was at the WAL position ``end``.
+        """Return a function that reads a database page as it was at the WAL position ``end``.
 
-        Deltas are encoded and decoded against these images. The function records each page that it
-        reads, so that a checkpoint saves the page before overwriting it.
+        A log entry may store a page as a delta against this earlier image. The function records the
+        number of each page that it reads. A checkpoint saves the recorded pages before overwriting
+        them, so that the deltas can be replayed after a crash.
         """
         wal, deltas = self._wal, self._deltas
         newest = wal.latest_frame_by_page(self._frame_offset(end))
@@ -611,10 +616,13 @@ class Database:
         return BatchOutcome([], batch, self._position)
 
     def replace_contents(self, replacement: ReplacementSource) -> BatchOutcome:
-        """Roll back the open transaction, and instead commit all pages of another database file.
+        """Replace the whole database with the pages of another database file, in one commit.
 
-        The schema cookie is incremented, so every connection on every member reloads the schema.
-        Raises like ``write_replacement_pages``, after rolling everything back.
+        The open interactive transaction is rolled back first. The schema cookie is incremented, so
+        every connection on every member reloads the schema.
+
+        Raises RequestTooLarge if the disk is full, or any error from reading ``replacement``. The
+        database is then unchanged.
         """
         schema_version: int = self.run_in_transaction(lambda writer: writer.pragma("schema_version"))
         self.abort_transaction()
@@ -669,9 +677,9 @@ class Database:
     def restart_wal(self, *, limit_pause: bool = False) -> bool:
         """Free the checkpointed WAL frames, unless a reader or a transaction needs them.
 
-        Returns whether the WAL is now empty. With ``limit_pause``, nothing is freed if that would
-        block readers for more than a few milliseconds. Every write first calls this with
-        ``limit_pause``.
+        Returns whether the WAL is now empty. Readers must wait while the remaining frames move to
+        the start of the WAL. With ``limit_pause``, nothing is freed if that wait would exceed a few
+        milliseconds. Every write first calls this method with ``limit_pause``.
         """
         wal = self._wal
         if self._transaction_start is not None or self._staged_frames or self._closed:
@@ -761,28 +769,26 @@ class Database:
 
     # --- checkpoint thread ------------------------------------------------------------------------
     def pin_committed(self) -> WalPin:
-        """Keep the WAL's committed pages from being freed, so that a later checkpoint can copy
-        them.
+        """Keep the WAL's committed pages from being freed, so that a checkpoint can copy them.
 
-        They are retained as long as the returned object is referenced. Event loop only.
+        The pages are retained as long as the returned object is referenced. Event loop only.
         """
         return self._pins.pin(lambda: self._committed)
 
     def checkpoint(
         self, end: WalPosition | None = None, save: Callable[[set[int], PreviousPageReader], None] | None = None
     ) -> CheckpointResult:
-        """Durably write the database as of WAL position ``end`` to its file.
-
-        Checkpoint thread only.
+        """Durably copy the WAL's pages up to position ``end`` into the database file.
 
         ``end`` defaults to the position that Raft has committed. Concurrent writes are not copied.
+        The checkpoint is incomplete if a running read has a snapshot older than ``end``.
 
         Some log entries store a page as a delta, so replaying them after a crash needs the page's
-        old image. Before any page is written, ``save`` is called with the numbers of those pages
-        and a function that reads them from the file. If ``save`` raises, the file is unchanged.
+        old image. The callback ``save`` must preserve those images. It is called before any page is
+        written, with the page numbers and a function that reads a page from the file. If ``save``
+        raises, the file is unchanged.
 
-        The checkpoint is incomplete if a running read began before ``end``. Raises ReadersBusy
-        during a rollback, and DiskFailed.
+        Checkpoint thread only. Raises ReadersBusy during a rollback, and DiskFailed.
         """
         wal = self._wal
 

@@ -30,9 +30,11 @@ class WalPin:
 
 
 class WalPins:
-    """The pins on one database's WAL. A pin keeps the pages at a WAL position from being freed.
+    """Tracks the positions (pins) in one database's WAL whose page images must not be freed.
 
-    Code that frees pages must read the committed position first, and check the pins afterwards.
+    A pin is always taken at the committed position, possibly on another thread. To avoid missing a
+    new pin, code that frees pages must read the committed position first and check the pins
+    afterwards.
     """
 
     def __init__(self) -> None:

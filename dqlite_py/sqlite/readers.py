@@ -27,12 +27,15 @@ MAX_PROTECTED_READ_S = 300.0  # snapshots and copies wait for the oldest read
 
 
 class ReadCancellation:
-    """The cancellation state of one read. Any thread may set ``cancelled`` to stop the read.
+    """The flags through which one running database read is cancelled or interrupted.
 
-    A read with ``is_protected`` is not interrupted because of its age, up to MAX_PROTECTED_READ_S.
-    ``interrupted`` is set if the read was interrupted for any reason after it began.
-    ``has_waiters`` means that other reads are waiting for this thread, so the read should not
-    block. The read interrupts itself when ``must_yield`` returns True.
+    - ``cancelled``: any thread may set this to stop the read.
+    - ``interrupted``: the read was interrupted, for any reason, after it began.
+    - ``is_protected``: the read is not interrupted for running too long until it has run for
+      MAX_PROTECTED_READ_S seconds.
+    - ``has_waiters``: other reads are waiting for this read's thread, so it should not block.
+    - ``must_yield``: a callback that the read polls. The read interrupts itself if the callback
+      returns True.
     """
 
     __slots__ = ("cancelled", "has_waiters", "interrupted", "is_protected", "must_yield")
@@ -80,8 +83,8 @@ class StreamedRead:
     def on_start(self, stop: ReadCancellation | None) -> None:
         """Prepare for the read on the reader thread, before its transaction takes a snapshot.
 
-        An implementation may set ``stop.is_protected``, so that a long read is not interrupted as
-        early.
+        The server interrupts reads that run too long. An implementation may set
+        ``stop.is_protected`` to give this read more time.
         """
 
     def __call__(self, session: apsw.Connection) -> Any:

@@ -199,7 +199,7 @@ class StatementSupervisor:
         self.apply_hard_limit()
 
     def is_interrupted(self, deadline: StatementDeadline) -> bool:
-        """Return whether the statement that runs under this deadline has been interrupted."""
+        """Return whether the running statement whose time limit is ``deadline`` was interrupted."""
         return any(one.deadline is deadline and one.is_interrupted for one in list(self.running))
 
     def has_heap_grown(self, execution: SupervisedStatement) -> bool:
@@ -207,7 +207,12 @@ class StatementSupervisor:
         return apsw.memory_used() - execution.start_bytes > self.budget_bytes // 16
 
     def exceeds_budget(self, execution: SupervisedStatement) -> bool:
-        """Return whether SQLite's heap is over its budget and has grown much during the statement."""
+        """Return whether a running statement is to blame for exceeding SQLite's memory budget.
+
+        That is so if SQLite's heap is over the budget, and has grown by more than an eighth of the
+        budget since the statement began. If the server does not own the heap, because it shares
+        SQLite with an application, the growth alone must exceed the budget.
+        """
         used_bytes = apsw.memory_used()
         grown_bytes = used_bytes - execution.start_bytes
         if not self.owns_heap:

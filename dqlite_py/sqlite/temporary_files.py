@@ -77,9 +77,10 @@ class TemporaryFiles:
         return _AccountedFile(self, serial, file, require_space)
 
     def reserve_growth(self, serial: int, size_bytes: int, require_space: Callable[[int], None] | None) -> None:
-        """Check and record that a file grows to ``size_bytes``.
+        """Check that a temporary file may grow to ``size_bytes``, and record its new size.
 
-        Raises OSError or TemporaryFileFailed if it would exceed a limit.
+        Raises TemporaryFileFailed if the database's temporary files would exceed their total size
+        limit. The callback ``require_space`` raises OSError if too little disk space is free.
         """
         before_bytes = self._sizes[serial]
         if size_bytes <= before_bytes:

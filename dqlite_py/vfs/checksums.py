@@ -191,9 +191,7 @@ class PageChecksums:
         return number <= len(self.checksums) and self.checksums[number - 1] != UNKNOWN_CHECKSUM
 
     def covers_pages(self, page_count: int) -> bool:
-        """Return whether there are checksums for at least ``page_count`` pages, and none is
-        unknown.
-        """
+        """Return whether the checksums cover at least ``page_count`` pages, with none unknown."""
         return len(self.checksums) >= page_count and UNKNOWN_CHECKSUM not in self.checksums
 
     def compute_missing(self, first: int, data: bytes) -> None:

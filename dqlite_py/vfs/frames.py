@@ -59,11 +59,13 @@ class FrameBatch(NamedTuple):
 
 
 class LargeCommit(NamedTuple):
-    """A commit whose changed pages are too many to copy at once, so they are read from the WAL.
+    """A commit that changed too many pages to copy at once; its pages are read from the WAL later.
 
-    ``frames`` has the WAL position (from 0) of each changed page. Positions shift when checkpointed
-    frames are dropped from the WAL, so ``dropped_frames`` records how many had been dropped at the
-    time. The commit must not be rolled back before its pages are read.
+    ``frames`` has the WAL position (from 0) of each changed page. These positions shift when
+    checkpointed frames are dropped from the start of the WAL. ``dropped_frames`` is the number of
+    frames dropped before the commit, and is used to correct for that shift.
+
+    The commit must not be rolled back before its pages are read.
     """
 
     wal: VirtualWal
@@ -162,8 +164,8 @@ def drop_checkpointed_frames(wal: VirtualWal, index: WalIndex, *, limit_pause: b
     """Remove the checkpointed frames from the WAL. Return False if that is not possible now.
 
     Readers must wait while the remaining frames move to the start of the WAL, which takes 0.1 s per
-    gigabyte. With ``limit_pause``, the call does nothing if the move would take more than a few
-    milliseconds. Without it, a longer move is allowed if no more frames remain than are removed.
+    gigabyte. A move of a few milliseconds is always allowed. A longer move is allowed only if
+    ``limit_pause`` is false and at least half of the frames are removed.
 
     The WAL must not contain a partly received commit. Raises InvariantBroken if a local write
     transaction is open.

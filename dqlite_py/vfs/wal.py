@@ -162,9 +162,10 @@ class VirtualWal:
             self._overflow.clear(self._overflow_start * self.page_size)
 
     def prune_superseded(self, first: int, end: int) -> None:
-        """Free the page images in frames [first, end) that a later frame in that range supersedes.
+        """Free the memory of WAL page images for which a later frame has a newer image.
 
-        The caller ensures that no current or future read has a snapshot inside the range.
+        Only frames ``first`` to ``end - 1`` are considered. The caller ensures that no current or
+        future read has a snapshot inside that range.
         """
         images, latest = self.page_images, self._latest_at_prune
         for at in range(self.pruned_up_to, end):
@@ -201,7 +202,10 @@ class VirtualWal:
         return self._newest
 
     def latest_frames_between(self, start: int, end: int) -> list[int]:
-        """Return the index of the last frame of each page in frames [start, end), from 0."""
+        """Return the WAL position of each page's newest frame within a range of frames.
+
+        The range is ``start`` to ``end - 1``. Positions count from 0.
+        """
         latest: dict[int, int] = {}
         self._find_latest(latest, start, end)
         return list(latest.values())
@@ -652,12 +656,12 @@ class WalIndex:
             raise InvariantBroken(detail=f"wal-index unlock {slot}: SQLite error {result}")
 
     def lock_for_checkpoint(self, max_frame: int) -> bool:
-        """Take the locks for checkpointing the first ``max_frame`` frames; return whether it
-        worked.
+        """Take the locks for checkpointing the first ``max_frame`` frames; return True on success.
 
-        As in SQLite's own checkpoint, a read that began before those frames were committed would
-        see pages that are too new in the file, so this fails if one is still running. On success
-        the caller holds FILE_READ_LOCK. The caller must already hold CHECKPOINT_LOCK.
+        This fails while any read with an older snapshot is running, as in SQLite's own checkpoint.
+        Such a read would otherwise see pages in the database file that are too new for it.
+
+        The caller must already hold CHECKPOINT_LOCK. On success it also holds FILE_READ_LOCK.
         """
         words = self._words
         for number in range(READ_LOCK_COUNT):
@@ -683,9 +687,10 @@ class WalIndex:
         self.publish(0, page_count)
 
     def append(self, first_frame: int, numbers: Sequence[int]) -> None:
-        """Add the frames from ``first_frame`` (from 1) on, which hold the pages ``numbers``.
+        """Add new WAL frames to the wal-index, without making them visible to readers yet.
 
-        Readers do not see them until ``publish``.
+        ``numbers`` has the page number of each frame. ``first_frame`` is the number of the first
+        new frame, counted from 1. ``publish`` makes the frames visible.
         """
         done, total, frame = 0, len(numbers), first_frame
         while done < total:
@@ -738,10 +743,10 @@ class WalIndex:
         words[0:_HEADER_WORDS] = header
 
     def restart(self, numbers: Sequence[int], page_count: int) -> None:
-        """Rebuild the wal-index for a restarted WAL whose frames hold the pages ``numbers``.
+        """Rebuild the wal-index after the checkpointed frames were removed from the WAL.
 
-        As when SQLite restarts a WAL, the salts change and the read marks are cleared. The caller
-        holds all read locks.
+        ``numbers`` has the page number of each remaining frame. As when SQLite restarts a WAL, the
+        salts change and the read marks are cleared. The caller holds all read locks.
         """
         words = self._words
         words[_SALT] = (words[_SALT] + 1) & _MASK
@@ -779,7 +784,10 @@ class WalIndex:
         pages[keep:] = _ZERO_NUMBERS[: len(pages) - keep]
 
     def _region(self, region: int) -> tuple[memoryview, memoryview]:
-        """Return the page numbers and hash slots of a region, mapping it first if necessary."""
+        """Return the page number array and the hash table of one 32 KiB region of the wal-index.
+
+        The region is mapped into memory first if necessary.
+        """
         while region >= len(self._numbers):
             self._map_region()
         return self._numbers[region], self._hashes[region]

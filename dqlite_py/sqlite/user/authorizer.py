@@ -217,7 +217,11 @@ class Authorizer:
         self.state.clear_seeded_changes()
 
     def final_table_access(self, connection: apsw.Connection) -> TableAccess:
-        """Return the tables that the current statement uses. It must have started running."""
+        """Return the tables that the current statement reads and writes.
+
+        Call this only after the statement has started running, because SQLite may recompile it
+        until then.
+        """
         touched = self.table_access
         if not touched.is_final:
             was_enabled, self.enabled = self.enabled, False
@@ -249,8 +253,8 @@ class Authorizer:
     def seed_changes_for_triggers(self) -> None:
         """Before a write, make SQL's changes() return the current client's count inside triggers.
 
-        This is needed because clients share the connection. It does nothing if no trigger can call
-        changes().
+        Clients share the connection, so SQLite's own count may come from another client's
+        statement. This method does nothing if no trigger can call changes().
         """
         if self._schema.may_call_changes:
             was_enabled, self.enabled = self.enabled, False

@@ -150,10 +150,11 @@ def placeholder_rows(trees: Iterable[BTree]) -> list[SchemaRow]:
 
 
 def original_rows(connection: Connection, rows: Iterable[SchemaRow], trees: Iterable[BTree]) -> list[SchemaRow]:
-    """Return the ``sqlite_schema`` ``rows``, updated with their root pages in a copy of the file.
+    """Return the original ``sqlite_schema`` rows, with the root pages of a copied database.
 
-    ``connection`` is open on the copy, where the b-trees have moved and are still declared as
-    placeholder tables.
+    Copying the database has moved its b-trees to new root pages. ``connection`` is open on the
+    copy, whose schema still declares each b-tree as a plain placeholder table. ``rows`` are the
+    schema rows of the source file.
     """
     placed = {row.name: row.root_page for row in schema_rows(connection)}
     root_pages: Mapping[int, int] = {tree.schema_row.rowid: placed[tree.placeholder_name] for tree in trees}

@@ -274,11 +274,12 @@ class ChangeLog:
             self._record_current_rows(table, old, rowid)
 
     def end_statement(self, sql: str, *, flush: bool) -> None:
-        """Record a finished statement's schema changes, and any row changes not yet recorded.
+        """Add a finished statement's schema changes and remaining row changes to the change log.
 
-        ``flush`` writes the buffered changes to the log table. Set it if the next statement may be
-        rolled back on its own. Pass an empty ``sql`` to record no schema change, as after a
-        rollback to a savepoint.
+        The changes are buffered in memory. With ``flush``, the buffer is written to the log table
+        now. Set ``flush`` if the next statement may be rolled back on its own.
+
+        If ``sql`` is empty, no schema change is recorded. Use that after a rollback to a savepoint.
         """
         before = self._objects
         has_new_schema = self._refresh_schema() and self._objects != before
@@ -302,7 +303,11 @@ class ChangeLog:
             self._record_current_rows(self._tables[created])
 
     def _record_current_rows(self, table: LoggedTable, old: Row | None = None, rowid: int | None = None) -> None:
-        """Record the current content of one row, or of all rows of a new table."""
+        """Read rows from ``table``, and record them in the change log as new or updated rows.
+
+        With ``rowid``, only that row is read, and ``old`` is recorded as its previous version.
+        Otherwise all rows are read, as is needed for a newly created table.
+        """
         columns = ", ".join(map(quote_identifier, table.columns))
         query = f"SELECT {columns} FROM main.{quote_identifier(table.name)}"  # noqa: S608
         if rowid is not None:
@@ -318,10 +323,12 @@ class ChangeLog:
     def record_restore(self, replaced: ChangeLog) -> None:
         """Record in the change log, as one transaction, that the database was restored from a file.
 
-        ``replaced`` is the change log of the database before the restore. The transaction drops the
-        old schema and creates the new one. Instead of listing rows, it has a "reread" record for
-        each table, which tells consumers to read the whole table again. That also reaches consumers
-        that ignore schema changes.
+        ``replaced`` is the change log of the database before the restore. The recorded transaction
+        drops the old schema and creates the new one.
+
+        The restored rows are not listed. Each table instead gets a "reread" record, which tells
+        consumers to read the whole table again. Even consumers that ignore schema changes therefore
+        notice the restore.
         """
         for (kind, name), (table, _) in reversed(replaced._objects.items()):
             sql = f"DROP {kind.upper()} IF EXISTS {quote_identifier(name)}"

@@ -79,12 +79,13 @@ class ConnectionLimits:
     def begin(
         self, sql: str, runs: Sequence[Any], table_access: TableAccess, deadline: StatementDeadline | None
     ) -> bool:
-        """Start enforcing a statement's limits; return whether a cached compilation may be used.
+        """Start enforcing the time, memory and value size limits of the statement ``sql``.
 
-        If the schema's views or triggers call slow functions, the limits depend on which of them
-        the statement uses. A statement that was compiled under an older schema is then not reused.
-        SQLite would silently recompile it, perhaps with other views and triggers, after the limits
-        were chosen.
+        Returns False if the statement must be compiled again instead of taken from the statement
+        cache. That happens if the schema has slow function calls and has changed since the
+        statement was compiled. The limits depend on which views and triggers the statement uses.
+        SQLite would silently recompile a stale statement after its limits were chosen, perhaps with
+        other views and triggers.
         """
         if not table_access.are_costly_calls_known:
             table_access.costly_calls, table_access.are_costly_calls_known = (CostlyCalls.find_in(sql), True)
@@ -135,9 +136,9 @@ class ConnectionLimits:
     def largest_constant_bytes(self, sql: str, runs: Sequence[Any], threshold_bytes: int) -> int:
         """Return the size in bytes of the statement's largest literal or bound parameter.
 
-        Values below ``threshold_bytes`` may be ignored. The caller uses the size to bound a result
-        row. SQLite's heap limit cannot do that, because a constant that is returned in many columns
-        is in the heap only once.
+        Values below ``threshold_bytes`` may be ignored. The caller uses the size to refuse queries
+        whose result rows could be huge. SQLite's heap limit does not catch those: a constant is in
+        the heap only once, even if a row repeats it in many columns.
         """
         size_bytes = self.statement_limits.literal_bytes
         if 4 * len(sql) > threshold_bytes:
@@ -164,10 +165,13 @@ class ConnectionLimits:
             self._connection.limit(_LENGTH, MAX_VALUE_BYTES)
 
     def trim_caches(self, compiled_since_bytes: int | None) -> None:
-        """Limit the memory that the connection's caches retain after a statement.
+        """Shrink the connection's caches after a statement if they use too much memory.
+
+        The statement cache is emptied if its compiled statements are too large. The page cache is
+        released if SQLite's heap is under pressure.
 
         ``compiled_since_bytes`` is the heap size before the statement, or None if the statement was
-        not compiled.
+        not compiled. It is used to estimate how much the statement cache has grown.
         """
         if compiled_since_bytes is not None:
             grown_bytes = apsw.memory_used() - compiled_since_bytes

@@ -42,9 +42,10 @@ _MAX_SEEDED_CHANGES: Final = 1009
 
 
 class _Counter:
-    """A virtual table that discards inserted rows. Inserting n rows sets changes() to n.
+    """A virtual table through which the server sets the value of SQLite's changes() counter.
 
-    The object also serves as its own virtual table module.
+    Inserting n rows sets changes() to n, and the rows are discarded. The object also serves as its
+    own virtual table module.
     """
 
     def Connect(self, *_: object) -> tuple[str, Any]:  # noqa: N802 - apsw's names

@@ -87,10 +87,11 @@ def add_match_checks(sql: str, fts3_fts4_tables: Container[str]) -> str:
 
 
 def _is_rewritable(words: list[str]) -> bool:
-    """Return whether checks can be inserted into the statement with the tokens ``words``.
+    """Return whether checks may be added to a statement's snippet() and highlight() calls.
 
-    That is so if SQLite evaluates the expressions immediately, rather than storing them in the
-    schema as for a view or trigger.
+    The checks limit the number of matches per row. ``words`` are the statement's tokens. The result
+    is False for statements that store their expressions in the schema, such as CREATE VIEW, because
+    the checks would be stored too.
     """
     first = [word for word in words[:12] if word != ";"]
     return bool(first) and (first[0] in _REWRITABLE or first[:2] == ["create", "table"])

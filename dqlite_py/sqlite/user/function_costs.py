@@ -110,7 +110,10 @@ class StatementLimits(NamedTuple):
         )
 
     def explain_error(self, message: str) -> str:
-        """Add an explanation to a SQLite error message if one of these limits caused the error."""
+        """Extend a SQLite "too big" or "too complex" error message with the limit and a remedy.
+
+        Messages of errors that this statement's size limits did not cause are returned unchanged.
+        """
         if message == "string or blob too big" and self.max_value_bytes < MAX_VALUE_BYTES:
             return (
                 f"{message}: values and rows can have {self.max_value_bytes} bytes in a statement "
@@ -161,7 +164,11 @@ class CostlyCalls:
         return None
 
     def limits_for(self, parameters: Any = ()) -> StatementLimits:
-        """Return the size limits that keep the statement's function calls fast with ``parameters``."""
+        """Return the limits on value sizes that keep the statement's SQL function calls fast.
+
+        The limits depend on the statement's bound ``parameters``, such as the length of a LIKE
+        pattern.
+        """
         allowance = DEFAULT_LIMITS
         for name, operand in self._calls:
             size_bytes = None if operand is None else self._size(operand, parameters)
@@ -212,7 +219,7 @@ def value_size_bytes(value: Any) -> int:
 
 
 def longest_literal_bytes(sql: str) -> int:
-    """Return the size in bytes of the longest token of a text."""
+    """Return an upper bound for the size in bytes of any literal in ``sql``: its longest token."""
     return max(map(value_size_bytes, tokenize(sql)), default=0)
 
 
@@ -332,10 +339,11 @@ class SchemaCosts:
         return bool(self._by_name or self._fts5_tables)
 
     def limits_for(self, own: StatementLimits, names: Collection[str], *, any_table: bool) -> StatementLimits:
-        """Merge a statement's ``own`` size limits with those of the schema objects that it uses.
+        """Return the limits on value sizes for a statement, given the schema objects that it uses.
 
-        ``names`` are its tables, views and triggers. With ``any_table``, the limits of all tables
-        apply.
+        A table, view or trigger needs such limits if its definition calls a slow SQL function.
+        ``names`` are the objects that the statement uses, and their limits are merged with the
+        statement's ``own``. With ``any_table``, the limits of all tables apply.
         """
         allowance = own.merge(self._of_tables) if any_table else own
         for name in names:

@@ -30,14 +30,17 @@ class _Table(NamedTuple):
 
 
 class _Select:
-    """The tables of one SELECT, as far as it has been parsed."""
+    """The parser's state for one SELECT: the tables that it has found in the FROM clause so far."""
 
     def __init__(self) -> None:
         self.tables: list[_Table] = []
         self.names: dict[str, _Table] = {}  # by name or alias; "" for unqualified columns
 
     def enter_where(self) -> None:
-        """Start the WHERE clause. If there is only one table, its columns need no qualifier."""
+        """Note that the parser has reached the WHERE clause of this SELECT.
+
+        If the SELECT has only one table, unqualified column names now refer to that table.
+        """
         if len(self.tables) == 1:
             self.names[""] = self.tables[0]
 
@@ -93,7 +96,7 @@ def _words(sql: str) -> list[str]:
 
 
 def _is_shadowed_by_cte(words: Sequence[str], indexed: Mapping[str, _Table]) -> bool:
-    """Return whether a WITH clause redefines the name of an indexed table."""
+    """Return whether a WITH clause defines a CTE named like a virtual table that has indexes."""
     for at, word in enumerate(words):
         if word in indexed:
             behind = _skip_arguments(words, at + 1)
@@ -104,7 +107,10 @@ def _is_shadowed_by_cte(words: Sequence[str], indexed: Mapping[str, _Table]) -> 
 
 
 def _skip_arguments(words: Sequence[str], at: int) -> int:
-    """Return the position after the parentheses that open at ``at``, or ``at`` if none do."""
+    """Return the token position after the parenthesized list that opens at position ``at``.
+
+    Returns ``at`` if the token there is not an opening parenthesis.
+    """
     depth = 0
     for place in range(at, min(at + _MAX_ARGUMENT_TOKENS, len(words))):
         depth += {"(": 1, ")": -1}.get(words[place], 0)
@@ -124,10 +130,11 @@ def _alias(words: Sequence[str], at: int) -> str:
 
 
 def _match(words: Sequence[str], at: int, names: Mapping[str, _Table]) -> tuple[str, int] | None:
-    """Match the tokens from position ``at`` on against the tables' indexed expressions.
+    """Find an indexed expression of a virtual table that begins at token position ``at``.
 
-    Returns the name of the hidden column that holds the matching expression, and the position of
-    the expression's last token. Returns None if no expression matches.
+    Each indexed expression has a hidden column that holds its value. Returns a pair: the name of
+    that column, and the position of the expression's last token. Returns None if no indexed
+    expression matches the tokens.
     """
     for table in {id(table): table for table in names.values()}.values():
         for number, expression in enumerate(table.expressions):

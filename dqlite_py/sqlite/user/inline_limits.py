@@ -30,7 +30,10 @@ NON_INLINE_PRAGMAS: Final = frozenset(("function_list", "integrity_check", "modu
 
 
 class AuthorizerState(Protocol):
-    """The attributes of a connection's ``Authorizer`` that ``InlineLimits`` needs."""
+    """The interface through which the limits for event loop queries use the SQLite authorizer.
+
+    It lists the attributes of ``Authorizer`` that ``InlineLimits`` needs.
+    """
 
     enabled: bool  # true while a user's statement runs
     state: ConnectionStateEmulator
@@ -77,19 +80,20 @@ class InlineLimits:
         return self._authorizer.enabled and (self._progress_checks > MAX_PROGRESS_CHECKS or self._is_late())
 
     def is_overdue(self) -> bool:
-        """Return whether the statement has run too long.
+        """Return whether a statement on the event loop has run too long.
 
-        The watchdog thread calls this periodically.
-
-        The second call returns True, because at least one whole watchdog period has then passed.
+        The watchdog thread calls this once per period. The first call during a statement returns
+        False. Later calls return True, because the statement has then run for at least one whole
+        period.
         """
         self._watchdog_checks += 1
         return self._watchdog_checks >= _MAX_WATCHDOG_CHECKS
 
     def page_faults(self) -> int:
-        """Return 0 as the statement's page fault count, by which the watchdog estimates memory use.
+        """Return 0, because page faults are not measured for statements on the event loop.
 
-        A statement that runs on the event loop ends before it can use much memory.
+        The watchdog thread uses page faults to estimate a statement's memory use. A statement on
+        the event loop ends before it can use much memory.
         """
         return 0
 

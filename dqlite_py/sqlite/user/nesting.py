@@ -67,9 +67,7 @@ class _Group:
         self.terms = 0  # siblings that SQLite nests internally
 
     def end_item(self) -> int:
-        """Finish one item of the comma-separated list in these parentheses; return the depth so
-        far.
-        """
+        """Finish one item of a parenthesized SQL list, and return the list's nesting depth so far."""
         own_depth = min(self.operators, _MAX_EXPRESSION_DEPTH)
         self.depth = max(self.depth, own_depth + self.child_depth)
         self.operators = self.child_depth = 0
@@ -151,7 +149,7 @@ def mentions_any_name(sql: str, names: AbstractSet[str]) -> bool:
 
 
 def _key(name: str) -> str:
-    """Return a form of a name that is the same however it is quoted."""
+    """Return a SQL identifier in lower case and without quotes, for comparing names."""
     return name.lower().translate(_NO_QUOTES)
 
 

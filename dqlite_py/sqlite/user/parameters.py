@@ -132,13 +132,12 @@ class PositionalStatement:
     def _anonymous(self, numbers: list[int]) -> list[str]:
         """Return a positional replacement (``?`` or ``?N``) for each parameter in the statement.
 
-        Also records which value each new parameter takes. A name that occurs several times normally
-        gets a separate ``?`` for each occurrence. In two cases its occurrences share one ``?N``
-        instead:
+        Also records which value each new parameter takes.
 
-        - Separate parameters would exceed SQLite's limit on their number.
-        - The name is among the first 200 repeated names. SQLite matches the terms of ORDER BY to
-          result columns by their text.
+        The occurrences of a repeated name share one ``?N`` if the name is among the first 200
+        repeated names. This keeps equal expressions textually equal, which SQLite needs to match
+        ORDER BY terms to result columns. Other repeated names get a separate ``?`` for each
+        occurrence, unless that would exceed SQLite's limit on the number of parameters.
         """
         uses = Counter(numbers)
         if len(uses) == len(numbers):

@@ -224,9 +224,10 @@ def _size(session: Connection, name: str) -> int:
 
 
 def _sizes(session: Connection, table: str) -> tuple[int, int]:
-    """Return two sizes in bytes: of ``table`` with its indexes, and of an update to one row.
+    """Return a pair: the size of ``table`` with its indexes, and the cost of updating one row.
 
-    An update is assumed to change one page of the table and one page of each index.
+    Both are in bytes. The cost assumes that an update rewrites one page of the table and one page
+    of each index.
     """
     names = "SELECT name FROM sqlite_schema WHERE tbl_name = ? AND rootpage"
     btrees = [name for (name,) in session.execute(names, (table,))]
@@ -319,10 +320,11 @@ class SchemaCache:
         return token
 
     def uses_other_version_index(self, session: Connection, sql: str, parameters: Any) -> bool:
-        """Return whether a query must run on the leader because of a SQLite version difference.
+        """Return whether a query uses a SQL index that may be wrong for this SQLite version.
 
-        That is so if it uses an index that another SQLite version has built, and whose entries may
-        depend on the version.
+        An index may be wrong if another SQLite version built it and its expression can give
+        different results in different versions. Such a query must run on the leader, which rebuilds
+        wrong indexes for its own version.
         """
         if not self._unverified_root_pages:
             return False

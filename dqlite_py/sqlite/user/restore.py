@@ -107,7 +107,11 @@ def as_restore_errors() -> Iterator[None]:
 
 @dataclass(slots=True)
 class _Findings:
-    """The results of checking an uploaded file: unchecked tables, and indexes to rebuild."""
+    """The results of the integrity check of an uploaded database file.
+
+    ``unchecked`` names the tables that SQLite could not check. ``stale_indexes`` names the SQL
+    indexes that must be rebuilt.
+    """
 
     unchecked: set[str] = field(default_factory=set)  # tables, in lower case
     stale_indexes: list[str] = field(default_factory=list)  # see ``reindex``

@@ -350,8 +350,9 @@ class StatementRunner:
         return self._error(apsw.SQLITE_TOOBIG, message)
 
     def _require_narrow_rows(self, sql: str, runs: Sequence[Parameters], cursor: apsw.Cursor) -> None:
-        """Refuse a query that could repeat a large constant in so many columns that a row is too
-        large.
+        """Raise StatementError if a single result row of the query could exceed the memory budget.
+
+        A query can produce such a row by repeating a large literal or parameter in many columns.
         """
         columns = len(cursor.description)
         column_bytes = STATEMENT_SUPERVISOR.max_row_bytes // columns
@@ -404,16 +405,22 @@ class StatementRunner:
     def _count_failed(self, start: int) -> None:
         """Update the client's changes() count after a failed statement.
 
-        ``start`` is the client's total_changes() before the statement. If the statement never ran,
-        for example because its table is gone, SQLite's count still belongs to another client's
-        statement and is ignored.
+        Clients share the connection. If the statement never ran, for example because its table is
+        gone, SQLite's count still belongs to another client's statement and must be ignored. To
+        detect that case, the client's total_changes() is compared with ``start``, its value before
+        the statement.
         """
         changes = self._connection.changes()
         if not changes or self._authorizer.state.total_changes() != start:
             self._authorizer.state.record_changes(changes)
 
     def last_statement_compiles(self, sql: str) -> bool:
-        """Return False if ``sql``, which just failed, is a write that SQLite cannot compile."""
+        """Return whether the write statement ``sql``, which just failed, can at least be compiled.
+
+        This distinguishes a compile error, such as a missing table, from an error at run time. Only
+        statements that begin with INSERT, UPDATE, DELETE, REPLACE or WITH are checked. For all
+        others the result is True.
+        """
         if not _COUNTED.match(sql) or not self._rejected_sql:
             return True  # a pragma can take effect when compiled, and no limit applies here
         try:
@@ -460,9 +467,12 @@ class StatementRunner:
     def end(self) -> int:
         """Finish the request by running the work that SQLite would defer to COMMIT.
 
-        A failure at COMMIT could not be attributed to one request of the batch. This checks
-        deferred foreign keys, and uses a savepoint to make virtual tables flush their buffers.
-        Returns the number of rows that they wrote, which SQLite includes in the total changes.
+        Several requests share one transaction, so a failure at COMMIT could not be attributed to
+        one of them. This method checks deferred foreign keys. It also makes virtual tables flush
+        their buffers, by opening a savepoint.
+
+        Returns the number of rows that the virtual tables wrote, which SQLite includes in
+        total_changes().
         """
         before = self._connection.total_changes()
         if not self._wrote_only_ordinary_tables:
@@ -791,9 +801,10 @@ def _run_direct_query(
 def direct_query_error(
     connection: object, sql: str, parameters: Parameters, state: ConnectionState
 ) -> StatementError | None:
-    """Rerun a query to find out why ``run_direct_query``, the fast path, gave no result.
+    """Return the error of a query that failed on the fast path, by running the query again.
 
-    Returns the query's error, or None if it succeeds.
+    The fast path, ``run_direct_query``, returns None instead of an error. This function returns
+    None if the query now succeeds.
     """
     runner = StatementRunner(connection, is_late=bool, max_result_bytes=0, state=state)
 

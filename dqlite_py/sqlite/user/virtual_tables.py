@@ -26,7 +26,10 @@ _MASK_BITS = 63  # SQLite's column mask has one shared bit for the columns from 
 
 @dataclass(frozen=True, slots=True)
 class TableScanRequest:
-    """The rows and columns that a statement needs from a virtual table. Extra rows are harmless."""
+    """The rows and columns that a statement needs from a virtual table.
+
+    The table may return more rows than requested, because SQLite checks the constraints again.
+    """
 
     arguments: tuple[Value, ...]  # of a table-valued function
     start_key: bytes  # inclusive
