@@ -101,10 +101,10 @@ class Connection(ConnectionProperties):
         forks.register_fork_listener(self)
 
     def leave_behind(self) -> None:
-        """In a forked child, replace the connection's lock, because a thread of the parent may have
-        held it.
+        """In a forked child, give the connection a new lock.
 
-        The driver calls this method itself after a fork.
+        A thread of the parent may have held the old lock during the fork. The driver calls this
+        method itself.
         """
         self._lock, self._is_waiting = RLock(), False
 

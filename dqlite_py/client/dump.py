@@ -239,7 +239,10 @@ def _header_fields(query: QueryFunction) -> Iterator[str]:
 
 
 def _internal_table_inserts(query: QueryFunction, table: str, columns: Sequence[str], where: str) -> Iterator[str]:
-    """Yield INSERT statements for some rows of one of SQLite's own tables."""
+    """Yield INSERT statements that recreate rows of an internal table, such as sqlite_sequence.
+
+    ``where`` is the WHERE clause that selects the rows.
+    """
     values = ",".join(map(_VALUE.format, columns))
     rows = query(f"SELECT {values} FROM {table}{where}", ())  # noqa: S608
     yield from _batches(quote_identifier(table), list(map(quote_identifier, columns)), rows)
@@ -266,8 +269,9 @@ def _layout(query: QueryFunction, name: str, *, is_virtual: bool = False) -> _La
 def _inserts(query: QueryFunction, layout: _Layout) -> Iterator[str]:
     """Yield the INSERT statements that recreate a table's rows with their original rowids.
 
-    If no column holds the rowid, it is omitted as long as the rowids run 1, 2, 3, and written
-    explicitly from the first gap on.
+    If the table has no column for its rowid, the statements omit the rowids as long as these are
+    consecutive from 1, because SQLite then assigns the same numbers. After the first gap, and for a
+    virtual table, the rowids are written explicitly.
     """
     rows = _scan(query, layout)
     if not layout.has_hidden_rowid:
@@ -343,10 +347,11 @@ def _batches(table: str, columns: Sequence[str], rows: Iterable[Row]) -> Iterato
 
 
 def _literal(value: str | bytes | int) -> str:
-    """Return the SQL literal for a value that the dump has fetched.
+    """Convert a value that the dump has fetched from a table into an SQL literal.
 
-    An integer (a rowid) or a string (a quoted number or NULL) is used as it is. Bytes begin with a
-    letter that marks them as text or as a blob; see ``_VALUE``.
+    An integer is a rowid, and a string is already a literal (a number or NULL). Both are used
+    unchanged. Text and blobs both arrive as bytes, with a first byte that says which of the two
+    they are.
     """
     if not isinstance(value, bytes):
         return str(value)
@@ -373,9 +378,10 @@ def _text(text: str) -> str:
 
 # --- virtual tables -------------------------------------------------------------------------------
 class _VirtualTable:
-    """A virtual table to be dumped.
+    """A virtual table, such as a full-text index, that is being written to an SQL dump.
 
-    Its shadow tables are found by creating it again in a temporary database.
+    To learn which shadow tables hold its data, the class creates the same virtual table in a
+    temporary database.
     """
 
     def __init__(self, query: QueryFunction, entry: _SchemaObject) -> None:

@@ -150,8 +150,9 @@ def is_no_such_database(error: Error) -> bool:
 
 
 def is_permission_denied(error: Error) -> bool:
-    """Return whether ``error`` reports that the user may not make a request, or may not read the
-    rows that it returns.
+    """Return whether ``error`` reports that the user lacks a permission.
+
+    The permission may be the one to make the request, or the one to read the rows that it returns.
     """
     return str(error) == PERMISSION_DENIED_MESSAGE or error.sqlite_errorname == "SQLITE_AUTH"
 

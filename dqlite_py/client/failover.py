@@ -86,7 +86,7 @@ class FailoverClient:
         return FailoverClient(self._settings, self._dial)
 
     def interrupt(self) -> None:
-        """Cancel the reads in flight, and stop the retries of any call. Thread-safe."""
+        """Cancel the read-only RPCs in flight, and stop all RPCs from retrying. Thread-safe."""
         self.interruptions += 1
         for transport in list(self._transports.values()):
             transport.interrupt()
@@ -124,12 +124,12 @@ class FailoverClient:
     async def call_server_stream(
         self, method: RpcMethod, request: Message, if_empty: tuple[str, str] | None = None
     ) -> tuple[CallStream, Any]:
-        """Start a server-streaming call, with failover, and return the stream and its first
-        response.
+        """Start a server-streaming call, with failover. Return the stream and its first response.
 
-        The call must be idempotent, and has no deadline. ``if_empty`` is a gRPC status code and
-        message. If it is given, a stream that ends without any response counts as an attempt that
-        failed with this status. Otherwise the response is returned as None.
+        The call must be idempotent, and has no deadline.
+
+        If the stream ends without any response, None is returned in place of the response. To treat
+        that as a failed attempt instead, pass a gRPC status code and message as ``if_empty``.
         """
 
         async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:

@@ -92,9 +92,9 @@ class AsyncFeed:
             await asyncio.wait([receiver])
 
     async def peek(self) -> Transaction:
-        """Return the next transaction without advancing ``position``.
+        """Return the change feed's next transaction without consuming it.
 
-        The blocking ``Feed`` uses this.
+        The feed's resume ``position`` does not advance. The blocking ``Feed`` uses this method.
         """
         return await self._peek(self._receive)
 

@@ -164,8 +164,9 @@ class GrpcClientCall:
             self.cancel()
 
     def _abort(self, error: BaseException) -> None:
-        """Cancel the call after a failed send or receive, so that a late response is never taken
-        for that of another request.
+        """Cancel the call after a failed send or receive.
+
+        Otherwise a late response could be mistaken for the response to another request.
         """
         if isinstance(error, CallFailed):
             self.cancel()

@@ -59,10 +59,10 @@ class IdempotencyKeyGenerator:
 
     @contextmanager
     def track_in_flight(self, key: str) -> Iterator[None]:
-        """Wrap the sending of a write, and store its idempotency key in ``abandoned_key`` if the
-        outcome stays unknown.
+        """Remember a write's idempotency key if the ``with`` block ends with an unknown outcome.
 
-        That is the case if the block raises OutcomeUnknown or is interrupted.
+        The block sends the write. If it raises OutcomeUnknown or is interrupted, the key is stored
+        in ``abandoned_key``.
         """
         try:
             yield
@@ -89,8 +89,10 @@ def is_stale_key_error(error: Error) -> bool:
 
 
 def fence_failed_error(error: Error) -> OperationalError:
-    """Return the error for a write that was not sent, because an earlier write with an unknown
-    outcome could still take effect after it.
+    """Return the error for a write that the driver has refused to send, to keep writes in order.
+
+    An earlier write has an unknown outcome, and the driver has failed to cancel it. That earlier
+    write could still have taken effect after the new one.
     """
     return OperationalError(
         f"the statement was not run, because an earlier, interrupted write may still be in flight: {error}",

@@ -1,9 +1,8 @@
-"""A cache of the request message and the result columns for repeated queries, such as those of an
-ORM.
+"""A cache of request messages and result columns for repeated queries, as an ORM sends them.
 
-The saving is larger than the skipped code suggests. If client and server share a CPU, they evict
-each other's code from the CPU caches, so every step of the driver runs several times slower than in
-a tight loop.
+The cache saves more time than a microbenchmark of the skipped code would suggest. If client and
+server share a CPU, they evict each other's code from the CPU caches. Every step of the driver then
+runs several times slower than in a tight loop.
 """
 
 from __future__ import annotations
@@ -61,10 +60,10 @@ class CachedQuery:
             del parameters[:]  # parameters may be large
 
     def decode_rows(self, data: bytes, response: sql_pb2.QueryResponse) -> ResultSet:
-        """Return the rows of a query response as a result set, reusing the cached column
-        description.
+        """Return the rows of a query response as a result set.
 
-        ``data`` is the serialized response. Its first bytes show whether the columns have changed.
+        The column description from the query's previous run is reused if the columns are unchanged.
+        To check that, the method compares the first bytes of ``data``, the serialized response.
         """
         columns = response.columns
         if len(columns) != len(self._description) or not data.startswith(self._head):

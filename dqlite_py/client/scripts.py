@@ -52,7 +52,7 @@ async def execute_dml(session: DriverSession, texts: Sequence[str]) -> None:
 
 
 class ScriptRunner:
-    """The runner of one script, on a session that is in autocommit mode."""
+    """An object that runs the statements of one SQL script. Its session is in autocommit mode."""
 
     def __init__(self, session: DriverSession) -> None:
         self._session = session
@@ -139,12 +139,14 @@ class ScriptRunner:
         yield texts[start:]
 
     async def _allowed_optimizations(self) -> tuple[bool, bool]:
-        """Return a pair: whether consecutive INSERTs may be merged into one, and whether statements
-        may share one commit.
+        """Decide which of two optimizations are safe for this SQL script, and return two booleans.
 
-        Both optimizations can delay the check of a foreign key. Merging is ruled out by a foreign
-        key that refers to its own table, and sharing a commit by a deferred foreign key. The schema
-        is queried only once. Foreign keys that the script itself declares are detected in its text.
+        The first says whether consecutive INSERTs may be merged into one statement. The second says
+        whether several statements may share one commit.
+
+        Both optimizations can delay the check of a foreign key. A foreign key that refers to its
+        own table rules out merging. A deferred foreign key rules out a shared commit. The schema is
+        queried only once. Foreign keys that the script itself declares are detected in its text.
         """
         state = self._session.session_state.state
         if state.HasField("foreign_keys") and not state.foreign_keys:
@@ -196,8 +198,9 @@ def _sets_connection(part: tuple[str, str]) -> bool:
 
 
 def _is_statement_error(error: Error) -> bool:
-    """Return whether ``error`` is an ordinary SQLite error of a statement, as opposed to an
-    interrupt, a lost transaction or a network failure.
+    """Return whether ``error`` is an ordinary SQLite error of a statement.
+
+    An interrupt, an aborted transaction and a network failure do not count.
     """
     is_sqlites = error.sqlite_errorcode is not None and not isinstance(error, TransactionLost)
     return is_sqlites and str(error) != INTERRUPTED_MESSAGE

@@ -94,11 +94,11 @@ class DriverSession:
 
     @property
     def autocommit_value(self) -> int:
-        """The value that ``Connection.autocommit`` returns: True, or -1 if ``isolation_level``
-        controls transactions.
+        """The value that ``Connection.autocommit`` returns.
 
-        The -1 is sqlite3's ``LEGACY_TRANSACTION_CONTROL``. It is returned as a special falsy
-        integer if autocommit is off.
+        It is True if autocommit is on and ``isolation_level`` is not None. Otherwise it is -1,
+        sqlite3's ``LEGACY_TRANSACTION_CONTROL``. If autocommit is off, this -1 is a special integer
+        that is falsy.
         """
         if not self.autocommit:
             return LEGACY_TRANSACTION_CONTROL
@@ -252,7 +252,11 @@ class DriverSession:
         return (await rows.fetch())[0]
 
     async def write_blob(self, chunks: Iterable[sql_pb2.TransactRequest.WriteBlob]) -> None:
-        """Write chunks of a blob. In autocommit mode they share one new transaction."""
+        """Write chunks of data into a blob in the database.
+
+        In autocommit mode, if no transaction is open, all chunks are committed together in a new
+        one.
+        """
         self.require_usable()
         self.session_state.require_writable()
 
@@ -293,7 +297,8 @@ class DriverSession:
     async def _begin(self, first: Request | None = None) -> None:
         """Begin a transaction on the leader.
 
-        The request ``first``, if given, is sent along to save a round trip.
+        ``first`` is the transaction's first request. If given, it is sent together with the Begin
+        message, to save a round trip.
         """
         self._savepoints = None
         begin = Request.Begin(
@@ -390,11 +395,10 @@ class DriverSession:
         self.session_state.record_commit(transaction.version, version)
 
     async def _replay(self, lost: ClientTransaction) -> ClientTransaction:
-        """Run the requests of a transaction that was lost, for example in a leader change, again in
-        a new transaction.
+        """Rerun an aborted transaction's requests in a new transaction, and return the new one.
 
-        Return the new transaction. Raises TransactionLost if the replay fails or returns different
-        results.
+        This recovers from a leader change, for example. Raises TransactionLost if the requests fail
+        or return different results.
         """
         for _ in range(MAX_REPLAYS):
             replayed = await lost.replay(self._with_new_key)
@@ -504,12 +508,19 @@ class DriverSession:
         return await self._in_own_transaction(lambda: self._in_transaction(chunks))
 
     def _is_outermost(self, name: str) -> bool:
-        """Return whether the newest savepoint with this name began the open transaction."""
+        """Return whether the open transaction was begun by the savepoint called ``name``.
+
+        If several savepoints have this name, only the newest counts, as in SQLite.
+        """
         names = (self._savepoints or []) if self._transaction is not None else []
         return names[:1] == [name] and name not in names[1:]
 
     def _should_begin(self, verb: str, sql: str) -> bool:
-        """Return whether a statement implicitly begins a transaction. In sqlite3, only DML does."""
+        """Return whether the driver must implicitly begin a transaction before this statement.
+
+        INSERT, UPDATE and DELETE begin one unless autocommit is on, as in sqlite3. For other
+        statements the result also depends on the isolation level.
+        """
         if self.autocommit or verb in DML_VERBS:
             return not self.autocommit
         if self.isolation_level == "IMMEDIATE":
@@ -650,11 +661,11 @@ class DriverSession:
         return None
 
     def _record_response(self, response: sql_pb2.QueryResponse, level: Consistency) -> None:
-        """Note the database version and the tables that a query has read, then raise the query's
-        error if it has one.
+        """Record the metadata of a query response, then raise the query's error if there is one.
 
-        The version goes into later idempotency keys. The tables are needed to detect conflicts
-        under SERIALIZABLE.
+        The metadata is the database's version and the tables that the query has read. Later
+        idempotency keys include the version. The tables are needed to detect conflicts under
+        SERIALIZABLE.
         """
         refused = response.HasField("error")
         if level.level == sql_pb2.LINEARIZABLE:
@@ -667,8 +678,10 @@ class DriverSession:
             raise exceptions.from_statement_error(response.error)
 
     async def _internal_query(self, statement: sql_pb2.Statement, level: Consistency) -> ResultSet:
-        """Run one of the driver's own queries, without adding its tables to the reads that
-        SERIALIZABLE checks for conflicts.
+        """Run a query that the driver itself needs.
+
+        Unlike the program's queries, it does not count as a read in the conflict check of
+        SERIALIZABLE.
         """
         before, self._reads = self._reads, ReadSet()
         try:
@@ -677,7 +690,11 @@ class DriverSession:
             self._reads = before
 
     async def _probe_database(self, level: Consistency) -> None:
-        """Check that the database responds and, if the read is linearizable, record its version."""
+        """Send a trivial query to check that the database exists and that a server responds.
+
+        If the consistency ``level`` is linearizable, also record the database's current version,
+        which later idempotency keys include.
+        """
         try:
             (await self._internal_query(PROBE_STATEMENT, level)).close()
         except exceptions.OperationalError as error:
@@ -718,7 +735,11 @@ class DriverSession:
             raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
 
     def require_usable(self) -> None:
-        """Raise if the session is closed, or its transaction is lost or awaits a commit retry."""
+        """Raise an error if the session cannot run statements now.
+
+        That is the case if the session is closed, if its transaction was aborted and needs a
+        rollback, or if an interrupted ``commit`` must be called again.
+        """
         self._check_open()
         self._commit_failure = None
         if self._transaction is None:

@@ -37,9 +37,9 @@ def depends_on_connection_state(sql: str) -> bool:
 
 
 def last_change_count(result: sql_pb2.Result) -> int:
-    """Return the value of ``changes()`` after a statement.
+    """Return the value that SQLite's ``changes()`` has after the statement behind ``result``.
 
-    If it ran with several parameter sets, only the last one counts.
+    For ``executemany``, this counts only the rows changed by the last parameter set.
     """
     return result.changes if result.HasField("changes") else result.rows_affected
 
@@ -54,11 +54,10 @@ class SessionState:
         self._changed = False  # whether the open transaction's leader has an outdated state
 
     def state_for_query(self, sql: str) -> sql_pb2.Connection | None:
-        """Return the connection state to send with a query: all of it if the query may depend on
-        it, else only the change counters.
+        """Return the per-connection state (pragmas and change counters) to send with a query.
 
-        The counters (changes(), total_changes(), last_insert_rowid()) are always sent, because a
-        view may read them.
+        The pragmas are included only if the query may depend on them. The counters (changes(),
+        total_changes(), last_insert_rowid()) are always included, because a view may read them.
         """
         return self.state if depends_on_connection_state(sql) else self.counters
 

@@ -54,7 +54,10 @@ class ClientSocket(Protocol):
 
 
 class Dialer(Protocol):
-    """A function that opens connections, with TLS if it is configured and ``plain`` is false."""
+    """A function that opens a connection to a server.
+
+    It uses TLS if TLS is configured, unless the caller passes ``plain``.
+    """
 
     def __call__(self, address: str, timeout_s: float, *, plain: bool = False) -> Awaitable[ClientSocket]:
         """Connect within ``timeout_s``. Raises OSError, or ValueError for an invalid address."""

@@ -31,10 +31,10 @@ WithNewKey = Callable[[Callable[[str], Awaitable["ClientTransaction"]]], Awaitab
 
 
 class ReadSet:
-    """The tables that a connection read before its transaction began, each with the database
-    version at that read.
+    """The tables that a connection read before its transaction began.
 
-    The leader uses them to detect conflicts under SERIALIZABLE.
+    Each table is stored with the version that the database had when the table was read. The leader
+    uses these versions to detect conflicts under SERIALIZABLE.
     """
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class ReadSet:
     def add(self, response: sql_pb2.QueryResponse) -> None:
         """Record the tables that a query has read.
 
-        Older servers do not report them, so all tables count as read.
+        If the server is too old to report these tables, the query counts as having read all tables.
         """
         names = response.tables.names if response.HasField("tables") else ("",)
         for name in names:
@@ -58,8 +58,10 @@ class ReadSet:
         ]
 
     def is_current_at(self, version: int) -> bool:
-        """Return whether every recorded read saw the database at ``version``, which means that
-        nothing was written since.
+        """Return whether all recorded reads saw the database at ``version``.
+
+        If ``version`` is the current version, this means that nothing has been written since the
+        reads.
         """
         return all(version == read for read in self._versions.values())
 
@@ -118,13 +120,14 @@ class ClientTransaction:
         return begun
 
     async def replay(self, with_new_key: WithNewKey) -> ClientTransaction | None:
-        """Send the requests of this lost transaction again in a new transaction, and return the new
-        one.
+        """Repeat this aborted transaction's requests in a new transaction, and return the new one.
 
-        A request that was still awaiting its response is sent again too. If ``_look_up_outcome``
-        has already begun a new transaction, that one is used. Otherwise one is begun with a new
-        idempotency key. Returns None if the new transaction is also lost. Raises TransactionLost if
-        a response differs from the original one or no server can be reached.
+        This recovers from a leader change. A request that was still awaiting its response is
+        repeated too. If ``_look_up_outcome`` has already begun a new transaction, the requests run
+        there. Otherwise a transaction is begun with a new idempotency key.
+
+        Returns None if the new transaction is aborted too. Raises TransactionLost if a response
+        differs from the original response, or if no server can be reached.
         """
         replayed, self._replay_target = self._replay_target, None
         if replayed is None:
@@ -273,14 +276,14 @@ class ClientTransaction:
         return response.version  # type: ignore[no-any-return]
 
     async def commit_as_fence(self) -> int:
-        """Commit this empty transaction to use up the idempotency key of an earlier write whose
-        outcome is unknown.
+        """Commit this empty transaction, so that an earlier write can no longer take effect.
 
-        The earlier write can then no longer take effect. If it already has, nothing is committed.
-        Return the database's version.
+        The earlier write has an unknown outcome. This transaction uses the same idempotency key, so
+        the leader will reject that write if it arrives later. If the write has already taken
+        effect, nothing is committed. Return the database's version.
 
-        A leader of an earlier release reports a key that is too old as an internal error of the
-        commit. That counts as success, because such a leader refuses the earlier write too.
+        A leader of an earlier release fails the commit with an internal error if the key is too
+        old. This counts as success, because that leader rejects the earlier write too.
         """
         try:
             return await self.commit() if self.is_open else self.version
@@ -323,12 +326,12 @@ class ClientTransaction:
             self._replay_target.close()
 
     async def _look_up_outcome(self) -> int:
-        """Find out whether a commit whose response was lost took effect, and if so return the
-        database's version.
+        """Find out whether this transaction was committed, after the commit's response was lost.
 
-        The lookup begins a transaction with the same idempotency key. If the key is unused,
-        TransactionLost is raised. If the lost transaction can be replayed, the new one stays open
-        for ``replay``, so that no other writer gets in between.
+        The method begins a second transaction with the same idempotency key. If the leader already
+        knows the key, the commit succeeded, and the database's version is returned. Otherwise
+        TransactionLost is raised. The second transaction then stays open if ``replay`` can use it,
+        so that no other writer gets in first.
         """
         begin = self._replay_begin(self.begin.idempotency_key)
         try:
@@ -368,11 +371,10 @@ class ClientTransaction:
 
 
 def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
-    """Return the (request, response) pairs to record, so that the transaction can be replayed after
-    a leader change.
+    """Return the (request, response) pairs to record for one request of a transaction.
 
-    A batch becomes one pair per statement, because the next leader may be too old to accept
-    batches.
+    The driver uses the recorded pairs to rerun the transaction after a leader change. A batch
+    becomes one pair per statement, because the next leader may be too old to accept batches.
     """
     if not request.HasField("batch"):
         return [(request, response)]

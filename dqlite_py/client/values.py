@@ -101,7 +101,10 @@ def apply_adapter(value: Any) -> Any:
 
 
 def column_converters(description: Sequence[tuple[Any, ...]], detect_types: int) -> list[Callable[[bytes], Any] | None]:
-    """Return the registered converter of each column, or None, following the rules of sqlite3."""
+    """Return each column's converter from ``sqlite3.register_converter``, or None if it has none.
+
+    As in sqlite3, ``detect_types`` says whether to choose by column name or by declared type.
+    """
     result = []
     for name, declared, *_ in description:
         converter = None

@@ -27,11 +27,10 @@ ISOLATION_LEVEL_BY_MODE: Final = {"DEFERRED": "SERIALIZABLE", "EXCLUSIVE": "IMME
 
 @contextmanager
 def _deferring_loss() -> Iterator[None]:
-    """Suppress TransactionLost while a savepoint is released or rolled back, so that the next
-    statement or the commit raises it instead.
+    """Suppress TransactionLost while a savepoint is released or rolled back.
 
-    If the end of an inner atomic block raised the error, Django would swallow it, and later roll
-    the outer block back silently.
+    The next statement or the commit raises the error instead. If the end of an inner atomic block
+    raised it, Django would swallow it, and later roll the outer block back silently.
     """
     try:
         yield

@@ -67,11 +67,12 @@ def require_query_permission(state: AuthState, caller: Caller | None, request: p
 def create_write_grant(
     auth_cache: AuthCache, caller: Caller | None, database: str, on_revoked: Callable[[], None]
 ) -> RevocableGrant:
-    """Watch the caller's permissions during a write, and call ``on_revoked`` if they are withdrawn.
+    """Monitor a user's permissions during a write, and call ``on_revoked`` if one is revoked.
 
-    Return the watch as a ``RevocableGrant``, which must be closed. The write must have been
-    authorized just before. If the caller may also read the database, losing the read permission
-    triggers ``on_revoked`` too.
+    The write permission on the database is always monitored. The read permission is monitored too
+    if the user has it now. The write must have been authorized just before this call.
+
+    Return a ``RevocableGrant``, which must be closed to end the monitoring.
     """
     reads = may_read(auth_cache.state, caller, database)
 
@@ -115,11 +116,10 @@ async def wait_for_own_write(replica: ReplicaPort, index: int, timeout_s: float)
 
 
 class ReadFreshness:
-    """The waits that make a member's data fresh enough for a linearizable or bounded-staleness
-    read.
+    """A helper that delays a read until this member's data is as fresh as the read requires.
 
     A linearizable read waits for a read barrier (Raft's ReadIndex). A read with bounded staleness
-    skips the barrier if the last successful one started recently enough.
+    skips the barrier if the last successful barrier started recently enough.
     """
 
     def __init__(self, replica: ReplicaPort, now_s: Callable[[], float]) -> None:

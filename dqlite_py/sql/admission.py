@@ -89,9 +89,10 @@ class ResultMemory:
     __slots__ = ("_charged_bytes", "_held_bytes", "_is_closed", "_lock", "_quota", "_tenant")
 
     def __init__(self, quota: FairQuota, lock: threading.Lock, tenant: Tenant) -> None:
-        """Create an empty counter that charges ``tenant`` in ``quota``.
+        """Create a counter for the memory of one request's results, starting at zero.
 
-        ``lock`` guards the quota, which threads share.
+        The memory is charged to the share of ``quota`` that belongs to ``tenant``, a pair of user
+        and database. ``lock`` guards the quota, which threads share.
         """
         self._quota, self._lock, self._tenant = quota, lock, tenant
         self._held_bytes = self._charged_bytes = 0
@@ -133,8 +134,10 @@ class ResultMemory:
         self.release(self._held_bytes)
 
     def close(self) -> None:
-        """Release all reserved memory, and refuse further reservations, because the request's
-        thread may still be running.
+        """Release all reserved memory, and refuse further reservations.
+
+        The request's thread may still be running, and could otherwise reserve memory that is never
+        released.
         """
         with self._lock:
             self._is_closed = True

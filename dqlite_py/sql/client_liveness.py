@@ -31,8 +31,9 @@ class ClientLiveness:
     """
 
     def __init__(self, replica: ReplicaPort, new_id: Callable[[int], bytes]) -> None:
-        """Create an empty registry, and serve the leader's polls of it.
+        """Create an empty registry of the transactions whose clients are connected to this member.
 
+        Also register the RPC handler through which the leader asks about these clients.
         ``new_id(n)`` must return ``n`` random bytes.
         """
         self._replica = replica

@@ -45,11 +45,11 @@ class LegacyLeaderGuard:
     """
 
     def __init__(self, name: str, connection: pb.Connection, *, foreign_keys_off: bool) -> None:
-        """Create a guard for the leader called ``name`` and for a client with the state
-        ``connection``.
+        """Create a check for statements that a leader of the first release would run incorrectly.
 
-        ``foreign_keys_off`` means that the client has disabled foreign keys. Statements that
-        declare a foreign key are then refused.
+        Such a leader ignores the client's pragmas and change counters, which ``connection`` holds.
+        ``name`` is the leader's name. ``foreign_keys_off`` means that the client has disabled
+        foreign keys. Statements that declare a foreign key are then refused.
         """
         self._name = name
         self._connection = connection
@@ -57,10 +57,10 @@ class LegacyLeaderGuard:
         self._has_run = False  # after one statement the leader has its own counters
 
     def require_supported(self, statements: Iterable[str], connection: pb.Connection | None = None) -> None:
-        """Raise StatementError if the statements depend on pragmas or change counters, which the
-        old leader would ignore.
+        """Raise StatementError if a leader of the first release would run the statements wrongly.
 
-        ``connection`` holds the client's new pragmas and counters, if they have changed.
+        That is the case if they depend on the client's pragmas or change counters, which such a
+        leader ignores. ``connection`` holds the new pragmas and counters, if they have changed.
         """
         self._connection = connection or self._connection
         for name in BOOLEAN_PRAGMAS:
@@ -75,7 +75,10 @@ class LegacyLeaderGuard:
             self._has_run = True
 
     def unsupported_error(self, ignored: str) -> Exception:
-        """Return the error that names the setting which the leader would ignore."""
+        """Return the error for a statement that depends on a setting which an old leader ignores.
+
+        ``ignored`` describes the setting, such as a pragma, for the error message.
+        """
         return request_error(SQLITE_ERROR, _IGNORED_MESSAGE.format(self._name, ignored))
 
 
@@ -90,10 +93,12 @@ async def call_with_connection_state(
 ) -> tuple[bytes, LegacyLeaderGuard | None]:
     """Forward a request to the leader, together with the client's pragmas and change counters.
 
-    Return a pair: the response, and a ``LegacyLeaderGuard`` or None. The guard is returned if the
-    leader runs the first release, which ignores that state; the caller checks later statements with
-    it. Raises StatementError, without any effect, if such a leader would run ``statements``
-    incorrectly.
+    Return a pair: the response, and a ``LegacyLeaderGuard`` or None.
+
+    A leader of the first release ignores the pragmas and counters. If such a leader would run
+    ``statements`` incorrectly, StatementError is raised and nothing takes effect. Otherwise the
+    guard is returned, and the caller must check later statements with it. With a newer leader the
+    guard is None.
     """
     try:
         return await replica.call_leader(method + CONNECTION_STATE_SUFFIX, payload, timeout_s), None

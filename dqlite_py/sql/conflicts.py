@@ -13,7 +13,10 @@ from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, tables_overl
 
 
 def tables_read(read: pb.Read) -> TableSet:
-    """Return the tables that a client has read, or None (all tables) if it names none."""
+    """Return the names of the tables that a client reports having read.
+
+    An empty report yields None, which stands for all tables.
+    """
     return frozenset(read.tables) or None
 
 

@@ -68,10 +68,11 @@ class NotKept(RequestRefused):
 
 @dataclass(slots=True)
 class FeedEvent:
-    """A committed transaction in a change feed, or a part of one if ``more`` is true.
+    """An event of a change feed: a committed transaction, a part of one, or a heartbeat.
 
-    ``changes`` is None in a heartbeat, and empty in a part that only ends a transaction. A feed
-    that resumes at ``position`` misses nothing and repeats nothing.
+    ``more`` is true if further parts of the same transaction follow. ``changes`` is None in a
+    heartbeat. It is empty in a last part that only marks the end of a transaction. A feed that
+    resumes at ``position`` misses nothing and repeats nothing.
     """
 
     position: str
@@ -98,10 +99,11 @@ class ChangeFeeds:
         return f"{self._prefix}{number:0{_DIGITS}x}{suffix}"
 
     def parse_position(self, position: str) -> tuple[int, bool]:
-        """Parse a client's resume position into a pair: the position in the change log, and whether
-        it lies in the middle of a transaction.
+        """Parse the string with which a client resumes a change feed.
 
-        Raises UnknownPosition if the string is malformed or comes from another cluster.
+        Return a pair: the position in the change log, and whether that position is in the middle of
+        a transaction. Raises UnknownPosition if the string is malformed or comes from another
+        cluster.
         """
         digits = position.removeprefix(self._prefix).removesuffix(_MID_TRANSACTION_SUFFIX)
         if len(digits) != _DIGITS or set(digits) - set(hexdigits):
@@ -194,7 +196,7 @@ class FeedReader:
                 return events
 
     def heartbeat(self) -> FeedEvent:
-        """Return a heartbeat: an event that has only the reader's position."""
+        """Return a heartbeat: an event without changes that reports the feed's resume position."""
         assert self._position is not None
         return self._event(self._position, None)
 
@@ -249,7 +251,10 @@ class FeedReader:
         return events, reached, last
 
     def _events(self, place: _FeedPosition, chunks: Sequence[ChangeChunk]) -> tuple[list[FeedEvent], _FeedPosition]:
-        """(on a reader thread) Decode chunks of the change log into events, and return the new position too."""
+        """(on a reader thread) Decode chunks of the change log into events for a change feed.
+
+        Return a pair: the events, and the feed's position after the last chunk.
+        """
         events: list[FeedEvent] = []
         changes: list[Change] = []
         for chunk in chunks:
@@ -287,11 +292,13 @@ def decode_changes(data: bytes, wanted: Collection[str] = ()) -> Iterator[Change
 
 
 def _renamed_into(sql: str, names: Sequence[str], wanted: Collection[str]) -> str:
-    """Return the new table name if ``sql`` renames a table outside the feed's filter ``wanted`` to
-    a name inside it.
+    """Detect an ALTER TABLE that renames a table to a name that the change feed follows.
 
-    Return "" otherwise. Migrations rebuild a table by filling a copy and renaming it. The feed has
-    filtered out the rows of the copy, so the client must read that table again.
+    ``wanted`` holds the table names that the feed follows. Return the new name if it is in
+    ``wanted`` and the old name is not. Otherwise return "".
+
+    Migrations rebuild a table by filling a copy and renaming the copy. The feed has not reported
+    the rows of the copy, so the client must read the renamed table again.
     """
     words = [token.group().strip("'\"`[]").lower() for token in sqltext.tokens(sql)]
     match [word for word in words if word != ";"]:

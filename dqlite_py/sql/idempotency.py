@@ -59,11 +59,11 @@ def fingerprint(request: bytes) -> bytes:
 def find_record(
     session: SqliteConnection, key: str, expected_fingerprint: bytes, user: str = ""
 ) -> tuple[int, bytes] | None:
-    """Look up an idempotency key, and return None if its request has not run yet.
+    """Look up whether a request with this idempotency key has already run.
 
-    Otherwise return a pair: the index of the last log entry that had changed the database before
-    the request ran, and the stored response. ``user`` is empty if authentication is off. Raises
-    InvalidKey or KeyForgotten.
+    If it has not, return None. If it has, return a pair: a log index and the stored response. The
+    log index is that of the database's last change before the request ran. ``user`` is empty if
+    authentication is off. Raises InvalidKey or KeyForgotten.
     """
     version, colon, _ = key.partition(":")
     if not colon or not version.isdecimal() or len(version) > MAX_VERSION_DIGITS:
@@ -95,12 +95,11 @@ def find_record(
 
 
 def _lookup(session: SqliteConnection, key: str, *, sequenced: bool) -> list[Any] | None:
-    """Return a list with the stored record for an idempotency key, or an empty list if there is
-    none.
+    """Query the idempotency table for a key, and return a list of at most one record.
 
-    For a key with a client ID and a sequence number, this is the newest record of that client.
-    Return None if the idempotency table does not exist yet; ``store_record`` creates it, after the
-    quota has been checked.
+    If the key contains a client ID and a sequence number, the query finds that client's newest
+    record. Return None if the table does not exist yet. ``store_record`` creates it later, after
+    the database's size quota has been checked.
     """
     query = (_NEWEST_OF_CLIENT, idempotency_table.client_key_range(key)) if sequenced else (_RECORD, (key,))
     try:
@@ -119,12 +118,14 @@ def store_record(
     *,
     run_cleanup: bool = True,
 ) -> None:
-    """Store a request's response under its idempotency key, in the same transaction as the
-    request's changes.
+    """Store a request's response under its idempotency key, so that a retry can return it.
 
-    ``find_record`` must have reported the key as new. ``last_index`` is the index of the last log
-    entry that changed the database. With ``run_cleanup``, a bounded number of old records is also
-    deleted, which should happen once per log entry.
+    The record is written in the same transaction as the request's changes. ``find_record`` must
+    have reported the key as new. ``last_index`` is the index of the last log entry that changed the
+    database.
+
+    With ``run_cleanup``, a bounded number of old records is also deleted. The caller should request
+    that once per log entry.
     """
     table = _load_table(session)
     table.put(key, last_index, request_fingerprint, response, user)

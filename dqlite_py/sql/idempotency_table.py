@@ -72,19 +72,20 @@ def is_sequenced(key: str) -> bool:
 
 
 def client_key_range(key: str) -> tuple[str, str]:
-    """Return the exclusive lower and upper bounds of all idempotency keys that differ from ``key``
-    only in the sequence number.
+    """Return the range of idempotency keys that differ from ``key`` only in the sequence number.
+
+    Both the lower and the upper bound are exclusive.
     """
     prefix = key[:-SEQUENCE_DIGITS]
     return prefix, prefix + "~"
 
 
 class EvictionPoolId(NamedTuple):
-    """The identifier of an eviction pool: a group of idempotency records or stored responses whose
-    sizes are summed.
+    """The identifier of an eviction pool: a group of items in the idempotency table.
 
-    There is one pool for each kind of content, kind of key, and user. When the table is full, the
-    largest pool loses its oldest item.
+    Each pool has its own size counter. When the table is full, the largest pool loses its oldest
+    item. Pools are distinguished by three things: whether they hold records or stored responses,
+    whether their keys have sequence numbers, and which user owns them.
     """
 
     content: str  # "records", "responses" or "large responses"
@@ -104,13 +105,15 @@ class IdempotencyRecord(NamedTuple):
     owner: str  # the user; empty if it is unknown or authentication was off
 
     def bytes_by_pool(self) -> dict[EvictionPoolId, int]:
-        """Return how many bytes this idempotency record adds to each eviction pool (a group of
-        records with a common size counter).
+        """Return how many bytes this idempotency record adds to each of the table's size counters.
 
-        The record for the commit of an interactive transaction belongs to no pool, and is never
-        evicted. Without it, a leader of an earlier release would report the transaction as not
-        committed. Such records still expire with age, and each log entry adds at most one, so their
-        number is bounded.
+        Each counter belongs to an eviction pool: a group of records, or of stored responses, of one
+        user.
+
+        The record for the commit of an interactive transaction counts toward no pool, so it is
+        never evicted. Without that record, a leader of an earlier release would report the
+        transaction as not committed. The number of such records is still bounded: they expire with
+        age, and each log entry adds at most one.
         """
         if not self.fingerprint_bytes and len(self.key) <= _MAX_COMMIT_KEY_CHARACTERS:
             return {}
@@ -304,13 +307,11 @@ class IdempotencyTable:
         self._save()
 
     def _expire(self, before: int) -> bool:
-        """Delete one batch of idempotency records whose log index is below ``before``.
+        """Delete one batch of expired idempotency records. Return whether this was the last batch.
 
-        Return whether this was the last batch.
-
-        Among these records, those with the highest log index are kept, because they may be recent.
-        A record carries the log index of the database's previous write, which can be much older
-        than the request itself.
+        A record has expired if its log index is below ``before``, with one exception: the records
+        with the highest such index are kept. They may be recent, because a record carries the log
+        index of the database's previous write, which can be much older than the request itself.
         """
         rows = self.session.execute(_RECORDS + _EXPIRED, (before, _STEP_RECORDS))
         expired = [IdempotencyRecord(*row) for row in rows]
@@ -322,10 +323,10 @@ class IdempotencyTable:
 
     # --- eviction -------------------------------------------------------------------------------
     def _sizes(self, *, records: bool) -> dict[EvictionPoolId, int]:
-        """Return the size in bytes of each eviction pool.
+        """Return the size in bytes of each eviction pool (group of items) in the table.
 
-        If ``records`` is true, the pools of idempotency records are listed, and otherwise the pools
-        of stored responses.
+        If ``records`` is true, only the pools that hold idempotency records are included. Otherwise
+        only the pools that hold stored responses are included.
         """
         pools = self.pools.items()
         return {name: p.size_bytes for name, p in pools if (name.content == "records") == records}
@@ -335,12 +336,14 @@ class IdempotencyTable:
         return sum(self._sizes(records=records).values()) - limit_bytes
 
     def _evict(self, *, records: bool, max_bytes: int = 1 << 62, max_records: int = -1, spared: str = "") -> None:
-        """Evict idempotency records (or only their stored responses) until their total size is
-        within its limit.
+        """Evict old items from the idempotency table until they fit within their size limit.
 
-        Records are grouped into pools by user and kind of key. Each step evicts the oldest item of
-        the largest pool. Eviction stops early after ``max_bytes`` or ``max_records``, and never
-        removes the key ``spared``.
+        The items are whole records if ``records`` is true, and otherwise only the stored responses.
+        They are grouped into pools by user and kind of key. Each step evicts the oldest item of the
+        largest pool.
+
+        Eviction stops early after ``max_bytes`` bytes or ``max_records`` items. It never removes
+        the record with the idempotency key ``spared``.
         """
         while max_bytes > 0 and max_records != 0 and self._excess_bytes(records=records) > 0:
             sizes = self._sizes(records=records)

@@ -60,7 +60,10 @@ class _QueuedQuery(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class _QueryProfile:
-    """The state that decides whether one SQL text may run inline on one database."""
+    """The record of whether one query has proved fast enough to run on the event loop.
+
+    There is one profile for each pair of SQL text and database.
+    """
 
     trials_left: int = TRIAL_RUNS
     size_bits: int = -1  # bit length of the database's size at the last check
@@ -74,10 +77,10 @@ class InlineQueryRunner:
     """
 
     def __init__(self, replica: Replica, now_s: Callable[[], float], is_auth_off: Callable[[], bool]) -> None:
-        """Create a runner.
+        """Create a runner for short queries on the event loop.
 
-        ``is_auth_off`` must return whether authentication is disabled, which inline queries
-        require.
+        ``is_auth_off`` must return whether authentication is disabled. Queries run on the event
+        loop only while it is.
         """
         self._replica = replica
         self._is_auth_off = is_auth_off
@@ -109,10 +112,10 @@ class InlineQueryRunner:
             del profiles[next(iter(profiles))]
 
     def _check_growth(self, profile: _QueryProfile, name: str) -> None:
-        """If the database has doubled in size, require the query to prove on a reader thread again
-        that it is fast.
+        """Keep a query off the event loop if its database's size has crossed a power of two.
 
-        Queries such as count(*) get slower as the database grows.
+        Queries such as count(*) get slower as the database grows. So the query must first prove
+        again on a reader thread that it is fast.
         """
         magnitude = self._replica.databases.size_bytes(name).bit_length()
         if magnitude != profile.size_bits:
@@ -130,11 +133,13 @@ class InlineQueryRunner:
         return not profile.trials_left
 
     def try_run_now(self, request: pb.QueryRequest) -> bytes | None:
-        """Run a query with local consistency immediately on the event loop, and return the
-        serialized response.
+        """Run a query immediately on the event loop, and return the serialized response.
 
-        Return None if it cannot run now; the caller must then queue it. Queries that take long
-        enough to trigger SQLite's progress handler are limited to half of the event loop's time.
+        The query must have local consistency, which needs no contact with the leader. Return None
+        if it cannot run now; the caller must then queue it.
+
+        Slower queries may together use at most half of the event loop's time. A query counts as
+        slower if it runs long enough for SQLite to call the progress handler.
         """
         now_s = self._now_s()
         self._used_s = max(0.0, self._used_s - (now_s - self._accounted_at_s) / 2)
@@ -182,10 +187,12 @@ class InlineQueryRunner:
     ) -> Promise[pb.QueryResponse]:
         """Queue a query to run on the event loop, and return a promise of its response.
 
-        ``fallback`` produces the response if the query turns out to need a reader thread.
-        ``barrier`` is the pending ReadIndex round of a linearizable read. The query does not wait
-        for it, but the response does. If the database has changed by the time the barrier
-        completes, the result is discarded and ``fallback`` is used.
+        If the query turns out to need a reader thread, ``fallback`` is called to produce the
+        response.
+
+        For a linearizable read, ``barrier`` is the pending ReadIndex round. The query runs without
+        waiting for the barrier, and only its response is held back. If the database has changed
+        when the barrier completes, the result is discarded and ``fallback`` is called.
         """
         promise: Promise[pb.QueryResponse] = Promise()
         promise.retry_on((NeedsReaderThread,), fallback)

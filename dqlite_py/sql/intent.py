@@ -55,8 +55,10 @@ class SqlWriteIntent:
 
     @property
     def quota_exempt_bytes(self) -> int:
-        """An upper bound for the bytes that do not count against the database's quota: idempotency
-        records, and this transaction's additions to the change log.
+        """An upper bound for the bytes in the database file that are exempt from its size quota.
+
+        These are the idempotency records, and the rows that this transaction adds to the change log
+        (the table behind change feeds).
         """
         records_bytes = self._stored_bytes + _RECORDS_BYTES
         if self._statements is None or not self._logs_changes:

@@ -93,12 +93,11 @@ class KeyspaceTables:
             return await self._reader.read(run, inline=False, gated=True)
 
     async def execute_index_statement(self, sql: str, caller: Caller | None) -> int:
-        """Run CREATE INDEX or DROP INDEX on the SQL view of etcd's keys.
+        """Run CREATE INDEX or DROP INDEX on the SQL table that exposes etcd's keys.
 
-        Return the etcd revision, which this does not change.
-
-        Raises StatementError for any other statement, NoSpace, an AuthRefusal unless the caller is
-        root, or OutcomeUnknown.
+        Return the current etcd revision; the statement does not create a new one. Raises
+        StatementError for any other kind of statement, and an AuthRefusal unless the caller is
+        root. It may also raise NoSpace or OutcomeUnknown.
         """
         kind = KvCommandKind.CREATE_INDEX if indexes.parse_index_statement(sql).is_create else KvCommandKind.DROP_INDEX
         command = KvCommand(kind, sql_pb2.Statement(sql=sql), caller=caller)
@@ -144,11 +143,11 @@ class _KeysTable:
                 yield (_text(key), _text(value), json_text, *metadata, *map(_indexed_text, index_values))
 
     def _select(self, wanted: TableScanRequest) -> tuple[str, list[Value]]:
-        """Build the SELECT on the internal table ``revisions`` that serves one scan of this virtual
-        table.
+        """Translate a scan of this virtual table into a SELECT on the stored etcd keys.
 
-        Return the SQL and all its parameters except the first. The caller supplies that one: the
-        upper bound for row IDs, which selects the revision.
+        Return the SQL and all its parameters except the first. The caller supplies the first
+        parameter: an upper bound on the row IDs of the internal table ``revisions``. That bound
+        determines the etcd revision that the scan sees.
         """
         needs_value = not wanted.columns.isdisjoint(("value", "json"))
         fields = [_FIELDS, "row.value" if needs_value else "NULL"]

@@ -40,17 +40,19 @@ def _current_thread() -> tuple[int, int]:
 
 
 class CpuDeadline:
-    """A limit on the CPU time that a thread spends on statements, with a flag to cancel them.
+    """A limit on the CPU time that a thread spends on SQL statements, with a flag to cancel them.
 
-    ``start``, ``start_lazily`` and ``is_expired`` also share the CPU among tenants (pairs of a user
-    and a database). They may block the calling thread until its tenant gets the next time slice.
+    The methods ``start``, ``start_lazily`` and ``is_expired`` also enforce fair sharing of the CPU
+    among tenants (pairs of a user and a database). They may block the calling thread until its
+    tenant gets the next time slice.
     """
 
     __slots__ = ("_ends_s", "_limit_s", "_tenant", "_thread", "stopped")
 
     def __init__(self, requested_ms: int, limit_s: float, *, tenant: str = "") -> None:
-        """Create a CPU time limit of ``limit_s`` seconds, or of the client's ``requested_ms`` if
-        that is lower and not 0.
+        """Create a CPU time limit of ``limit_s`` seconds.
+
+        The client's ``requested_ms`` applies instead if it is lower and not 0.
         """
         self._limit_s = min(requested_ms / 1000 or limit_s, limit_s)
         self._tenant = tenant
@@ -65,11 +67,11 @@ class CpuDeadline:
         self._ends_s = time.thread_time() + self._limit_s
 
     def start_lazily(self) -> None:
-        """Start counting CPU time only at the first call of ``is_expired``, which SQLite makes
-        after a few milliseconds.
+        """Arm the CPU time limit, but put off reading the CPU clock until the first ``is_expired``.
 
-        Most requests finish earlier. They avoid the system call that reads the CPU clock, which
-        takes a noticeable part of the time of a small write.
+        SQLite calls ``is_expired`` only after a few milliseconds, and most requests finish earlier.
+        These requests avoid the system call that reads the clock, which would noticeably slow a
+        small write.
         """
         wait_for_slice(self._tenant, self._is_cancelled)
         self._thread = _current_thread()
@@ -111,8 +113,8 @@ class CpuDeadline:
     def client_error(self, error: StatementError) -> StatementError:
         """Return the error to send to the client for a failed statement.
 
-        If the statement was cancelled through ``stopped``, the message becomes just "interrupted".
-        Other errors are unchanged.
+        If the statement was cancelled on request, rather than by a limit, its message is replaced
+        with "interrupted". Other errors are returned unchanged.
         """
         if self.stopped and error.code == SQLITE_INTERRUPT:
             return StatementError(code=SQLITE_INTERRUPT, message="interrupted", statement=error.statement, offset=-1)

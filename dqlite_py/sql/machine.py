@@ -95,10 +95,12 @@ class SqlOutcome:
 class SqlMachine:
     """The replicated state machine of one user database, which executes its write requests.
 
-    Each response carries a version of the database: twice the index of the last log entry that
-    changed it. One entry can hold several requests. If a later request of the same entry also
-    writes, the earlier request receives that version minus 1. A committed state never has an odd
-    version, so a client that presents one is told that the database has changed since.
+    Each response carries a version of the database, which clients send back to detect conflicts.
+    The version is twice the index of the last log entry that changed the database.
+
+    The odd numbers stand for intermediate states, because one entry can hold several requests. A
+    request receives the entry's version minus 1 if a later request in the same entry also writes. A
+    client that sends back an odd version is therefore told that the database has changed since.
     """
 
     validates_before_writing = False
@@ -126,12 +128,14 @@ class SqlMachine:
         return False
 
     def open(self, session: SqlConnection, newest: bytes = b"") -> None:
-        """Prepare the database for this leader's first write.
+        """Prepare the database for the first write of a new leader.
 
-        ``newest`` is the metadata of the database's last log entry: the SQLite version of the
-        leader that wrote it, or empty if that is unknown. SQL indexes are rebuilt if another
-        version of SQLite may have built them. If ``newest`` is empty, the change log behind change
-        feeds is reset too, because releases that write no metadata do not record changes either.
+        ``newest`` is the SQLite version of the leader that wrote the database's last log entry. SQL
+        indexes are rebuilt if a different SQLite version may have built them.
+
+        An empty ``newest`` means that the entry may come from an old release, which records neither
+        its SQLite version nor changes for change feeds. The change log behind those feeds may then
+        be incomplete, so it is reset.
         """
         self._is_first_batch, self.write_intent.is_subject_to_budget = True, False
         if newest != _ENTRY_METADATA or not has_current_version_stamp(session):
@@ -143,10 +147,10 @@ class SqlMachine:
         self._stamped_schema = schema_token(session)
 
     def stamp_schema_if_changed(self, session: SqlConnection) -> None:
-        """If the schema has changed, record the current SQLite version in it.
+        """If the schema has changed, record in the database which SQLite version changed it.
 
-        The content of a new SQL index may depend on that version, so a leader with another version
-        must know to rebuild it.
+        The content of a new SQL index may depend on the SQLite version. The record lets a later
+        leader with a different version know that it must rebuild the index.
         """
         if schema_token(session) != self._stamped_schema:
             write_version_stamp(session)
@@ -282,10 +286,11 @@ class SqlMachine:
         return _ENTRY_METADATA
 
     def on_results(self, results: Sequence[Any], index: int, own: bool) -> None:
-        """Set the database version in each response of a batch of requests, now that the batch's
-        log ``index`` is known.
+        """Set the database version in the responses to a batch of write requests.
 
-        The tables that the requests wrote are also recorded, for conflict detection.
+        The version is derived from ``index``, the index of the batch's log entry, which was unknown
+        while the requests ran. The method also records which tables the requests wrote, for
+        conflict detection.
         """
         self._last_index, self._written = index, (False, NO_TABLES)
         if self._is_first_batch:
@@ -370,11 +375,14 @@ def database_size_bytes(session: SqlConnection) -> int:
 def enforce_quota(
     session: SqlConnection, quota_bytes: int, before_bytes: int, feed_growth_bytes: int = 0, *, deletes: bool = False
 ) -> None:
-    """Raise StatementError if the database exceeds its quota and has grown beyond ``before_bytes``.
+    """Raise StatementError if a transaction has grown the database beyond its size quota.
 
-    Idempotency records do not count. If only the change log (the table behind change feeds) has
-    grown, the database may exceed its quota by FEED_ALLOWANCE_BYTES. That limit is waived if the
-    transaction only ``deletes``, so that a full database can be emptied.
+    ``before_bytes`` is the size before the writes; a database that has not grown always passes.
+    Idempotency records do not count toward the size.
+
+    The quota is relaxed if only the change log (the table behind change feeds) has grown. The
+    database may then exceed it by FEED_ALLOWANCE_BYTES. If the transaction also only ``deletes``,
+    any excess is allowed, so that a full database can be emptied.
     """
     if not quota_bytes or (after_bytes := database_size_bytes(session)) <= max(quota_bytes, before_bytes):
         return

@@ -80,7 +80,7 @@ class _SpooledUpload:
         self.size_bytes += len(data)
 
     def verify(self, commit: pb.RestoreRequest.Commit) -> None:
-        """Raise StatementError unless the upload is the file that the client described."""
+        """Raise StatementError unless the upload has the size and SHA-256 that the client sent."""
         if self.begin.size_bytes not in (0, self.size_bytes):
             sizes = f"{self.size_bytes} bytes were uploaded, {self.begin.size_bytes} announced"
             raise restore_error(SQLITE_ERROR, sizes)
@@ -104,10 +104,11 @@ class RestoreService:
         new_id: Callable[[int], bytes],
         request_timeout_s: float,
     ) -> None:
-        """Create the service, and register its handlers for calls from other members.
+        """Create the restore service, and register its handlers for calls from other members.
 
-        ``waiting`` is a context manager that is entered while a restore waits for a database's
-        write lock. It ends the transactions of disconnected clients meanwhile.
+        A restore enters the context manager ``waiting`` while it waits for a database's write lock.
+        During that time, ``waiting`` rolls back the transactions of disconnected clients, because
+        one of them may hold the lock.
         """
         self._replica = replica
         self._auth_cache = auth_cache
@@ -259,11 +260,11 @@ def _replacement(
     cpu_deadline: CpuDeadline,
     session: SqlConnection,
 ) -> tuple[SqlOutcome, ReplacementSource | None]:
-    """(on the writer thread) Run the last checks of a restore, and return its outcome and the source of the
-    database's new pages.
+    """(on the writer thread) Run the last checks before an uploaded file replaces a database.
 
-    The source is None if a restore with the same idempotency key has already been committed. Raises
-    StatementError if, for example, the new database exceeds its quota.
+    Return a pair: the outcome for the client, and an object that supplies the database's new pages.
+    That object is None if a restore with the same idempotency key has already been committed.
+    Raises StatementError if, for example, the new database exceeds its size quota.
     """
     database, key = transaction.database, upload.begin.idempotency_key
     newest = database.last_write_index

@@ -81,11 +81,13 @@ class ResultStream:
         admission: SqlAdmission,
         ticket: AdmissionTicket,
     ) -> None:
-        """Create an empty stream for the rows of ``request``.
+        """Create an empty stream for the rows of the query ``request``.
 
-        ``spool`` is the temporary file for rows that do not fit in memory. ``pause`` makes the
-        reader thread sleep. ``limit_s`` is the CPU time that the query may use between rows.
-        ``ticket`` holds the request's memory reservation, which ``close`` releases.
+        - ``spool`` is the temporary file for rows that do not fit in memory.
+        - ``pause`` is the function with which the reader thread sleeps when the client falls
+          behind.
+        - ``limit_s`` is the CPU time that the query may use between rows.
+        - ``ticket`` holds the request's memory reservation, which ``close`` releases.
         """
         self.tenant = tenant = ticket.tenant
         self._ticket = ticket
@@ -126,13 +128,12 @@ class ResultStream:
 
     # --- on a reader thread -----------------------------------------------------------------
     def run_query(self, session: object, flow: StreamingQuery | None = None, sql: str = "") -> None:
-        """Run the query on a reader thread, and queue its rows or its error.
+        """(on a reader thread) Run the query, and queue its rows or its error for the client.
 
-        A second call restarts the query.
+        A second call restarts the query. ``sql``, if given, replaces the request's statement.
 
-        ``flow`` tells the stream when rows may be sent while the query is still running. Without
-        it, no row is sent before the query ends. ``sql``, if given, replaces the request's
-        statement.
+        Rows may be sent to the client while the query is still running only if ``flow`` is given
+        and permits it. Without ``flow``, they are all held back until the query ends.
         """
         self._restart()
         self._cpu_deadline.start()
@@ -205,11 +206,10 @@ class ResultStream:
         self._last_flush_s = -math.inf
 
     def _is_late(self) -> bool:
-        """Return whether SQLite must stop the query, because the stream is closed or the CPU time
-        is used up.
+        """Return whether the query must stop, because the stream is closed or CPU time is up.
 
-        SQLite's progress handler calls this every few milliseconds, so it also passes rows that
-        have waited too long on to the client.
+        SQLite's progress handler calls this method every few milliseconds. The method uses these
+        calls to flush rows to the client if they have been buffered for too long.
         """
         now_s = self._now_s()
         if self._closed:
@@ -288,10 +288,11 @@ class ResultStream:
 
     # --- on the event loop ------------------------------------------------------------------
     async def start(self, query: Coroutine[Any, Any, int]) -> None:
-        """Start ``query``, and wait until its first rows may be sent or it has ended.
+        """Start a query, and wait until its first rows may be sent to the client or it has ended.
 
-        ``query`` is a coroutine that calls ``run_query`` on a reader thread. It returns the log
-        index that its snapshot of the database reflects. Its exceptions propagate.
+        ``query`` is a coroutine that calls ``run_query`` on a reader thread. The coroutine must
+        return the index of the last log entry that had changed the data it read. Exceptions from
+        the coroutine propagate to the caller.
         """
         with charged_to(self.tenant):
             self._query = asyncio.ensure_future(query)
@@ -312,11 +313,11 @@ class ResultStream:
         self._leader_response = response
 
     async def start_ignoring_version(self, query: Coroutine[Any, Any, int]) -> None:
-        """Start ``query`` on this member even if it uses an SQL index that another SQLite version
-        has built.
+        """Start ``query`` on this member, whichever SQLite version has built its SQL indexes.
 
-        Such a query is normally forwarded to the leader. This is the fallback if the leader is too
-        old to accept it. Waits until the first rows may be sent or the query has ended.
+        A query that uses an index from a different SQLite version is normally forwarded to the
+        leader. This method is the fallback for a leader that is too old to accept forwarded
+        queries. It waits until the first rows may be sent or the query has ended.
         """
         self._ignores_version = True
         self._progress.clear()
@@ -381,9 +382,9 @@ class ResultStream:
                 await self._progress.wait()
 
     async def _unspool(self, offset: int, size_bytes: int) -> bytes:
-        """Read a chunk of rows back from the temporary file.
+        """Read a chunk of rows back from the temporary file that holds rows not yet sent.
 
-        For a large chunk, first wait until the memory quota has capacity.
+        If the chunk is large, first wait until memory can be reserved for it.
         """
         if size_bytes > _LARGE_CHUNK_BYTES:
             await self._unspooled.acquire(self.tenant, size_bytes)
@@ -398,10 +399,10 @@ class ResultStream:
             self._unspooled.release(self.tenant, size_bytes)
 
     def _interrupted(self) -> StatementError | None:
-        """Return the error for the client if the server aborted the query after some rows were
-        sent, else None.
+        """Return an error for the client if the server aborted the query in mid-stream, else None.
 
-        Any other exception of such a query is raised.
+        This applies only to a query that has already sent rows. If such a query has failed with any
+        other exception, that exception is raised.
         """
         if self._query is not None and self._flow is not None and self._flow.has_sent_rows:
             try:

@@ -221,9 +221,10 @@ class SqlService:
         return response
 
     async def _submit_fairly(self, tenant: Tenant, command: SqlCommand, size_bytes: int) -> SqlOutcome:
-        """Submit a write to the database's writer thread, and return its outcome.
+        """Submit a write to the database's writer thread, and return the write's outcome.
 
-        If the writer postpones it so that another user can go first, submit it again.
+        For fairness, the thread may reject the write so that another user can go first. The write
+        is then submitted again.
         """
         with self._shares.claim_writer(tenant) as command.writer_claim:
             while True:
@@ -232,10 +233,10 @@ class SqlService:
                     return outcome
 
     def _requested_change_log_bytes(self, statements: Sequence[pb.Statement]) -> int | None:
-        """If the request consists of ``PRAGMA change_log = SIZE``, return how many bytes of changes
-        it asks to retain.
+        """Return the size in bytes that a ``PRAGMA change_log = SIZE`` request asks for.
 
-        Return None for any other request.
+        This is how much history the database retains for change feeds. Return None for any other
+        request.
         """
         if len(statements) != 1:
             return None

@@ -44,10 +44,10 @@ class TransactionProxy:
         timeout_s: float,
         statements_s: float,
     ) -> None:
-        """Create the proxy for one transaction.
+        """Create a proxy that forwards one transaction's requests to the leader.
 
-        ``timeout_s`` limits each call to the leader. Calls that follow the begin get
-        ``statements_s`` more seconds, to run their statements.
+        ``timeout_s`` is the timeout of the call that begins the transaction. Later calls run
+        statements, so their timeout is longer by ``statements_s``.
         """
         self._replica = replica
         self._liveness = liveness

@@ -99,11 +99,11 @@ class _OpenTransaction:
 
 
 class ReplayPriority:
-    """A short delay of new transactions after a leader change, so that a client can first replay
-    the transaction that it lost.
+    """A gatekeeper that briefly delays new transactions after a leader change.
 
-    Otherwise a new transaction could change the data that the lost one had read, and the replay
-    would fail.
+    A leader change aborts the open transaction of each database, and the client's driver then runs
+    that transaction again (a replay). The delay lets the replay go first. Otherwise a new
+    transaction could change data that the aborted one had read, and the replay would fail.
     """
 
     def __init__(self) -> None:
@@ -111,23 +111,22 @@ class ReplayPriority:
         self._replayed: dict[str, asyncio.Event] = {}  # by database; set once the replay has begun
 
     def leadership_started(self, term: int) -> None:  # noqa: ARG002 (the contract's shape)
-        """Start the short period after an election in which new transactions wait, so that clients
-        can first replay lost ones.
+        """Start delaying new transactions for a short time, because this member has become leader.
+
+        The delay lets clients first rerun the transactions that the leader change has aborted.
         """
         self._ends_s = asyncio.get_running_loop().time() + REPLAY_PRIORITY_S
         self._replayed.clear()
 
     def leadership_stopped(self) -> None:
-        """End the period in which new transactions wait for clients to replay lost ones, because
-        this member no longer leads.
-        """
+        """Stop delaying new transactions, because this member is no longer the leader."""
         self._ends_s = 0.0
 
     async def wait_for_replay(self, name: str) -> None:
-        """Delay a new transaction on database ``name`` shortly after an election.
+        """Shortly after an election, delay a new transaction on the database ``name``.
 
-        The wait ends when a client has begun to replay the transaction that it lost in the leader
-        change, or when the priority period is over.
+        The delay lets a client first rerun the transaction that the leader change has aborted. It
+        ends when that rerun begins, or a fixed time after the election.
         """
         left_s = self._ends_s - asyncio.get_running_loop().time()
         if left_s > 0:
@@ -136,8 +135,10 @@ class ReplayPriority:
                     await self._replayed.setdefault(name, asyncio.Event()).wait()
 
     def mark_replayed(self, name: str) -> None:
-        """Record that a client has begun to replay its lost transaction on database ``name``, so
-        that new transactions may proceed.
+        """Stop delaying new transactions on the database ``name`` after a leader change.
+
+        Call this when a client begins to rerun the transaction that the leader change aborted. The
+        delay exists only to let that client go first.
         """
         if asyncio.get_running_loop().time() < self._ends_s:  # otherwise none is waiting
             self._replayed.setdefault(name, asyncio.Event()).set()
@@ -438,9 +439,10 @@ def _run_batch(
 def rolled_back_response(
     reason: str = "others waited, or its leader is gone", code: int = SQLITE_ABORT_ROLLBACK
 ) -> pb.TransactResponse:
-    """Return the response to a request whose transaction has been rolled back.
+    """Return the error response to a request whose transaction has been rolled back.
 
-    The default ``code`` promises the client that the transaction may succeed if it is retried.
+    The default SQLite result ``code``, SQLITE_ABORT_ROLLBACK, tells the client that a retry of the
+    transaction may succeed.
     """
     error = request_error(code, f"the transaction was rolled back: {reason}")
     return pb.TransactResponse(error=values.encode_error(error))

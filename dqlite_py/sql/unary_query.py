@@ -49,8 +49,8 @@ def run_query_batch(
 ) -> tuple[pb.QueryResponse, bool]:
     """(on a reader thread) Run all queries of a request on the same snapshot.
 
-    Return a pair: the combined response, and False. As in ``run_short_query``, the flag says
-    whether the request may run on the event loop in future, which a batch never may.
+    Return a pair: the combined response, and False. The False tells the caller that this request
+    must not be moved to the event loop, as a fast single query can be.
     """
     cpu_deadline, left_bytes = (CpuDeadline(request.timeout_ms, limit_s, tenant=tenant), MAX_BATCH_RESULT_BYTES)
     cpu_deadline.start()
@@ -71,9 +71,11 @@ def run_buffered_query(
 ) -> pb.QueryResponse | None:
     """(on a reader thread) Run a query and return all its rows in one response.
 
-    Return None if the query must run on the leader, because it uses an SQL index that another
-    SQLite version has built. ``version`` is the database version from which ``PRAGMA data_version``
-    is computed. The caller reads it before taking the snapshot.
+    Return None if the query uses an SQL index that a different SQLite version has built. Such a
+    query must run on the leader.
+
+    ``version`` is the database's version, from which ``PRAGMA data_version`` is computed. The
+    caller must obtain it before opening the read transaction.
     """
     statements = StatementRunner(
         session,

@@ -28,11 +28,10 @@ def is_vacuum(request: pb.ExecuteRequest) -> bool:
 
 
 async def vacuum_in_steps(submit: SubmitCommand, command: SqlCommand) -> SqlOutcome:
-    """Run the VACUUM ``command`` on a nearly full disk, by first removing the free pages in small
-    transactions.
+    """Run a VACUUM on a nearly full disk, by first removing the free pages in small transactions.
 
-    The VACUUM itself then has little left to do. ``submit`` commits one command; its exceptions
-    propagate.
+    The VACUUM ``command`` itself runs last, and then has little left to do. ``submit`` is the
+    function that runs and commits each transaction. Its exceptions propagate.
     """
     step_pages = _MAX_STEP_PAGES
     left_pages = await _step(submit, command)

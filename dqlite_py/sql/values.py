@@ -25,8 +25,9 @@ ROWS_PER_PACKED_CHUNK: Final = 1000  # packing holds the GIL, which blocks all o
 
 
 def decode_parameters(statement: pb.Statement) -> list[Parameters]:
-    """Decode a statement's parameter sets, one for each execution: a tuple if they are positional,
-    or a dict if they are named.
+    """Decode a statement's parameter sets, one for each execution.
+
+    A set of positional parameters becomes a tuple, and a set of named parameters becomes a dict.
     """
     runs: list[Parameters] = []
     for run in statement.parameters:
@@ -83,7 +84,8 @@ def decode_write_connection_state(
 ) -> ConnectionState:
     """Decode the client's pragmas and change counters from a write request.
 
-    Older drivers send none; they get default values and are marked as legacy clients.
+    Older drivers do not send this state. For them the result has default values, and
+    ``is_legacy_client`` is true.
     """
     if request.HasField("connection"):
         return decode_connection_state(request.connection, version)

@@ -26,8 +26,9 @@ class Postponed(TooManyRequests):
 
 @dataclass(eq=False, slots=True)
 class _Account:
-    """One user's usage of a database's writer thread: the seconds used so far, and the requests
-    without a response.
+    """One user's usage of a database's writer thread.
+
+    It consists of the seconds used so far and the user's outstanding write requests.
     """
 
     used_s: float  # changed by the writer's thread only
@@ -85,9 +86,9 @@ class WriterFairness:
 
     @contextmanager
     def claim_writer(self, tenant: Tenant) -> Iterator[WriterClaim]:
-        """Register a write request as waiting, and yield the ``WriterClaim`` that charges its run
-        time to its user.
+        """Register a user's write request as waiting for the writer thread.
 
+        Yield a ``WriterClaim``, which measures the request's run time and charges it to the user.
         Keep the ``with`` block open until the response is known.
         """
         accounts = self._accounts.setdefault(tenant.database, {})
@@ -110,11 +111,11 @@ class WriterFairness:
 
     @asynccontextmanager
     async def transaction_queue_slot(self, tenant: Tenant) -> AsyncIterator[None]:
-        """Let only one transaction per user wait for a database's write lock at a time, so that
-        users take turns.
+        """Let each user queue only one transaction at a time for a database's write lock.
 
-        The caller acquires the write lock inside the ``async with`` block. Raises RequestTimeout if
-        entering and running the block together exceed the timeout.
+        Users therefore take turns, however many connections they have. The caller acquires the
+        write lock inside the ``async with`` block. Raises RequestTimeout if waiting to enter the
+        block and running it together exceed the timeout.
         """
         lock, callers = self._gates.get(tenant) or (asyncio.Lock(), 0)
         self._gates[tenant] = lock, callers + 1

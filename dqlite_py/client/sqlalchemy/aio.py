@@ -47,7 +47,11 @@ class BufferedCursor(Cursor):
 
 
 class GreenletConnection(AdaptedConnection, Connection):
-    """A blocking view of an asyncio connection, which suspends its greenlet while it waits."""
+    """A wrapper that gives an asyncio connection the blocking interface that SQLAlchemy expects.
+
+    While a call waits for the network, the wrapper suspends SQLAlchemy's greenlet, so the event
+    loop keeps running.
+    """
 
     def __init__(self, connection: AsyncConnection) -> None:
         Connection.__init__(self, connection.session, await_only)

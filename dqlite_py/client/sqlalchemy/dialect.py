@@ -67,10 +67,10 @@ class DqliteDialect(SQLiteDialect):
         return [own], {}
 
     def on_connect(self) -> Callable[[Any], None]:
-        """Return a hook for new connections that stops RELEASE of the outermost savepoint from
-        committing.
+        """Return a hook that configures each new connection for SQLAlchemy's nested transactions.
 
-        A savepoint from ``begin_nested()`` then stays part of SQLAlchemy's enclosing transaction.
+        In SQLite, releasing the outermost savepoint commits. The hook turns that off, so a
+        savepoint from ``begin_nested()`` stays part of SQLAlchemy's enclosing transaction.
         """
 
         def configure(dbapi_connection: Any) -> None:
@@ -159,11 +159,11 @@ class SqliteNamedDialect(DqliteDialect):
         return arguments, {"factory": FunctionIgnoringConnection}
 
     def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
-        """Run a statement, but replace an assignment to ``PRAGMA case_sensitive_like`` with a query
-        of that pragma.
+        """Run a statement, but do not let it set ``PRAGMA case_sensitive_like``.
 
-        After such an assignment SQLite refuses LIKE in indexes and generated columns. On a server
-        this would affect all clients.
+        A statement that sets this pragma is replaced with one that only reads it. Once the pragma
+        has been set, SQLite refuses LIKE in indexes and generated columns. On a server this would
+        affect all clients.
         """
         if CASE_SENSITIVE_LIKE in statement and statement_verb(statement) == "PRAGMA":
             statement = f"PRAGMA {CASE_SENSITIVE_LIKE}"
