@@ -38,14 +38,18 @@ class SqlConnection(Protocol):
 
 
 class WriteIntent(Protocol):
-    """The facts about a running transaction that the quota and disk-space checks (``WriteBudget``) need.
+    """The facts about a running transaction that the quota and disk-space checks need.
 
-    Use it only on the database's writer thread.
+    One example is whether the transaction only deletes data. ``WriteBudget`` performs the checks.
+    Use this object only on the database's writer thread.
     """
 
     @property
     def is_subject_to_budget(self) -> bool:
-        """Whether the quota and disk-space checks apply to the transaction; False during ``StateMachine.open``."""
+        """Whether the quota and disk-space checks apply to the transaction.
+
+        They do not apply while ``StateMachine.open`` initializes the database.
+        """
 
     @property
     def only_deletes(self) -> bool:
@@ -85,11 +89,13 @@ class StateMachine(Protocol):
 
     @property
     def on_results(self) -> Callable[[Sequence[Any], int, bool], None] | None:
-        """(on the event loop) An optional callback that receives the results of each executed batch of commands.
+        """(on the event loop) An optional callback for the results of each batch of commands.
 
-        It has three arguments: the results, including refusals; the index of the last log entry
-        that the results depend on; and whether the batch itself produced that entry (False if the
-        batch changed nothing).
+        It has three arguments:
+
+        - The commands' results, including refusals.
+        - The index of the last log entry that the results depend on.
+        - Whether the batch itself produced that entry. This is False if the batch changed nothing.
         """
 
     def can_run_inline(self, command: Any) -> bool:
@@ -101,7 +107,8 @@ class StateMachine(Protocol):
     def open(self, session: SqlConnection, newest: bytes = b"") -> None:
         """(on the writer thread) Create the schema if it is missing, and load counters from SQLite.
 
-        ``newest`` is the metadata of the last entry that changed the database, or empty if that is
+        The counters are state that is cached in memory, such as etcd's revision. ``newest`` is the
+        ``entry_metadata`` of the last log entry that changed the database, or empty if that is
         unknown. This method runs in its own transaction, before the first batch of each term and
         after every rollback.
         """
@@ -114,11 +121,15 @@ class StateMachine(Protocol):
         """
 
     def save_counters(self) -> Any:
-        """(on the writer thread) Return the in-memory counters, so that a savepoint rollback can restore them."""
+        """(on the writer thread) Return the in-memory counters, such as etcd's revision.
+
+        If a command's savepoint is rolled back, ``restore_counters`` receives this value.
+        """
 
     def restore_counters(self, mark: Any) -> None:
-        """(on the writer thread) Restore the in-memory counters that ``save_counters`` returned,
-        when a savepoint is rolled back.
+        """(on the writer thread) Restore the in-memory counters after a savepoint rollback.
+
+        The argument is a value that ``save_counters`` returned.
         """
 
     def entry_metadata(self) -> bytes:
@@ -200,7 +211,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaStatus:
-    """This replica's Raft state and the size of its primary database at one moment."""
+    """This replica's Raft state, and the size of its primary (etcd) database, at one moment."""
 
     member_id: int
     cluster_id: int
@@ -218,7 +229,7 @@ class ReplicaStatus:
 
 @dataclass(frozen=True, slots=True)
 class DatabaseStatus:
-    """The size and quota of one user database on this member."""
+    """The size and quota of one user-created SQL database on this member."""
 
     name: str
     size_bytes: int
@@ -318,7 +329,7 @@ class ReplicaPort(Protocol):
 
     @property
     def db_size_bytes(self) -> int:
-        """The local size of the primary database, including free pages; 0 until it is open."""
+        """The local size of the primary (etcd) database, including free pages; 0 until it is open."""
 
     def status(self) -> ReplicaStatus:
         """Return this member's current Raft state and database size."""
@@ -355,7 +366,7 @@ class ReplicaPort(Protocol):
         """
 
     async def read(self, query: Callable[[SqlConnection], T]) -> T:
-        """Run ``query`` on the primary database, in one read transaction on a reader thread.
+        """Run ``query`` on the primary (etcd) database, in one read transaction on a reader thread.
 
         On a leader, the query may see uncommitted writes. It is retried after an interruption, so
         it must have no side effects.
@@ -378,7 +389,7 @@ class ReplicaPort(Protocol):
         """On the leader, raise StatementError unless every voter has disk space for a database of ``size_bytes``."""
 
     async def copy_primary(self) -> DatabaseCopy:
-        """Return a copy of the primary database at one applied index.
+        """Return a copy of the primary (etcd) database's file, as of one applied log index.
 
         See ``DatabaseExporter.copy`` for the errors.
         """
@@ -421,8 +432,9 @@ class ReplicaPort(Protocol):
         """Add a member through the leader, and wait until the change is applied locally.
 
         Every member starts as a learner, so that the quorum never depends on a member that is not
-        running yet. The leader later promotes it, unless it was added as a learner without a name.
-        Raises PeerUrlExists, TooManyLearners, UnhealthyCluster or OutcomeUnknown.
+        running yet. The leader later promotes it automatically. The exception is a member that an
+        operator explicitly added as a learner, before its server started. Raises PeerUrlExists,
+        TooManyLearners, UnhealthyCluster or OutcomeUnknown.
         """
 
     async def remove_member(self, member_id: int) -> None:

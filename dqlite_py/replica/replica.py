@@ -100,7 +100,7 @@ class Replica:
             components.leadership.stop()
 
     async def wait_ready(self) -> None:
-        """Wait until the primary database is open on this member."""
+        """Wait until the primary (etcd) database is open on this member."""
         await self._components.databases.primary_open.wait()
 
     async def close(self) -> None:
@@ -122,11 +122,11 @@ class Replica:
 
     @property
     def branch_origin(self) -> tuple[int, int]:
-        """A pair: the id of this cluster's parent, and the last log index inherited from the parent.
+        """A pair: the id of the parent cluster, and the last log index inherited from it.
 
-        The parent is the cluster from which a reset or a restore made this one. Both are 0 if the
-        cluster has no recorded parent. A joining member knows them once ``wait_ready`` has
-        returned.
+        A cluster reset or a restore from backup makes a new cluster out of an old one, called the
+        parent. Both values are 0 if no parent is recorded. On a joining member they are valid once
+        ``wait_ready`` has returned.
         """
         catalog = self._components.catalog_history.latest.catalog
         return catalog.parent_cluster_id, catalog.branch_index
@@ -172,7 +172,7 @@ class Replica:
 
     @property
     def db_size_bytes(self) -> int:
-        """The primary database's size in bytes, free pages included."""
+        """The size of the primary (etcd) database in bytes, free pages included."""
         hosted = self._components.databases.primary
         return hosted.db.size_bytes if hosted is not None else 0
 
@@ -240,7 +240,7 @@ class Replica:
         return self._components.measure_space()
 
     def space_reports(self) -> dict[int, SpaceReport]:
-        """Return the free-space reports of this member and of all that have reported recently."""
+        """Return the free-disk-space reports of this member and of all that have reported recently."""
         reports = self._components.space_monitor.recent_reports() | {self.member_id: self.space_report()}
         return {each.id: reports[each.id] for each in self.members() if each.id in reports}
 
@@ -269,7 +269,10 @@ class Replica:
         return hosted
 
     async def read(self, query: Callable[[SqlConnection], T]) -> T:
-        """Query the primary database on a reader thread. The query may see uncommitted writes."""
+        """Query the primary (etcd) database on a reader thread.
+
+        The query may see uncommitted writes.
+        """
         while True:
             try:
                 with self._components.tasks.stop_on_fatal():
@@ -279,7 +282,10 @@ class Replica:
                 await asyncio.sleep(0)  # pragma: no cover - concurrent file swap
 
     def read_inline(self, query: Callable[[SqlConnection], T]) -> T:
-        """Run a query on the primary database on the event loop. It must touch only a few rows."""
+        """Query the primary (etcd) database on the event loop.
+
+        The query must touch only a few rows.
+        """
         hosted = self._components.databases.primary
         if hosted is None or not hosted.is_sql_open:
             raise NoLeader
@@ -304,13 +310,19 @@ class Replica:
                 await asyncio.sleep(0)  # pragma: no cover - concurrent rollback
 
     async def copy_primary(self) -> DatabaseCopy:
-        """Return a copy of the primary database at one index; see ``DatabaseExporter.copy``."""
+        """Return a copy of the primary (etcd) database's file, as of one applied log index.
+
+        See ``DatabaseExporter.copy`` for the errors.
+        """
         with self._components.tasks.stop_on_fatal():
             exporter, databases = self._components.exporter, self._components.databases
             return await exporter.retry_after_repair(lambda: exporter.copy(lambda: databases.primary))
 
     async def copy_all(self) -> ClusterCopy:
-        """Return copies of all databases at one index; see ``DatabaseExporter.copy_all``."""
+        """Return copies of all database files, as of one applied log index.
+
+        See ``DatabaseExporter.copy_all`` for the errors.
+        """
         with self._components.tasks.stop_on_fatal():
             return await self._components.exporter.retry_after_repair(self._components.exporter.copy_all)
 

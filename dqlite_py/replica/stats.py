@@ -22,7 +22,7 @@ class ReplicaStats:
 
     @property
     def pending_writes(self) -> int:
-        """The number of writes to the primary database that are queued or not yet committed."""
+        """The number of writes to the primary (etcd) database that are queued or not yet committed."""
         pipeline = self._components.leadership.primary_pipeline
         return pipeline.pending_commands if pipeline is not None else 0
 
@@ -38,7 +38,7 @@ class ReplicaStats:
 
     @property
     def reads_in_progress(self) -> int:
-        """The number of reads of the primary database that are running now."""
+        """The number of reads of the primary (etcd) database that are running now."""
         hosted = self._components.databases.primary
         return 0 if hosted is None else hosted.db.active_reads
 

@@ -86,10 +86,11 @@ class StreamingQuery(StreamedRead):
         self._batch_number = self._rollbacks = 0
 
     def on_start(self, stop: ReadCancellation | None) -> None:
-        """(on a reader thread) Before each attempt of the query, record the database's newest write
-        and its count of rollbacks.
+        """(on a reader thread) Record the database's state before each attempt to run the query.
 
-        The count later shows whether data that the query saw was rolled back. See ``StreamedRead``.
+        The state is the log index of the newest visible write, and the number of rollbacks so far.
+        If that number changes later, the query may have seen data that was rolled back. See
+        ``StreamedRead``.
         """
         if not self.has_sent_rows:
             self._stop, self._rollbacks = stop, self._hosted.rollback_count
@@ -98,7 +99,8 @@ class StreamingQuery(StreamedRead):
     def __call__(self, session: SqlConnection) -> None:
         """(on a reader thread) Run the query.
 
-        Raises ReadOvertaken if this is a retry and an unfinished attempt already sent rows.
+        An interrupted query is normally retried. Raises ReadOvertaken instead if the interrupted
+        attempt has already sent rows to the client.
         """
         if self.has_sent_rows:
             if not self.has_ended:  # pragma: no branch - rare race
@@ -112,17 +114,21 @@ class StreamingQuery(StreamedRead):
 
     @property
     def should_yield(self) -> bool:
-        """(on a reader thread) Whether the query should release its thread and snapshot.
+        """(on a reader thread) Whether the query should release its thread and read transaction.
 
-        That is so if other reads wait for the thread, the query is being stopped, or the WALs are
-        full.
+        It should if other reads wait for the thread, if the query is being stopped, or if the
+        in-memory WALs are full.
         """
         stop = self._stop
         ends = stop is not None and (stop.has_waiters or stop.cancelled or stop.interrupted)
         return ends or not self._has_wal_capacity()
 
     def try_start_sending(self) -> bool:
-        """(on a reader thread) Return whether rows may be sent. After True, the query is never restarted."""
+        """(on a reader thread) Return whether the query may start sending rows to its client.
+
+        It may if all data that it can see is committed, and the in-memory WALs are not full. Once
+        this has returned True, the query is never restarted.
+        """
         if not self.has_sent_rows:
             # The order of these reads matters. A rollback is flagged before its batches count as
             # finished, and it cannot complete while this query runs.
@@ -137,7 +143,10 @@ class StreamingQuery(StreamedRead):
 
 @dataclass(eq=False, repr=False)
 class UserDatabases:
-    """Manages and accesses all databases except the primary one, by name. Event loop only."""
+    """Manages and accesses the SQL databases that users create, by name. Event loop only.
+
+    The primary database, which holds etcd's data, is not among them.
+    """
 
     _env: ReplicaEnv
     _databases: DatabaseSet
@@ -373,10 +382,10 @@ class UserDatabases:
     async def stream(self, name: str, query: Callable[[SqlConnection, StreamingQuery], None]) -> int:
         """Run a local read query that sends rows to its client while it is still running.
 
-        ``query`` receives a ``StreamingQuery``, which permits sending once all data that the query
-        can see is committed. Returns the log index of the newest write that the query certainly
-        saw. Raises DatabaseNotFound, or ReadOvertaken if the query is interrupted after it has sent
-        rows.
+        Rows may be sent only once all data that the query can see is committed. ``query`` checks
+        this through the ``StreamingQuery`` that it receives. Returns the log index of the newest
+        write that the query certainly saw. Raises DatabaseNotFound, or ReadOvertaken if the query
+        is interrupted after it has sent rows.
         """
         await self._databases.primary_open.wait()
         while True:
@@ -456,6 +465,9 @@ class UserDatabases:
         return ScratchDirectory(disk, path, self._env.workers.create_worker("scratch"), self._env.tasks.spawn)
 
     async def copy(self, name: str) -> DatabaseCopy:
-        """Return a copy of a database at one applied index; see ``DatabaseExporter.copy``."""
+        """Return a copy of a user database's file, as of one applied log index.
+
+        See ``DatabaseExporter.copy`` for the errors.
+        """
         with self._env.tasks.stop_on_fatal():
             return await self._exporter.retry_after_repair(lambda: self._exporter.copy(lambda: self._find(name)))

@@ -138,16 +138,16 @@ class WitnessRetention:
         }
 
     def record_growth(self, last: int, written_bytes: int) -> bool:
-        """Sample the size of the log; return whether it has grown enough to try a trim."""
+        """Record the log's current size; return whether it has grown enough to try trimming."""
         if self._size_samples and written_bytes - self._size_samples[-1][1] < self._limits.trim_step_bytes:
             return False
         self._size_samples.append((last, written_bytes))
         return True
 
     def load_from_storage(self, storage: RaftStorage) -> None:
-        """Estimate how the bytes of the log found on disk at start-up are distributed over its indexes.
+        """Estimate the log's size at start-up, as samples of (log index, bytes written).
 
-        The size limit needs these samples to find the index up to which the log must be trimmed.
+        When the log exceeds its size limit, the samples show up to which index it must be trimmed.
         """
         start, end, behind_bytes = storage.first_index() - 1, storage.last_index(), 0
         self._size_samples.append((end, 0))
@@ -162,11 +162,11 @@ class WitnessRetention:
         return bool(self._match_indexes)
 
     def min_match_index(self) -> int | None:
-        """Return the index up to which every server has the log, or None if not reported."""
+        """Return the index up to which every server has the log; None until a leader reports it."""
         return min(self._match_indexes.values(), default=None)
 
     def min_known_match_index(self) -> int:
-        """Return the lowest match index that is known, or 0 if none is known."""
+        """Return the lowest Raft match index among the servers for which it is known; 0 if none is."""
         return min((index for index in self._match_indexes.values() if index), default=0)
 
     def covers_servers(self, start: int) -> bool | None:
@@ -414,14 +414,15 @@ class Witness:
         raise AssertionError(message)  # pragma: no cover - defensive
 
     def accepts(self, message: Message) -> bool:
-        """Return whether the snapshot in ``message`` is meant for a witness.
+        """Return whether the Raft snapshot in ``message`` is one that a witness can install.
 
-        Such a snapshot carries the member list in the message itself, and has no database files.
+        A witness stores no databases. Its snapshot has no files, and carries the member list in the
+        message itself.
         """
         return message.snapshot is not None and bool(message.snapshot.data)
 
     def apply_own_proposals(self, term: int, index: int) -> bool:
-        """Return False: a witness executes no batches of its own."""
+        """Return False: a witness has no databases, so it never executes writes of its own."""
         del term, index
         return False
 
@@ -502,8 +503,9 @@ class Witness:
     def _peers_changed_recently(self) -> bool:
         """Return whether a peer connected or disconnected recently.
 
-        If so, the servers' match indexes are fetched again. A server may come back with an older
-        copy of its disk, and then needs earlier log entries than before.
+        If so, the caller asks the leader again how much of the log each server has. A server may
+        have come back with an older copy of its disk. It then needs earlier log entries than
+        before.
         """
         connected = self.transport.connected_peers()
         if connected != self._connected:
@@ -541,7 +543,10 @@ class Witness:
             self.history.trim(index)
 
     def _log_coverage(self) -> None:
-        """Log a warning when a server may lack entries that this witness no longer has, and log when that ends."""
+        """Log a warning if a server may need entries that this witness has already trimmed.
+
+        Another message is logged when the witness again has all entries that the servers lack.
+        """
         self.covers_servers = covers = self.retention.covers_servers(self.log_start)
         if not self.retention.has_match_indexes or covers is self._logged_covers:
             return

@@ -77,8 +77,8 @@ class EntryApplier:
 
         Returns whether any batch was applied. This is the fast path of a write. The pages are
         already in the in-memory WAL, so clients get their results before the Raft core delivers the
-        committed entries. The method stops at any other kind of entry, and does nothing while
-        another task holds the apply lock.
+        committed entries. The method stops at any other kind of entry. It does nothing while
+        another task holds the apply lock, which serializes the applying of entries.
         """
         executed, applied = self.own_proposals, self._applied
         if not executed or self._busy or self._queue or applied.lock.locked():
@@ -237,10 +237,11 @@ class EntryApplier:
         return position + 1
 
     async def replace_database(self, hosted: HostedDatabase, path: str, base: BaseIndex, checksums: array[int]) -> None:
-        """Replace a damaged database by the file at ``path``, replay the log into that file, and open it.
+        """Replace a damaged database by the file at ``path``, and open the new file for SQL.
 
-        The caller must hold the checkpointer's lock and the apply lock. The commit index on disk
-        must already be at least the applied index.
+        The log is replayed into the new file first. The caller must hold the checkpointer's lock,
+        and the lock that serializes the applying of entries. The commit index on disk must already
+        be at least the applied index.
         """
         self._leadership.detach_for_repair(hosted)
         await hosted.wait_for_rollback()
@@ -322,10 +323,10 @@ class EntryApplier:
         self._checkpointer.request_checkpoint()
 
     async def _inject_parts(self, hosted: HostedDatabase, unfinished: list[int]) -> None:
-        """Append to the WAL those parts (log entries) of a large transaction that the WAL still lacks.
+        """Append the missing pages of a large, incomplete transaction to the in-memory WAL.
 
-        ``unfinished`` has the log indexes of the parts so far. Usually only the newest part is
-        missing.
+        The transaction spans several log entries, called parts. ``unfinished`` has the log indexes
+        of the parts so far. Usually the WAL lacks only the newest part.
         """
         while (number := hosted.db.staged_batches) < len(unfinished):
             await self._databases.wait_for_overflow_space()
@@ -366,10 +367,10 @@ class EntryApplier:
     def _collect_run(
         self, entries: Sequence[Entry], position: int, hosted: HostedDatabase, first: FramesEntry
     ) -> list[tuple[Entry, FramesEntry]]:
-        """Return the consecutive entries from ``position`` on that write pages to the database ``hosted``.
+        """Return the consecutive entries from ``position`` on that write pages to one database.
 
-        Each entry is checked to have been made on top of the previous write (invariant "exact
-        prefix").
+        ``hosted`` is that database. Each entry names the write that its pages build on. The method
+        checks that this is the database's preceding write (invariant "exact prefix").
         """
         run: list[tuple[Entry, FramesEntry]] = []
         content: EntryContent | None = first

@@ -93,10 +93,12 @@ class Checkpointer:
             self._requested.set()
 
     def _update_primary_capacity(self) -> None:
-        """Let etcd's database accept writes a little beyond the WALs' hard size limit, so SQL cannot block etcd.
+        """Decide whether etcd's database may accept writes although the in-memory WALs are full.
 
-        The headroom is a third of the limit. On a leader it applies to the WAL of etcd's database
-        alone. A follower must apply entries in order, so there it applies to all WALs together.
+        SQL writes can fill the WALs to their hard size limit, but must not block etcd. So etcd's
+        database may write while its own WAL is smaller than a third of that limit. A follower has a
+        second condition, because it must apply all entries in order: all WALs together may exceed
+        the limit by at most a third.
         """
         databases, hard_bytes = self._databases, self._limits.wal_hard_limit_bytes
         headroom_bytes, primary = hard_bytes // 3, databases.primary
@@ -239,9 +241,11 @@ class Checkpointer:
             return complete
 
     def _repeat_primary_if_due(self, done: list[HostedDatabase]) -> None:
-        """Remove etcd's database from ``done`` if its WAL has grown enough to need another checkpoint.
+        """Checkpoint etcd's database again in the current round, if its WAL has grown enough.
 
-        That happens when slow readers of another database prolong the current round of checkpoints.
+        A round checkpoints every database once, and slow readers of one database can prolong it.
+        ``done`` lists the databases that the round has finished. This method removes etcd's
+        database from that list.
         """
         primary = self._databases.primary
         if primary is not None and primary in done:
@@ -286,12 +290,11 @@ class Checkpointer:
     ) -> int | None:
         """Checkpoint the given databases, or all, up to one log index.
 
-        Call this within ``exclusive``.
-
-        Returns the log index that the files now durably reflect, or None if readers kept a
-        checkpoint from completing. With ``drained``, the method first waits for all write batches
-        in flight, so that every entry after the returned index was made after this call. Raises
-        DiskFull, but only after all threads have stopped writing the files.
+        Call this within ``exclusive``. Returns the log index that the files now durably reflect, or
+        None if readers kept a checkpoint from completing. With ``drained``, the method first waits
+        until no write is executing or uncommitted. Every entry after the returned index is then
+        newer than this call. Raises DiskFull, but only after all threads have stopped writing the
+        files.
         """
         index, runs = await (self._drained_sample if drained else self._sample)(databases)
         self._copied_bytes = self._databases.wal_bytes
@@ -337,11 +340,12 @@ class Checkpointer:
         return index, [run for run in runs if run.hosted.needs_checkpoint]
 
     async def _drained_sample(self, chosen: Sequence[HostedDatabase] | None) -> tuple[int, list[_DatabaseCheckpoint]]:
-        """Wait until no write batch is executing or uncommitted, then prepare checkpoints at the applied index.
+        """Wait until no write is executing or uncommitted, then prepare checkpoints.
 
-        Returns that index and the checkpoints, as ``_sample`` does. A database that is created
-        during the wait is paused too, and one that is dropped is left out. Neither event restarts
-        the wait, which could otherwise never end.
+        Returns a pair: the applied index, and a checkpoint at that index for each database that
+        needs one. New writes are paused during the wait, even in databases that are created
+        meanwhile. A database that is dropped meanwhile is left out. Creations and drops do not
+        restart the wait, because it might then never end.
         """
         while True:
             with self._leadership.pause_new_databases() as gates:
@@ -400,10 +404,11 @@ class Checkpointer:
         return complete
 
     def _log_has_waited_too_long(self) -> bool:
-        """Return whether the current round of checkpoints has delayed the trimming of the log for too long.
+        """Return whether unfinished checkpoints have delayed trimming the Raft log for too long.
 
-        That is so once etcd has written as many bytes during the round as the hard size limit of
-        the WALs.
+        The log is normally trimmed after a round, in which every database is checkpointed. The
+        delay is measured in the bytes that etcd has written during the current round. It is too
+        long when they reach the hard size limit of the in-memory WALs.
         """
         limits = self._limits
         return self._primary_repeats * limits.wal_soft_limit_bytes >= limits.wal_hard_limit_bytes
@@ -455,8 +460,9 @@ class _DatabaseCheckpoint:
     def start(self, clock: Clock, confirm_base: Callable[[HostedDatabase], None]) -> None:
         """Queue the checkpoint on the database's checkpoint thread.
 
-        The job first calls ``confirm_base``, which finishes recording the previous checkpoint's log
-        index if a full disk prevented that. See ``DatabaseSet.write_pending_base``.
+        A full disk may have kept the previous checkpoint from recording its log index on disk. The
+        job first calls ``confirm_base`` to record that index. See
+        ``DatabaseSet.write_pending_base``.
         """
         hosted = self.hosted
 

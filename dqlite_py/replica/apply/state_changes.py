@@ -65,15 +65,15 @@ class StateChanges:
         snapshot_floor: Callable[[], int | None],
         discard_snapshot: Callable[[int], Awaitable[None]],
     ) -> None:
-        """Set the components that react to changes. The callbacks lead to higher layers.
+        """Set the components and callbacks that react to changes of databases and members.
 
         Args:
-            leadership: runs a pipeline for each open database.
+            leadership: runs a write pipeline for each open database.
             membership: waits for the membership changes that it proposed.
             peers: maintains the connections to the members.
-            on_dropped: closes a database that was dropped at the given index.
-            snapshot_floor: returns the index after which recipients of snapshots need the log.
-            discard_snapshot: deletes an incoming snapshot that the applied index has passed.
+            on_dropped: closes a database that was dropped at the given log index.
+            snapshot_floor: returns the log index after which recipients of snapshots need the log.
+            discard_snapshot: deletes an incoming snapshot that is older than the applied state.
         """
         self._leadership = leadership
         self._membership = membership

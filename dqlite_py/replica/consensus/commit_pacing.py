@@ -1,4 +1,4 @@
-"""Short delays that let the leader batch commit notifications, and followers apply entries in batches."""
+"""Short delays that batch the leader's commit notifications and the followers' applying."""
 
 from __future__ import annotations
 

@@ -71,10 +71,11 @@ class CommitStamper:
         self._index = max(self._index, entries[-1].index)
 
     def _settle_steps(self, stamp: codec.CommitStamp) -> None:
-        """Mark past jumps of the cluster time as already logged, if ``stamp`` has the current time.
+        """Record that the log already reflects all past jumps of the cluster's wall-clock time.
 
-        The first timestamp after a jump carries a flag. If another leader has already committed a
-        timestamp after the jump, this member must not flag the same jump again when it leads.
+        The first commit timestamp after a jump carries a flag. If the committed ``stamp`` matches
+        the current time, its leader has already seen every jump. This member must then not flag
+        those jumps again when it leads. Any other ``stamp`` has no effect.
         """
         reading = self.read_time()
         is_current = abs(stamp.unix_s - reading.unix_s) <= CLOCK_TOLERANCE_S / 2
@@ -122,11 +123,12 @@ class CommitStamper:
         self._proposed_us, self._proposed_steps = self._before
 
     def with_stamp_state(self, catalog: Catalog) -> Catalog:
-        """Return a copy of ``catalog`` (the list of members and databases) that includes the last commit timestamp.
+        """Return a copy of ``catalog`` that includes the last commit timestamp.
 
-        The copy is stored in a manifest or a snapshot. The timestamp may belong to a later log
-        entry than the catalog does. That is harmless, because a member applies all entries in
-        between before it leads.
+        The catalog is the list of members and databases at one log index. The copy is stored on
+        disk with the start of the log, or sent in a snapshot. The timestamp may come from an entry
+        after the catalog's index. That is harmless, because a member applies all entries up to that
+        one before it leads.
         """
         state = StampState(self._committed_us, self.all_members_read_stamps)
         return replace(catalog, stamp_state=state if self.format_gate.is_format_in_use else None)

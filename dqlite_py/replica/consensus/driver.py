@@ -251,10 +251,9 @@ class RaftDriver:
     def _defer_until_responses_sent(self) -> None:
         """Postpone the Raft core's outputs until pending responses to clients have been sent.
 
-        Doing that work first would add to the clients' latency. The delay is three event loop
-        iterations, unless new inputs arrive. A response reaches the socket at the end of an
-        iteration: this one, the next if a task must wake up first, or the one after if it is
-        batched with other responses.
+        Processing the outputs first would add to the clients' latency. A response needs up to three
+        event loop iterations to reach its socket: the current one, one to wake its task, and one to
+        batch it with other responses. The outputs wait that long, unless the core gets new inputs.
         """
         self._has_outputs = True
         if not self._is_deferred:
@@ -341,11 +340,12 @@ class RaftDriver:
             self._commit = max(self._commit, message.commit)
 
     def _send(self, message: Message) -> None:
-        """Send a Raft message, hiding that a member's removal is committed until this member has stored that fact.
+        """Send a Raft message, without revealing a member's removal too early.
 
-        Until then, the commit index in the message is capped just below the removal. The reason is
-        that the removed member stops when it learns of the commit. If this member then crashed and
-        forgot the commit, it would wait forever for the removed member's vote in a cluster of two.
+        A removed member stops when it learns that its removal is committed. If the sender then
+        crashed and forgot the commit, it would wait forever for that member's vote in a cluster of
+        two. So the commit index in the message is capped just below the removal, until the sender
+        has stored a commit index that covers it.
         """
         if self._removals and message.commit >= self._removals[0]:
             self._withheld[message.to] = message
@@ -463,11 +463,12 @@ class RaftDriver:
         self._tasks.abort(error)
 
     def _acknowledge(self, messages: list[Message], result: LogWriteResult | None = None) -> None:
-        """Deliver the responses that were waiting for the log writes in ``messages``, which are now durable.
+        """Deliver the Raft acknowledgements that were waiting for log writes to become durable.
 
-        Responses to peers are sent first, because the leader is waiting for them. Then ``result``
-        makes the new entries readable from storage. Only then does the local Raft core get its
-        responses, because it may read those entries.
+        ``messages`` are the Raft core's requests for those writes, and ``result`` is their outcome.
+        The order of steps matters. Acknowledgements to peers are sent first, because the leader is
+        waiting for them. Then the new entries are made readable from storage. The local Raft core
+        gets its acknowledgements last, because it may read those entries.
         """
         others = False
         for message in messages:

@@ -18,7 +18,10 @@ LOG_EXTENT_CALL: Final = "log.extent"
 
 @dataclass(frozen=True, slots=True)
 class LogExtent:
-    """A log that holds the entries after ``start_index``, up to and including ``last_index``."""
+    """The range of entries in one member's Raft log.
+
+    The log holds the entries after ``start_index``, up to and including ``last_index``.
+    """
 
     start_index: int
     start_term: int
@@ -32,12 +35,15 @@ class LogExtent:
 
 
 def encode(raft: RawNode) -> bytes:
-    """Return the response to ``LOG_EXTENT_CALL`` for the log of the given Raft core."""
+    """Serialize the index range of a Raft core's log, as the response to ``LOG_EXTENT_CALL``."""
     start, last = raft.log.first_index() - 1, raft.last_index
     fields = [start, raft.log.term_or_zero(start), last, raft.log.term_or_zero(last)]
     return bytes(msgpack.packb(fields))
 
 
 def decode(response: bytes) -> LogExtent:
-    """Parse a member's response to ``LOG_EXTENT_CALL``. Later versions may append fields."""
+    """Parse the index range of a member's Raft log from its response to ``LOG_EXTENT_CALL``.
+
+    Later releases may append fields to the response.
+    """
     return LogExtent(*msgpack.unpackb(response)[:4])

@@ -74,9 +74,13 @@ def apply_member_change(catalog: Catalog, change: ConfChange, context: MemberCha
 def as_new_learner(member: Member) -> Member:
     """Return the record with which a new member starts. Every new member starts as a learner.
 
-    A member that has a name is a running server that asked to join, and is promoted automatically.
-    A member without a name was added before its server started. It is promoted automatically too,
-    unless it was explicitly added as a learner.
+    The record says whether the learner is later promoted to a voter automatically. There are two
+    cases:
+
+    - The member has a name, so it is a running server that asked to join. It is promoted
+      automatically.
+    - The member has no name, so it was added before its server started. It is promoted
+      automatically, unless it was explicitly added as a learner.
     """
     joins = bool(member.name)
     stays = member.is_learner and not joins

@@ -22,9 +22,9 @@ class RaftTicker:
     def __init__(
         self, driver: RaftDriver, clock: Clock, interval_s: float, tasks: OwnedTasks, on_tick: Callable[[bool], None]
     ) -> None:
-        """Create a ticker that calls ``on_tick(late)`` on each tick.
+        """Create a ticker that calls ``on_tick(late)`` on each Raft tick.
 
-        ``late`` means a delay of an interval or more.
+        ``late`` is True if the tick is overdue by at least one tick interval.
         """
         self._driver = driver
         self._clock = clock

@@ -54,9 +54,9 @@ REPAIR_WAIT_S: Final = 120.0  # long enough to replace a damaged file of a gigab
 
 @dataclass(frozen=True, slots=True)
 class ClusterCopy:
-    """Immutable copies of all database files, including the primary, at one log index.
+    """Immutable copies of all database files, including etcd's, at one log index.
 
-    The caller must always close it.
+    The caller must always close this object.
     """
 
     index: int  # the files reflect exactly the log entries up to this index
@@ -130,14 +130,16 @@ class DatabaseExporter:
                     raise error from None
 
     async def copy(self, find: Callable[[], HostedDatabase | None], *, for_member: bool = False) -> DatabaseCopy:
-        """Return a copy of one database at the current applied index or a later one.
+        """Return a copy of one database's file, as of the current applied index or a later one.
 
         ``find`` returns the database to copy. It is called once copying can start, and its errors
         propagate.
 
-        Raises TooManyRequests if too many copies are open, or if a copy for a SQL client delays
-        etcd's writes. Raises NoLeader if ``find`` returns None, CopyRefused if the disk lacks
-        space, or DiskFailed.
+        Raises:
+            TooManyRequests: too many copies are open, or a SQL client's copy delays etcd's writes.
+            NoLeader: ``find`` returned None.
+            CopyRefused: the disk lacks space for the copy.
+            DiskFailed: a disk operation failed.
         """
         tenant = CURRENT_TENANT.get()
         free_slot = self._take_slot(tenant, for_member=for_member)
@@ -186,10 +188,11 @@ class DatabaseExporter:
     async def _checkpointed_for_tenant(
         self, find: Callable[[], HostedDatabase | None]
     ) -> AsyncIterator[tuple[HostedDatabase, int]]:
-        """Checkpoint a database that a SQL client wants to copy; yield it with its file's log index.
+        """Checkpoint a database for a SQL client to copy; yield it with its file's log index.
 
-        No other checkpoint runs until the block ends. Unlike ``_checkpointed``, this releases the
-        checkpoint lock between attempts while readers delay the checkpoint.
+        No other checkpoint runs until the ``with`` block ends, so the file stays unchanged. If
+        readers keep the checkpoint from completing, it is retried. Other checkpoints may run
+        between the attempts.
         """
         while True:
             async with self._tenant_lock, self._checkpointer.exclusive():

@@ -73,10 +73,11 @@ class RepairSource:
         self._number = 0
 
     async def serve_begin(self, payload: bytes) -> bytes:
-        """Copy a database at the requested index or a later one, and return the copy's description.
+        """Start serving a copy of a database file to a member that is repairing its own file.
 
-        Raises SnapshotDamaged if the local file is damaged too, or RequestTimeout if this member
-        does not reach the index in time.
+        The request names a log index, and the copy reflects at least that index. The response has
+        the copy's id, log indexes, size and SHA-256. Raises SnapshotDamaged if the local file is
+        damaged too, or RequestTimeout if this member does not apply the requested index in time.
         """
         creation_index, index = msgpack.unpackb(payload)
         await self._env.applied.wait_within(index, _CATCH_UP_TIMEOUT_S)
@@ -125,9 +126,9 @@ class RepairSource:
 
 @dataclass(slots=True)
 class FetchedDatabaseFile:
-    """A database file downloaded from another member to ``path``.
+    """A database file that was downloaded from another member to replace a damaged one.
 
-    It reflects the log up to the index in ``base``.
+    The file is at ``path``. ``base`` has the log index up to which the file is complete.
     """
 
     path: str
@@ -308,7 +309,7 @@ class FileRepairer:
                 return
 
     def _remove(self, path: str) -> None:
-        """Delete what remains of a download."""
+        """Delete the temporary file that a repair downloaded, if it still exists."""
         if self._env.file_disk.exists(path):
             self._env.file_disk.unlink(path)
 

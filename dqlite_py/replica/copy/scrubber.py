@@ -76,8 +76,8 @@ class PageScrubber:
     async def _check_structure(self, hosted: HostedDatabase) -> None:
         """Run SQLite's quick check on a small database file whose pages have no checksums yet.
 
-        The missing checksums are then computed from the file's content, and would otherwise hide
-        existing damage.
+        The scrubber computes the missing checksums from the file's content afterwards. Without this
+        check, those checksums would make existing damage look valid.
         """
         size_bytes = hosted.db.size_bytes
         # Tested first, as the next test scans all checksums.

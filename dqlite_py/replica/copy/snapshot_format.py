@@ -68,7 +68,7 @@ class SnapshotChunk:
 def encode_header(header: SnapshotHeader, *, with_metadata: bool) -> bytes:
     """Serialize a snapshot header as the payload of a ``snapshot.begin`` call.
 
-    Without ``with_metadata``, each file's ``metadata`` field is omitted, because older releases
+    If ``with_metadata`` is False, each file's ``metadata`` field is omitted, because older releases
     cannot read it.
     """
     files = [astuple(file) if with_metadata else astuple(file)[:-1] for file in header.files]
@@ -99,7 +99,10 @@ def encode_int_pair(first: int, second: int) -> bytes:
 
 
 def decode_int_pair(data: bytes) -> tuple[int, int]:
-    """Parse two integers from ``encode_int_pair``. Raises SnapshotDamaged or NewerFormat."""
+    """Parse a snapshot's (index, term), or the (file number, offset) at which to resume.
+
+    This reverses ``encode_int_pair``. Raises SnapshotDamaged or NewerFormat.
+    """
     first, second = _unseal(data)
     return first, second
 

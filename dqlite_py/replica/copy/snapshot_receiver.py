@@ -187,11 +187,12 @@ class SnapshotReceiver:
         return response
 
     def _adopt(self, incoming: IncomingSnapshot, position: tuple[int, int], reused: dict[int, bytes]) -> bool:
-        """Use the local pages ``reused`` in the incoming snapshot, so that the sender need not send them.
+        """Fill the next part of an incoming snapshot with matching pages from the local database.
 
-        Returns False, and does nothing, if the transfer is no longer at ``position``. That happens
-        when a sender that lost its connection repeats its request while the first one is still
-        being served.
+        ``reused`` holds those pages, which the sender then need not send. ``position`` is the file
+        number and offset for which they were looked up. Returns False, and does nothing, if the
+        transfer has moved past that position. That happens when a sender reconnects and repeats a
+        request that is still being served.
         """
         if incoming is not self._incoming or position != incoming.position:
             return False

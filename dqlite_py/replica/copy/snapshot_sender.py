@@ -1,9 +1,9 @@
 """Creating snapshots, and sending them to members that need entries which the log no longer has.
 
-A stage is a temporary copy of all database files, made right after a complete checkpoint, so it
-reflects exactly one applied index (invariant "atomic snapshot"). Writes pause only until the
-checkpoint has chosen that index, and other checkpoints wait while the files are copied. One stage
-serves all members that need a snapshot.
+A snapshot is sent from a temporary copy of all database files, which the code calls a stage. The
+copy is made right after a complete checkpoint, so it reflects exactly one applied index (invariant
+"atomic snapshot"). Writes pause only until the checkpoint has chosen that index. Other checkpoints
+wait while the files are copied. One copy serves all members that need a snapshot.
 """
 
 from __future__ import annotations
@@ -99,10 +99,12 @@ class SnapshotSender:
         return min(floors, default=None)
 
     def _witness_snapshot(self, witness_id: int) -> Snapshot:
-        """Return the snapshot for a witness, at the earliest index from which the log can continue.
+        """Return the snapshot for a witness, a member that stores the log but no databases.
 
-        A witness stores no databases, so its snapshot has no files, only the list of members and
-        databases.
+        The snapshot has no files, only the list of members and databases. It is made at the
+        earliest possible log index, so that the witness receives as much of the log as possible.
+        That index is the start of the local log, or the entry that added the witness if that is
+        later.
         """
         # The witness must be in the configuration.
         first_with = self._env.history.first_index_with_member(witness_id)
@@ -200,9 +202,9 @@ class SnapshotSender:
         self._stage = _Stage(header, directory, self._env.clock.now_s())
 
     async def _copies(self, wanted: catalogs.Catalog, directory: str) -> list[SnapshotFile]:
-        """Copy all databases that ``wanted`` lists into ``directory``.
+        """Copy the files of a snapshot into ``directory``, and return their descriptions.
 
-        Raises CopyRefused or DiskFailed.
+        ``wanted`` lists the databases to copy. Raises CopyRefused or DiskFailed.
         """
         # No checkpoint runs while the lock is held, so the files do not change.
         present = self._databases.databases_in_catalog(wanted)

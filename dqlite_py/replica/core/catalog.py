@@ -35,10 +35,10 @@ _HALF_BITS = 32
 
 @dataclass(frozen=True, slots=True)
 class DatabaseRecord:
-    """The catalog's record of one database.
+    """The name and settings of one database, in the replicated list of databases (the catalog).
 
-    ``creation_index`` is the log index of the entry that created the database, and identifies it.
-    The name can be reused after a drop, but the index cannot.
+    ``creation_index`` is the log index of the entry that created the database. It serves as the
+    database's id, because a name can be reused after a drop, but a log index cannot.
     """
 
     name: str
@@ -91,13 +91,16 @@ class Catalog:
         return [m.id for m in self.members if not (m.is_learner or m.is_witness)]
 
     def with_member(self, member: Member) -> Catalog:
-        """Return a catalog in which ``member`` is added or replaced."""
+        """Return a copy of this list of members and databases, with ``member`` added or replaced."""
         others = [m for m in self.members if m.id != member.id]
         ordered = tuple(sorted([*others, member], key=lambda m: m.id))
         return replace(self, members=ordered)
 
     def without_member(self, member_id: int) -> Catalog:
-        """Return a catalog without the member, with its id recorded as removed."""
+        """Return a copy of this list of members and databases, without the given member.
+
+        The copy records the member's id as removed.
+        """
         kept = tuple(m for m in self.members if m.id != member_id)
         removed = self.removed_member_ids
         if member_id not in removed:
@@ -105,11 +108,14 @@ class Catalog:
         return replace(self, members=kept, removed_member_ids=removed)
 
     def with_database(self, record: DatabaseRecord) -> Catalog:
-        """Return a catalog with the database ``record`` added."""
+        """Return a copy of this list of members and databases, with the database ``record`` added."""
         return replace(self, databases=(*self.databases, record))
 
     def with_quota(self, creation_index: int, quota_bytes: int) -> Catalog:
-        """Return a catalog with a new quota for the database created at ``creation_index``."""
+        """Return a copy of this list of members and databases, with a new quota for one database.
+
+        ``creation_index`` identifies the database: it is the log index that created it.
+        """
         databases = tuple(
             replace(one, quota_bytes=quota_bytes) if one.creation_index == creation_index else one
             for one in self.databases
@@ -117,7 +123,10 @@ class Catalog:
         return replace(self, databases=databases)
 
     def without_database(self, creation_index: int) -> Catalog:
-        """Return a catalog without the database created at ``creation_index``."""
+        """Return a copy of this list of members and databases, without one database.
+
+        ``creation_index`` identifies the database: it is the log index that created it.
+        """
         kept = tuple(d for d in self.databases if d.creation_index != creation_index)
         return replace(self, databases=kept)
 
@@ -171,7 +180,10 @@ def encode(catalog: Catalog) -> bytes:
 
 
 def decode(data: bytes, path: str = "catalogue") -> Catalog:
-    """Parse a serialized catalog. Raises NewerFormat, naming ``path``, for an unknown version."""
+    """Parse a serialized catalog, which is the list of members and databases.
+
+    Raises NewerFormat if the format version is unknown. The error names ``path`` as the source.
+    """
     version, *rest = msgpack.unpackb(data)
     if version > _WITNESS_VERSION:
         raise NewerFormat(path=path, found=version, supported=_WITNESS_VERSION)
@@ -248,7 +260,11 @@ class CatalogHistory:
         return self._versions[position]
 
     def first_index_with_member(self, member_id: int) -> int:
-        """Return the log index at which a current member was added, or the start of this history if that is later."""
+        """Return the log index of the entry that added a current member.
+
+        If the member was added before this history begins, the result is the history's first log
+        index.
+        """
         index = self.latest.index
         for version in reversed(self._versions):
             if version.catalog.member(member_id) is None:
@@ -257,10 +273,10 @@ class CatalogHistory:
         return index
 
     def trim(self, index: int) -> None:
-        """Discard the versions that were superseded at or before ``index``."""
+        """Discard the lists of members and databases superseded at or before log ``index``."""
         position = bisect_right(self._versions, index, key=lambda v: v.index) - 1
         del self._versions[:position]
 
     def reset(self, version: CatalogVersion) -> None:
-        """Replace the whole history by one version, after a snapshot was installed."""
+        """Replace the whole history by the members and databases of a just-installed snapshot."""
         self._versions = [version]

@@ -19,10 +19,11 @@ EventLogger = Callable[[str, dict[str, Any]], None]
 
 @dataclass(frozen=True, slots=True)
 class ReplicaEnv:
-    """The clock, disk, threads, limits, loggers and applied state that nearly every component of a replica needs.
+    """The resources that nearly every component of a replica needs.
 
-    The components themselves are not in here. Each constructor takes the components that it calls
-    as explicit arguments, so its signature shows its dependencies.
+    These are the clock, disk, threads, limits, loggers and applied state. The components themselves
+    are not in this object. Each component receives the others that it calls as constructor
+    arguments, so its signature shows its dependencies.
     """
 
     member_id: int

@@ -25,7 +25,10 @@ _MIB: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class FreeSpaceFloors:
-    """The free bytes that must remain on one disk after each kind of write, highest first."""
+    """The minimum free bytes that each kind of write must leave on one disk.
+
+    SQL writes must leave the most, then temporary files, then etcd writes.
+    """
 
     sql_bytes: int  # writes that make an SQL database larger, and restores
     temporary_bytes: int  # spooled results, sort files, and copies for backups and members
@@ -67,10 +70,11 @@ class SpaceReport(NamedTuple):
 
     @staticmethod
     def measure(disk: Disk, directory: str, pending_bytes: int, applied_index: int) -> SpaceReport:
-        """Measure the free space of the disk that holds ``directory``. Raises DiskFailed.
+        """Measure the free space of the disk that holds ``directory``, and return it as a report.
 
-        ``pending_bytes`` is what the member has yet to write for applied entries, and does not
-        count as available. This reads no disk block, so the event loop may call it.
+        ``pending_bytes`` is how much the member has yet to write to disk for entries that it has
+        applied. It is subtracted from the available space. The measurement reads no disk block, so
+        it may run on the event loop. Raises DiskFailed.
         """
         try:
             free_bytes, capacity_bytes = disk.free_bytes(directory), disk.capacity_bytes(directory)

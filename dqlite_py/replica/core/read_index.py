@@ -2,8 +2,9 @@
 
 See section 6.4 of the Raft dissertation. A round covers only the writes acknowledged before it
 began, so readers that arrive during a round join the next one. A lost round can be retried, because
-its reads have not run yet. The retry gets a new request id (context) if the leader has changed.
-Otherwise it keeps the id, because the response may only be late.
+its reads have not run yet. If the leader has changed, the retry gets a new request id (Raft's
+context). Otherwise the retry reuses the id, so that a late response to the first request still
+counts.
 """
 
 from __future__ import annotations

@@ -181,11 +181,12 @@ class MembershipChanger:
         return condition()
 
     async def serve_match_indexes(self, payload: bytes) -> bytes:
-        """Serve a witness's request for each server's Raft match index, which the witness uses to trim its log.
+        """Serve a witness's request for the Raft match index of each server.
 
-        The indexes are capped at the commit index, because another leader may overwrite later
-        entries. In the request, the witness reports whether it still has every entry that a server
-        lacks. Raises NotLeader.
+        A witness is a member that stores only the log. It retains the entries that some server
+        still lacks, and trims the rest. The returned indexes are capped at the commit index,
+        because another leader may overwrite later entries. The request also says whether the
+        witness still has every entry that a server lacks. Raises NotLeader.
         """
         if self._raft.role is not Role.LEADER:
             raise NotLeader

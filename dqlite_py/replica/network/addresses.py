@@ -44,8 +44,7 @@ class AddressLookup:
                 await self._query_peers()
 
     async def _query_peers(self) -> None:
-        """Ask the connected peers for the member addresses that they know, and dial those
-        addresses.
+        """Ask the connected peers for the member addresses that they know, and dial those.
 
         Peers whose release does not support the request are skipped.
         """
@@ -90,9 +89,9 @@ class PeerUrlPublisher:
     async def publish(self) -> bool:
         """Update the member list if this member's peer URLs have changed since its previous start.
 
-        Returns False if the caller should retry later: either it is too early to decide, or another
-        member still has one of the URLs. Raises DiskFailed and the errors of
-        ``ReplicaPort.update_member``.
+        Returns False if the caller should retry later, and True otherwise. A retry is needed if it
+        is not yet known whether the URLs have changed, or if another member still has one of them.
+        Raises DiskFailed and the errors of ``ReplicaPort.update_member``.
         """
         if not self._urls:  # pragma: no cover - defensive
             return True
@@ -115,12 +114,13 @@ class PeerUrlPublisher:
         return True
 
     def _has_moved(self, record: Member) -> bool | None:
-        """Return whether this member's configured peer URLs should replace those in the member list.
+        """Return whether the configured peer URLs should replace this member's listed ones.
 
-        Returns None if it is too early to decide. Normally a state file records the URLs of the
-        previous start, but older releases wrote no such file. Without the file, the list is kept if
-        any peer reaches this member at a listed URL, because an operator may have updated the list
-        on purpose.
+        They should if they have changed since the previous start. A state file normally records the
+        previous URLs, but older releases wrote no such file. Without the file, the answer depends
+        on the addresses at which peers reach this member. If any peer uses a listed URL, the list
+        is kept, because an operator may have set it on purpose. Returns None while peers have not
+        had enough time to connect.
         """
         if self._previous_urls:
             return set(self._previous_urls) != set(self._urls)

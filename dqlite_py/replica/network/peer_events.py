@@ -36,12 +36,12 @@ class RejectionLogLimiter:
 
 
 class SnapshotReceiverPort(Protocol):
-    """The component that knows whether the files of a snapshot have arrived."""
+    """The component that knows whether the files of an incoming Raft snapshot have arrived."""
 
     is_installing: bool
 
     def accepts(self, message: Message) -> bool:
-        """Return whether a snapshot message may be passed to the Raft core."""
+        """Return whether a snapshot's files have arrived, so that Raft may process its ``message``."""
 
 
 @dataclass(eq=False, repr=False)

@@ -331,11 +331,12 @@ class DatabaseSet:
     def _store_checksums(
         self, record: DatabaseRecord, base: BaseIndex, checksums: PageChecksums, checksum_file: ChecksumFile
     ) -> None:
-        """Durably store the checksums of pages that were restored at start-up, after an interrupted checkpoint.
+        """Durably store the checksums of pages that crash recovery has restored.
 
-        The pages come from the undo file, which holds their content from before that checkpoint.
-        Without this step, the stored checksums would no longer match them once the undo file is
-        rewritten.
+        After an interrupted checkpoint, start-up restores the old pages from the undo file, in
+        which the checkpoint had saved them. The next checkpoint overwrites the undo file. So the
+        checksums of those pages must be stored now, or they would no longer match the database
+        file. If storing them fails, the checksum file is deleted.
         """
         if checksums.unsaved_pages:
             try:
@@ -347,15 +348,17 @@ class DatabaseSet:
     async def replace_damaged_file(
         self, hosted: HostedDatabase, received: str, base: BaseIndex, checksums: array[int], timestamp: str
     ) -> HostedDatabase:
-        """Replace a damaged database file by the file at ``received``, and open the new file for log replay.
+        """Replace a damaged database file by the file at ``received``, and open it for log replay.
 
-        ``base`` has the log index that the new file reflects. It is first stored next to the old
-        file's index. Then the damaged file is moved away, and the new checksums, index and file are
-        moved into place. After a crash, the file that remains therefore has its matching index, and
-        the log has all later writes.
+        ``base`` has the log index that the new file reflects. The steps are:
 
-        The damaged file is kept under a name that starts with ``timestamp``. Only the most recent
-        damaged files are kept.
+        - Store the new file's log index on disk, without overwriting that of the old file.
+        - Move the damaged file away.
+        - Move the new checksums, log index and file into place.
+
+        After a crash, whichever file remains has its matching log index, and the log has all later
+        writes. The damaged file is kept under a name that starts with ``timestamp``. Only the most
+        recent damaged files are kept.
         """
         record = hosted.record
         # If the file lacks the last write, the replay provides newer metadata.
@@ -374,7 +377,10 @@ class DatabaseSet:
     def _replacement_steps(
         self, record: DatabaseRecord, received: str, base: BaseIndex, checksums: array[int], timestamp: str
     ) -> deque[Callable[[], None]]:
-        """Return the disk operations of ``replace_damaged_file`` as steps that can be retried."""
+        """Return the disk operations that replace a damaged database file, as a queue of steps.
+
+        A step that fails can be retried. ``replace_damaged_file`` runs the steps.
+        """
         seams = self._seams
         path = self.file_path(self.generation, record)
         base_path = self.base_file_path(self.generation, record)
@@ -409,11 +415,10 @@ class DatabaseSet:
     async def store_base(self, hosted: HostedDatabase, base: BaseIndex) -> None:
         """Durably record that the database file reflects the log up to the index in ``base``.
 
-        Raises DiskFull.
-
-        The write runs on the checkpoint thread, so that it precedes the next checkpoint even if the
-        caller is cancelled. That checkpoint must know which index is on disk, because it saves the
-        old pages that a crash recovery needs to return to that index. See invariant "durable base".
+        The next checkpoint must know which index is on disk, because a crash during that checkpoint
+        rolls the file back to that index. The write is therefore queued on the checkpoint thread.
+        It then precedes the next checkpoint even if the caller is cancelled. Raises DiskFull. See
+        invariant "durable base".
         """
 
         def job() -> None:
@@ -424,11 +429,12 @@ class DatabaseSet:
         hosted.advance_base(base)
 
     def write_pending_base(self, hosted: HostedDatabase) -> None:
-        """(on the checkpoint thread) Finish recording the log index that a database file reflects (its base).
+        """(on the checkpoint thread) Write to disk the log index that a database file reflects.
 
-        ``store_base`` sets the pending value. After a failed write, either the old or the new base
-        may be on disk. No checkpoint may write pages until this call succeeds, because the old
-        pages that a checkpoint saves for crash recovery are valid for only one base. Raises
+        That index is called the base. ``store_base`` sets the value to write, and this method does
+        nothing if no value is pending. After a failed write, either the old or the new base may be
+        on disk. No checkpoint may write pages until a retry succeeds. The reason is that a
+        checkpoint saves old pages for crash recovery, and these are valid for only one base. Raises
         DiskFull.
         """
         base = self._pending_bases.get(hosted)
@@ -450,9 +456,10 @@ class DatabaseSet:
         return [*self.hosted, *self._dropped]
 
     def databases_in_catalog(self, catalog: Catalog) -> list[HostedDatabase]:
-        """Return the databases that ``catalog`` lists, including any that were dropped since.
+        """Return the open databases that ``catalog``, a list of members and databases, names.
 
-        The caller must have held the checkpointer's lock since that catalog was current.
+        The result includes databases that were dropped after the list was made. The caller must
+        have held the checkpointer's lock since then, because the lock keeps dropped databases open.
         """
         wanted = {record.creation_index for record in catalog.databases}
         return [hosted for hosted in self.databases_with_open_files if hosted.record.creation_index in wanted]
@@ -478,11 +485,13 @@ class DatabaseSet:
         self._truncated.append((index, record))
 
     async def remove_obsolete_files(self, start: int) -> None:
-        """Delete the files that are obsolete now that the log is trimmed up to ``start``.
+        """Delete the files that are obsolete now that the log is trimmed up to the index ``start``.
 
-        These are the files of databases dropped up to ``start``, and the files in which a snapshot
-        delivered the first entries of an incomplete transaction. The log is never trimmed while
-        such entries are still needed.
+        There are two kinds:
+
+        - The files of databases that were dropped at or before ``start``.
+        - The files in which a snapshot delivered the first log entries of an incomplete
+          transaction. The log is never trimmed while such entries are still needed.
         """
         gone = [record for index, record in self._truncated if index <= start]
         for hosted in self.hosted:

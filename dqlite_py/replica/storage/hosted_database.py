@@ -1,12 +1,12 @@
 """One database on one replica: its file, its threads and its position in the log.
 
-Only the writer thread changes the database's virtual (in-memory) WAL. It executes batches of writes
-on the leader, appends (injects) the pages of committed entries on a follower, and rolls back, so
-these never overlap.
+Only the writer thread changes the database's virtual (in-memory) WAL, so changes never overlap. On
+the leader, that thread executes batches of writes. On a follower, it appends (injects) the pages of
+committed entries. It also performs rollbacks.
 
-``speculation`` lists the batches that this member executed as leader and that are not yet
-committed, each with the term and index of its entry. When the first of them commits, its pages are
-already in the WAL (invariant "exact prefix").
+A leader executes a batch before Raft commits it. ``speculation`` lists these uncommitted batches,
+each with the term and index of its log entry. When such an entry commits, its pages are already in
+the WAL (invariant "exact prefix").
 """
 
 from __future__ import annotations
@@ -202,11 +202,11 @@ class HostedDatabase:
             )
 
     async def inject_frames(self, batches: Sequence[tuple[int, FramesEntry]]) -> None:
-        """Append the page images of committed entries to the in-memory WAL, in order, and make them visible.
+        """Append the page images of committed entries to the in-memory WAL, and make them visible.
 
-        Any uncommitted writes of this member must have been rolled back. If a transaction that
-        spans several entries is incomplete, this must be its last entry, and the earlier ones must
-        already be in the WAL.
+        The entries are appended in order. Any uncommitted writes of this member must have been
+        rolled back. A large transaction spans several entries. If one is in progress, the call must
+        pass its last entry, and its earlier entries must already be in the WAL.
         """
         assert not self.speculation
         assert not self.is_rolling_back
@@ -225,10 +225,11 @@ class HostedDatabase:
         self.last_metadata = batches[-1][1].metadata
 
     def _handle_missing_page(self, error: CorruptFile) -> None:
-        """Start a repair because a logged page difference (delta) could not be applied to the damaged local page.
+        """Start a repair of the database file, because a log entry could not be applied to a page.
 
-        During the start-up replay the error is only recorded, because a later entry may overwrite
-        the page. See invariant "exact delta base".
+        The entry holds only the difference (delta) from the page's previous content, and the local
+        page is damaged. During the start-up replay the error is only recorded, because a later
+        entry may overwrite the page. See invariant "exact delta base".
         """
         if not self.is_sql_open:
             self.damage.missing_page_error = self.damage.missing_page_error or error
@@ -236,10 +237,11 @@ class HostedDatabase:
             raise error
 
     def _track_first_unsaved(self, index: int) -> None:
-        """Update the oldest log index that the database file does not reflect yet, after a transaction committed.
+        """After a commit, track the first log entry whose pages are not yet in the database file.
 
-        ``index`` is the transaction's last entry. The log must be retained from the recorded index
-        until a checkpoint.
+        The log must be retained from that entry on, until the next checkpoint. ``index`` is the log
+        index of the committed transaction. If the transaction spans several entries, ``index`` is
+        the last of them, but the first one is tracked.
         """
         unfinished, self.partial_indexes = self.partial_indexes, None
         if unfinished:
@@ -281,9 +283,10 @@ class HostedDatabase:
         self._first_unsaved = min([base.index + 1, *(first for first, _ in self._unsaved_multi_part)])
 
     def skip_checkpointed_entry(self, index: int, entry: FramesEntry) -> None:
-        """During replay, skip an entry whose pages are already in the database file.
+        """During log replay, skip an entry whose pages are already in the database file.
 
-        If the entry is the last write in the file, its state-machine metadata is still recorded.
+        An entry also carries metadata for the state machine, which is not in the file. That
+        metadata is recorded if the entry is the newest write that the file contains.
         """
         if index == self.base_write_index:
             self.base_metadata = entry.metadata
@@ -523,11 +526,13 @@ class HostedDatabase:
         return self._tenant_read_scheduler.run(as_tenant)
 
     def _must_tenant_yield(self, wal_bytes_at_start: int) -> bool:
-        """(on a reader thread) Return whether a SQL client's query must end its read transaction now.
+        """(on a reader thread) Return whether a SQL client's read transaction must end now.
 
-        A read transaction pins pages in the WAL. It must end while SQL queries are suspended for a
-        checkpoint. On etcd's database it must also end once the WAL has grown considerably during
-        the query, long before a full WAL would block etcd's writes.
+        A read transaction keeps the in-memory WAL from being freed. It must end in two cases:
+
+        - SQL queries are suspended, so that a checkpoint can finish.
+        - The query reads etcd's database, whose WAL has grown by its soft size limit during the
+          query and is at least half full. A full WAL would block etcd's writes.
         """
         if self._tenants_suspended is not None:
             return True

@@ -23,9 +23,11 @@ _HEAD: Final = struct.Struct(">QI")  # the log index and length of a part
 
 
 def parts_file_record(record: DatabaseRecord) -> DatabaseRecord:
-    """Return a ``DatabaseRecord`` that names the file with the log entries of a database's incomplete transaction.
+    """Return a ``DatabaseRecord`` for the snapshot file that holds an incomplete transaction.
 
-    With this record, a snapshot can store and send that file as if it were another database.
+    A large transaction spans several log entries (parts). If a snapshot is taken between two of
+    them, it carries the earlier ones in a separate file. This record lets the snapshot store and
+    send that file as if it were another database.
     """
     return DatabaseRecord(record.name + PARTS_FILE_SUFFIX, record.creation_index, record.page_size)
 

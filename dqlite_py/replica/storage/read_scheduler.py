@@ -56,15 +56,20 @@ class _ConnectionQueue:
 
     @property
     def backlogged_client(self) -> ClientState | None:
-        """This connection's client if its reads are paused because it has a backlog of unsent responses; else None."""
+        """This connection's client if it is too slow to accept more results; else None.
+
+        Such a client has a backlog of unsent responses. Its queued database reads do not start
+        until it catches up.
+        """
         client = None if self._client is None else self._client()
         return client if client is not None and client.reads_paused else None
 
     def record_duration(self, seconds: float, expected_s: float) -> None:
         """Add the duration of a finished read to the thread time that this connection has used.
 
-        ``expected_s`` was added in advance, and is subtracted again. The estimate for the next
-        read's duration rises immediately but falls gradually.
+        The estimated duration ``expected_s`` was added when the read started, and is now replaced
+        by the actual one. The method also updates the estimate for the next read. That estimate
+        rises immediately but falls gradually.
         """
         cost_s = max(seconds, MIN_READ_COST_S)
         self.clock_s += cost_s - expected_s
@@ -72,7 +77,7 @@ class _ConnectionQueue:
 
 
 class ReadAttempts:
-    """Counts the interruptions of one read, and ends it after too many."""
+    """Counts how often one database read is interrupted and retried, and limits the retries."""
 
     def __init__(self) -> None:
         self._interrupted = 0
@@ -116,9 +121,10 @@ class _UserQueue:
     """The waiting reads of one user. The connection that has used the least thread time goes first."""
 
     def __init__(self, max_threads: int, serve: Callable[[], None]) -> None:
-        """Create an empty queue.
+        """Create an empty queue of one user's database reads.
 
-        ``serve`` is called when a read that was paused for a slow client may start.
+        The reads of a client wait while it has a backlog of unsent responses. ``serve`` is called
+        when such a client has caught up, so that its reads can start.
         """
         self.max_threads = max_threads
         self._serve = serve
@@ -134,7 +140,10 @@ class _UserQueue:
         self.waiting = self.running = self.long_running = 0
 
     def current_connection(self) -> _ConnectionQueue:
-        """Return the queue of the connection whose request is being served."""
+        """Return the queue of database reads of the current request's client connection.
+
+        Reads that no client requested share one internal queue.
+        """
         key = CURRENT_CLIENT.get()
         if key is None:
             return self._internal
@@ -173,7 +182,10 @@ class _UserQueue:
         heapq.heappush(heap, (connection.clock_s, next(self._ties), connection))
 
     def _next(self) -> _ConnectionQueue | None:
-        """Remove and return the connection that runs next, or None."""
+        """Remove and return the client connection whose database read runs next, or None.
+
+        That is the eligible connection that has used the least thread time.
+        """
         quick, long = self._quick, self._long
         for heap in (quick, long):
             while heap:

@@ -141,7 +141,7 @@ class Leadership:
         return None if slot is None or slot.hosted is not hosted else slot.pipeline
 
     def pause_batches(self, hosted: HostedDatabase) -> Callable[[], None]:
-        """Stop admitting batches for ``hosted``, and return the function that admits them again."""
+        """Pause writes to the database ``hosted``, and return a function that resumes them."""
         pipeline = self.pipeline_of(hosted)
         if pipeline is None:  # pragma: no cover - concurrent drop
             return _no_op
@@ -163,9 +163,9 @@ class Leadership:
                 self._gates = None
 
     def attach_database(self, hosted: HostedDatabase, start_index: int = 0) -> None:
-        """Create the pipeline of a database that has just been opened for SQL.
+        """Create the write pipeline of a database that has just been opened for SQL.
 
-        The pipeline executes nothing until ``start_index`` is applied.
+        The pipeline executes no writes until the log entry at ``start_index`` is applied.
         """
         databases, is_primary = self._databases, hosted.machine.has_derived_state
         capacity = databases.primary_wal_capacity if is_primary else databases.wal_capacity
@@ -181,7 +181,7 @@ class Leadership:
         self.check_role()
 
     def detach_all_databases(self) -> None:
-        """Stop and discard all pipelines, because a snapshot is about to replace the databases."""
+        """Stop and discard all write pipelines, before a snapshot replaces the databases."""
         self.stop()
         self._slots.clear()
         self.stopped_pipelines.clear()
@@ -264,7 +264,7 @@ class Leadership:
         self.update_format_gates()
 
     def _create_primary(self) -> bool:
-        """Propose the creation of the primary database; return whether Raft accepted the entry."""
+        """Propose creating the primary (etcd) database; return whether Raft accepted the entry."""
         page_size = self._env.limits.page_size
         data = entries.encode_create(PRIMARY_DATABASE, page_size, Database.create_empty_image(page_size))
         self.deltas_format_gate.is_format_in_use = self.stamper.format_gate.is_format_in_use = True

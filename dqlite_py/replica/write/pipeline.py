@@ -36,7 +36,10 @@ class PipelineOwner(Protocol):
     """The component that starts and stops a write pipeline, which is ``Leadership``."""
 
     def roll_back_speculation(self, hosted: HostedDatabase) -> None:
-        """Stop the pipeline, and roll back a batch that could not be proposed."""
+        """Stop a database's write pipeline, and roll back its executed but uncommitted writes.
+
+        The pipeline calls this when Raft refuses to accept a batch of writes as a log entry.
+        """
 
     def max_transaction_bytes(self) -> int:
         """Return how many bytes of pages one transaction may change.
@@ -300,7 +303,11 @@ class WritePipeline:
         return steps.take_batch(1)  # all queued commands were cancelled
 
     def _execute_commands(self, batch_requests: list[WriteRequest]) -> None:
-        """Execute requests in one transaction. An empty list runs the state machine's ``open``."""
+        """Execute a batch of write requests in one SQLite transaction.
+
+        If the batch is empty, the transaction instead initializes the state machine
+        (``StateMachine.open``).
+        """
         machine, limits = self._machine, self._limits
         left_bytes, inline = limits.max_inline_job_bytes, bool(batch_requests)
         jobs: list[Callable[[SqlConnection], Any]] = []
@@ -527,9 +534,10 @@ class WritePipeline:
         self._barrier.join(confirmed)
 
     def _count_finished(self, number: int) -> None:
-        """Mark the batches up to sequence ``number`` as finished, so that readers that saw them may return.
+        """Mark the write batches up to sequence ``number`` as finished, and wake waiting readers.
 
-        The first uncommitted batch and all later ones stay unfinished.
+        A reader that may have seen a batch's changes cannot return until that batch is finished. A
+        batch that is still uncommitted is not marked, nor is any later one.
         """
         speculation = self._hosted.speculation
         self._hosted.finish_batches_up_to(speculation[0].batch_number - 1 if speculation else number)

@@ -155,8 +155,7 @@ class LeaderRouter:
         return await self._recheck(attempt, accepted_term=self._leadership.term)
 
     async def _recheck(self, attempt: Callable[[], Awaitable[bytes]], *, accepted_term: int = 0) -> bytes:
-        """Run ``attempt``, and retry it once after a read barrier if its refusal may be based on
-        stale state.
+        """Run ``attempt``; if stale state may have caused a refusal, retry after a read barrier.
 
         The second attempt sees everything that was acknowledged before the request arrived, so its
         outcome is final. Errors of the barrier propagate.

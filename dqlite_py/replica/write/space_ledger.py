@@ -22,7 +22,10 @@ _RECLAIM_S: Final = 4.0
 
 
 class DiskCost(NamedTuple):
-    """The bytes of disk space that writes need until they are checkpointed, on a server and on a log-only witness."""
+    """The bytes of disk space that writes need until they are checkpointed.
+
+    There is one amount for a server, and one for a witness, which stores only the log.
+    """
 
     server_bytes: int
     witness_bytes: int  # a witness stores only the log
@@ -57,8 +60,10 @@ class _Totals(NamedTuple):
 class _Account(NamedTuple):
     """The leader's estimate of the free space on one member's disk.
 
-    The available bytes are ``base_bytes`` minus the ledger's cumulative total of proposed bytes, so
-    a new write updates only that total. ``keys_base_bytes`` is the same for etcd's writes alone.
+    The ledger keeps one running total of the bytes that proposed writes need. The member's
+    available space is ``base_bytes`` minus that total. A new write therefore changes only the
+    total, and no member's account. ``keys_base_bytes`` works the same way, with a separate total
+    that counts only etcd's writes.
     """
 
     member: Member
@@ -139,9 +144,10 @@ class SpaceLedger:
 
     @property
     def needs_fresh_reports(self) -> bool:
-        """Whether so much was written since the members reported their free space that they must report again.
+        """Whether the members must report their free disk space again, after heavy writing.
 
-        That is so if those writes exceed 1/16 of the space that any server has left for SQL writes.
+        They must if the writes since their last reports exceed 1/16 of the space that any server
+        has left for SQL writes.
         """
         if not self._charges:
             return False
@@ -185,11 +191,12 @@ class SpaceLedger:
 
     # --- SQL ------------------------------------------------------------------------------------
     def pace_deletion(self, cost: DiskCost) -> None:
-        """Throttle SQL writes after a deletion was allowed to use the disk space reserved for the log and checkpoints.
+        """Throttle SQL writes after a deletion has used the disk's reserve.
 
-        The pause is proportional to the deletion's ``cost``. On average, such deletions may write
-        as many bytes as that reserve holds every ``_RECLAIM_S`` seconds, in bursts of half that
-        amount.
+        The reserve is the free space that is set aside for the log and for checkpoints. Deleting
+        data needs disk space at first, and ``cost`` has the bytes that this deletion needs. SQL
+        writes pause for a time proportional to those bytes. On average, deletions may thus write
+        one reserve's worth of bytes every ``_RECLAIM_S`` seconds. A burst may use half the reserve.
         """
         reserve_bytes = min((each.floors.reserve_bytes for each in self._accounts), default=0)
         if reserve_bytes:
@@ -207,11 +214,14 @@ class SpaceLedger:
     def find_shortage(
         self, cost: DiskCost, floor_of: Callable[[FreeSpaceFloors], int | None], own: SpaceReservation | None = None
     ) -> SpaceShortage | None:
-        """(on any thread) Check whether a write fits on every voter's disk; return the first shortage found, or None.
+        """(on any thread) Check whether a write fits on every voter's disk.
 
-        ``floor_of`` selects how many bytes must remain free on a member's disk, or returns None to
-        skip that member. A transaction must publish its ``cost`` in its reservation before it calls
-        this, so that of two concurrent transactions at least one sees the other.
+        Returns the first shortage found, or None if the write fits. ``cost`` has the bytes that the
+        write needs. ``floor_of`` returns how many bytes must remain free on a member's disk, or
+        None to skip that member.
+
+        A transaction must record ``cost`` in its ``SpaceReservation`` before this call. Of two
+        concurrent transactions, at least one then sees the space that the other needs.
         """
         # Reservations are read first, because each is charged before it is released.
         others = [each.cost for each in tuple(self.reservations.values()) if each is not own]

@@ -73,8 +73,9 @@ class WriteBudget:
         self._intent.reset()
 
     def check_usage(self, written_bytes: int, size_bytes: int) -> StatementError | None:
-        """(on the writer thread) Return a SQLITE_FULL error if the transaction exceeds the quota or
-        a member's free space.
+        """(on the writer thread) Check the transaction against the quota and free disk space.
+
+        Returns a SQLITE_FULL error if it exceeds the quota or a member's free space, or else None.
 
         This quota check is approximate. The state machine checks the quota exactly when a request
         ends.
@@ -88,8 +89,9 @@ class WriteBudget:
         return self.check_free_space(written_bytes, size_bytes, deletes=intent.only_deletes)
 
     def check_free_space(self, written_bytes: int, size_bytes: int, *, deletes: bool = False) -> StatementError | None:
-        """(on the writer thread) Return a SQLITE_FULL error if the transaction does not fit on some
-        member's disk; otherwise None.
+        """(on the writer thread) Check that the transaction fits on every member's disk.
+
+        Returns a SQLITE_FULL error if it does not, or else None.
 
         Unlike ``check_usage``, this ignores the database's quota.
         """
@@ -141,10 +143,13 @@ def write_budget_for(hosted: HostedDatabase, ledger: SpaceLedger, limits: Replic
 def disk_cost_of(written_bytes: int, growth_bytes: int, large_bytes: int) -> DiskCost:
     """Return the bytes of disk space that a transaction needs until it is checkpointed.
 
-    Every written page is stored twice. One copy is in the Raft log. For a small transaction, the
-    other copy either extends the database file or is the old page that the checkpoint saves for
-    crash recovery. For a large transaction, the other copy is in the file to which the WAL spills,
-    and growth of the database file counts in addition.
+    Every written page is counted twice. One copy is in the Raft log. The second depends on the size
+    of the transaction:
+
+    - Small transaction: a new page extends the database file. For an existing page, the checkpoint
+      saves the old content for crash recovery.
+    - Large transaction: the page is in the file to which the in-memory WAL spills. Growth of the
+      database file is counted in addition.
     """
     extra_bytes = min(growth_bytes, written_bytes) if written_bytes > large_bytes else 0
     return DiskCost(2 * written_bytes + extra_bytes, written_bytes)

@@ -87,7 +87,11 @@ class WriteQueue:
             fail_promise(request.promise, RequestTimeout())
 
     def take_batch(self, max_commands: int) -> list[WriteRequest]:
-        """Remove and return the next batch, limited by ``max_commands`` and by the batch size."""
+        """Remove and return the next batch of queued write commands.
+
+        The batch has at most ``max_commands`` commands. Their total size is at most
+        ``max_batch_bytes``, unless the batch is a single command.
+        """
         taken: list[WriteRequest] = []
         size_bytes = 0
         waiting = self.waiting
@@ -121,15 +125,18 @@ _ENOUGH_FRACTION = 0.9  # of the expected commands; a few are always late
 
 
 class BatchDelay:
-    """Decides whether queued commands should wait for more, so that they share one log entry.
+    """Decides whether queued write commands should wait for more, to share one log entry.
 
-    Every log entry causes messages and disk writes on all members, however small it is. So while
-    one batch is uncommitted, a second one starts only if it has many commands or large ones. When
-    no batch is in flight, the clients of the previous batch are likely to send again, so a short
-    delay collects most of their commands. With only a few clients there is no such delay.
+    Every log entry causes messages and disk writes on all members, however small it is. There are
+    two reasons to wait:
 
-    The number of commands to wait for is recomputed at each commit: the commands just resolved plus
-    those queued meanwhile. A drop in load therefore causes only one needless delay.
+    - An earlier batch is still uncommitted. The next one then starts only if it has many commands
+      or large ones.
+    - A batch has just committed, and its clients are likely to send again. A short delay collects
+      most of their commands. With only a few clients there is no such delay.
+
+    The number of commands to wait for is recomputed at each commit. It is the number just committed
+    plus the number queued meanwhile. A drop in load therefore causes only one needless delay.
     """
 
     def __init__(self, limits: ReplicaLimits, pump: Callable[[], None]) -> None:
@@ -148,11 +155,12 @@ class BatchDelay:
         self.expected_commands = resolved + queued
 
     def should_wait(self, commands: int, size_bytes: int = 0, *, on_top: bool) -> bool:
-        """Return whether the queued commands should wait for more before they are executed.
+        """Return whether the queued write commands should wait for more before they are executed.
 
-        ``on_top`` means that an earlier batch is still uncommitted. ``size_bytes`` matters because
-        a few large commands justify an entry as much as many small ones. Returning False resets the
-        delay for the next batch.
+        ``commands`` is their number, and ``size_bytes`` their total size. ``on_top`` means that an
+        earlier batch is still uncommitted. In that case they wait unless they are many or large.
+        Otherwise they wait at most for a short delay, and only if more commands are expected.
+        Returning False resets that delay for the next batch.
         """
         if on_top:
             min_bytes, max_bytes = self._limits.pipelined_batch_bytes_range
@@ -180,9 +188,10 @@ class BatchDelay:
 
 
 class WriterScheduler:
-    """Alternates a database's write lock between batches and interactive transactions.
+    """Alternates a database's write lock between two kinds of writers. Event loop only.
 
-    Event loop only.
+    One kind is a batch of queued commands. The other is an interactive transaction, which spans
+    several requests of one client.
     """
 
     def __init__(
@@ -439,8 +448,9 @@ class InteractiveTransaction:
     def commit_replacement(self, last: Callable[[SqlConnection], tuple[T, ReplacementSource | None]]) -> Awaitable[T]:
         """Replace the database's whole contents and commit, discarding this transaction's writes.
 
-        ``last`` runs in the transaction and returns a pair: the result for the awaitable, and the
-        source of the new pages. If that source is None, nothing is committed. ``last`` must enforce
+        The function ``last`` runs in the transaction. It returns a pair: a result for the caller,
+        and the source of the new pages. The returned awaitable yields that result. If the source is
+        None, nothing is committed. ``last`` must check that the new contents do not exceed
         ``max_replacement_bytes``. The errors are those of ``commit``, but RequestTooLarge means
         that the disk is full.
         """
