@@ -16,8 +16,7 @@ RELOAD_TIMEOUT_S = 7.0  # etcd's request timeout at its default election timeout
 
 
 class AuthCache:
-    """Holds two in-memory copies of the users and roles: the writer's state and the committed
-    state.
+    """Holds two in-memory copies of the users and roles: the writer's state and the committed one.
 
     The writer's state is used by the leader's writer thread. It includes changes that are not
     committed yet and may be rolled back.
@@ -59,8 +58,7 @@ class AuthCache:
         self._prepared = {}
 
     def apply_change(self, session: SqlConnection, request: object) -> None:
-        """Write a change of users or roles to the tables and to the leader's uncommitted copy of
-        them.
+        """Change users or roles, both in the tables and in the leader's uncommitted in-memory copy.
 
         Raises an AuthRefusal before anything is written.
         """
@@ -80,11 +78,11 @@ class AuthCache:
         tables.add_token(session, sha256, caller.name)
 
     def publish_version(self) -> bytes | None:
-        """Return the version of the users and roles to record in the log entry of a finished write
-        batch.
+        """Return the version of the users and roles, if the current write batch changed them.
 
-        Returns None if the batch did not change them. The new state stays in memory until the entry
-        is applied, so that this member need not reload it.
+        The leader records this version in the batch's Raft log entry. The result is None if the
+        batch changed no user or role. The new users and roles stay in memory until the entry is
+        applied, so that this member need not reload them.
         """
         state = self.writer_state
         if state is self.last_published_state:
@@ -131,8 +129,7 @@ class AuthCache:
         return self.state
 
     async def wait_until_stale(self) -> int:
-        """Wait until the cached users and roles are out of date and must be reloaded from the
-        tables.
+        """Wait until the cached users and roles are stale and must be reloaded from the tables.
 
         Returns the number of changes seen so far. Pass it to ``finish_reload``, which uses it to
         detect a further change during the reload.
@@ -152,15 +149,14 @@ class AuthCache:
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Register ``callback`` to be called whenever a change of users or roles is applied.
 
-        The call is synchronous, and happens before the cache holds the new state.
+        The callback runs synchronously, before the cache holds the new users and roles.
         """
         self._listeners.append(callback)
 
     async def wait_for_change(self) -> None:
-        """Wait until users or roles have changed since the previous call and the cache has the
-        change.
+        """Wait until users or roles have changed and the cache holds their new state.
 
-        Only one task may wait at a time.
+        Any change since the previous call counts. Only one task may wait at a time.
         """
         while not self._state_changed.is_set():
             await self._state_changed.wait()

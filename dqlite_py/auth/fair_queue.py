@@ -16,9 +16,9 @@ GroupPath = tuple[Hashable, ...]
 
 
 class _Group:
-    """A node in the fair queue's tree: the waiters that share, say, one client address or one user.
+    """A group of waiters in the fair queue, such as those of one client address or one user.
 
-    Its children are the subgroups. Each leaf is a single waiter.
+    The groups form a tree. A group's children are its subgroups, and each leaf is a single waiter.
     """
 
     __slots__ = ("children", "rank", "size")
@@ -79,7 +79,7 @@ class FairQueue:
             raise
 
     def release(self) -> None:
-        """Pass a slot on to the next waiter."""
+        """Release the caller's slot, and give it to the next waiter if there is one."""
         self._free += 1
         self._dispatch()
 

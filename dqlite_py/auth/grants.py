@@ -15,24 +15,25 @@ PermissionCheck = Callable[[AuthState, Caller | None], None]
 
 
 class RevocableGrant:
-    """Detects when a long-running operation loses the permission it needs. Event loop only.
+    """A long-running operation's permission, monitored so that its loss is detected.
 
     The grant is revoked when a committed change removes the permission or changes the user's
-    password. Unrelated changes and expired tokens do not revoke it.
+    password. Unrelated changes and expired tokens do not revoke it. This class does not replace the
+    permission check at the start of the operation.
 
-    The operation must still be authorized when it starts. A lagging member may not know of the
-    permission yet, so the grant can be revoked only after this member has seen a state that permits
-    the operation.
+    A lagging member may not know yet that the user has the permission. The grant is therefore never
+    revoked before this member has seen the permission at least once. Use this class only on the
+    event loop.
     """
 
     def __init__(
         self, auth_cache: AuthCache, caller: Caller | None, require: PermissionCheck, on_revoked: Callable[[], None]
     ) -> None:
-        """Start to check the caller's permission with ``require`` after each change of users or
-        roles.
+        """Start to monitor the caller's permission.
 
-        ``on_revoked`` is called once, soon after the permission is lost, unless the grant is closed
-        first.
+        The function ``require`` checks the permission, and is called after each change of users or
+        roles. ``on_revoked`` is called once, soon after the permission is lost, unless the grant is
+        closed first.
         """
         self.is_revoked = False
         self._auth_cache = auth_cache
@@ -45,7 +46,7 @@ class RevocableGrant:
             auth_cache.observers[self._observe] = None
 
     def raise_if_revoked(self) -> None:
-        """Raise PermissionDenied if the grant is revoked."""
+        """Raise PermissionDenied if the user has lost the permission that the operation needs."""
         if self.is_revoked:
             raise PermissionDenied
 

@@ -35,7 +35,10 @@ class InvalidSigningKey(Exception):
 
 
 class SigningKeys(NamedTuple):
-    """An RFC 7518 signing method and its keys. ``sign_key`` is None without a private key."""
+    """A JWT signing method (RFC 7518), with the keys that sign and verify tokens.
+
+    ``sign_key`` is None if no private key is configured.
+    """
 
     method: str
     sign_key: Any

@@ -33,11 +33,12 @@ _HOST_BITS: Final = 64  # of an IPv6 address; one machine can use them all
 
 
 class PasswordHasher:
-    """Hashes and verifies passwords with bcrypt on worker threads. Use it only on the event loop.
+    """Hashes and verifies passwords with bcrypt on worker threads.
 
-    ``cost`` is bcrypt's work factor for new hashes. Checks wait in a queue that is shared fairly
-    among client addresses, then among users, then among passwords. If the queue is full, every
-    method raises TooManyRequests for a caller in the group with the most waiters.
+    ``cost`` is bcrypt's work factor for new hashes. Requests wait for a thread in a bounded queue.
+    The queue is shared fairly among client addresses, then among users, then among passwords. When
+    it is full, a request from the group with the most waiters fails with TooManyRequests. Use this
+    class only on the event loop.
     """
 
     def __init__(self, cost: int = DEFAULT_BCRYPT_COST) -> None:
@@ -68,8 +69,7 @@ class PasswordHasher:
     async def run_credential_check(
         self, check: Callable[[], bool], client: str, user: str = "", password: bytes = b""
     ) -> bool:
-        """Run ``check``, a slow verification of a credential, on a worker thread and return its
-        result.
+        """Run ``check``, a slow credential verification, on a worker thread and return its result.
 
         If the credential is wrong, this client address and user get a lower priority in the queue
         for a while.
@@ -90,8 +90,7 @@ class PasswordHasher:
         return bcrypt.hashpw(plain, bcrypt.gensalt(self._cost, b"2a"))
 
     async def _run(self, path: GroupPath, work: Callable[[], T]) -> T:
-        """Wait for a slot in the fair queue, then run ``work`` on a worker thread and return its
-        result.
+        """Wait for a slot in the fair queue, then run ``work`` on a thread and return its result.
 
         Work that has begun keeps its slot until it ends, even if the caller is cancelled.
         """

@@ -79,7 +79,7 @@ class AuthNotEnabled(AuthRefusal):
 
 
 class InvalidAuthToken(AuthRefusal):
-    """The token is unknown, has expired, or was not signed by the right key."""
+    """The login token is unknown, has expired, or has an invalid signature."""
 
 
 class InvalidAuthManagement(AuthRefusal):
@@ -91,4 +91,4 @@ class AuthOldRevision(AuthRefusal):
 
 
 class VerifyOnlyKey(AuthRefusal):
-    """This member has only a public key, so it cannot sign a token."""
+    """This member cannot issue a JWT, because it has only the public key that verifies tokens."""

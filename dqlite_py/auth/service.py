@@ -57,9 +57,7 @@ class AuthService:
         self._trusts_certificates = trusts_certificates
 
     async def run(self) -> None:
-        """Run the background tasks until cancelled: reloading users and roles, token expiry and
-        auditing.
-        """
+        """Run the background tasks until cancelled: auth cache reloads, token expiry and auditing."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._reload_when_stale())
             group.create_task(self._tokens.run())
@@ -147,7 +145,7 @@ class AuthService:
         return await self._commands.change(request, caller)
 
     async def user_add(self, request: rpc.AuthUserAddRequest, caller: Caller | None) -> rpc.AuthUserAddResponse:
-        """Add a user; only a hash of its password leaves this member."""
+        """Add a user. The password is hashed on this member, and only the hash is replicated."""
         hashed = rpc.AuthUserAddRequest(name=request.name, options=request.options)
         if not request.options.no_password:
             hashed.hashedPassword = await self._hash_for_root(request.password, caller)
@@ -230,17 +228,19 @@ class AuthService:
         return rpc.ResponseHeader(revision=self._commands.revision)
 
     async def linearizable_state(self) -> AuthState:
-        """Return the auth state with every change that was acknowledged before this call."""
+        """Return the users and roles, including every change acknowledged before this call."""
         await self._replica.read_barrier()
         return await self.cache.committed_state()
 
     async def state_for_authorizing_change(self) -> AuthState:
-        """Return users and roles that are recent enough to authorize a write on this member.
+        """Return an up-to-date copy of the users and roles, for checking permission for a write.
 
-        This is for writes that the leader does not authorize again when it executes them. A
-        follower first waits for a read barrier. The leader uses its local state, because it has
-        applied every change that it acknowledged, and because a deposed leader could not commit the
-        write anyway. The leader can therefore reject a write immediately, even without a quorum.
+        Use it for writes whose permission the leader does not check again when it executes them.
+
+        A follower first waits for a read barrier (ReadIndex). The leader skips the barrier, so it
+        can reject a write immediately, even without a quorum. This is safe because the leader has
+        applied every change that it acknowledged, and a deposed leader could not commit the write
+        anyway.
         """
         return await (self.cache.committed_state() if self._replica.is_leader else self.linearizable_state())
 

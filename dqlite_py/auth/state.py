@@ -115,8 +115,9 @@ class AuthState:
             raise PermissionDenied
 
     def require_same_read_access(self, earlier: AuthState, caller: Caller | None) -> None:
-        """Raise an AuthRefusal if the caller has lost any read permission since the state
-        ``earlier``.
+        """Raise an AuthRefusal if the caller can no longer read all that it could read before.
+
+        ``earlier`` is an earlier state of the users and roles, with which this state is compared.
         """
         self.require_user(caller)
         if earlier.is_root(caller):
@@ -187,10 +188,11 @@ class KeySet:
                 self._ends[-1] = end
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        """Return whether every key of the range is in the set.
+        """Return whether every key of the given key range is in this set.
 
-        An empty range counts as covered if its start key is in the set. etcd has the same rule, but
-        with several permissions it can overlook the one that contains the start key.
+        An empty range counts as covered if its start key is in the set. etcd has the same rule for
+        empty ranges, but does not always follow it: if a user has several permissions, etcd can
+        overlook the permission that contains the start key.
         """
         start, end = _bounds((key, range_end))
         at = bisect_right(self._starts, start) - 1

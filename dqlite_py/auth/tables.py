@@ -1,9 +1,11 @@
-"""The replicated tables of users, roles, permissions and tokens, and the changes to them.
+"""The replicated tables of users, roles, permissions and tokens, and functions to change them.
 
-A change takes a state and a request and returns the next state. It validates everything before it
-writes the tables. Passwords arrive already hashed, because bcrypt is slow (etcd behaviour).
+A function that changes users or roles takes the current AuthState and a request, and returns the
+new AuthState. It validates the whole request before it writes the tables. Passwords arrive already
+hashed, because bcrypt is slow (etcd behaviour).
 
-A token is stored as its SHA-256, so a copy of the database files cannot be used to log in.
+Only the SHA-256 hash of a token is stored, so a copy of the database files cannot be used to log
+in.
 """
 
 from __future__ import annotations

@@ -39,7 +39,11 @@ class TokenProvider(Protocol):
     """Issues tokens at login, and validates them on later requests."""
 
     async def issue_token(self, caller: Caller) -> str:
-        """Return a new token. Raises AuthOldRevision if the caller must be authenticated again."""
+        """Return a new login token for a user whose password has been verified.
+
+        Raises AuthOldRevision if the password must be verified again, because users or roles have
+        changed in the meantime.
+        """
 
     async def identify_caller(self, token: str) -> Caller:
         """Return the user that the token belongs to. Raises InvalidAuthToken."""
@@ -49,7 +53,10 @@ class TokenProvider(Protocol):
 
 
 class AuthCommands(Protocol):
-    """The replicated commands that change users, roles and tokens; implemented in ``kv``."""
+    """The interface for changing users, roles and tokens through the Raft log.
+
+    The package ``kv`` implements it.
+    """
 
     @property
     def revision(self) -> int:
@@ -146,7 +153,11 @@ class SimpleTokens:
 
     # --- expiry -----------------------------------------------------------------------------------
     async def run(self) -> None:
-        """Periodically report token use and, on the leader, delete expired tokens."""
+        """Maintain the login tokens in the background, until cancelled.
+
+        Each member periodically tells the leader which tokens were used. The leader deletes the
+        expired tokens.
+        """
         while True:
             await asyncio.sleep(self._report_interval_s)
             try:
@@ -175,9 +186,7 @@ class SimpleTokens:
             await self._expire()
 
     def leadership_started(self, term: int) -> None:  # noqa: ARG002 (the contract's shape)
-        """Restart the TTL of every token, because a new leader does not know when they were last
-        used.
-        """
+        """Restart every token's TTL, because a new leader does not know when tokens were last used."""
         self._deadlines_s.clear()
 
     def leadership_stopped(self) -> None:

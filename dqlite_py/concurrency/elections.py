@@ -24,9 +24,10 @@ class ElectionService:
     ) -> election_pb2.CampaignResponse:
         """Enter the election and return once the caller is the election's leader.
 
-        The caller stays leader until its key is deleted or its lease ends. A second campaign with
-        the same lease keeps its position in the queue and replaces the value. The response carries
-        the header of the transaction with which this call joined the queue (etcd behaviour).
+        Candidates wait in a queue, in which each is represented by a key. The caller stays leader
+        until its key is deleted or its lease ends. A second campaign with the same lease keeps its
+        position in the queue and replaces the value. The response carries the header of the
+        transaction that added the caller to the queue (etcd behaviour).
 
         Raises LeaseNotFound. Raises ElectionNotLeader if the lease ended during the wait, a case
         that etcd does not report.
@@ -126,7 +127,10 @@ class _ElectionObserver:
         )
 
     async def _follow_leader(self, key: bytes, revision: int) -> None:
-        """Send each change of the leader's key after ``revision``, until the key is deleted."""
+        """Send the client each value that the election's leader publishes after ``revision``.
+
+        Returns when the leader's key is deleted.
+        """
 
         async def on_response(response: rpc.WatchResponse) -> bool:
             for event in response.events:

@@ -51,8 +51,9 @@ class KeyspaceClient(Protocol):
         """Create a lease."""
 
     async def watch(self, create: rpc.WatchCreateRequest, on_response: WatchCallback) -> None:
-        """Create a watch and pass each response to ``on_response``, until that returns True or
-        raises.
+        """Create a watch, and pass each WatchResponse to the callback ``on_response``.
+
+        The watch ends when the callback returns True or raises an exception.
         """
 
 
@@ -128,9 +129,10 @@ def delete_if_created_at(key: bytes, revision: int) -> rpc.TxnRequest:
 
 
 def withdraw_txn(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
-    """Build a transaction that deletes a contender's key unless the contender owns the lock.
+    """Build a transaction that removes a waiting client from the queue of a lock.
 
-    The key is deleted only if its create revision is ``revision`` and an older key exists.
+    The transaction deletes the client's ``key`` only if its create revision is ``revision``. It
+    does nothing if the client owns the lock by then, that is, if no key under ``prefix`` is older.
     """
     is_first = rpc.Compare(
         key=prefix,
@@ -154,7 +156,10 @@ def compare_create_revision(key: bytes, revision: int) -> rpc.Compare:
 # --- waiting in the queue -------------------------------------------------------------------------
 @dataclass(frozen=True, slots=True)
 class LockContender:
-    """A contender for a lock or an election: its key and its position in the queue."""
+    """A client that holds or waits for a lock, or a candidate in an election.
+
+    This records the client's key in the etcd keyspace and its position in the wait queue.
+    """
 
     prefix: bytes
     key: bytes
@@ -189,11 +194,13 @@ async def ensure_lease(client: KeyspaceClient, lease: int) -> int:
 
 
 async def enqueue_contender(client: KeyspaceClient, name: bytes, lease: int, value: bytes) -> LockContender:
-    """Create the contender's key, which adds it to the queue of the lock or election ``name``.
+    """Add a client to the wait queue of the lock or election ``name``, by creating its key.
 
-    A lease that is already in the queue keeps its position, so the call is idempotent. Raises
-    LeaseNotFound or any error of a transaction. The key may exist even after an error. It is not
-    deleted then, because another call with the same lease may be using it.
+    A client is identified by its lease. If the lease is already in the queue, it keeps its
+    position, so the call is idempotent.
+
+    Raises LeaseNotFound or any error of a transaction. The key may exist even after an error. It is
+    not deleted then, because another call with the same lease may be using it.
     """
     lease = await ensure_lease(client, lease)
     prefix, key = lock_key_prefix(name), contender_key(name, lease)
@@ -217,16 +224,15 @@ class LockWaitQueue:
         self._waiters: dict[tuple[bytes, int], _LocalWaiters] = {}
 
     async def wait_for_ownership(self, client: KeyspaceClient, contender: LockContender) -> rpc.ResponseHeader:
-        """Wait until the contender owns the lock, which is when all older contenders' keys are
-        deleted.
+        """Wait until ``contender``, a client in the queue of a lock, owns that lock.
 
-        Returns the response header of the read that confirmed the ownership. Raises SessionExpired
-        if the contender's own key has been deleted.
+        Each client in the queue has one key. A client owns the lock once all older keys are
+        deleted. Returns the response header of the read that confirmed the ownership. Raises
+        SessionExpired if the client's own key has been deleted.
 
-        If the caller cancels or the wait fails, the contender's key is deleted. The key is kept in
-        these cases:
+        If the call is cancelled or fails, the client's key is deleted, except in these cases:
 
-        - It has been recreated, or it owns the lock by now.
+        - The key has been recreated, or the client owns the lock by now.
         - Another call on this member waits with the same key, or has been given the lock.
         - The server is stopping. The client can then retry on another member without losing its
           position.
@@ -265,7 +271,10 @@ class LockWaitQueue:
 
 
 async def _read_with_retry(client: KeyspaceClient, request: rpc.RangeRequest) -> rpc.RangeResponse:
-    """Read a range, retrying during a leader change so that a waiter does not lose its position."""
+    """Read a key range, and retry if a change of the Raft leader makes the read fail.
+
+    Without the retry, a client that waits for a lock would lose its position in the queue.
+    """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + READ_RETRY_TIMEOUT_S
     while True:

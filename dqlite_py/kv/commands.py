@@ -169,12 +169,14 @@ class KvCommand:
 
 
 def is_quick_command(command: KvCommand) -> bool:
-    """Return whether executing the command touches only a few rows.
+    """Return whether a write command touches only a few rows, and so executes quickly.
 
     This is true for a put, a lease grant, and a transaction with a few operations on single keys,
-    such as Kubernetes sends. Reading or deleting a range can take arbitrarily long. So can
-    attaching a key to a lease when authentication is on, because the caller is then authorized
-    against every key of that lease.
+    such as Kubernetes sends.
+
+    It is false for reading or deleting a key range, which can take arbitrarily long. With
+    authentication on, it is also false for attaching a key to a lease, because the caller's
+    permission is then checked for every key of that lease.
     """
     kind, request = command.kind, command.request
     needs_authorization = command.caller is not None
@@ -245,14 +247,14 @@ def empty_response(kind: KvCommandKind) -> Any:
 
 
 def encode_command(command: KvCommand) -> bytes:
-    """Serialize a command so that it can be forwarded to the leader.
+    """Serialize a write command so that it can be forwarded to the leader.
 
-    The format is one byte for the kind, then the authenticated user if there is one, then the
-    request.
+    The format is one byte for the kind of command, then the authenticated user if there is one,
+    then the request.
 
-    Raises LeaderChanged for a command that must not be forwarded, such as a lease expiry. This
-    member decided on such a command while it was the leader, by its own clock, and the new leader
-    may have renewed the lease since.
+    Raises LeaderChanged for a command that only the leader may issue, such as a lease expiry. Such
+    a command must not be forwarded after this member has lost leadership, because the new leader
+    may have renewed the lease.
     """
     if command.is_leader_bound:
         raise errors.LeaderChanged
@@ -293,7 +295,10 @@ def _parse_command(kind: KvCommandKind, message: bytes, caller: Caller | None) -
 
 
 def encode_response(response: Any) -> bytes:
-    """Serialize a response: one byte that identifies its type, then the message."""
+    """Serialize a write command's response, so that the leader can send it to another member.
+
+    The format is one byte that identifies the response type, then the protobuf message.
+    """
     message: bytes = response.SerializeToString()
     return bytes((_KIND_BY_RESPONSE_TYPE[type(response)],)) + message
 

@@ -34,7 +34,11 @@ SLOW_BATCH_MAX_READS = 4  # if so few reads use up the time slice, the rest go t
 
 
 class CompactedDuringRead(Exception):
-    """Compaction deleted rows of the chosen revision before the read transaction began."""
+    """A read cannot proceed, because compaction has deleted rows of the revision that it reads.
+
+    This happens if compaction runs after the revision is chosen but before the read transaction
+    begins.
+    """
 
 
 class CommittedReader:
@@ -45,15 +49,16 @@ class CommittedReader:
         self._machine = machine
 
     async def read(self, query: Callable[[RevisionView], T], *, inline: bool, gated: bool = False) -> T:
-        """Run ``query`` on the committed state and return its result; its exceptions propagate.
+        """Run the function ``query`` on the committed key-value store, and return its result.
 
-        With ``inline`` the query runs on the event loop, which suits queries of a few rows. Set
-        ``gated`` if the query reads a table other than ``revisions``, the key history. Those tables
-        keep no old versions, so the read then waits until the database contains no uncommitted
-        writes.
+        ``query`` may run more than once, and its exceptions propagate. With ``inline`` it runs on
+        the event loop, which suits queries of a few rows. Otherwise it runs on a reader thread.
 
-        The query may run more than once. Raises RequestTimeout if the member cannot provide a
-        consistent state.
+        Set ``gated`` if ``query`` reads any table other than the key history. The other tables keep
+        no old versions, so uncommitted writes cannot be filtered out of them. The flag makes the
+        read wait until the database contains no uncommitted writes.
+
+        Raises RequestTimeout if the member cannot provide a consistent state.
         """
         for _ in range(_MAX_ATTEMPTS):
             if not self._machine.has_schema:
@@ -78,11 +83,11 @@ class CommittedReader:
         return query(self.open_view(revision, session))
 
     def open_view(self, revision: int, session: SqlConnection) -> RevisionView:
-        """Return a view through which ``session`` sees the key-value store as of ``revision``.
+        """Return a view of the key-value store as of ``revision``, on the connection ``session``.
 
-        The caller must have obtained ``revision`` before the session's read transaction began, so
-        that the transaction sees all its rows. Raises CompactedDuringRead if compaction has deleted
-        some of them.
+        The revision must have been committed before the connection's read transaction began.
+        Otherwise the transaction might not see all rows of that revision. Raises
+        CompactedDuringRead if compaction has deleted some of those rows.
         """
         # The compact revision is sampled after this first query has fixed the snapshot, so it
         # covers every row that the snapshot may lack. The value in the table describes this very
@@ -143,10 +148,11 @@ class PointReadBatcher:
         *,
         allow_inline: bool = False,
     ) -> None:
-        """Queue a read of a few rows for the next batch, and resolve ``promise`` with its result.
+        """Queue ``query``, a read of a few rows, to run in a transaction shared with other reads.
 
-        If ``query`` raises RequestRefused, the promise fails with that error. The promise fails
-        with InlineReadUnavailable, and the caller must then read on a thread, in these cases:
+        ``promise`` receives the result. If ``query`` raises RequestRefused, the promise fails with
+        that error. In the following cases the promise fails with InlineReadUnavailable, and the
+        caller must repeat the read on a reader thread:
 
         - Authentication is on. This method does not check permissions.
         - The database is briefly unreadable, or the values are large.

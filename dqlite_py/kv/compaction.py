@@ -43,13 +43,13 @@ _SEEK_TO_SCAN_COST_RATIO = 10
 
 
 def set_compact_revision(session: SqlConnection, wanted: int, compact_revision: int, revision: int) -> None:
-    """Record ``wanted`` as the compact revision; no rows are deleted yet.
+    """Store ``wanted`` as the compact revision, without deleting any rows yet.
 
-    Raises Compacted if ``wanted`` is not above the last compact revision, and FutureRevision if it
-    is above ``revision``, the store's current revision.
+    ``revision`` is the store's current revision. Raises FutureRevision if ``wanted`` is above it,
+    and Compacted if ``wanted`` is not above the last compact revision.
 
-    The current revision is saved too. It is normally derived from the newest row, but compaction
-    may delete that row if it is a tombstone, and the revision must never decrease.
+    The current revision is stored too, so that it can never decrease. Normally it is derived from
+    the newest history row, but compaction may delete that row if it is a tombstone.
     """
     if wanted <= compact_revision:
         raise errors.Compacted
@@ -72,16 +72,18 @@ class CompactionStepSize:
 
     @property
     def max_rows(self) -> int:
-        """The number of rows that the next step examines."""
+        """The maximum number of history rows that the next compaction step examines."""
         return MIN_STEP_ROWS * self._growth
 
     def adjust(self, scattered: int, adjacent: int) -> None:
-        """Adjust the size of the next compaction step to the pages that the previous step modified.
+        """Choose how many rows the next compaction step examines, based on the previous step.
 
-        The size is halved after many pages and doubled after few. The pages are estimated from the
-        numbers of deleted rows. ``scattered`` counts rows that lie far apart, each of which
-        modifies one table page and one index page. ``adjacent`` counts rows that share table pages,
-        each of which modifies only an index page.
+        The number is halved if the previous step modified many database pages, and doubled if it
+        modified few. The page count is estimated from two counts of deleted rows:
+
+        - ``scattered`` counts rows that lie far apart. Each modifies one table page and one index
+          page.
+        - ``adjacent`` counts rows that share table pages. Each is counted as one index page.
         """
         pages = 2 * scattered + adjacent
         if pages > 2 * MIN_STEP_ROWS:
@@ -133,11 +135,12 @@ def _mark_finished(session: SqlConnection, target: int) -> None:
 
 
 def delete_listed_rows(session: SqlConnection, request: CompactRowsRequest) -> None:
-    """Delete the obsolete history rows that a compaction request lists; some may already be gone.
+    """Delete the obsolete history rows that a compaction request lists.
 
-    The compaction cursor, the stored row id from which compaction resumes, advances only with the
-    final request. A new leader does not know which rows its predecessor had listed, so it must
-    examine all rows from the cursor again.
+    Some of the rows may already be gone. One compaction can consist of many such requests, and only
+    the final request records its progress in the database. If the leader changes before then, the
+    new leader examines all rows of this compaction again, because it does not know which ones were
+    already listed.
     """
     if get_meta(session, store.META_COMPACT_FINISHED, store.NEVER_COMPACTED) < request.revision:
         _mark_started(session, request.revision)
@@ -152,22 +155,21 @@ def delete_listed_rows(session: SqlConnection, request: CompactRowsRequest) -> N
 
 
 def run_compaction_step(session: SqlConnection, target: int, step_size: CompactionStepSize) -> bool:
-    """Run one step of a compaction: delete some history rows that are obsolete at revision
-    ``target``.
+    """Run one step of a compaction: delete some history rows that are obsolete at ``target``.
 
-    Returns True when no such rows are left. For each key, the newest row at or below ``target`` is
-    kept unless it is a tombstone. A tombstone exactly at ``target`` is kept for watchers that start
-    there (etcd behaviour). The caller guarantees that a compact revision >= ``target`` is
-    committed.
+    Returns True when no obsolete rows are left. The caller guarantees that a compact revision of at
+    least ``target`` is committed.
+
+    For each key, the newest row at or below the revision ``target`` is kept unless it is a
+    tombstone. A tombstone exactly at ``target`` is kept for watchers that start there (etcd
+    behaviour).
 
     Rows are examined in id order, starting at a cursor that is stored in the database. This is
     SQLite's storage order, so deleted rows are adjacent and each page is modified once. Below the
     cursor each key has at most one row left, so the time for a step does not depend on the length
-    of the history.
-
-    That leftover row is deleted when the cursor reaches a later row of the same key. Leftover rows
-    lie on different pages, so if many must be deleted, the index scan in the module ``superseded``
-    is cheaper.
+    of the history. That leftover row is deleted when the cursor reaches a later row of the same
+    key. Leftover rows lie on different pages, so deleting many of them is slow. The module
+    ``superseded`` has a faster method for that case.
     """
     if get_meta(session, store.META_COMPACT_FINISHED, store.NEVER_COMPACTED) >= target:
         return True

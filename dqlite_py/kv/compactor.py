@@ -106,7 +106,10 @@ class Compactor:
         return self._is_leader and self._has_pending_work() and revision == self._machine.compact_revision
 
     async def _run_cursor_steps(self, revision: int) -> None:
-        """Run compaction steps for ``revision`` until done or a later revision is compacted."""
+        """Delete the rows that are obsolete at ``revision``, in small steps and in row id order.
+
+        This stops early if a later revision is compacted.
+        """
         request = rpc_pb2.CompactionRequest(revision=revision)
         while self._should_continue(revision):
             await self._write(KvCommand(KvCommandKind.COMPACT_STEP, request))
@@ -215,8 +218,7 @@ class PeriodicCompactionPolicy:
         self._samples.append(revision)
 
     def target_revision(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
-        """Return the revision that was current one retention period ago, as the revision to compact
-        at.
+        """Return the revision to compact at: the one that was current a retention period ago.
 
         Returns 0 if the next compaction is not due yet, or if that revision is already compacted.
         """
@@ -245,8 +247,7 @@ class RevisionCompactionPolicy:
         """Do nothing: this policy needs no samples of earlier revisions."""
 
     def target_revision(self, revision: int, now_s: float) -> int:  # noqa: ARG002 (required by the interface)
-        """Return the revision to compact at: the current revision minus the number of retained
-        revisions.
+        """Return the revision to compact at, which is ``retention`` below the current revision.
 
         Returns 0 if that revision is already compacted.
         """

@@ -71,9 +71,9 @@ class ResponseSizeCache:
     def get(self, view: RevisionView, request: rpc_pb2.RangeRequest, revision: int) -> tuple[int, int] | None:
         """Return the key count and encoded size of the response to a range request at ``revision``.
 
-        They are derived from the values cached for another revision and the changes between the two
-        revisions. Returns None if the range is not cached, or if those changes are compacted or too
-        many.
+        The cache holds these two numbers for some other revision, and they are adjusted for the
+        changes between the two revisions. Returns None if the range is not cached, if those changes
+        have been compacted, or if there are too many of them.
         """
         key, range_end, with_value = request.key, request.range_end, not request.keys_only
         cached = self._entries.get((key, range_end, with_value))
@@ -105,12 +105,13 @@ class ResponseSizeCache:
 def _adjusted_count(
     view: RevisionView, key: bytes, range_end: bytes, cached: tuple[int, int], bound: int
 ) -> int | None:
-    """Derive a range's key count at one revision from the count cached for another revision.
+    """Compute the number of keys in a range by updating a count from another revision.
 
-    Each revision is given as the first history row id after it: ``bound`` for the wanted revision,
-    and the first item of ``cached`` for the cached one. Returns None if the changes between the two
-    revisions are compacted, are not visible in ``view``, or are so many that counting again is
-    faster.
+    ``cached`` is a pair: the other revision, and the number of keys at that revision. ``bound`` is
+    the wanted revision. Both revisions are expressed as exclusive upper bounds on history row ids.
+
+    Returns None if the changes between the two revisions have been compacted or are not visible in
+    ``view``. Also returns None if there are so many changes that counting the keys again is faster.
     """
     known_bound, size = cached
     first, last = min(known_bound, bound), max(known_bound, bound)

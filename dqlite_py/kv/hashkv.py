@@ -74,9 +74,11 @@ logger = logging.getLogger(__name__)
 class _HashProgress(NamedTuple):
     """The state of a HashKV computation, which reads the key history in several transactions.
 
-    ``checksum`` covers all rows with ids below ``next_id``. A row at or below the compact revision
-    is hashed only if its key has no newer row with an id below ``keep_bound``. Compaction keeps
-    such rows, so it cannot change their checksum.
+    ``checksum`` covers all history rows with ids below ``next_id``.
+
+    Rows that compaction will delete are left out, so that the checksum is the same before and after
+    their deletion. These are the rows at or below the compact revision whose key has a newer row
+    with an id below ``keep_bound``.
     """
 
     revision: int
@@ -97,37 +99,40 @@ class _HashProgress(NamedTuple):
 
     @property
     def section_end(self) -> int:
-        """The exclusive end, as a row id, of the section of the history that is being hashed.
+        """The row id at which the current section of the HashKV computation ends (exclusive).
 
-        There are two sections: first the rows up to the compact revision, and then the later rows.
+        The key history is hashed in two sections: first the rows up to the compact revision, and
+        then the later rows.
         """
         end, compacted = store.row_id_bound(self.revision), self.compacted_end
         return compacted if self.next_id < compacted else end
 
     @property
     def second_chunk_start(self) -> int:
-        """The row id from which a second thread can hash while the first hashes the rows before it.
+        """The id of the history row at which a second thread can start to hash in parallel.
 
-        It is 0 if the work cannot be split at this point.
+        The first thread hashes the rows before that id. The value is 0 if the work cannot be split
+        at this point.
         """
         middle = self.next_id + self.ids_per_chunk
         knows_rows = self.next_id >= self.compacted_end or self.superseded_ids is not None
         return middle if self.ids_per_chunk and knows_rows and middle < self.section_end else 0
 
     def response(self, requested_revision: int) -> rpc_pb2.HashKVResponse:
-        """Build the HashKVResponse with the checksum.
+        """Build a HashKVResponse that contains the computed checksum.
 
-        A ``requested_revision`` of 0 means the current one.
+        ``requested_revision`` is the revision that the response reports as hashed. If it is 0, the
+        revision that the computation chose is reported.
         """
         revision = requested_revision or self.revision
         return _hash_response(self.checksum, self.compact_revision, revision, self.current_revision)
 
     @property
     def compacted_end(self) -> int:
-        """The exclusive end, as a row id, of the compacted part of the history being hashed.
+        """The id of the first history row after the compact revision.
 
-        This is the first id after the compact revision, or after the requested revision if that is
-        lower.
+        If the revision being hashed is lower than the compact revision, this is the first id after
+        that lower revision.
         """
         return min(store.row_id_bound(self.compact_revision), store.row_id_bound(self.revision))
 
@@ -154,12 +159,13 @@ async def hash_kv(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVRespo
 
 
 async def hash_at_compaction(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVResponse | None:
-    """Return the HashKV checksum at ``revision`` as it was just before the compaction at
-    ``revision``.
+    """Return the HashKV checksum that the key history had just before it was compacted.
 
+    ``revision`` is both the compact revision and the revision up to which the history is hashed.
     The leader stores this checksum before it deletes the first row, so all members agree on it.
-    Returns None if no recent compaction was at ``revision``, or if the checksum was not stored and
-    can no longer be computed.
+
+    Returns None if no recent compaction was at ``revision``. Also returns None if the checksum was
+    not stored and can no longer be computed.
     """
 
     def chunk(current: _HashProgress | None, view: RevisionView) -> rpc_pb2.HashKVResponse | _HashProgress | None:
@@ -185,10 +191,11 @@ async def hash_at_compaction(reader: CommittedReader, revision: int) -> rpc_pb2.
 async def _hash_next_chunks(
     reader: CommittedReader, current: _HashProgress | None, chunk: Callable[[_HashProgress | None, RevisionView], T]
 ) -> T | _HashProgress:
-    """Add the next chunk of history rows to a HashKV computation, and return the new progress.
+    """Add one or two chunks of history rows to a HashKV computation, and return its new state.
 
-    If possible, a second thread hashes the following chunk at the same time. If the function
-    ``chunk`` returns a final result instead of progress, that result is returned.
+    The callback ``chunk`` hashes the first chunk. If possible, a second thread hashes the following
+    chunk at the same time. The callback may end the computation by returning something other than a
+    _HashProgress, such as a stored checksum. That value is then returned unchanged.
     """
     if current is None or not current.second_chunk_start:
         return await reader.read(partial(chunk, current), inline=False)
@@ -258,7 +265,7 @@ def _resume_after_compaction(view: RevisionView, revision: int, current: _HashPr
 
 
 class _HashedRows(NamedTuple):
-    """The checksum, size and id range of a run of consecutive rows."""
+    """The result of hashing consecutive history rows: their checksum, size and range of ids."""
 
     rows: int
     size_bytes: int
@@ -268,9 +275,9 @@ class _HashedRows(NamedTuple):
 
 
 def _advance(view: RevisionView, progress: _HashProgress) -> _HashProgress:
-    """Add the next chunk of history rows to the HashKV checksum, and return the new progress.
+    """Add the next chunk of history rows to a HashKV computation, and return its new state.
 
-    If a second thread hashes the following chunk, this chunk ends where that one begins.
+    If a second thread is hashing later rows in parallel, the chunk ends before those rows.
     """
     if progress.next_id < progress.compacted_end and progress.superseded_ids is None:
         progress = progress._replace(superseded_ids=_find_superseded(view, progress))
@@ -279,9 +286,10 @@ def _advance(view: RevisionView, progress: _HashProgress) -> _HashProgress:
 
 
 def _hash_second_chunk(progress: _HashProgress, view: RevisionView) -> _HashedRows | None:
-    """Hash the chunk of history rows that follows the chunk another thread is hashing concurrently.
+    """Hash a chunk of history rows on the second thread of a parallel HashKV computation.
 
-    Returns None if a newer compaction has started to delete rows.
+    The chunk starts where the first thread's chunk ends. Returns None if a newer compaction has
+    started to delete rows.
     """
     started = store.get_meta(view.session, store.META_COMPACT_STARTED, store.NEVER_COMPACTED)
     if started > progress.compact_revision:
@@ -291,9 +299,9 @@ def _hash_second_chunk(progress: _HashProgress, view: RevisionView) -> _HashedRo
 
 
 def _append_rows(progress: _HashProgress, part: _HashedRows) -> _HashProgress:
-    """Return the progress of a HashKV computation, advanced past the newly hashed rows in ``part``.
+    """Return the state of a HashKV computation, updated with the newly hashed rows in ``part``.
 
-    This also estimates how many row ids the next read should span.
+    The new state includes an estimate of how many row ids the next chunk should span.
     """
     if part.first_id < progress.compacted_end:
         progress = progress._replace(compacted_checksum=part.checksum)
@@ -410,11 +418,13 @@ def combine_crc32c(checksum: int, second_checksum: int, size_bytes: int) -> int:
 
 
 def _find_superseded(view: RevisionView, progress: _HashProgress) -> Sequence[int] | None:
-    """Return the ids of the rows at or below the compact revision whose key has a newer row.
+    """Return the ids of the history rows that HashKV skips because they are obsolete.
 
-    HashKV skips these rows. After a finished compaction, only keys that changed at or after the
-    compact revision can have such rows, so only those keys are checked. Returns None if the
-    compaction is unfinished or there are too many changes.
+    A row is obsolete if it is at or below the compact revision and its key has a newer row. After a
+    finished compaction, only keys that changed at or after the compact revision can have such rows,
+    so only those keys are checked.
+
+    Returns None if the compaction is unfinished, or if there are too many changes to check.
     """
     session, compacted = view.session, progress.compact_revision
     if store.get_meta(session, store.META_COMPACT_FINISHED, store.NEVER_COMPACTED) < compacted:
@@ -456,13 +466,13 @@ class CorruptionChecker:
                 logger.warning("members not compared", extra={"reason": str(failure)})
 
     async def compare_members(self) -> int:
-        """Compare the HashKV checksums of all members once, and raise a CORRUPT alarm on a
-        mismatch.
+        """Compare all members' HashKV checksums once, and raise a CORRUPT alarm on a mismatch.
 
-        Returns the id of the member that the alarm names, or 0 if there is no mismatch. The leader
-        hashes its own data twice, and is blamed if the two results differ. Any other member is
-        blamed if it differs from the leader, although a checksum cannot show which of the two is
-        right (etcd behaviour).
+        Returns the id of the member that the alarm names, or 0 if there is no mismatch.
+
+        The leader hashes its own data twice. If the two results differ, the alarm names the leader.
+        If another member's checksum differs from the leader's, the alarm names that member (etcd
+        behaviour), although either of the two could be the corrupt one.
         """
         before = await self._hash(0)
         others = await self._fetch_peer_hashes(before.hash_revision, attempts=1)
@@ -517,8 +527,8 @@ class CorruptionChecker:
     async def _hash(self, revision: int) -> rpc_pb2.HashKVResponse:
         """Compute this member's HashKV checksum at ``revision``.
 
-        The scheduler of the reader threads treats these long reads as coming from a client of their
-        own, so they do not delay other clients' short reads.
+        The reader threads are shared fairly among clients. This long computation counts as a
+        separate client, so it does not delay the short reads of real clients.
         """
         before = CURRENT_CLIENT.set(self)
         try:
@@ -540,6 +550,10 @@ class CorruptionChecker:
 
 
 def _hashes_conflict(first: rpc_pb2.HashKVResponse, second: rpc_pb2.HashKVResponse) -> bool:
-    """Return whether two hashes differ although their revision and compact revision are equal."""
+    """Return whether two HashKV responses show corruption.
+
+    They do if their checksums differ although they have the same revision and the same compact
+    revision.
+    """
     comparable = first.hash_revision == second.hash_revision and first.compact_revision == second.compact_revision
     return comparable and first.hash != second.hash

@@ -74,9 +74,7 @@ class ExpressionIndex(NamedTuple):
 
     @property
     def table_name(self) -> str:
-        """The name of the table that implements this index by mapping indexed values to history row
-        ids.
-        """
+        """The name of the table that stores this index as (indexed value, history row id) pairs."""
         return f"index_{self.name}"
 
 

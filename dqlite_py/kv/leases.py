@@ -26,9 +26,10 @@ def can_attach_keys(session: SqlConnection, lease: int) -> bool:
 
 
 def mark_expired(session: SqlConnection, lease: int) -> None:
-    """Set a lease's TTL to 0, so that any leader treats it as expired.
+    """Mark a lease as expired by setting its stored TTL to 0.
 
-    This is used when the lease's keys are deleted over several log entries.
+    This is needed when a lease has so many keys that deleting them takes several log entries. If
+    the leader changes in between, the new leader also treats the lease as expired.
     """
     session.execute("UPDATE leases SET ttl_s=0 WHERE id=?", (lease,))
 

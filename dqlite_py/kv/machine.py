@@ -125,7 +125,7 @@ class EtcdStateMachine:
 
     @property
     def alarms(self) -> AlarmSet:
-        """The committed alarms, and NOSPACE for each member whose disk is full."""
+        """The active alarms: those in the Raft log, plus NOSPACE for each member with a full disk."""
         return self._stored_alarms | self._disk_alarms
 
     # --- subscriptions (event loop) ---------------------------------------------------------------
@@ -134,8 +134,7 @@ class EtcdStateMachine:
         self._revision_listeners.append(callback)
 
     def subscribe_leases(self, callback: Callable[[LeaseChanges], None]) -> None:
-        """Register ``callback`` to receive the lease grants and revocations of each applied log
-        entry.
+        """Register ``callback`` to receive each applied log entry's lease grants and revocations.
 
         Its argument is a list of (lease id, TTL in seconds), in which a revoked lease has
         ``REVOKED_TTL``. The argument is None if the changes are not known individually; the
@@ -165,11 +164,13 @@ class EtcdStateMachine:
         self.auth.load_writer_state(session)
 
     def execute(self, session: SqlConnection, command: KvCommand) -> Any:
-        """Execute one command on the leader and return its response.
+        """Execute one write command on the leader and return its response.
 
-        A refused command raises RequestRefused before it changes anything. The only exception is a
-        request with more changes than one revision can hold, which fails partway. A lease expiry
-        does nothing if its ``guard`` callback returns False.
+        A refused command raises RequestRefused before it changes anything. There is one exception:
+        a request with more changes than one revision can hold fails partway.
+
+        A command that expires a lease carries a callback, ``guard``. The command is skipped if that
+        callback returns False.
 
         Alarms are enforced here, on the leader, because the member that forwarded the request may
         not have applied the alarm yet.
@@ -193,9 +194,9 @@ class EtcdStateMachine:
     def _should_expire(self, lease: int, guard: Callable[[], bool]) -> bool:
         """Return whether a queued command to expire ``lease`` should still be executed.
 
-        It should not if a new lease has been granted with the same id in the meantime. The
-        ``guard`` callback knows only of applied log entries, so grants that are executed but not
-        yet applied are checked here first.
+        The command must be skipped if a new lease has been granted with the same id in the
+        meantime. This method first looks for such a grant among the writes that are executed but
+        not yet applied. It then calls ``guard``, which checks the applied state.
         """
         ahead = [changed for _, changed in tuple(self._unapplied_lease_changes)]
         for changed in (*ahead, self._lease_changes):
@@ -204,8 +205,7 @@ class EtcdStateMachine:
         return guard()
 
     def save_counters(self) -> WriterStateMark:
-        """Return a copy of the writer thread's in-memory state, such as the revision and the
-        alarms.
+        """Return a copy of the writer thread's in-memory state, such as the revision and alarms.
 
         If later writes are rolled back, ``restore_counters`` returns to this copy.
         """
@@ -223,9 +223,7 @@ class EtcdStateMachine:
         )
 
     def restore_counters(self, mark: WriterStateMark) -> None:
-        """Reset the writer thread's in-memory state to a copy from ``save_counters``, after a
-        rollback.
-        """
+        """After a rollback, restore the writer thread's in-memory state from ``save_counters``."""
         keys = self._keys
         keys.revision, self._compact_revision, self._finished_compact_revision = mark[:3]
         del self._lease_changes[mark[3] :]
@@ -235,8 +233,7 @@ class EtcdStateMachine:
         keys.latest_rows.rollback_to(mark[8])
 
     def entry_metadata(self) -> bytes:
-        """Finish the current write batch, and return the serialized metadata for its Raft log
-        entry.
+        """Finish the current write batch, and return the serialized metadata for its log entry.
 
         From the metadata every member learns the new revision and the changes of leases, alarms and
         users.
@@ -443,15 +440,15 @@ class EtcdStateMachine:
     def set_full_members(self, member_ids: frozenset[int]) -> None:
         """Record which members have a full disk.
 
-        Each of them has a NOSPACE alarm for as long as it is in this set. These alarms are kept
-        only in memory.
+        A NOSPACE alarm is reported for each of these members until a later call omits it. These
+        alarms are kept only in memory.
         """
         self._disk_alarms = frozenset((each, int(rpc_pb2.NOSPACE)) for each in member_ids)
 
     def set_quota(self, quota_bytes: int) -> None:
-        """Do nothing: the etcd keyspace does not use the cluster-wide size limit of a database.
+        """Ignore the cluster-wide database size limit, which does not apply to the etcd keyspace.
 
-        Each member enforces its own configured quota for the keyspace instead.
+        For the keyspace, each member enforces the quota from its own configuration instead.
         """
 
     def _advance(self, revision: int, compact_revision: int, compact_finished: int) -> None:

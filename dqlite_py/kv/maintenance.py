@@ -38,8 +38,7 @@ class KeyspaceMaintenance:
     """
 
     def __init__(self, replica: ReplicaPort, machine: EtcdStateMachine, *, cluster_version: str) -> None:
-        """Set up the Maintenance calls for a cluster that reports the etcd version
-        ``cluster_version``.
+        """Set up the Maintenance calls. ``cluster_version`` is the cluster's etcd version.
 
         The version has the form "X.Y.Z". The only valid target of a downgrade is the previous minor
         version.
@@ -58,8 +57,7 @@ class KeyspaceMaintenance:
         return format_downgrade_target(self._machine.downgrade_target)
 
     async def defragment(self) -> None:
-        """Shrink the database file on all members by releasing free pages, without blocking
-        requests.
+        """Release free pages to shrink the database file on all members. Requests are not blocked.
 
         SQLite's incremental vacuum moves pages from the end of the file into free pages and
         truncates the file. Each step is a small replicated transaction, so all members shrink

@@ -105,10 +105,10 @@ def authorize_lease_read(state: AuthState, caller: Caller | None, keys: Iterable
 
 
 def no_attached_keys(_lease: int) -> Iterable[bytes]:
-    """Return an empty list of keys for any lease.
+    """Return an empty list, as a stand-in for the function that looks up a lease's keys.
 
-    Authorizing a transaction needs a function that looks up the keys of a lease. This one is passed
-    for read-only transactions, which never refer to a lease.
+    The permission check for a transaction takes such a lookup function. Read-only transactions
+    never refer to a lease, so they pass this stand-in.
     """
     return ()
 

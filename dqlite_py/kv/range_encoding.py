@@ -68,9 +68,9 @@ def encode_key_value(
 class RangeEncoder:
     """Builds a serialized RangeResponse incrementally from rows. It is not thread-safe.
 
-    ``chunks`` holds the rows that are already serialized. The most recent small rows are collected
-    in the protobuf message ``response`` until enough have accumulated; in the result they follow
-    all chunks.
+    Small rows are first collected in the protobuf message ``response``. When enough have
+    accumulated, they are serialized together and appended to ``chunks``. The complete result
+    consists of ``chunks``, followed by the rows that are still in ``response``.
     """
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ class RangeEncoder:
             self._end_chunk()
 
     def finish(self) -> None:
-        """Join the remaining serialized rows into a final chunk.
+        """Join the rows that are already serialized into the last chunk of the range response.
 
         Call this after adding the last row.
         """
@@ -147,7 +147,10 @@ class RangeEncoder:
         self._parts += (field_header(_KVS_TAG, size_bytes) + head, value, lease)
 
     def _encode_small_rows(self) -> None:
-        """Serialize the small rows collected so far, so that bytes appended next come after them."""
+        """Serialize the small rows that have been buffered for the range response.
+
+        This must be done before any later row is appended as bytes, to keep the rows in order.
+        """
         if self.response.kvs:
             self._parts.append(self.response.SerializeToString())
             self.response.Clear()
@@ -159,9 +162,9 @@ class RangeEncoder:
 
 
 class EncodedRangeResponse:
-    """A RangeResponse whose leading keys are already serialized into chunks.
+    """A RangeResponse in which the first key-value pairs are already serialized as bytes.
 
-    A protobuf message holds the remaining keys and all other fields.
+    An ordinary protobuf message holds the remaining key-value pairs and all other fields.
     """
 
     def __init__(self, response: rpc_pb2.RangeResponse, chunks: ChunkedMessage) -> None:
@@ -203,10 +206,10 @@ class LazyRangeResponse(EncodedRangeResponse):
     def __init__(
         self, response: rpc_pb2.RangeResponse, keys_bytes: int, read: Callable[[], AsyncGenerator[ChunkedMessage, None]]
     ) -> None:
-        """Create a response whose keys come from the generator function ``read``.
+        """Create a range response whose key-value pairs are read only when it is sent.
 
-        ``response`` holds all other fields. ``read`` must yield the serialized keys, exactly
-        ``keys_bytes`` bytes in total.
+        The generator function ``read`` yields the serialized key-value pairs, which must total
+        exactly ``keys_bytes`` bytes. ``response`` holds all other fields.
         """
         super().__init__(response, ChunkedMessage())
         self._keys_bytes = keys_bytes

@@ -29,10 +29,10 @@ logger = logging.getLogger(__name__)
 
 
 class RangePinRegistry:
-    """The leader's record of pins: revisions that large range responses in progress are still
-    reading.
+    """The leader's record of the revisions that large range responses are still reading.
 
-    Compaction waits for these responses before it deletes rows. Use it only on the event loop.
+    Each such response registers a *pin* on its revision. Compaction waits a limited time for the
+    pins to be released before it deletes rows. Use this class only on the event loop.
     """
 
     def __init__(self) -> None:
@@ -41,11 +41,11 @@ class RangePinRegistry:
         self._released = asyncio.Event()
 
     async def handle_pin_call(self, payload: bytes) -> bytes:
-        """Handle a member's request to add, renew or release a pin, which delays compaction of a
-        revision.
+        """Handle a member's request to add, renew or release a pin on a revision.
 
-        A pin expires after ``PIN_TTL_S`` unless it is renewed. New pins beyond ``MAX_PINS`` are
-        ignored.
+        A pin asks compaction not to delete that revision's rows yet, because a range response is
+        still reading them. It expires after ``PIN_TTL_S`` unless it is renewed. New pins are
+        ignored if there are already ``MAX_PINS``.
         """
         revision, member, number, has_ended = _PIN_MESSAGE.unpack(payload)
         if has_ended:
@@ -105,11 +105,10 @@ class RangePin:
             await self._notify_leader(has_ended=False)
 
     async def release(self) -> None:
-        """Notify the leader that the range response has ended, so that compaction need not wait for
-        it.
+        """Notify the leader that a range response has ended, so that compaction need not wait.
 
-        Nothing is sent if the pin was never registered. A pin that is not released expires within
-        seconds.
+        Nothing is sent if the leader was never asked to wait. Without this notification, the leader
+        stops waiting after a few seconds.
         """
         if self._revision:
             await self._notify_leader(has_ended=True)

@@ -43,8 +43,7 @@ class AuthorizedRangeRead(Protocol):
     async def __call__(
         self, query: Callable[[RevisionView], T], request: rpc_pb2.RangeRequest, caller: Caller | None
     ) -> T:
-        """Check that the caller may read the key range of ``request``, then run ``query`` for its
-        result.
+        """Check that the caller may read the key range of ``request``, then run ``query``.
 
         Raises AuthOldRevision if users or roles have changed since the caller was authenticated.
         """
@@ -60,10 +59,9 @@ class _RangeScan:
         self.pin = RangePin(replica)
 
     def subrange(self, start: bytes, end: bytes) -> tuple[_Request, RangeCursor]:
-        """Return a copy of the range request and a cursor, narrowed to the keys from ``start`` to
-        ``end``.
+        """Return the request and cursor for reading one part of the key range of a large response.
 
-        ``end`` is exclusive.
+        The part runs from the key ``start`` up to, but not including, the key ``end``.
         """
         part = _Request()
         part.CopyFrom(self.request)
@@ -84,8 +82,7 @@ class RangeStreamer:
         self._sizes = ResponseSizeCache()
 
     async def lazy_response(self, request: _Request, caller: Caller | None, start: RangeCursor) -> LazyRangeResponse:
-        """Return a range response that reads its keys from the database only as the client consumes
-        them.
+        """Return a range response that reads keys from the database as the client consumes them.
 
         The response's serialized size is computed first, because gRPC sends the length before the
         content.
@@ -155,10 +152,11 @@ class RangeStreamer:
     async def _scan(
         self, scan: _RangeScan, work: Callable[[_Request, RangeCursor, RevisionView], P], stride: int
     ) -> AsyncGenerator[tuple[P, ...], None]:
-        """Read the rest of a key range in parts, and yield the result of ``work`` for each part.
+        """Read the rest of a key range in parts, and yield a result for each part.
 
-        ``work`` encodes or measures the rows of one part. Each yielded tuple holds the results of
-        one part, or of two parts that were read concurrently.
+        The function ``work`` reads one part, and either encodes its rows or measures their size.
+        Its results are yielded in tuples. A tuple has two results if two parts were read in
+        parallel, and otherwise one.
         """
         async with aclosing(self._scan_in_pairs(scan, work, stride)) as pairs:
             async for parts in pairs:
@@ -173,13 +171,14 @@ class RangeStreamer:
     async def _scan_in_pairs(
         self, scan: _RangeScan, work: Callable[[_Request, RangeCursor, RevisionView], P], stride: int
     ) -> AsyncGenerator[tuple[P, ...], None]:
-        """Read a key range two parts at a time on two threads, and yield the results of ``work`` on
-        them.
+        """Read a key range in parts, two parts at a time in parallel, and yield their results.
 
-        A part spans ``stride`` rows of the key history, in key order. This stops when fewer than
-        two full parts remain, and does nothing for a request with a limit. The two results are
-        yielded together, because a result that waited here would use memory that no limit accounts
-        for.
+        The function ``work`` reads one part and returns its result. A part initially spans
+        ``stride`` rows of the key history, in key order. The scan stops when fewer than two full
+        parts remain. It yields nothing if the request has a limit.
+
+        Both results are yielded in one tuple. Holding one of them back would use memory that no
+        limit accounts for.
         """
         ends: deque[bytes] = deque()
         usual = stride  # target number of keys per part; a key may have many history rows
@@ -210,8 +209,7 @@ class RangeStreamer:
             yield parts
 
     async def _read_authorized(self, scan: _RangeScan, query: Callable[[RevisionView], T]) -> T:
-        """Check the caller's permission again, and run the next read of a range response in
-        progress.
+        """Check the caller's permission again, then read the next part of a large range response.
 
         A concurrent change of users or roles ends the response only if the caller has lost read
         permission.

@@ -84,12 +84,12 @@ def _select_rows(request: rpc_pb2.RangeRequest, view: RevisionView) -> tuple[rpc
 def execute_encoded_range(
     request: rpc_pb2.RangeRequest, view: RevisionView, counts: KeyCountCache, max_bytes: int = sys.maxsize
 ) -> rpc_pb2.RangeResponse | EncodedRangeResponse | RangeCursor:
-    """Execute a range request, serializing the keys in advance if the response is large.
+    """Execute a range request, and return either its response or a cursor for streaming it.
 
-    If the response would exceed ``max_bytes``, a cursor at the start of the range is returned
-    instead, and the caller streams the response from there. Requests with sorting or filters always
-    get a response, because they need all rows in memory anyway. ``counts`` caches the key counts of
-    paginated requests.
+    The keys of a large response are serialized in advance. If the response would exceed
+    ``max_bytes``, the result is a cursor at the start of the range, and the caller streams the
+    response from there. Requests with sorting or filters always get a response, because they need
+    all rows in memory anyway. ``counts`` caches the key counts of paginated requests.
     """
     if not _is_key_order_scan(request):
         response, rows = _select_rows(request, view)
@@ -153,16 +153,16 @@ def require_readable_revision(view: RevisionView, revision: int) -> None:
 def _check_rows_exist(view: RevisionView, revision: int) -> None:
     """Raise Compacted if compaction has started to delete rows that ``revision`` needs.
 
-    This check is for a response in progress. A new request is refused earlier, as soon as a later
-    compact revision is committed.
+    This check is for a range response that is already being sent, which may continue as long as its
+    rows exist. New requests get a stricter check: they are refused as soon as their revision is
+    below the compact revision.
     """
     if store.get_meta(view.session, store.META_COMPACT_STARTED, store.NEVER_COMPACTED) > revision:
         raise errors.Compacted
 
 
 def _fetch(request: rpc_pb2.RangeRequest, session: SqlConnection, bound: int) -> tuple[list[KeyRow], int | None]:
-    """Read the rows for a range request, and return a pair: the rows that pass its filters, and a
-    count.
+    """Read a range request's rows, and return a pair: the rows that pass its filters, and a count.
 
     The count is the number of keys in the range before filtering. It is None if the request's limit
     stopped the read early.
@@ -293,9 +293,7 @@ def read_stream_chunk(
 
 
 class EncodedRangeRows(NamedTuple):
-    """A batch of serialized rows of a range response, and the cursor at which the next batch
-    starts.
-    """
+    """A batch of serialized rows of a range response, and the cursor for the next batch."""
 
     chunks: ChunkedMessage
     keys_sent: int  # total for the response, including these rows
@@ -329,10 +327,11 @@ def find_split_keys(request: rpc_pb2.RangeRequest, cursor: RangeCursor, stride: 
 def count_paged_range(
     request: rpc_pb2.RangeRequest, revision: int, end: RangeMeasurement, view: RevisionView, counts: KeyCountCache
 ) -> int:
-    """Return the total number of keys in the range of a request with a limit, at ``revision``.
+    """Count all keys in the range of a paginated request, at ``revision``, ignoring its limit.
 
-    ``end`` holds the last key and the key count of the page being returned. The number of keys
-    after that page is cached, because the client will request the next page. Raises Compacted.
+    ``end`` describes the page that is being returned: its last key and its number of keys. From
+    this the function also computes how many keys follow the page. It caches that number for the
+    client's request for the next page. Raises Compacted.
     """
     _check_rows_exist(view, revision)
     bound = store.row_id_bound(revision)
@@ -370,11 +369,12 @@ def _scan(
 def _scan_in_bulk(
     range_end: bytes, cursor: RangeCursor, view: RevisionView, end: int, max_bytes: int, rows: RangeEncoder
 ) -> tuple[bytes, int]:
-    """Have SQLite serialize the next rows of a range, and add them to the encoder ``rows``.
+    """Have SQLite serialize the next rows of a key range, and add them to the encoder ``rows``.
 
-    This fast path stops at a size or row limit, or near a row that is too large or unusual for
-    SQLite to serialize. Returns the last key added and the number of keys in the whole response so
-    far.
+    This is a fast path. It stops at a size or row limit, or near a row that SQLite cannot
+    serialize, such as a very large one.
+
+    Returns a pair: the last key added, and the number of keys in the whole response so far.
     """
     last, sent, batch, start = b"", cursor.keys_sent, MIN_BULK_ROWS, cursor.start_key
     max_batch, bound = MAX_BULK_ROWS, store.row_id_bound(cursor.revision)
@@ -401,9 +401,7 @@ def _scan_in_bulk(
 
 
 class RangeMeasurement(NamedTuple):
-    """The serialized size of a batch of rows of a range response, and the cursor for the next
-    batch.
-    """
+    """The serialized size of one batch of a range response's rows, and the next batch's cursor."""
 
     size_bytes: int
     keys_sent: int  # total for the response, including these rows
@@ -414,8 +412,7 @@ class RangeMeasurement(NamedTuple):
 def measure_from_cache(
     request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView, sizes: ResponseSizeCache
 ) -> RangeMeasurement | None:
-    """Compute a range response's size from the cached size of an earlier response for the same
-    range.
+    """Compute a range response's size from the cached size of an earlier one for that range.
 
     Returns None on a cache miss. Raises Compacted.
     """

@@ -230,8 +230,7 @@ class KvService:
         return response
 
     async def hash_kv(self, request: rpc_pb2.HashKVRequest) -> rpc_pb2.HashKVResponse:
-        """Return the checksum of this member's key history up to a revision (0 for the current
-        one).
+        """Return the checksum of this member's key history up to a revision (0 means current).
 
         If a recent compaction was at exactly that revision, the result is the checksum from just
         before the compaction (etcd behaviour).

@@ -241,8 +241,7 @@ class KeyRow(NamedTuple):
 
 
 class LatestRowCache(dict[bytes, KeyRow]):
-    """A cache of the latest row of each recently written key, which saves a put one database
-    lookup.
+    """A cache of the latest row of each recently written key. It saves one database lookup per put.
 
     Rows are cached without their values. The leader's writer thread updates the cache with every
     row that it writes, before the row is committed, so any rollback of rows must call
@@ -274,10 +273,11 @@ class LatestRowCache(dict[bytes, KeyRow]):
         self.pop(key, None)
 
     def rollback_to(self, changes: int) -> None:
-        """Clear the cache after a database rollback, unless no rows were rolled back.
+        """Update the cache of latest rows after the database has been rolled back.
 
-        ``changes`` is the value that the write counter ``change_count`` had at the point to which
-        the database returned. The counter is reset to that value.
+        The cache counts writes in ``change_count``. ``changes`` is the value that this counter had
+        at the rollback point. If the counter has advanced since then, the cache may hold rows that
+        no longer exist, so it is cleared. The counter is then reset to ``changes``.
         """
         if changes != self.change_count:
             self.clear()
@@ -285,14 +285,14 @@ class LatestRowCache(dict[bytes, KeyRow]):
 
 
 class RevisionView(NamedTuple):
-    """A database session together with the revision at which a request sees the store.
+    """A database connection, together with the revision at which a request sees the store.
 
     Only history rows with ids below ``id_bound`` are visible. ``revision`` is reported in response
     headers, and ``compact_revision`` is the oldest revision that can be requested.
 
-    A reader's view ends at the committed revision, so it never sees uncommitted writes. The view of
-    the leader's writer thread includes all rows, and has ``latest_rows``, a cache of recently
-    written keys.
+    A view for a read ends at the committed revision, so it never includes uncommitted writes. A
+    view for a write on the leader includes all rows. It also has ``latest_rows``, a cache of
+    recently written keys.
     """
 
     session: SqlConnection
@@ -348,10 +348,10 @@ def has_min_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: in
 
 
 def key_after_rows(session: SqlConnection, key: bytes, range_end: bytes, changes: int) -> bytes | None:
-    """Skip ``changes`` history rows after ``key``, in key order, and return the key that is
-    reached.
+    """Return the key that lies a given number of history rows after ``key``, in key order.
 
-    Every stored version of a key counts as one row. Returns None if the range ends first.
+    ``changes`` is that number of rows. Every stored version of a key counts as one row. Returns
+    None if fewer rows remain before ``range_end``.
     """
     interval, bindings = range_condition(key + b"\0", range_end)
     row = fetch_first_row(session, _NTH_KEY_SQL.format(interval=interval), (*bindings, changes - 1))
@@ -438,8 +438,7 @@ class KeyWriter:
         self._next_sub = 0
 
     def reset(self, revision: int) -> None:
-        """Forget the cached rows and pending operation counts, and continue writing after
-        ``revision``.
+        """Discard cached rows and pending operation counts, and resume writing after ``revision``.
 
         ``revision`` must be the current revision of the database.
         """
@@ -499,7 +498,10 @@ class KeyWriter:
         return self.revision
 
     def delete_range(self, session: SqlConnection, request: rpc_pb2.DeleteRangeRequest) -> rpc_pb2.DeleteRangeResponse:
-        """Delete the keys of a range in key order. The response header has only the revision."""
+        """Delete the keys of a range in key order, and return the DeleteRangeResponse.
+
+        In the response header only the revision is set.
+        """
         key, end = request.key, request.range_end
         # Read one row more than a revision can hold, so that such a request fails instead of
         # skipping rows.

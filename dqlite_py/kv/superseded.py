@@ -58,8 +58,7 @@ _INDEX_SAMPLE_SQL = """SELECT COUNT(*), TOTAL(length(key)) FROM (SELECT key FROM
 async def superseded_row_batches(
     reader: CommittedReader, target: int, max_pages: int, max_bytes: int
 ) -> AsyncGenerator[Sequence[int], None]:
-    """Yield the ids of the history rows that a compaction at revision ``target`` deletes, in
-    batches.
+    """Yield batches of the ids of the history rows that a compaction at ``target`` deletes.
 
     Deleting one batch modifies about ``max_pages`` pages and frees at most ``max_bytes`` of values.
     An id may be yielded twice. ``compaction.run_compaction_step`` describes which rows are kept.
@@ -80,11 +79,10 @@ async def superseded_row_batches(
 
 
 async def _collect_ids(reader: CommittedReader, target: int) -> tuple[array[int], bool]:
-    """Return the ids of the rows that a compaction at ``target`` deletes, and whether these are
-    all.
+    """Return a pair: the ids of the history rows to compact, and whether that list is complete.
 
-    The ids are ordered by the rows' keys. If there are too many to hold in memory, only the lowest
-    ids are returned.
+    ``target`` is the compact revision. The ids are ordered by the rows' keys. If there are too many
+    to hold in memory, only the lowest ids are returned, and the list is incomplete.
     """
     row_ids, limit = array("q"), target << MAIN_REVISION_SHIFT
     is_complete, key = True, b""  # no row has the empty key
@@ -100,10 +98,13 @@ async def _collect_ids(reader: CommittedReader, target: int) -> tuple[array[int]
 
 
 def _scan_index(target: int, key: bytes, limit: int, view: RevisionView) -> tuple[array[int], bytes | None]:
-    """Scan the next part of the SQL index on keys for rows that a compaction at ``target`` deletes.
+    """Scan one part of the SQL index on keys for history rows that are obsolete at ``target``.
 
-    The scan starts after ``key``. It returns a pair: the ids found that are below ``limit``, and
-    the last key scanned. That key is None if the scan reached the end of the index.
+    ``target`` is the compact revision. The scan starts after ``key``, and ignores rows with an id
+    of ``limit`` or more.
+
+    Returns a pair: the ids of the obsolete rows, and the last key scanned. That key is None if the
+    scan reached the end of the index.
     """
     row_ids, end, session = array("q"), store.row_id_bound(target), view.session
     last = store.fetch_first_row(session, _LAST_KEY, (key, _INDEX_ENTRIES_PER_READ))
@@ -140,8 +141,9 @@ def _partition_by_id(row_ids: array[int], _view: RevisionView) -> list[array[int
 
 
 def _split_into_steps(part: array[int], band: _KeyBand, max_bytes: int, view: RevisionView) -> list[Sequence[int]]:
-    """Sort a group of row ids and split it into batches that compaction deletes in one transaction
-    each.
+    """Sort row ids and split them into batches for compaction.
+
+    Each batch is small enough to be deleted in one transaction.
     """
     ids, steps, at = sorted(part), list[Sequence[int]](), 0
     while at < len(ids):
@@ -154,8 +156,7 @@ def _split_into_steps(part: array[int], band: _KeyBand, max_bytes: int, view: Re
 
 
 def _split_by_value_bytes(session: SqlConnection, ids: Sequence[int], max_bytes: int) -> Iterator[Sequence[int]]:
-    """Split row ids into batches whose rows hold at most ``max_bytes`` of values, by repeated
-    halving.
+    """Split row ids into batches whose rows hold at most ``max_bytes`` of values each.
 
     A single row that exceeds the limit forms its own batch.
     """
@@ -170,9 +171,10 @@ def _split_by_value_bytes(session: SqlConnection, ids: Sequence[int], max_bytes:
 
 # --- choosing the size and the rows of a step -----------------------------------------------------
 class _RowDensity(NamedTuple):
-    """Samples of how many of the rows that a compaction will delete share one database page.
+    """Estimates, from samples, of the number of obsolete history rows per database page.
 
-    The table and its SQL index on keys are sampled separately.
+    Compaction uses them to predict how many pages a deletion modifies. There are separate estimates
+    for the table and for its SQL index on keys.
     """
 
     rows: int  # total number of obsolete rows
@@ -181,11 +183,11 @@ class _RowDensity(NamedTuple):
     per_index_page: Sequence[float]  # sampled at evenly spaced positions in key order
 
     def best_band_size(self, max_pages: int) -> int:
-        """Return the best number of rows per band, a group of obsolete rows that have adjacent
-        keys.
+        """Return how many rows each band should have, for the most efficient compaction.
 
-        Each compaction step deletes rows from one band. The best size lets a step delete the most
-        rows while it modifies at most ``max_pages`` pages.
+        Compaction sorts the obsolete rows by key and cuts the list into groups, called bands. Each
+        transaction deletes rows from one band, and may modify at most ``max_pages`` database pages.
+        The best band size is the one that lets a transaction delete the most rows.
         """
         table_density, index_density = (_median_density(self.per_table_page), _median_density(self.per_index_page))
         best, most, keys = self.rows, 0, self.rows
@@ -198,10 +200,10 @@ class _RowDensity(NamedTuple):
 
 
 class _KeyBand(NamedTuple):
-    """A group of rows with adjacent keys that a compaction will delete.
+    """A group of obsolete history rows with adjacent keys, which compaction will delete.
 
-    In the list of all rows to delete, sorted by key, the group starts at position ``first`` and has
-    up to ``keys`` rows.
+    The group is a slice of the list of all obsolete rows, sorted by key. ``first`` is the position
+    at which the slice starts, and ``keys`` is its maximum length.
     """
 
     density: _RowDensity
@@ -210,10 +212,10 @@ class _KeyBand(NamedTuple):
     max_pages: int
 
     def step_rows_at(self, row_id: int) -> int:
-        """Estimate how many rows of this group one compaction step can delete, starting at
-        ``row_id``.
+        """Estimate how many obsolete rows of this group can be deleted in one transaction.
 
-        The step may modify at most ``max_pages`` database pages.
+        The rows are deleted in id order, starting at ``row_id``. The transaction may modify at most
+        ``max_pages`` database pages.
         """
         density, all_index = self.density, self.density.per_index_page
         at = max(0, bisect(density.ids, row_id) - 1)
@@ -226,12 +228,12 @@ class _KeyBand(NamedTuple):
 
 
 def _rows_within_pages(max_pages: int, keys: int, count: int, table_density: float, index_density: float) -> int:
-    """Estimate how many rows one compaction step can delete while it modifies at most
-    ``max_pages``.
+    """Estimate how many rows compaction can delete without modifying more than ``max_pages`` pages.
 
-    The compaction deletes ``count`` rows in total. The step takes rows in id order from a subset of
-    ``keys`` rows that have adjacent keys. The two densities are the numbers of rows to delete per
-    table page and per index page.
+    ``count`` is the total number of obsolete rows. The deleted rows are taken, in id order, from
+    one group of obsolete rows with adjacent keys. ``keys`` is the number of rows in that group.
+    ``table_density`` and ``index_density`` are the numbers of obsolete rows per page of the table
+    and of its SQL index.
     """
     rows = min(_MAX_STEP_ROWS, keys)
     while rows > 1:
@@ -276,11 +278,10 @@ def _sample_density(row_ids: array[int], view: RevisionView) -> _RowDensity:
 
 
 def _table_page_density(sample: Sequence[int], each: float, session: SqlConnection) -> float:
-    """Estimate how many rows that compaction will delete share one page, in one region of the
-    table.
+    """Estimate the number of obsolete rows per database page in one region of the history table.
 
-    ``sample`` is a sorted sample of the ids of such rows in the region. Each sampled id stands for
-    ``each`` rows.
+    ``sample`` is a sorted sample of the ids of the obsolete rows in that region. ``each`` is the
+    number of obsolete rows that one sampled id represents.
     """
     ((rows, row_bytes, last),) = session.execute(_TABLE_SAMPLE_SQL, (sample[0], sample[-1], _DENSITY_SCAN_ROWS))
     pages = (row_bytes + _ROW_OVERHEAD_BYTES * rows) / _PAGE_BYTES

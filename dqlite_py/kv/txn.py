@@ -64,12 +64,14 @@ class _Branch(NamedTuple):
 def execute_txn(
     request: rpc_pb2.TxnRequest, view: RevisionView, writer: KeyWriter | None = None
 ) -> rpc_pb2.TxnResponse:
-    """Execute a valid transaction on ``view``, the state before it, and return the response.
+    """Execute a validated etcd transaction and return its response.
 
-    ``writer`` performs the writes, and is None for a read-only transaction. The order is etcd's.
-    First all compares, including nested ones, are evaluated on the prior state. Then everything
-    that can fail is checked, raising FutureRevision, Compacted, KeyNotFound or LeaseNotFound. Only
-    then is anything written.
+    ``view`` shows the store as it is before the transaction. ``writer`` performs the writes, and is
+    None for a read-only transaction.
+
+    The order is etcd's. First all compares, including nested ones, are evaluated on the prior
+    state. Then everything that can fail is checked, raising FutureRevision, Compacted, KeyNotFound
+    or LeaseNotFound. Only then is anything written.
 
     In the outer header only the revision is set. Nested transactions have an empty header, and all
     other nested responses have a header with only the revision (etcd behaviour).
@@ -115,8 +117,7 @@ def _compare_holds(compare: rpc_pb2.Compare, view: RevisionView) -> bool:
 
 
 def _check_branch(branch: _Branch, view: RevisionView) -> None:
-    """Check a transaction's selected branch before it runs, and raise the first error it would
-    cause.
+    """Raise the first error that a transaction's selected branch would cause, without running it.
 
     For a put, a missing lease is reported before a missing key.
     """

@@ -112,12 +112,12 @@ class _Footprint:
     deletes: list[tuple[bytes, bytes]] = field(default_factory=list)
 
     def add_puts(self, keys: Collection[bytes], shared_with: frozenset[bytes] = frozenset()) -> None:
-        """Record keys that a transaction puts.
+        """Record that a transaction puts ``keys``, and check for conflicts with its other writes.
 
-        Raises DuplicateKey if it already puts or deletes one.
+        Raises DuplicateKey if the transaction already puts or deletes one of these keys.
 
-        Keys in ``shared_with`` may be put again. They were put by the other branch of the same
-        nested transaction, and only one of the two branches runs.
+        An earlier put of a key in ``shared_with`` is not a conflict. That put is in the other
+        branch of the same nested transaction, and only one of the two branches runs.
         """
         if not self.deletes and not shared_with:
             before = len(self.puts)
@@ -168,11 +168,11 @@ def _covers(interval: tuple[bytes, bytes], key: bytes) -> bool:
 
 
 def request_overhead_bytes(limit_bytes: int) -> int:
-    """Return how many bytes etcd adds when it wraps a request of about ``limit_bytes`` in a log
-    entry.
+    """Return how many bytes etcd adds to a request when it wraps the request in a log entry.
 
-    etcd counts these bytes against its request size limit. This server subtracts them from its own
-    limit, so that it accepts the same requests.
+    The result applies to requests of about ``limit_bytes`` bytes. etcd counts the added bytes
+    against its request size limit. This server subtracts them from its own limit, so that it
+    accepts the same requests.
     """
     length_bytes = max(1, -(-limit_bytes.bit_length() // 7))
     return ETCD_REQUEST_HEADER_BYTES + 1 + length_bytes

@@ -103,9 +103,7 @@ class Lessor:
             heapq.heapify(self._heap)
 
     def renew(self, lease: int, now_s: float) -> int | RenewalFailure:
-        """Reset a lease's deadline to its full TTL and return the TTL, or the reason for the
-        failure.
-        """
+        """Restart a lease's TTL. Returns the TTL, or the reason why the lease cannot be renewed."""
         entry = self._leases.get(lease)
         if entry is None:
             return RenewalFailure.UNKNOWN
@@ -115,7 +113,11 @@ class Lessor:
         return entry.ttl_s
 
     def extend_all(self, length_s: float) -> None:
-        """Extend every lease by ``length_s`` seconds, to make up for a stall that blocked renewals."""
+        """Extend every lease by ``length_s`` seconds.
+
+        This is used after the server process was stalled, because clients could not renew their
+        leases during that time.
+        """
         for lease in self._leases.values():
             lease.deadline_s += length_s
 
@@ -144,9 +146,7 @@ class Lessor:
         return result
 
     def is_revoking(self, lease: int) -> bool:
-        """Return whether a lease has expired and been selected for revocation, but is not revoked
-        yet.
-        """
+        """Return whether a lease has expired and its revocation has begun but is not finished."""
         entry = self._leases.get(lease)
         return entry is not None and entry.is_revoking
 

@@ -56,12 +56,13 @@ class RenewalBatcher:
                 group.create_task(self._batch_loop(group))
 
     def renew(self, lease: int) -> asyncio.Future[int]:
-        """Queue a renewal, and return a future for the TTL in seconds, which is 0 if the lease is
-        gone.
+        """Queue the renewal of a lease, and return a future for its TTL in seconds.
 
-        Other callers may share the future, so it must not be cancelled. It fails with the error of
-        the call to the leader. While a lease is being renewed individually, which nearly always
-        means that it has expired, no second renewal is sent for it.
+        The TTL is 0 if the lease no longer exists. If the call to the leader fails, the future
+        fails with the same error. Other callers may share the future, so it must not be cancelled.
+
+        An expired lease is renewed in a separate call, outside any batch. While such a call is in
+        progress, this method returns that call's future and queues nothing.
         """
         renewed = self._pending.get(lease) or self._individual.get(lease)
         if renewed is None:

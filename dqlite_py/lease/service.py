@@ -83,9 +83,7 @@ class LeaseStore:
         permissions.authorize_lease_write(state, caller, keys)
 
     async def authorize_key_read(self, keys: Sequence[bytes], caller: Caller | None) -> None:
-        """Raise an AuthRefusal unless the caller may read ``keys``, the keys in a LeaseTimeToLive
-        response.
-        """
+        """Raise an AuthRefusal unless the caller may read ``keys``, the keys attached to a lease."""
         auth = self.machine.auth
         if auth.is_auth_disabled and not keys:
             return
@@ -111,13 +109,13 @@ class LeaseStore:
     async def expire(self, lease: int, guard: Callable[[], bool]) -> None:
         """Revoke an expired lease through the Raft log, and delete its keys.
 
-        The writer thread calls ``guard()`` just before it executes the command, and skips the
-        command if the result is False. If this member is no longer the leader, LeaderChanged is
+        The writer thread calls ``guard()`` just before it executes the revocation, and skips the
+        revocation if the result is False. If this member is no longer the leader, LeaderChanged is
         raised and nothing is forwarded.
 
-        The keys are deleted in one revision (etcd behaviour) unless they do not fit in one log
-        entry. They are then deleted in parts, because otherwise the expiry would be retried forever
-        and block other writes.
+        The keys are normally deleted in one revision (etcd behaviour). If they do not fit in one
+        log entry, they are deleted in several. Otherwise the expiry would be retried forever and
+        block other writes.
         """
         request = rpc_pb2.LeaseRevokeRequest(ID=lease)
         revocation = KvCommand(KvCommandKind.LEASE_EXPIRE, request, guard)
@@ -131,8 +129,7 @@ class LeaseStore:
 
 
 class LeaseExpirer:
-    """The leader's task that keeps the table of lease deadlines up to date and revokes expired
-    leases.
+    """The leader's task that maintains the table of lease deadlines and revokes expired leases.
 
     The table, a ``Lessor``, is filled only while this member is the leader. A new lease is added
     when its grant is applied, never earlier.
@@ -423,9 +420,11 @@ class LeaseService:
     ) -> rpc_pb2.LeaseKeepAliveResponse:
         """Renew a lease. A TTL of 0 in the response means that the lease no longer exists.
 
-        The header's revision is sampled before the renewal, so a successful response never has a
-        revision later than the lease's revocation. For an expired lease the response waits until
-        the revocation is applied. Raises RequestTimeout.
+        If the lease has expired, the call waits until its revocation is applied. Raises
+        RequestTimeout.
+
+        The revision in the response header is read before the renewal. A successful renewal
+        therefore never reports a revision at which the lease was already revoked.
         """
         await self._tables.authorize_renewal(request.ID, caller)
         revision = self._tables.machine.revision
@@ -434,12 +433,13 @@ class LeaseService:
         return rpc_pb2.LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_s)
 
     def start_renewal(self, lease: int) -> tuple[int, asyncio.Future[int]] | None:
-        """Queue the renewal of a lease without waiting for it, so that the caller needs no task per
-        lease.
+        """Queue the renewal of a lease, and return without waiting for the result.
 
-        Returns a pair: the revision for the response header, and a future for the TTL, which other
-        callers may share. If authentication is on, this does nothing and returns None. The caller
-        must then use ``keep_alive``, which checks permissions.
+        This saves the caller an asyncio task per lease. Returns a pair: the revision for the
+        response header, and a future for the lease's TTL. Other callers may share the future.
+
+        If authentication is on, this method does nothing and returns None. The caller must then use
+        ``keep_alive``, which checks permissions.
         """
         if not self._tables.machine.auth.is_auth_disabled:
             return None
@@ -494,8 +494,7 @@ class LeaseService:
             raise errors.RequestTimeout from None
 
     async def _serve_renewals(self, payload: bytes) -> bytes:
-        """Renew a batch of leases on the leader, and return their encoded TTLs, with 0 for an
-        unknown lease.
+        """Renew a batch of leases on the leader, and return their encoded TTLs (0 if unknown).
 
         An expired lease gets the marker ``RENEW_INDIVIDUALLY`` instead of a TTL. The sender then
         makes a separate call for that lease, which waits for its revocation.
@@ -546,7 +545,8 @@ class LeaseService:
 class LeaseTtlMetrics:
     """A histogram of the TTLs of granted leases.
 
-    Grants can be missed if one log entry changes too many leases for its metadata to list them.
+    The TTLs come from the list of lease changes in each log entry's metadata. An entry with very
+    many lease changes has no such list, so its grants are not counted.
     """
 
     def __init__(self, machine: EtcdStateMachine) -> None:

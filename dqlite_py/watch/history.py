@@ -71,12 +71,13 @@ class HistoryReader:
     """Queries the key history that has not been compacted. It is stateless and thread-safe."""
 
     def oldest_complete_revision(self, session: SqlConnection, first: int) -> int:
-        """Return the oldest revision from which the history is complete in this session's read
-        transaction.
+        """Return the oldest revision from which on compaction has deleted no history rows.
 
-        Compaction may have deleted rows below it. Raises Compacted if ``first``, the revision at
-        which the caller wants to start, is older. Compaction updates this revision in the same
-        transaction that deletes rows, so the result holds until the read transaction ends.
+        ``first`` is the revision at which the caller wants to start reading. Raises Compacted if
+        ``first`` is older than the result.
+
+        The result stays valid until the read transaction of ``session`` ends, because compaction
+        updates this revision in the same transaction that deletes the rows.
         """
         started = store.get_meta(session, store.META_COMPACT_STARTED, store.NEVER_COMPACTED)
         if first < started:
@@ -86,8 +87,7 @@ class HistoryReader:
     def read_events(
         self, session: SqlConnection, key: bytes, range_end: bytes, first: int, last: int
     ) -> Iterable[StoredEvent]:
-        """Return the events of a key range from revision ``first`` to ``last``, lazily and in
-        order.
+        """Lazily return the events of a key range from revision ``first`` to ``last``, in order.
 
         Both ends are inclusive. ``last`` must have been committed on this member before the
         session's transaction began, and the caller must have checked ``oldest_complete_revision``.
@@ -106,8 +106,7 @@ class HistoryReader:
     def read_encoded_events(
         self, session: SqlConnection, watch_filter: WatchFilter, first_id: int, end_id: int, limit: int
     ) -> EncodedHistoryRows | None:
-        """Return up to ``limit`` watch events of a key range, serialized as protobuf by SQLite
-        itself.
+        """Have SQLite serialize up to ``limit`` watch events of a key range, and return them.
 
         The events are the history rows from ``first_id`` up to, but not including, ``end_id``.
         Returns None if a row is too large or unusual for SQLite to serialize; the caller then uses
@@ -149,8 +148,7 @@ def encode_message_field(tag: bytes, data: bytes) -> bytes:
 
 @cache
 def _put_event_prefixes() -> tuple[bytes, ...]:
-    """Build a lookup table of the protobuf bytes that precede the KeyValue in a serialized put
-    event.
+    """Build a lookup table of the protobuf bytes that precede the KeyValue in a put event.
 
     The table is indexed by the size of the serialized KeyValue.
     """
@@ -186,9 +184,9 @@ class EncodedEvent(NamedTuple):
 
 
 class EventChunk(NamedTuple):
-    """A batch of watch events that covers consecutive revisions, none of them partially.
+    """A batch of watch events: the events of one or more consecutive revisions.
 
-    The next batch starts at ``next_revision``.
+    A revision is never split between batches. The next batch starts at ``next_revision``.
     """
 
     events: list[EncodedEvent]
@@ -203,11 +201,11 @@ def read_event_chunk(
     max_bytes: int,
     prev_kv_floor: int,
 ) -> EventChunk:
-    """Read about ``max_bytes`` of watch events from ``span``, an inclusive pair of revisions.
+    """Read about ``max_bytes`` of watch events from the key history.
 
-    A revision is never split, so the result can exceed ``max_bytes`` by one revision. Events at or
-    below the revision ``prev_kv_floor`` do not include the key's previous value. Raises Compacted
-    if the first revision has been compacted.
+    ``span`` is the first and the last revision to read. A revision is never split, so the result
+    can exceed ``max_bytes`` by one revision. Events at or below the revision ``prev_kv_floor`` do
+    not include the key's previous value. Raises Compacted if the first revision has been compacted.
     """
     first, last = span[0], min(span[1], span[0] + REVISIONS_PER_SCAN - 1)
     prev_kv_floor = max(prev_kv_floor, history.oldest_complete_revision(session, first))
@@ -235,8 +233,7 @@ def read_event_chunk(
 
 # --- bulk reads for watchers that are catching up -------------------------------------------------
 class BulkEventChunk(NamedTuple):
-    """The watch events of consecutive complete revisions, serialized together as WatchResponse
-    fields.
+    """The watch events of consecutive whole revisions, serialized as WatchResponse fields.
 
     The next read starts at ``next_revision``.
     """

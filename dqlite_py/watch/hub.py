@@ -1,9 +1,9 @@
 """The watch hub, which delivers committed changes to all watchers on one member.
 
 The hub reads each new revision from the database once, finds the watchers whose ranges match, and
-queues responses on their streams. If a stream's queue is full, its watcher becomes unsynced and
-later catches up from the database. A slow client therefore delays no other client, and memory does
-not grow with its lag.
+queues responses on their streams. If a stream's queue is full, the hub stops sending new events to
+the affected watcher. That watcher is then *unsynced*, and later catches up from the database. A
+slow client therefore delays no other client, and memory does not grow with its lag.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class WatchLimits:
 class WatchHub:
     """Delivers events to all watch streams of one member.
 
-    ``run`` must be running for events and periodic progress notifications to be sent.
+    Events and periodic progress notifications are sent only while a task executes ``run``.
     """
 
     def __init__(
@@ -145,12 +145,15 @@ class WatchHub:
         send: SendWatchResponses,
         authorize: AuthorizeWatch = allow_all_watches,
     ) -> None:
-        """Serve one client's watch stream, passing serialized WatchResponses to ``send`` in order.
+        """Serve one client's watch stream, and pass its serialized WatchResponses to ``send``.
 
-        ``send`` gets one response or a list, and returns when the transport has accepted them; a
-        slow transport delays only its own stream. ``authorize`` is called before a watcher is
-        created. If it returns a non-empty string, the client gets that as the cancel reason (etcd
-        behaviour). Raises ServerStopped when the hub stops, or the replica's error if a read fails.
+        The callback ``send`` gets the responses in order, singly or as a list. It returns when the
+        transport has accepted them. A slow transport delays only its own stream.
+
+        The callback ``authorize`` is called before a watcher is created. It refuses the watcher by
+        returning a non-empty string, which the client gets as the cancel reason (etcd behaviour).
+
+        Raises ServerStopped when the hub stops. Errors of database reads propagate.
         """
         if self._stopped:
             raise ServerStopped
@@ -173,7 +176,10 @@ class WatchHub:
         self.outbox_limit.limit_bytes = min(limits.stream_max_bytes, max(limits.stream_min_bytes, share))
 
     def pause_for_auth_change(self) -> None:
-        """Stop delivering events after a change of permissions, until watchers are reauthorized."""
+        """Pause the delivery of watch events because users or roles have changed.
+
+        Delivery resumes when ``reauthorize_watchers`` has checked the watchers' permissions again.
+        """
         self._auth_changes += 1
         self._authorized.clear()
 
@@ -216,7 +222,7 @@ class WatchHub:
 
     # --- used by streams --------------------------------------------------------------------------
     def encoded_header(self, revision: int) -> bytes:
-        """Return this member's response header for ``revision`` as a WatchResponse field."""
+        """Return a response header with ``revision``, serialized as a field of a WatchResponse."""
         head, term = self._head, self._replica.term
         if not self._header or head.revision != revision or head.raft_term != term:
             if not head.member_id:
@@ -230,12 +236,14 @@ class WatchHub:
     ) -> EventChunk:
         """Read about ``max_bytes`` of watch events from the revisions ``first`` to ``last``.
 
-        A read of only a few revisions runs on the event loop, so that no new revision is delivered
-        in the meantime. Otherwise a lagging watcher would never catch up under constant writes.
+        A read of only a few revisions runs directly on the event loop, so no new revision can
+        arrive during the read. Without this, a lagging watcher might never catch up under constant
+        writes.
 
-        ``catching_up`` is set for a lagging watcher. Its events omit previous values from below the
-        compact revision, even if their rows still exist. Up-to-date watchers get those values as
-        long as the rows exist, because etcd delivers events before it compacts.
+        ``catching_up`` says that the events are for a lagging watcher. It affects the previous
+        values (``prev_kv``) in events at or below the compact revision. A lagging watcher never
+        gets those values. An up-to-date watcher gets them as long as their rows exist, because etcd
+        delivers events before it compacts.
         """
         machine = self.machine
 

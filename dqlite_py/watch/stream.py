@@ -111,9 +111,10 @@ class WatchOutbox:
             self._mark_full()
 
     def fail(self, error: Exception) -> None:
-        """End the watch stream: make the task that sends its responses raise ``error`` immediately.
+        """End the watch stream with ``error``.
 
-        This works even while that task is blocked on a slow client.
+        The task that sends the stream's responses raises the error immediately, even if it is
+        blocked on a slow client.
         """
         if self._failure is None:
             self._failure = error
@@ -121,14 +122,15 @@ class WatchOutbox:
                 self._sending.cancel()
 
     async def wait_for_capacity(self) -> None:
-        """Wait until the outbox is no longer full."""
+        """Wait until the watch stream's queue of unsent responses is no longer full."""
         await self._capacity.wait()
 
     async def send_loop(self, send: SendWatchResponses, drained: Callable[[], None]) -> None:
-        """Send the queued responses in order until cancelled. This must run in a task of its own.
+        """Send the watch stream's queued responses to the client in order, until cancelled.
 
-        ``drained`` is called whenever a full outbox has capacity again. Raises the error passed to
-        ``fail``.
+        This must run in a task of its own. The callback ``drained`` is called whenever the queue
+        was full and has capacity again. If ``fail`` is called with an error, this method raises
+        that error.
         """
         self._sending = asyncio.current_task()
         loop = asyncio.get_running_loop()
@@ -154,7 +156,11 @@ class WatchOutbox:
         raise self._failure
 
     def _batch(self) -> tuple[int, int]:
-        """Return the number of responses to send together, at least one, and their total size."""
+        """Choose how many queued responses to send in the next write to the client.
+
+        Returns a pair: the number of responses, which is at least one, and their total size in
+        bytes.
+        """
         count = size = 0
         for response in self._queue:
             if count and size + len(response) > SEND_BATCH_BYTES:
@@ -168,8 +174,7 @@ class WatchOutbox:
         self._capacity.clear()
 
     def _reopen_if_drained(self) -> bool:
-        """Let a full response queue accept responses again, if it has drained to about half its
-        limit.
+        """Let a full response queue accept responses again once it is about half empty.
 
         Returns whether the queue was reopened.
         """
@@ -261,8 +266,10 @@ class Watcher:
         return events
 
     def build_responses(self, header: bytes, events: Sequence[bytes]) -> list[bytes]:
-        """Assemble serialized WatchResponses from ``header`` and ``events``, fragmenting if
-        enabled.
+        """Build the serialized WatchResponses that deliver ``events`` to this watcher.
+
+        ``header`` and ``events`` are already serialized. The result is normally one response. If
+        the client enabled fragmentation, a large response is split into several.
         """
         prefix = header + self.encoded_id
         if self.fragment_bytes is None or len(events) < 2:
@@ -288,12 +295,13 @@ def is_empty_range(watch_filter: WatchFilter) -> bool:
 
 
 def fragment_response(prefix: bytes, events: Sequence[bytes], max_bytes: int) -> list[bytes]:
-    """Assemble ``events`` into one response, or into several fragments below ``max_bytes`` each.
+    """Build a serialized WatchResponse from ``events``, split into fragments if it is too large.
 
-    A protobuf message is the concatenation of its fields, so responses are built from parts that
-    are serialized once and shared. ``prefix`` is the header and the watch id. All responses but the
-    last are marked as fragments. An event is never split, so a response with a single event can
-    exceed the limit (etcd behaviour).
+    Each fragment is smaller than ``max_bytes``, unless it has only one event: an event is never
+    split (etcd behaviour). All responses but the last have the ``fragment`` flag set.
+
+    ``prefix`` is the serialized header and watch id. Each response is built by appending serialized
+    events to it, which works because a protobuf message is the concatenation of its fields.
     """
     size = len(prefix) + sum(map(len, events))
     if size < max_bytes or len(events) < 2:
@@ -311,8 +319,7 @@ def fragment_response(prefix: bytes, events: Sequence[bytes], max_bytes: int) ->
 
 
 class WatchHubPort(Protocol):
-    """The interface that a watch stream needs from ``WatchHub``, which distributes events to all
-    streams.
+    """The interface that a watch stream needs from ``WatchHub``, the distributor of watch events.
 
     The methods are documented in full on ``WatchHub``.
     """
@@ -336,9 +343,7 @@ class WatchHubPort(Protocol):
     async def read_bulk_events(
         self, watch_filter: WatchFilter, first: int, last: int, max_bytes: int
     ) -> BulkEventChunk:
-        """Read one chunk of watch events, serialized together as one byte string of WatchResponse
-        fields.
-        """
+        """Read one chunk of watch events, serialized as one byte string of WatchResponse fields."""
 
     def add_synced(self, watcher: Watcher) -> None:
         """Start to deliver new revisions to a watcher that has caught up."""
@@ -350,9 +355,7 @@ class WatchHubPort(Protocol):
         """Queue a stream so that a worker task sends past events to one of its lagging watchers."""
 
     def request_progress(self, stream: WatchStream) -> None:
-        """Handle a client's progress request, once all events up to the current revision are
-        delivered.
-        """
+        """Respond to a client's progress request once all events committed so far are delivered."""
 
 
 class WatchStream:
@@ -479,10 +482,10 @@ class WatchStream:
         self._schedule()
 
     def send_requested_progress(self) -> None:
-        """Respond to a client's progress request, unless a watcher of the stream is still catching
-        up.
+        """Send the progress notification that the client of this watch stream has requested.
 
-        In that case no response is sent (etcd behaviour).
+        Nothing is sent if any watcher of the stream is still catching up on past events (etcd
+        behaviour).
         """
         delivered = self._hub.delivered_revision
         watchers = self._watchers.values()
@@ -491,7 +494,10 @@ class WatchStream:
             self._put(self._hub.encoded_header(delivered) + message.SerializeToString())
 
     def send_periodic_progress(self) -> None:
-        """Send a progress notification to idle, synced watchers that set ``progress_notify``."""
+        """Send a progress notification to each idle watcher that set ``progress_notify``.
+
+        Watchers that are still catching up on past events are skipped.
+        """
         delivered = self._hub.delivered_revision
         for watcher in self._watchers.values():
             if not watcher.progress_notify or not watcher.is_synced:
@@ -502,11 +508,11 @@ class WatchStream:
             watcher.is_idle = True
 
     async def catch_up(self) -> None:
-        """Send one chunk of past events to the lagging watcher of this stream that has waited
-        longest.
+        """Send one chunk of past events to one of this stream's lagging watchers.
 
-        A worker task calls this once each time the stream is scheduled. The stream is scheduled
-        again only afterwards, so calls for one stream never overlap.
+        The watcher that has waited longest is chosen. A worker task calls this method when it takes
+        the stream from its work queue. The stream is queued again only after the call, so calls for
+        one stream never overlap.
         """
         try:
             await self._catch_up_one_watcher()
@@ -553,8 +559,9 @@ class WatchStream:
         """Read the next chunk of past events for a lagging watcher.
 
         Returns the serialized events, their number, and the revision at which the next read starts.
-        A plain range watcher gets all events in one byte string. The events are serialized one by
-        one if the watcher is on a single key, or uses filters, previous values or fragments.
+
+        The events are normally serialized together, as one byte string. They are serialized
+        separately if the watcher is on a single key, or uses filters, previous values or fragments.
         """
         hub, watch_filter, first = self._hub, watcher.watch_filter, watcher.next_revision
         is_special = watch_filter.excluded_types or watch_filter.with_prev_kv or watcher.fragment_bytes is not None

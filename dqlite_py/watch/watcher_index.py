@@ -21,7 +21,10 @@ class WatcherGroup(Generic[W]):
         self.watchers: dict[W, None] = {}  # an ordered set, so that simulations are deterministic
 
     def ends_after(self, key: bytes) -> bool:
-        """Return whether the group's range ends after ``key``. The range's start is not checked."""
+        """Return whether the key range that these watchers watch ends after ``key``.
+
+        The start of the range is not checked.
+        """
         return self.range_end == OPEN_RANGE_END or key < self.range_end
 
 
