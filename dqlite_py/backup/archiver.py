@@ -93,10 +93,10 @@ class LogArchiver:
 
     @property
     def _should_write(self) -> bool:
-        """Return whether this member should upload log entries now.
+        """Return whether this member should upload log entries to the backup destination now.
 
-        The active archiver always does. A standby uploads one segment file, to prove that it could
-        take over.
+        The member that is responsible for archiving always does. Any other member uploads just one
+        file, to prove that it could take over.
         """
         return self._builder is not None and (self._standby.is_active or not self._has_written)
 
@@ -206,8 +206,8 @@ class LogArchiver:
     async def _upload(self, *, is_last: bool) -> None:
         """Upload all applied log entries that are not archived yet.
 
-        If this member is up to date and its time is reliable, the archive also records that nothing
-        else has been committed until now.
+        The upload may also record that no later entry has been committed up to the present time. It
+        does so if this member is up to date and the cluster's clocks are reliable.
         """
         assert self._builder is not None
         is_current, sample = await self._sampler.take_sample(_LAST_SAMPLE_S if is_last else SAMPLE_INTERVAL_S)
@@ -269,11 +269,11 @@ class LogArchiver:
             self._record_archived(batch.period, is_current=False)
 
     async def _store(self, batch: SegmentBatch) -> None:
-        """Write a batch of log entries to the destination as one segment file.
+        """Write a batch of log entries to the backup destination as one file.
 
-        This member's previous segment may have no entries and only record an idle period. If the
-        batch directly continues that period, the new file includes the period, and the previous
-        file is deleted.
+        The previous file of this member may have no entries, and only record a period without
+        writes. If the batch begins where that period ends, the new file covers both periods. The
+        previous file is then deleted.
         """
         destination, idle = self._destination, self._idle
         period = _merged_period(idle, batch)
@@ -295,7 +295,10 @@ class LogArchiver:
                 self._health.retention_error = error.reason
 
     def _record_archived(self, period: TimePeriod | None, *, is_current: bool) -> None:
-        """Record the local time up to which the archive is complete."""
+        """Update the backup status with the time up to which all changes are archived.
+
+        The time is that of this machine's clock.
+        """
         reading = self._replica.cluster_time()
         if is_current or not reading.is_reliable:
             self._health.archived_unix_s = self._clock.wall_s()

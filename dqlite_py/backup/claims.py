@@ -50,12 +50,12 @@ class UploadClaim:
         self._first_seen_s: dict[tuple[str, int], float] = {}  # of the claims in the last listing
 
     async def try_acquire(self, inventory: BackupInventory) -> bool:
-        """Take one step towards the exclusive right to upload a snapshot, and return whether this
-        member has it now.
+        """Work towards the exclusive right to upload a snapshot; return whether it is now held.
 
-        ``inventory`` is a fresh listing of the destination. Depending on the other members' claim
-        files in it, this member writes or withdraws its own. After False, list the destination
-        again and retry.
+        A member claims that right by writing a claim file to the backup destination. ``inventory``
+        is a fresh listing of the destination. Depending on the other members' claims in the
+        listing, this member writes or withdraws its own. The first call always returns False. After
+        False, list the destination again and retry.
         """
         rivals = await self._rivals(inventory)
         if rivals and (not self._size_bytes or min(rivals) < self._name):

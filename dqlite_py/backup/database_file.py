@@ -143,7 +143,8 @@ def _apply(connection: apsw.Connection, sql: str, is_cancelled: Callable[[], boo
         statements.run(sql, consume=_discard)
         touched = statements.table_access()
     finally:
-        Authorizer.for_connection(connection).sql = ""  # only the garbage collector frees a guard
+        # Only the garbage collector frees an Authorizer.
+        Authorizer.for_connection(connection).sql = ""
     if touched.is_savepoint or "sqlite_master" in touched.object_names:
         _load_schema(connection)
 

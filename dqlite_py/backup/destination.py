@@ -34,11 +34,10 @@ class BackupDestination:
         self.health.snapshot_size_bytes = newest.file.size_bytes if newest else 0
 
     async def mark_forked(self, cluster_id: int) -> SnapshotRefused:
-        """Write a marker file that says that the backups here hold changes that the cluster's log
-        lacks.
+        """Write a marker file to record that the cluster has diverged from its backups.
 
-        This happens when a data directory is replaced by an older copy. Returns the error to
-        report.
+        The backups then hold changes that the cluster's log lacks. This happens when a data
+        directory is replaced by an older copy. Returns the error to report.
         """
         path = os.path.join(self.location, fork_marker_name(cluster_id))
         await run_in_backup_thread(lambda _: storage.store_bytes(path, []))

@@ -241,10 +241,10 @@ def require_identities(identities: AgeIdentities, what: str) -> None:
 
 
 class _Pipe:
-    """The reader and the writer that pyrage calls.
+    """A file-like adapter through which the encryption library pyrage reads and writes.
 
-    pyrage converts exceptions of its callbacks to text, and ignores a failure of the last write.
-    The pipe therefore records the first exception and raises it when pyrage returns.
+    pyrage converts exceptions of the adapter to text, and ignores a failure of the last write. The
+    adapter therefore records the first exception, and raises it when pyrage returns.
     """
 
     def __init__(self, chunks: Iterable[bytes], write: WriteFunction) -> None:

@@ -1,7 +1,8 @@
-"""The contents of a destination: its timelines, and the windows that each can be restored to.
+"""The inventory of a backup directory or bucket, and the times that it can restore.
 
-A timeline is the history of one cluster id. A reset or a restore begins a new one, and indexes
-and revisions of different timelines are unrelated. Nothing here needs a private key.
+Backups are grouped into timelines. A timeline is the history of one cluster id. A reset or a
+restore begins a new timeline. Log indexes and revisions of different timelines are unrelated.
+Nothing here needs a private key.
 """
 
 from __future__ import annotations
@@ -39,10 +40,11 @@ class ListedSnapshot(NamedTuple):
         return self.origin.has_reliable_time and not self.origin.stale
 
     def recency_key(self, now_s: float) -> tuple[int, int, bool, float]:
-        """Return a key that sorts newer snapshots last.
+        """Return a sort key that orders snapshots from the oldest to the newest.
 
-        Term and index order snapshots without any clock. If two have the same index, one with a
-        time in the future came from a wrong clock and counts as the older.
+        The Raft term and log index decide first, because they need no clock. If both are equal, the
+        timestamp decides. A timestamp after ``now_s`` came from a wrong clock, so that snapshot
+        counts as the older one.
         """
         origin = self.origin
         return origin.term, origin.index, origin.unix_time_s <= now_s, origin.unix_time_s
@@ -81,7 +83,10 @@ class SegmentChain:
 
 
 class RecoveryWindow(NamedTuple):
-    """A period in which every moment is recoverable; a snapshot alone gives a single moment."""
+    """A time period within which the backups can restore the cluster to any moment.
+
+    A snapshot without archived changes gives a period of a single moment.
+    """
 
     period: TimePeriod
     first_index: int
@@ -116,9 +121,11 @@ class Timeline:
         return max(ends + [snapshot.origin.index for snapshot in self.snapshots], default=0)
 
     def has_two_histories(self) -> bool:
-        """Return whether the files hold two histories, as after a data directory was rolled back.
+        """Return whether this cluster's backups come from two conflicting Raft logs.
 
-        Within one history, a higher term never has a lower index.
+        This happens when a data directory is replaced by an older copy. It is detected when one
+        backup has a higher term but a lower log index than another, which is impossible within one
+        log.
         """
         ends = [(snapshot.origin.index, snapshot.origin.term) for snapshot in self.snapshots]
         ends += [(segment.last_index, segment.last_term) for segment in self.segments if segment.last_term]
@@ -127,8 +134,8 @@ class Timeline:
     def out_of_order_snapshot(self) -> ListedSnapshot | None:
         """Return a snapshot whose timestamp contradicts its log index, or None.
 
-        Such a snapshot is dated later than the backup files with the highest log index, although
-        its own index is lower.
+        Such a snapshot is the newest backup by its timestamp, although another backup has a higher
+        log index.
         """
         last = self.last_index
         # Archived changes that continue a snapshot prove that it is of the same history.
@@ -140,7 +147,7 @@ class Timeline:
         return next((snapshot for snapshot in dated if snapshot.origin.unix_time_s > limit_s), None)
 
     def lifetime(self) -> TimePeriod:
-        """Return the period in which the files show that the cluster was running."""
+        """Return the period from the earliest to the latest time in this cluster's backups."""
         times = [moment for segment in self.segments for moment in segment.period or ()]
         times += [segment_end_ms(segment) for segment in self.segments if not segment.has_commit_times]
         times += [to_ms(s.origin.unix_time_s) for s in self.snapshots if s.has_trusted_time]
@@ -163,8 +170,10 @@ class Timeline:
         return chains
 
     def lacks_base_snapshot(self) -> bool:
-        """Return whether the newest archived log entries have no snapshot that they can be replayed
-        on.
+        """Return whether a new snapshot is needed to make the newest archived entries usable.
+
+        A restore replays archived log entries on top of a snapshot. That requires a snapshot from
+        which the entries continue without a gap.
         """
         chains = self.segment_chains()
         first = chains[-1].first_index if chains else 0
@@ -308,7 +317,10 @@ class BackupLister:
         self._cache: dict[tuple[str, int], ArchiveSegment | ListedSnapshot] = {}
 
     def list(self) -> BackupInventory:
-        """Return the current contents. Blocks; raises SnapshotRefused if listing fails."""
+        """List the backups that are now in the directory or bucket.
+
+        Blocks. Raises SnapshotRefused if the listing fails.
+        """
         cache: dict[tuple[str, int], ArchiveSegment | ListedSnapshot] = {}
         unreadable, other_files = [], []
         for file in storage.list_files(self._location):

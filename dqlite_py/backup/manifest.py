@@ -42,7 +42,7 @@ class SnapshotOrigin:
 
     @property
     def first_replay_index(self) -> int:
-        """The first log entry that is needed to replay changes on top of this snapshot."""
+        """The index of the first log entry that is needed to replay changes on this snapshot."""
         return self.open_transaction_index or self.index + 1
 
 

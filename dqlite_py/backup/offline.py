@@ -138,11 +138,13 @@ def _locked(data_dir: str) -> Iterator[None]:
 
 
 def _prepare(datadir: DataDir, original: str, product: str, written_s: float) -> SnapshotOrigin:
-    """Prepare a copied data directory so that a replica can run on it without appending to the log.
+    """Prepare a copy of a data directory for taking an offline snapshot.
 
-    The copy gets an id that is not a member's, so it never campaigns. Returns the origin (cluster,
-    log position and time) for the snapshot. Its ``index`` is the commit index that the replica must
-    apply.
+    A replica will run on the copy, and must not append to the log. The copy therefore gets a member
+    id that is not in the cluster, so it never starts an election.
+
+    Returns the cluster id, log position and time to record in the snapshot. The result's ``index``
+    is the commit index, up to which the replica must apply the log.
     """
     disk, record = OsDisk(), rollback.load_record(datadir)
     if record is not None and not record.is_done:

@@ -65,7 +65,7 @@ class LogReplayer:
         )
 
     def revision_after(self, change: ArchivedEntry) -> int:
-        """Return the etcd revision that the state would have after the change."""
+        """Return the etcd revision that applying the log entry ``change`` would produce."""
         if (
             change.log_index <= self._base.index
             or entries.database_id_of(change.data or b"") != self._etcd_creation_index
@@ -76,10 +76,10 @@ class LogReplayer:
         return decode_kv_metadata(content.metadata).revision if content.metadata else self.revision
 
     def apply(self, change: ArchivedEntry) -> None:
-        """Apply one entry, with the same effect that it had on a member.
+        """Apply one archived log entry to the database files that are being restored.
 
-        The first entry must be the snapshot's ``first_replay_index``. Raises SnapshotRefused if an
-        entry does not fit the state, which is then unusable.
+        The first entry must have the index ``first_replay_index`` of the snapshot. Raises
+        SnapshotRefused if an entry does not fit the files, which are then unusable.
         """
         is_new = change.log_index > self._base.index
         if is_new and change.term < self._position[1]:

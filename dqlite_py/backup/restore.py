@@ -1,8 +1,9 @@
 """Restore of a snapshot into the data directory of a new cluster's first member.
 
-A new member's identity is stored last, and a directory without an identity counts as empty. The
-databases are therefore staged in a subdirectory until the identity exists, and then one rename
-installs them. After a crash at any point, the next start finds a complete member or none.
+A data directory counts as empty until it has an identity file (the cluster and member ids), which
+is written last. The databases are first unpacked into a temporary subdirectory. Once the identity
+file exists, one rename installs them. After a crash at any point, the next start finds either a
+complete member or an empty directory.
 """
 
 from __future__ import annotations
@@ -55,15 +56,16 @@ _HAS_KUBERNETES_KEYS: Final = """SELECT 1 FROM revisions
 
 @dataclass(frozen=True, slots=True)
 class RevisionBump:
-    """The change to etcd's revision during a restore, as in ``etcdutl snapshot restore``.
+    """The options that raise etcd's revision in a restore, as in ``etcdutl snapshot restore``.
 
     Watchers of the old cluster may have seen revisions that the snapshot lacks. ``amount`` is added
-    to the current revision, and all earlier history is marked compacted, so that watchers list
-    again instead of missing changes.
+    to the current revision, and all earlier history is marked compacted. Watchers then list their
+    keys again instead of missing changes.
 
-    A rollback sets ``replaced_revision`` to the revision of the data that it replaces. Kubernetes
-    reconnects to such a cluster with its caches intact, so its keyspace is bumped past that
-    revision by default.
+    ``replaced_revision`` is set when the snapshot overwrites an existing member's data (a
+    rollback). It is the revision of the overwritten data. Kubernetes would reconnect with its
+    caches intact. If the snapshot has Kubernetes keys, the revision is therefore raised above
+    ``replaced_revision`` by default.
     """
 
     amount: int = 0
@@ -82,7 +84,10 @@ NO_REVISION_BUMP: Final = RevisionBump()
 
 @dataclass(frozen=True, slots=True)
 class RestoreSource:
-    """A snapshot file, or a point in a backup directory or bucket."""
+    """The backup to restore from: a snapshot file, or a backup directory or bucket.
+
+    For a directory or bucket, ``target`` selects the time or revision to restore.
+    """
 
     path: str
     target: RecoveryTarget | None = None  # None: the newest state that is not damaged
@@ -136,8 +141,8 @@ def stage_backup(
 ) -> StagedDatabases:
     """Unpack and verify a backup in a data directory that has no member yet.
 
-    Blocks, and calls ``tick`` for each megabyte. On failure, removes its files and raises
-    SnapshotRefused.
+    Blocks, and calls the progress callback ``tick`` for each megabyte. On failure, removes its
+    files and raises SnapshotRefused.
     """
     with source.open_snapshot(datadir.path, tick) as archive:
         return stage_snapshot(datadir, disk, archive, revisions, tick)

@@ -1,7 +1,7 @@
 """Retention: finding and deleting expired backups.
 
-Retention works within one timeline. It never deletes the newest good snapshot of a timeline, nor a
-file that it cannot identify as a backup.
+The backups of each cluster id are treated separately. A cluster's newest good snapshot is never
+deleted. Neither is a file that cannot be identified as a backup.
 """
 
 from __future__ import annotations
@@ -35,12 +35,16 @@ class RetentionPolicy:
 def expired_snapshots(
     snapshots: Iterable[ListedSnapshot], policy: RetentionPolicy, now_s: float
 ) -> list[ListedSnapshot]:
-    """Return those of ``snapshots`` that exceed the retention policy's limit on count or age.
+    """Return the snapshots that exceed the retention policy's limit on count or age.
 
-    The snapshots must belong to one cluster and one series (such as the scheduled ones). Two kinds
-    are counted separately, so that they never displace a regular snapshot: stale ones, which may
-    lack acknowledged writes, and those saved automatically as a starting point for archived
-    changes. Both kinds expire once enough regular snapshots are newer.
+    All of ``snapshots`` must belong to one cluster and one group, such as the scheduled snapshots.
+
+    Two special kinds of snapshot never displace a regular one, because each kind has its own count:
+
+    - Stale snapshots, which may lack acknowledged writes.
+    - Snapshots that were saved automatically as a starting point for replaying archived changes.
+
+    Both kinds also expire once ``max_count`` regular snapshots are newer.
     """
     counts: Counter[str] = Counter()
     to_delete, previous = [], None
@@ -143,13 +147,15 @@ def prune_destination(
     on_deleted: Callable[[str], None],
     warn: Callable[[str], None],
 ) -> None:
-    """Delete the expired snapshots in a destination, and the archived changes that precede all
-    remaining snapshots.
+    """Delete the expired backups in a directory or bucket.
 
-    The policy applies separately to each cluster and each series (snapshots with the same name and
-    member). Only series that begin with ``prefix`` are considered. Before a series loses a
-    snapshot, its newest one is read completely; a damaged one does not count. Blocks; raises
-    SnapshotRefused.
+    Snapshots are deleted first, and then the archived changes that are older than all remaining
+    snapshots. The retention policy applies separately to each cluster and each group of snapshots.
+    Scheduled snapshots form one group; the others are grouped by name and member. Only snapshots
+    whose names begin with ``prefix`` are considered.
+
+    The newest snapshot of a group is verified before any older one is deleted. A damaged snapshot
+    is neither counted nor deleted. Blocks; raises SnapshotRefused.
     """
     for _, error in inventory.unreadable:
         if storage.is_io_failure(error):

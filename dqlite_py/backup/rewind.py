@@ -1,4 +1,7 @@
-"""Point-in-time recovery: builds the state at a target from a snapshot and archived changes."""
+"""Point-in-time recovery: rebuilding the cluster's data as of a given time or revision.
+
+Archived log entries are replayed on top of a snapshot.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +31,14 @@ def write_snapshot_at(
     tick: Tick = snapshot_file.ignore_progress,
     accepts_older: bool = False,
 ) -> SnapshotManifest:
-    """Rebuild the cluster's state at a recovery target from the backups in ``location``, and save
-    it as the snapshot ``path``.
+    """Rebuild the cluster's data as of ``target``, and save it as the snapshot file ``path``.
 
-    With ``accepts_older``, a target without time and revision means the newest state that is not
-    damaged. ``warn`` is called for each skipped file. Blocks. Raises SnapshotRefused, which names
-    the nearest recoverable points; nothing has been written then.
+    The data comes from the backups in ``location``. A ``target`` without a time or revision means
+    the newest state. If that state is damaged and ``accepts_older`` is set, the newest undamaged
+    state is used instead. ``warn`` is called for each backup file that is skipped.
+
+    Blocks. On failure, writes nothing and raises SnapshotRefused, which names the nearest
+    recoverable points.
     """
     inventory = BackupLister(location, identities).list()
     reader = TimelineReader(location, choose_timeline(inventory, target), identities, warn)
@@ -65,10 +70,10 @@ def write_snapshot_at(
 def _require_known_end(
     inventory: BackupInventory, timeline: Timeline, target: RecoveryTarget, is_lenient: bool
 ) -> None:
-    """Raise SnapshotRefused if the highest log index in a cluster's backups may not be its newest
-    state.
+    """Raise SnapshotRefused if it is unclear which of a cluster's backups is the newest.
 
-    That is the case if the backups contradict each other, or if a newer snapshot is unreadable.
+    That is the case if the backups contradict each other, or if an unreadable snapshot may be newer
+    than all readable backups.
     """
     if inventory.is_forked(timeline.cluster_id):
         raise SnapshotRefused(
@@ -102,10 +107,12 @@ def open_at_target(
     tick: Tick,
     warn: Callable[[str], None],
 ) -> Iterator[SnapshotFileReader]:
-    """Open a snapshot file, or the state that a backup directory or bucket has for the target.
+    """Yield the data to restore from ``path`` as an open snapshot.
 
-    Without a time or revision, that is the newest state that is not damaged. Temporary files go
-    into ``scratch_parent``, or else the system's directory. Blocks; raises SnapshotRefused.
+    If ``path`` is a snapshot file, it is opened directly. If it is a backup directory or bucket, a
+    temporary snapshot is built for the time or revision in ``target``. The default target is the
+    newest undamaged state. Temporary files go into ``scratch_parent``, by default into the system's
+    temporary directory. Blocks; raises SnapshotRefused.
     """
     if not _is_destination(path):
         if target != RecoveryTarget():

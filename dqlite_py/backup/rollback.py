@@ -73,7 +73,10 @@ def work_path(datadir: DataDir) -> str:
 
 @contextmanager
 def rollback_workspace(datadir: DataDir, disk: Disk) -> Iterator[str]:
-    """Create the work directory of a rollback, and call ``finish_rollback`` on every exit."""
+    """Create and yield the temporary directory for replacing a member's data with a snapshot.
+
+    On every exit, the replacement is completed if it was committed, and is discarded otherwise.
+    """
     try:
         with _disk_errors(work_path(datadir)):
             disk.mkdir(work_path(datadir))
@@ -125,9 +128,11 @@ def commit_rollback(datadir: DataDir, record: RollbackRecord) -> None:
 
 
 def finish_rollback(datadir: DataDir, disk: Disk) -> RollbackRecord | None:
-    """Complete a committed rollback, or discard an uncommitted one; return the record, if any.
+    """Complete or discard a pending rollback, which replaces a member's data with a snapshot.
 
-    Call it before anything else reads the directory. Blocks; raises DiskFailed and CorruptFile.
+    A rollback that ``commit_rollback`` has recorded is completed, and its record is returned.
+    Otherwise the temporary files are deleted, and None is returned. Call this before anything else
+    reads the data directory. Blocks; raises DiskFailed and CorruptFile.
     """
     if datadir.identity is None:
         return None
@@ -145,7 +150,10 @@ def finish_rollback(datadir: DataDir, disk: Disk) -> RollbackRecord | None:
 
 
 def load_record(datadir: DataDir) -> RollbackRecord | None:
-    """Return the rollback that was committed since the last start, if any. Raises CorruptFile."""
+    """Return the record of a rollback to a snapshot, if one happened since the last start.
+
+    Returns None otherwise. Raises CorruptFile.
+    """
     fields = datadir.load_state_file(ROLLBACK_FILE)
     if fields is None:
         return None
@@ -158,7 +166,7 @@ def load_record(datadir: DataDir) -> RollbackRecord | None:
 
 
 def delete_record(datadir: DataDir) -> None:
-    """Delete the record of a finished rollback, because the member is about to take writes."""
+    """Delete the record of a finished rollback to a snapshot, before the member accepts writes."""
     datadir.remove_state_file(ROLLBACK_FILE)
 
 
@@ -176,8 +184,8 @@ def _store(datadir: DataDir, record: RollbackRecord) -> None:
 def _exchange(disk: Disk, data_dir: str, work: str, aside: str) -> None:
     """Move the old log and databases out of the data directory, and the restored ones in.
 
-    This can be repeated after a crash: whatever is still in the work directory's ``new`` has not
-    been moved yet.
+    The call can be repeated after a crash, because it moves only the restored files that are still
+    in the temporary directory ``work``.
     """
     for name in (*_DIRECTORIES, *_REPLACED_FILES):
         if not disk.exists(f"{work}/new/{name}"):

@@ -1,4 +1,4 @@
-"""Periodic samples of the applied index, from which archivers derive commit times."""
+"""Periodic samples of the applied log index, used to estimate the commit times of entries."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class CommitSampler:
             await asyncio.sleep(SAMPLE_INTERVAL_S)
 
     async def take_sample(self, timeout_s: float) -> tuple[bool, CommitSample | None]:
-        """Wait for a read barrier, and record which log index was applied at that time.
+        """Wait for a linearizable read barrier, then record the applied log index and the time.
 
         Returns a pair: whether the barrier succeeded, and the recorded sample. The sample is None
         if the barrier failed or was slow, or if the cluster's clocks are unreliable.

@@ -61,10 +61,13 @@ def database_sources(copy: ClusterCopy) -> list[DatabaseSource]:
 
 
 class SnapshotSaver:
-    """Takes snapshots of a replica. Event loop only; threads do the work.
+    """Takes snapshots of a running replica.
 
-    A snapshot has every write that was acknowledged before it was requested, unless it is marked
-    stale: then the member could not confirm the leader, and the snapshot has its local state.
+    Call its methods only on the event loop; they do the blocking work in threads.
+
+    A snapshot contains every write that was acknowledged before the snapshot was requested. The
+    exception is a member that cannot confirm that it is up to date. That member saves its local
+    state, and marks the snapshot as stale.
     """
 
     def __init__(self, replica: Replica, product: str) -> None:
@@ -79,7 +82,10 @@ class SnapshotSaver:
         self._saving = asyncio.Lock()
 
     async def confirm_up_to_date(self) -> bool:
-        """Wait until every acknowledged write is applied here; False if there is no quorum."""
+        """Wait until this member has applied every acknowledged write, and return True.
+
+        Returns False if no quorum confirms that.
+        """
         try:
             await self._replica.read_barrier()
         except (OutcomeUnknown, RequestRefused):

@@ -46,7 +46,10 @@ def next_due_time_s(schedule: str, now_s: float) -> float:
 
 @dataclass(eq=False)
 class SnapshotScheduler:
-    """Saves snapshots to one destination, unless another member has, and applies retention."""
+    """Saves automatic snapshots to one backup directory or bucket, and deletes expired ones.
+
+    It skips a snapshot that another member has already saved there.
+    """
 
     _destination: BackupDestination
     _replica: Replica
@@ -90,11 +93,11 @@ class SnapshotScheduler:
         log.error("no snapshot saved", extra={"folder": self._destination.location, "reason": reason})
 
     async def _wait(self, retry_at_s: float | None) -> None:
-        """Sleep until the next scheduled snapshot is due, or until there is an earlier reason to
-        wake up.
+        """Sleep until it is time for the next attempt to save a snapshot.
 
-        If ``retry_at_s`` is set, that reason is the time of the retry. Otherwise it is the log
-        archiver's request for a snapshot to replay changes on.
+        The sleep ends at the latest when the next scheduled snapshot is due. After a failure, it
+        also ends at the retry time ``retry_at_s``. If ``retry_at_s`` is None, it also ends when the
+        log archiver requests a snapshot.
         """
         wanted = self._destination.base_snapshot_needed if retry_at_s is None else asyncio.Event()
         while (now_s := self._now_s()) < self._next_s:

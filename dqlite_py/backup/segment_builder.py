@@ -25,9 +25,10 @@ _MAX_SAMPLES: Final = 8192
 
 
 class CommitSample(NamedTuple):
-    """An observation of when a log index was the newest committed one.
+    """An observation that a log index was the newest committed one at a certain time.
 
-    It has the applied index after a read barrier, and the times just before and after that barrier.
+    A member waits for a linearizable read barrier and then notes its applied index. It also notes
+    the time just before and just after the barrier.
     """
 
     applied_index: int
@@ -87,19 +88,20 @@ class CommitSamples:
 
 
 class SegmentBuilder:
-    """Groups consecutive log entries into batches, each of which becomes one segment file of the
-    archive.
+    """Groups consecutive log entries into batches for upload to the backup archive.
 
-    A batch covers at most one time period: the times to which its entries allow a restore.
-    Consecutive batches cover adjoining periods, unless the clock jumped or the time of an entry is
-    unknown. No batch covers the time in between, so a restore to that time is refused.
+    Each batch becomes one file (a segment). A batch also records the time period within which its
+    entries allow point-in-time recovery. Normally each period begins where the previous one ends. A
+    gap remains if the clock jumped or if an entry's commit time is unknown. A restore to a time in
+    such a gap is refused.
     """
 
     def __init__(self, samples: CommitSamples, last: int, term: int, until_ms: int | None, crc: int = 0) -> None:
-        """Start building batches with the log entry after index ``last``.
+        """Create a builder whose first log entry will have the index ``last + 1``.
 
-        ``term`` and ``crc`` describe the entry at ``last``. ``until_ms`` is the time up to which
-        the archive is already complete, or None.
+        ``term`` and ``crc`` are the term and checksum of the entry at ``last``. ``until_ms`` is the
+        time up to which the archive is already complete, or None if that is unknown. The first
+        batch covers the time from ``until_ms`` on.
         """
         self._crc = crc
         self._samples = samples
@@ -115,9 +117,7 @@ class SegmentBuilder:
 
     @property
     def last_stored_index(self) -> int:
-        """The index of the last log entry that precedes all entries still waiting in this builder
-        to be uploaded.
-        """
+        """The log index up to which this builder has nothing left to upload."""
         return (self.finished_batches[0].first_index if self.finished_batches else self._first) - 1
 
     def add(self, entry: Entry) -> None:
@@ -134,10 +134,10 @@ class SegmentBuilder:
             self.finish_batch()
 
     def extend_period(self, sample: CommitSample) -> None:
-        """Extend the time period of the current batch, because ``sample`` shows that no further
-        entry was committed.
+        """Record that the cluster was idle from the last added log entry until ``sample``.
 
-        The sample's applied index must be that of the last entry added.
+        This extends the time period that the current batch of entries can restore. The sample's
+        applied index must be that of the last entry added.
         """
         assert sample.applied_index == self.last_index
         self._advance(sample.still_newest_at_s, self._is_stepped(sample.clock_steps))

@@ -98,8 +98,8 @@ class SnapshotSummary:
 class _Encrypted(KeyRequired):
     """The error for an encrypted snapshot that was opened without a private key.
 
-    It carries the file's size and the digest of its first bytes, which show whether a plaintext
-    metadata file (a sidecar) belongs to this snapshot.
+    The error carries the snapshot's size and a digest of its first bytes. The caller uses them to
+    check that the plaintext metadata file next to the snapshot really describes this snapshot.
     """
 
     size_bytes: int
@@ -167,11 +167,12 @@ def write_snapshot(
 def store_chunks(
     path: str, source_chunks: Iterable[bytes], tick: Tick = ignore_progress, recipients: AgeRecipients = NO_RECIPIENTS
 ) -> SnapshotManifest:
-    """Store the output of ``snapshot_chunks`` at ``path``, encrypted if there are ``recipients``.
+    """Write the byte stream of a snapshot to ``path``, and return the snapshot's manifest.
 
-    The stream is verified against its manifest, and a local file is read back, before it replaces
-    what was at ``path``. ``tick`` is called many times a second; if it raises, nothing has been
-    written. Raises SnapshotRefused.
+    The file is encrypted if there are ``recipients``. It replaces ``path`` only after verification:
+    the stream is checked against its manifest, and a local file is also read back. ``tick`` is a
+    progress callback that is called many times a second. If it raises, nothing is written. Raises
+    SnapshotRefused.
     """
     stream, stored = (ZipStreamVerifier(DATABASE_HEADER_BYTES, MANIFEST_NAME, _MANIFEST_BYTES_MAX), _StoredDigest())
 

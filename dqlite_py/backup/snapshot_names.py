@@ -1,4 +1,4 @@
-"""The names of snapshot files in a destination."""
+"""The names of snapshot files in a backup directory or bucket."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _NAME: Final = re.compile(r"(?P<series>.+)-(?P<time>[0-9]{1,11})\.zip(?:\.age)?"
 
 @dataclass(frozen=True, slots=True)
 class SnapshotName:
-    """A file in a destination, with the fields that are encoded in its snapshot name."""
+    """The path and size of a snapshot file, and the fields parsed from its file name."""
 
     path: str
     series: str  # its purpose and the member that saved it

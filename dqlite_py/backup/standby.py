@@ -1,8 +1,8 @@
-"""The choice of which member archives changes to a shared destination. No I/O.
+"""The choice of which member archives log entries to a shared backup destination. No I/O.
 
-There is no election and no lock. A member stands by while it sees another member's segments arrive,
-and takes over when they stop. If two members write, the one with the higher name yields. A wrong
-decision costs a redundant segment or a late one, never a wrong one.
+There is no election and no lock. A member stands by while new files of another member keep
+appearing, and takes over when they stop. If two members both write, the one whose name sorts later
+stops. A wrong decision causes a redundant or late file, but never wrong content.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ class ArchiverStandby:
         self.is_active = True
 
     def update_role(self, progress: Mapping[str, object], position: int | None, applied: int, now_s: float) -> bool:
-        """Decide whether this member archives or stands by, and set ``is_active`` accordingly.
+        """Decide whether this member archives log entries or leaves that to another member.
 
-        Returns whether this member can stand by because another one has archived more since the
-        last call. ``progress`` identifies the newest segment file of each member in the
-        destination. ``position`` is the log index after which this member would continue the
-        archive; None if its log does not reach back that far.
+        Sets ``is_active`` accordingly. Returns True if this member stands by because another member
+        has uploaded more since the last call.
+
+        ``progress`` identifies each member's newest file in the backup destination. ``position`` is
+        the log index at which the archive ends, or None if this member's log cannot continue from
+        there. Another member is relied on only if ``position`` keeps up with ``applied``, this
+        member's applied index.
         """
         writers = [
             node for node, newest in progress.items() if node != self._node and newest != self._progress.get(node)

@@ -51,7 +51,7 @@ class FileMissing(SnapshotRefused):
 
 
 class _BeingWritten(SnapshotRefused):
-    """Another writer holds the lock of the file."""
+    """The backup file cannot be written now, because another writer holds its lock."""
 
 
 def is_io_failure(error: SnapshotRefused) -> bool:
@@ -136,12 +136,15 @@ def list_files(location: str) -> list[tuple[str, int]]:
 
 
 def remove_unfinished(location: str, is_own: Callable[[str], bool]) -> list[str]:
-    """Remove what interrupted writers left in a destination; return the affected final names.
+    """Delete the leftovers of interrupted writes from a backup directory or bucket.
 
-    Leftovers are temporary files, multipart uploads, and sidecars without a snapshot. ``is_own``
-    receives the name that a file would have had; a sidecar counts as its snapshot. In a directory,
-    files whose writer is still running are skipped. A bucket has no locks, so ``is_own`` must not
-    accept a name that is being uploaded.
+    Returns the names that the finished files would have had. Leftovers are temporary files,
+    multipart uploads, and metadata files whose snapshot is missing.
+
+    ``is_own`` selects the leftovers to delete. It receives the name of the finished file; for a
+    metadata file, the name of its snapshot. In a directory, a file is skipped if its writer is
+    still running. A bucket has no locks, so ``is_own`` must not accept a name that is being
+    uploaded.
     """
     names = {name for name, _ in list_files(location)}
     leftovers = [
@@ -337,7 +340,10 @@ def create_private_file(path: str) -> IO[bytes]:
 
 @contextmanager
 def _locked(path: str) -> Iterator[bool]:
-    """Exclude other writers of ``path``. Yield False if the file system has no locks."""
+    """Hold a file lock that excludes other writers of ``path``.
+
+    Yields True, or False if the file system does not support locks.
+    """
     lock_path = path + _LOCK_SUFFIX
     with ExitStack() as stack:
         descriptor = os.open(lock_path, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, FILE_MODE)

@@ -86,22 +86,22 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
 
 
 def _supersedes(newest: Timeline, others: Sequence[Timeline]) -> bool:
-    """Return whether the cluster ``newest`` replaced all ``others``: a reset or restore created it
-    after they ended.
+    """Return whether the cluster ``newest`` is the successor of all the clusters ``others``.
 
-    A cluster that no reset or restore created never counts. It may be the empty cluster that a
-    server founded after it lost its disk, which must not hide the real data.
+    A successor was created by a reset or restore, after the other clusters had ended. A cluster
+    that started from scratch is never a successor. A server may have created it after losing its
+    disk, and its empty backups must not hide the real data.
     """
     began_ms = newest.lifetime().from_ms + to_ms(COMMIT_TIME_PRECISION_S)
     return bool(newest.parent_and_branch_index[0]) and all(one.lifetime().until_ms <= began_ms for one in others)
 
 
 def _may_differ_at(timeline: Timeline, timelines: Sequence[Timeline], revision: int) -> bool:
-    """Return whether the older cluster ``timeline`` may have its own, different state at an etcd
-    revision.
+    """Return whether a restore to the etcd ``revision`` could also mean an older cluster.
 
-    That is possible if its backups can reach ``revision``, and include log entries that no
-    successor cluster inherited.
+    ``timeline`` has the backups of that older cluster. The result is True if those backups can
+    reach ``revision``, and also hold log entries that no later cluster inherited through a reset or
+    restore.
     """
     branches = [
         one.parent_and_branch_index[1] for one in timelines if one.parent_and_branch_index[0] == timeline.cluster_id
@@ -125,7 +125,11 @@ def _format_timelines(timelines: Iterable[Timeline]) -> str:
 def unrecoverable_time_error(
     location: str, timelines: Iterable[Timeline], unix_s: float | None, why: str
 ) -> SnapshotRefused:
-    """Return the error for an unrecoverable time or latest state, with the nearest alternatives."""
+    """Return the error for a time that the backups cannot restore.
+
+    The message names the nearest times that can be restored. A ``unix_s`` of None means that the
+    latest state was requested.
+    """
     windows = [window for timeline in timelines for window in timeline.recovery_windows()]
     nearest = []
     before = [w for w in windows if unix_s is None or w.period.until_ms <= to_ms(unix_s)]
@@ -154,8 +158,9 @@ def _point(window: RecoveryWindow, unix_ms: int) -> str:
 
 # --- the index ------------------------------------------------------------------------------------
 class _Cut(NamedTuple):
-    """The last log index that was committed at a given time, according to one archived segment
-    file.
+    """The last log index that had been committed at the time to restore to.
+
+    It is derived from one file of archived log entries, ``segment``.
     """
 
     last: int
@@ -204,10 +209,10 @@ def _cut(reader: TimelineReader, segment: ArchiveSegment, unix_s: float) -> _Cut
 
 
 def _contradicts(earlier: _Cut, later: _Cut) -> bool:
-    """Return whether two archived segment files disagree about when a log entry was committed.
+    """Return whether two files of archived log entries disagree about a commit time.
 
-    They do if ``later`` dates an entry well before a time at which, according to ``earlier``, that
-    entry was still uncommitted.
+    The file ``earlier`` shows that some entry was still uncommitted at a certain time. The files
+    disagree if ``later`` says that the same entry was committed well before that time.
     """
     end = earlier.segment.last_index
     if later.last <= end:
@@ -229,12 +234,12 @@ def _snapshot_of(timeline: Timeline, unix_s: float) -> int | None:
 
 
 def _index_by_archive_times(reader: TimelineReader, unix_s: float) -> int | None:
-    """Return the log index to restore for a time, from segment files of format 1, which have no
-    commit times.
+    """Return the log index to restore for a time, using archive files of the old format 1.
 
-    The result is the last entry that any member had archived by that time. A member that was
-    offline archived its backlog late, so the earliest record of an entry counts. Returns None
-    unless the archive reaches up to that time.
+    Those files record when each entry was archived, but not when it was committed. The result is
+    the last entry that any member had archived by ``unix_s``. If several members archived an entry,
+    the earliest time counts, because a member may have been offline. Returns None if the archive
+    ends before ``unix_s``.
     """
     old = [segment for segment in reader.timeline.segments if not segment.has_commit_times]
     known = [segment.last_index for segment in old if segment.written_unix_s <= unix_s]

@@ -20,10 +20,10 @@ log = logging.getLogger(__name__)
 async def run_in_backup_thread(work: Callable[[Callable[[], None]], T], stall_timeout_s: float | None = None) -> T:
     """Run ``work`` in a daemon thread, so that a hung mount or bucket cannot delay the exit.
 
-    ``work`` receives a function to call as it makes progress, which raises SnapshotRefused once
-    the caller has been cancelled. The work is abandoned with SnapshotRefused if it does not call
-    that function for ``stall_timeout_s``. Any error other than a DqliteError becomes
-    SnapshotRefused.
+    ``work`` receives a progress callback, which it must call regularly. The callback raises
+    SnapshotRefused once the awaiting task has been cancelled. If the callback is not called for
+    ``stall_timeout_s``, the thread is abandoned and SnapshotRefused is raised. Any error other than
+    a DqliteError is converted to SnapshotRefused.
     """
     is_wanted, ticks = True, 0
 

@@ -58,7 +58,7 @@ class TimelineReader:
             return None
 
     def read_changes(self, first: int, last: int) -> Generator[ArchivedEntry, None, None]:
-        """Yield the entries from ``first`` to ``last``, and end early at a gap."""
+        """Yield the archived log entries from index ``first`` to ``last``, stopping at any gap."""
         while first <= last and (wanted := _cover(self.timeline.segments, first, last)):
             with closing(self._read_ahead(wanted)) as results:
                 for segment, result in results:

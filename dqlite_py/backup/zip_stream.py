@@ -27,7 +27,7 @@ _MAX_DIRECTORY_BYTES: Final = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class ZipMember:
-    """A member of the ZIP file, as it was inflated."""
+    """The size, digest and first bytes of one decompressed file in a ZIP archive."""
 
     size_bytes: int
     sha256: str  # hexadecimal

@@ -65,8 +65,10 @@ class RejectJoin:
 
 @dataclass(frozen=True, slots=True)
 class ReplaceMember:
-    """Admission decision: a member that never served has the joiner's name or URL; replace it if it
-    is unreachable.
+    """Admission decision: the joining server should replace an existing member.
+
+    That member has the same name or peer URL, but has never served clients. It is replaced only if
+    it is unreachable.
     """
 
     member: Member
@@ -104,11 +106,10 @@ def decide_admission(members: Sequence[Member], request: JoinRequest) -> Admissi
 
 
 def has_served(member: Member) -> bool:
-    """Return whether a member has ever served.
+    """Return whether a member has ever started to serve clients.
 
-    A server publishes its client URLs when it first does.
-
-    A witness has no client URLs; it counts as having served once it has been promoted to a voter.
+    A member publishes its client URLs at that moment. A witness (a member that stores only the log)
+    has no client URLs. It counts once it has been promoted to a voter.
     """
     return bool(member.client_urls) or (member.is_witness and not member.is_learner)
 
@@ -135,10 +136,11 @@ def witness_rejection_reason(members: Sequence[Member], older: Sequence[Member])
 
 
 def _decide_conflict(member: Member, reason: str) -> RejectJoin | ReplaceMember:
-    """Decide on a join request whose name or peer URL belongs to ``member``.
+    """Decide on a join request whose name or peer URL already belongs to ``member``.
 
-    A member that was admitted but never started is usually the same server, before its flags were
-    corrected.
+    The request is normally rejected. However, ``member`` may be replaced if it came from an earlier
+    join request and never served clients. It is then usually the same server, which has been
+    restarted with corrected flags.
     """
     if has_served(member) or not member.is_self_joined:
         return RejectJoin(reason)
@@ -191,7 +193,10 @@ class JoinService:
         replica.register_call(ADMIT_PEER_CALL, self._on_admit)
 
     async def challenge(self, request: join_pb2.ChallengeRequest, _call: object = None) -> join_pb2.ChallengeResponse:
-        """Respond to a challenge; raise AuthenticationFailed for an unknown token or version."""
+        """Handle the first step of a join: return a nonce and proof of knowing the cluster token.
+
+        Raises AuthenticationFailed if the joining server's token id or protocol version is unknown.
+        """
         if request.version != join_protocol.JOIN_PROTOCOL_VERSION:
             raise errors.AuthenticationFailed(detail=f"join protocol {request.version} is not known here")
         token = next((one for one in self._token.accepted_tokens if one.id == request.token_id), None)
@@ -281,12 +286,14 @@ class JoinService:
         )
 
     def _unstarted_second_voter(self, request: JoinRequest) -> Member | None:
-        """In a cluster of two voters, return the other voter if it is the joining server and has
-        never served.
+        """Return the member record of a joining server that can be admitted without a leader.
 
-        Otherwise return None. Nothing can commit without that voter, so no leader could admit it.
-        This member can safely admit it instead: nothing has committed without this member either,
-        so this member will lead, and no vote can have been lost.
+        This applies only if the cluster has two voters, and the joining server is the second one
+        and has never served. Otherwise the result is None.
+
+        Such a cluster has no quorum until the second voter runs, so no leader could admit it.
+        Admitting it here is safe. Every commit needed this member, so this member will become the
+        leader, and no vote can have been lost.
         """
         members, own = self._replica.members(), self._replica.member_id
         others = [member for member in members if not member.is_learner and member.id != own]
@@ -359,12 +366,11 @@ class JoinService:
         return True
 
     async def _resume(self, member: Member, request: JoinRequest) -> int:
-        """Admit a joining server that matches a listed member which has never served, and return
-        its member id.
+        """Admit a joining server that is already in the member list but has never served.
 
-        A listed member that already has a name was admitted before. It may have stored entries that
-        the leader relies on, and then lost them with its disk. Such a member is therefore replaced
-        by one with a new id.
+        Returns its member id. If the listed member has no name yet, the server takes over its id.
+        If the listed member has a name, the server was admitted before and may have lost
+        acknowledged log entries since. The member is then removed and added again with a new id.
         """
         member_id = member.id
         if member.name:
@@ -395,13 +401,14 @@ def _pack_decision(member_id: int, members: list[list[Any]], refusal: str, *, re
 
 
 class PeerProbeService:
-    """Serves peer probes on a running member's peer port, for servers that have no data yet.
+    """Serves requests on a member's peer port from servers that are not members yet.
+
+    Such a request (a peer probe) asks for a description of the cluster, or for admission.
 
     Args:
         origin: how the cluster was created, if this member knows.
-        by_certificate: whether every connection to the peer port has presented a certificate
-            of the peer CA. If the cluster was created without a given token, that certificate
-            is enough to join.
+        by_certificate: whether the peer port requires a certificate of the peer CA. Such a
+            certificate is enough to join, unless the cluster was created with ``--token``.
         random_bytes: must be cryptographically secure.
     """
 

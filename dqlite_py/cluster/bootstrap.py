@@ -1,13 +1,15 @@
 """Cluster bootstrap: the servers of one ``--initial-cluster`` create or find their cluster.
 
-Each server listens on its peer port and probes all the others repeatedly, until one of them is a
-member or all are present. The founder creates a cluster only when every listed server has reported
-that it has no data, in two consecutive rounds and with the same disk id.
+Each server listens on its peer port and polls all the others. It continues until it finds an
+existing member, or until all servers respond. Only the server with the smallest member id (the
+founder) may create a cluster. It does so when every listed server reports in two consecutive rounds
+that it has no data. Each server must also report the same disk id in both rounds. The disk id is a
+random value stored in the data directory.
 
-There is then a moment between the rounds at which no server had data: a server that had data would
-either still have it, or would have lost its disk and with it the disk id. A server that was about
-to enter another cluster abandons that attempt when the founder probes it. So of all the clusters
-that one list ever creates, at most one can win a majority of the listed servers.
+The two rounds prove that there was a moment at which no server had data. A server that had data
+would either still have it, or would have lost its disk id along with its disk. A server that was
+about to enter another cluster abandons that attempt when the founder polls it. So even if one list
+creates several clusters over time, at most one of them can win a majority of the listed servers.
 """
 
 from __future__ import annotations
@@ -49,7 +51,10 @@ class BootstrapRoster:
 
     @cached_property
     def member_ids(self) -> Mapping[str, int]:
-        """By name, the member id that each server gets in a new cluster, following etcd's rule."""
+        """The member id that each listed server gets in a new cluster, by server name.
+
+        The ids are computed as in etcd.
+        """
         return {name: ids.derive_member_id(urls, self.cluster_token) for name, urls in self.servers}
 
     @cached_property
@@ -59,7 +64,10 @@ class BootstrapRoster:
 
     @cached_property
     def digest(self) -> bytes:
-        """A hash that is equal on servers with the same list and flags, in any order."""
+        """A hash of the server list and bootstrap flags, to check that all servers agree on them.
+
+        The order of the list does not affect the hash.
+        """
         listed = sorted((name, tuple(sorted(urls))) for name, urls in self.servers)
         fields = (self.cluster_token, int(self.may_create_cluster), tuple(listed))
         return sha256(canonical_encode(fields)).digest()
@@ -72,7 +80,7 @@ class BootstrapRoster:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapCandidate:
-    """A server without data, as it describes itself in a peer probe."""
+    """The name, URLs and disk id that a server without data sends during cluster bootstrap."""
 
     name: str
     peer_urls: tuple[str, ...]
@@ -229,7 +237,7 @@ class BootstrapCredential:
 
     @property
     def probe_key(self) -> ProbeKey:
-        """The key that authenticates this server's peer probes."""
+        """The HMAC key that authenticates this server's bootstrap requests to other servers."""
         return peer_probe.CERTIFICATE_PROBE_KEY if self.token is None else peer_probe.probe_key_of(self.token)
 
     def cluster_token(self, received: str) -> ClusterToken:
@@ -289,10 +297,10 @@ class ClusterBootstrap:
 
     # --- incoming probes --------------------------------------------------------------------------
     async def _accept(self, stream: Stream) -> None:
-        """Serve one incoming connection if it is a peer probe, a request from another server
-        without data.
+        """Handle one incoming connection to the peer port during cluster bootstrap.
 
-        A running member that tries to open a regular peer connection gets no response.
+        A bootstrap request from another server without data gets a response. A regular peer
+        connection from a running member is closed without one.
         """
         self._incoming_probes += 1
         try:

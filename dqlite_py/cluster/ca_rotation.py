@@ -95,10 +95,11 @@ def _query_listed(token: ClusterToken, member: ListedMember) -> MemberCaStatus |
 
 
 class CaRotation:
-    """Runs the steps of a CA rotation on one machine. Each step returns the survey that allowed it.
+    """Runs the steps of a CA rotation on one machine.
 
-    The caller holds the directory's lock. A step raises StartRefused or EnrollmentFailed if it is
-    not safe yet, and OSError if a file cannot be written.
+    Each step first queries the CA status of all members to check that the step is safe, and returns
+    those statuses. The caller must hold the lock of the certificate directory. A step raises
+    StartRefused or EnrollmentFailed if it is not safe yet, and OSError if a file cannot be written.
     """
 
     def __init__(
@@ -110,10 +111,12 @@ class CaRotation:
         self._witness = witness
 
     def trust_new_ca(self) -> CaSurvey:
-        """Trust the new CA as well: fetch it from a member, or create it if no member has one.
+        """Add a new CA to this machine's trusted CAs, as the first step of a CA rotation.
 
-        Two machines may create one at the same time. Each surveys again after writing, so at least
-        one sees the conflict, withdraws its CA and adopts the other.
+        The CA is fetched from another member, or is created if no member has a new one. Two
+        machines may create a CA at the same time. Each machine queries the members again after
+        writing its CA. At least one of them therefore sees the conflict, withdraws its CA and
+        adopts the other.
         """
         directory = self._directory
         for _ in range(CONFLICT_ATTEMPTS):

@@ -82,7 +82,10 @@ def try_urls(urls: Iterable[str], request: Callable[[str], T]) -> T:
 
 
 def fetch_keys_from_any(urls: Sequence[str], token: ClusterToken, cas: Sequence[x509.Certificate]) -> list[PrivateKey]:
-    """Return the keys of ``cas`` from the first server that has them. Raises EnrollmentFailed."""
+    """Fetch the private keys of the CAs ``cas`` from the first server that has them.
+
+    Raises EnrollmentFailed.
+    """
     return try_urls(urls, lambda url: key_transfer.fetch_ca_keys(url, token, cas))
 
 

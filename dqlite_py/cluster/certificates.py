@@ -30,13 +30,15 @@ CertificateSigner = Callable[[CertificateProfile, ec.EllipticCurvePublicKey], x5
 
 
 def write_certificates(folder: str, secret: str, hosts: Sequence[str]) -> list[str]:
-    """Create the missing or outdated files of ca, server, peer and client in ``folder``.
+    """Create or renew a machine's CA, server, peer and client certificates in ``folder``.
 
-    An existing CA is used. A new CA is random, with one exception: the `install.sh` of earlier
-    releases, which stores the token in ``folder`` before it calls this function on every machine,
-    cannot fetch a CA. It gets the CA that derives from ``secret``, as it expects.
+    If ``folder`` has a CA, that CA is used. Otherwise a random CA is created.
 
-    Returns the names of the pairs that were written. Raises InvalidSetting if the token is too
+    There is one exception, for the `install.sh` of earlier releases. That script cannot fetch a CA
+    from another machine, and expects all machines to derive the same CA from the cluster token
+    ``secret``. It is recognized by the token file that it stores in ``folder``.
+
+    Returns the names of the key pairs that were written. Raises InvalidSetting if the token is too
     short, StartRefused if the CA's files are unusable, and OSError.
     """
     directory = CertificateDirectory(folder)
@@ -136,7 +138,7 @@ class CertificateDirectory:
         return next((ca for ca in self.trusted_cas() if self.is_issued_by(PEER_PAIR, ca)), self.trusted_cas()[0])
 
     def ca_key(self, ca: x509.Certificate) -> PrivateKey | None:
-        """Return the key of a CA, or None if it is missing or unreadable."""
+        """Return the private key of a CA, or None if it is missing or unreadable."""
         keys = filter(None, map(self._key, CA_KEY_FILES))
         return next((key for key in keys if key.public_key() == ca.public_key()), None)
 

@@ -1,13 +1,14 @@
-"""The enrollment protocol: how a machine that has only the token talks to a member.
+"""The enrollment protocol, by which a machine with the cluster token obtains certificates.
 
-A TLS port refuses a client without a certificate, so a request takes the place of the TLS
-handshake. It is one JSON object and gets one JSON object as its response:
+The machine has no certificate yet, so a member's TLS port would refuse its handshake. It therefore
+sends an enrollment request in place of the TLS handshake. The request and the response are each one
+JSON object, framed like this:
 
-    PREFIX, length (4 bytes), HMAC-SHA-256 (32 bytes), JSON
+    ENROLLMENT_MAGIC, length (4 bytes), HMAC-SHA-256 (32 bytes), JSON
 
-Both HMACs use the token's key. A request has a random nonce, and the HMAC of the response covers
-the HMAC of the request, so a response cannot be replayed. Messages are authenticated but not
-encrypted; the only secret, the CA's key, is sealed by `key_transfer`.
+Both HMACs use a key derived from the token. A request has a random nonce. The response's HMAC
+covers the request's HMAC, so a response cannot be replayed. Messages are authenticated but not
+encrypted. The only secret is the CA's private key, which `key_transfer` encrypts separately.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The first start of a server without data, which creates a cluster or joins one.
 
-Existing data always takes precedence over flags. A server that has lost its data restarts with its
-original command line, while the other members still list it and dial its address at least twice a
-second. A server that would create a cluster alone therefore first listens for such dials.
+If the data directory has data, the flags for creating or joining are ignored. A member that has
+lost its data restarts with its original flags, and could wrongly create a second cluster. However,
+the other members still try to connect to it at least twice a second. A server therefore listens for
+such connections before it creates a cluster on its own.
 """
 
 from __future__ import annotations
@@ -111,9 +112,10 @@ class FirstStart:
         self._network = TcpNetwork(peers, reuse_port=config.serving.reuse_port)
 
     async def obtain_initial_state(self, mode: StartMode) -> InitialState:
-        """Create or join a cluster, and return the initial state for the caller to store.
+        """Create or join a cluster, and return the new member's initial state.
 
-        This method itself writes only the bootstrap files.
+        The caller must store that state. This method writes only the small files that track an
+        unfinished first start.
         """
         if mode is StartMode.JOIN:
             return await self._join()
@@ -208,18 +210,18 @@ class FirstStart:
         return initial_state.joiner_state(identity, response.members, token)
 
     async def _status_for_witness(self, token: ClusterToken) -> Mapping[str, Any] | None:
-        """Fetch the CA status and member list from a server, if this machine has a witness's
-        certificate; else return None.
+        """Fetch the CA status and member list that a witness needs to join the cluster.
 
-        Client ports refuse such a certificate, so the witness needs that list to join through the
-        peer ports.
+        A witness is a voter that stores only the log. Client ports refuse its certificate, so it
+        must join through the peer ports in the member list. Returns None if this machine's
+        certificate is not that of a witness.
         """
         if not is_witness_certificate(self._join_tls.certificate):
             return None
         return await joiner.fetch_enrollment_status(self._config.join.server, token, REJOIN_TIMEOUT_S)
 
     async def _join_as_witness(self, status: Mapping[str, Any], token: ClusterToken) -> InitialState:
-        """Join through the peer ports of the members that ``status`` lists."""
+        """Join the cluster as a witness, through the peer ports of the members in ``status``."""
         own = self._config.member
         others = [
             (f"member {member['id']:x}", tuple(member["peer_urls"]))
@@ -247,7 +249,10 @@ def _require_reachable(own: MemberConfig, join: JoinConfig) -> None:
 
 
 def _require_matching_ca_pin(token: ClusterToken, authority: bytes) -> None:
-    """Refuse to create a cluster with a token that pins another CA: no server could join."""
+    """Raise StartRefused if the CA hash in the cluster token does not match this server's CA.
+
+    No server could join a cluster that was created with such a token.
+    """
     if token.ca_sha256 and hashlib.sha256(authority).hexdigest() != token.ca_sha256:
         raise StartRefused(
             reason="the token pins a certificate authority that is not this server's; found the "
@@ -323,10 +328,10 @@ def has_mutual_peer_tls(side: TlsConfig, peer_urls: Sequence[str]) -> bool:
 
 
 def missing_member_message(missing: MissingMember, path: str, *, seen_now: bool) -> str:
-    """Return the error message for a server without data at whose address an existing cluster
-    expects a member.
+    """Return the error message for a server that seems to be a member that lost its data.
 
-    The message explains why no new cluster is created, and what the operator can do.
+    An existing cluster expects a member at this server's address. The message explains why no new
+    cluster is created, and what the operator can do.
     """
     member, cluster = f"{missing.member_id:x}", f"{missing.cluster_id:x}"
     seen = "looks" if seen_now else "looked"
@@ -363,7 +368,10 @@ Once the machine is back, the longest gap between packets is therefore 2.5 s.
 
 
 def dial_wait_s(peer_urls: Sequence[str]) -> float:
-    """Return how long to listen at ``peer_urls`` for dials from an existing cluster."""
+    """Return how many seconds a new server listens for connections from an existing cluster.
+
+    The wait is shorter if all of ``peer_urls`` are loopback addresses.
+    """
     near = all(Endpoint.parse("listen-peer-urls", url).is_loopback for url in peer_urls)
     return LOOPBACK_DIAL_WAIT_S if near else REMOTE_DIAL_WAIT_S
 
@@ -371,10 +379,13 @@ def dial_wait_s(peer_urls: Sequence[str]) -> float:
 async def detect_existing_cluster(
     network: Network, peer_urls: Sequence[str], seconds: float, credential: BootstrapCredential | None, random: Random
 ) -> MissingMember | None:
-    """Listen at ``peer_urls`` for ``seconds``; return the member that dialers expect here.
+    """Detect whether an existing cluster expects a member at this server's ``peer_urls``.
 
-    Returns None if no member dials. The peer URLs that a dialer reports are trusted only if it
-    authenticates with ``credential``. An unauthenticated dial still counts: by faking one, an
+    Listens for ``seconds`` for connections from other members. Returns the cluster id and member id
+    that they try to reach, or None if no member connects.
+
+    The result includes a connecting member's own URLs only if that member authenticates with
+    ``credential``. An unauthenticated connection still counts as a detection. By faking one, an
     attacker can only prevent the creation of a cluster. Raises StartRefused if the URLs cannot be
     listened on.
     """
@@ -413,9 +424,10 @@ def rejoin_roster(missing: MissingMember, name: str, peer_urls: tuple[str, ...])
 
 
 def _parse_dial(first: bytes) -> MissingMember | None:
-    """Parse a peer handshake's first frame into the member it addresses and the dialer's peer URLs.
+    """Parse the first frame that a connecting member sends to this server's peer port.
 
-    Returns None if the frame is not a peer handshake.
+    Returns the cluster id and member id that the sender wants to reach, and the sender's own peer
+    URLs. Returns None if the frame is not a peer handshake.
     """
     match decode_frame_body(first):
         case [str(magic), _, _, int(cluster_id), int(_), int(to_id), *more] if magic == HANDSHAKE_MAGIC:

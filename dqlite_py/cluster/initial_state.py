@@ -111,7 +111,10 @@ def store_origin(datadir: DataDir, origin: ClusterOrigin | None) -> None:
 
 
 def load_missing_member(datadir: DataDir) -> MissingMember | None:
-    """Return the record that keeps this server from creating a cluster, or None."""
+    """Return the stored record that a cluster expects a member at this address, or None.
+
+    While the record exists, this server does not create a new cluster.
+    """
 
     def parse(fields: Any) -> MissingMember:
         dialer_urls = tuple(tuple(urls) for urls in fields["others"])
@@ -141,7 +144,11 @@ def remove_bootstrap_files(datadir: DataDir) -> None:
 
 
 def has_bootstrap_files(datadir: DataDir) -> bool:
-    """Return whether the data directory has a bootstrap file that must survive a failed start."""
+    """Return whether the data directory has files from an unfinished first start.
+
+    They hold the random disk id, or the record that a cluster expects a member at this address.
+    They must not be deleted after a failed start.
+    """
     return any(datadir.has_state_file(name) for name in (DISK_ID_FILE, MISSING_MEMBER_FILE))
 
 
@@ -195,8 +202,9 @@ def store_initial_state(
 ) -> None:
     """Write a new member's initial state to its data directory. Blocks, and raises DiskFailed.
 
-    Ordering: everything else is durable before the identity, so that an interrupted start begins
-    again from scratch. The disk id is removed last, before the member runs.
+    The identity file (the cluster and member ids) is written after everything else is durable. An
+    interrupted start therefore begins again from scratch. Finally, the files that only a server
+    without data needs are removed.
     """
     manifest = state.manifest
     try:

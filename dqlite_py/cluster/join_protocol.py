@@ -92,11 +92,14 @@ class JoinProver:
     member_id: int  # of the responding member
 
     def challenge_proof(self, nonces: JoinNonces) -> bytes:
-        """Return the member's proof that it knows the key."""
+        """Return the HMAC by which a member proves to a joiner that it knows the cluster token."""
         return self._mac(_LABEL_CHALLENGE, nonces)
 
     def redeem_proof(self, nonces: JoinNonces, request: JoinRequest) -> bytes:
-        """Return the joiner's proof that it knows the key and sent exactly ``request``."""
+        """Return the HMAC by which a joining server authenticates ``request``.
+
+        It proves that the server knows the cluster token and sent exactly this request.
+        """
         return self._mac(_LABEL_REDEEM, nonces, _request_fields(request))
 
     def response_proof(self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse) -> bytes:
@@ -104,11 +107,11 @@ class JoinProver:
         return self._mac(_LABEL_RESPONSE, nonces, _request_fields(request), _response_fields(response))
 
     def check_challenge(self, nonces: JoinNonces, proof: bytes) -> None:
-        """On the joiner, verify that the member knows the key."""
+        """On the joining server, verify the member's proof that it knows the cluster token."""
         self._check(self.challenge_proof(nonces), proof, "the server does not know this token")
 
     def check_redeem(self, nonces: JoinNonces, request: JoinRequest, proof: bytes) -> None:
-        """On the member, verify that the joiner knows the key and sent this request."""
+        """On the member, verify that the joiner knows the cluster token and sent ``request``."""
         self._check(self.redeem_proof(nonces, request), proof, "the joiner does not know the token")
 
     def check_response(self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse, proof: bytes) -> None:

@@ -74,12 +74,15 @@ async def join_cluster(
     own: TlsFiles = NO_TLS_FILES,
     check_peers: PeerCheck = _skip_peer_check,
 ) -> JoinResponse:
-    """Join the cluster of the servers at ``urls``, and return the assigned ids and the member list.
+    """Join the cluster of the servers at ``urls``; return the assigned ids and member list.
 
-    While no server is reachable or the cluster is not ready, the URLs are retried in turn, for
-    ``timeout_s`` per URL in total. ``random_bytes`` must be cryptographically secure. ``own`` has
-    the client certificate to present, and the CAs to trust unless the token pins one. If
-    ``check_peers`` raises StartRefused, no admission has been requested.
+    The URLs are retried in turn while no server is reachable or the cluster is not ready. The total
+    time limit is ``timeout_s`` times the number of URLs.
+
+    ``random_bytes`` must be cryptographically secure. ``own`` has the client certificate to
+    present. It also has the CAs to trust, unless the token pins a CA. ``check_peers`` is called
+    with the contacted member's peer URLs before admission is requested, and may raise StartRefused
+    to cancel the join.
 
     Raises StartRefused with the reason. Nothing has been stored in that case, and it is safe to
     join again.
@@ -214,8 +217,9 @@ async def run_join_protocol(
 
 
 async def _challenge(channel: JoinChannel, token: ClusterToken, client_nonce: bytes) -> join_pb2.ChallengeResponse:
-    """Request a challenge (the first step of joining) from a server, and return it once its HMAC
-    proves knowledge of the token.
+    """Perform the first step of a join, in which the server proves that it knows the token.
+
+    Returns the server's response after verifying its HMAC.
     """
     challenge = await channel.call(
         CHALLENGE_METHOD,

@@ -38,7 +38,10 @@ def _public_hex(key: X25519PrivateKey) -> str:
 
 
 def fetch_ca_keys(url: str, token: ClusterToken, cas: Sequence[x509.Certificate]) -> list[PrivateKey]:
-    """Return the keys of ``cas`` from the member at ``url``. Raises EnrollmentFailed."""
+    """Fetch the private keys of the CAs ``cas`` from the member at ``url``.
+
+    Raises EnrollmentFailed.
+    """
     own = X25519PrivateKey.generate()
     response = enrollment.send_request(
         url, token, enrollment.CA_KEYS_REQUEST, public_key=_public_hex(own), cas=to_pem(*cas).decode()
@@ -66,7 +69,10 @@ def seal_ca_keys(path: str, token: ClusterToken, request: Mapping[str, Any]) -> 
 def fetch_witness_certificate(
     url: str, token: ClusterToken, ca: x509.Certificate, profile: CertificateProfile, key: ec.EllipticCurvePublicKey
 ) -> x509.Certificate:
-    """Have the member at ``url`` sign ``key`` for a witness. Raises EnrollmentFailed."""
+    """Have the member at ``url`` issue a certificate for a witness's public key ``key``.
+
+    Raises EnrollmentFailed.
+    """
     point = key.public_bytes(serialization.Encoding.X962, serialization.PublicFormat.CompressedPoint)
     fields = {"public_key": point.hex(), "hosts": profile.hosts, "ca": to_pem(ca).decode()}
     response = enrollment.send_request(url, token, enrollment.SIGN_WITNESS_REQUEST, **fields)

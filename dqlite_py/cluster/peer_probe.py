@@ -115,7 +115,10 @@ async def send_probe(
 
 
 async def _read_challenge(stream: Stream, key: ProbeKey, own: bytes) -> bytes:
-    """Read and verify the host's challenge, and return the host's nonce."""
+    """Read the probed server's first reply, and verify that it knows the HMAC key ``key``.
+
+    Returns that server's nonce.
+    """
     try:
         first = await read_frame_body(stream, MAX_FIRST_FRAME_BYTES)
     except ConnectionError as error:

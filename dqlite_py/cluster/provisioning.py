@@ -89,7 +89,10 @@ class CertificateProvisioner:
                 self._install_own(signing.random_ca())
 
     def _may_create_ca(self, error: EnrollmentFailed) -> bool:
-        """Return whether a request's failure shows that this machine's cluster has no CA yet."""
+        """Return whether this machine may create a CA after it failed to fetch one with ``error``.
+
+        It may if the failure shows that its cluster has no CA yet.
+        """
         machine = self._machine
         if error.failure is EnrollmentFailure.UNSUPPORTED:
             return True  # the cluster has run without TLS so far
@@ -164,12 +167,14 @@ class CertificateProvisioner:
         directory.store_cas(cas, keys)
 
     def _former_peers(self) -> list[str]:
-        """Return the URLs from which a machine that lost its certificates may fetch its cluster's
-        CA.
+        """Return the URLs of servers that may be members of this machine's earlier cluster.
 
-        These are the members that this machine's running server lists, or else the hosts that
-        connect to its peer port. A founding machine must adopt their CA. With a new CA, it would
-        not recognize them at its start and would create a second cluster.
+        A machine that lost its certificates fetches the cluster's CA from them. If this machine's
+        server is running, the URLs come from its member list. Otherwise they are those of the hosts
+        that connect to this machine's peer port.
+
+        Even a machine that is set up to create a cluster must adopt their CA. With a new CA, its
+        server would not recognize the old members and would create a second cluster.
         """
         if not self._machine.own_peer_url:
             return []
@@ -194,7 +199,11 @@ class CertificateProvisioner:
 
 
 def give_ca_keys_to_server_user(directory: CertificateDirectory, owner_uid: int) -> None:
-    """Let the server read the keys of a managed CA, which it sends to joining servers."""
+    """Give the user that runs the server ownership of the CA's private key files.
+
+    The server needs the keys to send them to joining servers. This applies only to a CA that this
+    program created.
+    """
     for name in ca_names.CA_KEY_FILES:
         if directory.is_managed and directory.has_file(name):
             os.chown(directory.path(name), owner_uid, -1)

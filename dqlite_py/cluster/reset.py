@@ -136,7 +136,10 @@ def has_reset_flag(datadir: DataDir) -> bool:
 
 
 def remove_reset_flag(datadir: DataDir) -> None:
-    """Clear the reset flag at a normal start, which allows another reset. Raises DiskFailed."""
+    """Delete the marker file of a cluster reset, so that another reset is allowed.
+
+    A normal start calls this. Raises DiskFailed.
+    """
     datadir.remove_state_file(RESET_FLAG_FILE)
 
 
@@ -146,10 +149,13 @@ def former_cluster_ids(datadir: DataDir) -> frozenset[int]:
 
 
 def finish_interrupted_reset(datadir: DataDir, disk: Disk) -> bool:
-    """Complete the remaining steps of a reset, and return whether one was pending. Blocks.
+    """Finish a pending cluster reset, which turns this member into a single-member cluster.
 
-    Ordering: the identity changes before the log. If a release without reset support opens a
-    half-finished reset, it has a cluster id that no other member shares, and waits for a quorum.
+    Returns whether a reset was pending. Blocks.
+
+    The new cluster id is stored before the log is changed. This protects against an older release
+    that opens a half-finished reset. No other member shares the new id, so that release just waits
+    for a quorum.
     """
     cluster_id, former, done = _load_reset_record(datadir)
     if done:
@@ -185,7 +191,10 @@ def _load_reset_record(datadir: DataDir) -> tuple[int, list[int], bool]:
 
 # --- the log --------------------------------------------------------------------------------------
 def load_manifest(datadir: DataDir, disk: Disk) -> LogManifest:
-    """Return the member's manifest; raise CorruptFile if it is missing or damaged."""
+    """Load the manifest file, which holds the cluster's metadata at the start of the Raft log.
+
+    Raises CorruptFile if the file is missing or damaged.
+    """
     manifest = manifests.load(disk, datadir.path)
     if manifest is None:
         path = f"{datadir.path}/{MANIFEST_FILE}"
@@ -226,10 +235,10 @@ def _entries(storage: RaftStorage, index: int, last: int) -> Iterator[Entry]:
 
 
 def _store_lineage(datadir: DataDir, disk: Disk, cluster_id: int) -> None:
-    """Store the new cluster id in the member's manifest, with the old id and the last log index of
-    the old cluster.
+    """Store the new cluster id in the member's manifest file during a cluster reset.
 
-    Ordering: call this before anything is appended to the log.
+    The old cluster's id and last log index are stored too, to record where the new cluster branched
+    off. Call this before anything is appended to the log.
     """
     manifest = load_manifest(datadir, disk)
     catalog = catalogs.decode(manifest.payload)
@@ -263,12 +272,14 @@ def _remove_others(datadir: DataDir, disk: Disk) -> None:
 
 
 def _void_membership_changes(storage: RaftStorage, index: int, own: Member) -> list[Entry]:
-    """Return the log entries from the first membership change at or after ``index``, with each such
-    change made a no-op.
+    """Return a rewritten tail of the log in which uncommitted membership changes are no-ops.
 
-    These changes were never known to be committed, and one of them may remove this member. The
-    replacement is a membership change without effect. An empty entry would instead abort any
-    transaction that spans several entries.
+    The tail begins with the first membership change at or after ``index``. Other entries are
+    unchanged.
+
+    These changes must not take effect, because one of them may remove this member. Each is replaced
+    with a membership change that does nothing. An empty entry cannot be used, because it would
+    abort a transaction that spans several entries.
     """
     noop_change = encode_conf_change(ConfChange(ConfChangeKind.UPDATE_NODE, own.id, _context(own)))
     entries: list[Entry] = []

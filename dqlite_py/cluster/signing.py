@@ -102,7 +102,10 @@ def random_ca() -> CertificateAuthority:
 
 
 def derived_ca(token: ClusterToken) -> CertificateAuthority:
-    """Return the CA that earlier installers derive from a token on every machine."""
+    """Return the CA whose private key is derived deterministically from the cluster token.
+
+    Earlier installers use this to get the same CA on every machine.
+    """
     # Using twice as many bits as needed makes the modulo bias negligible.
     number = int.from_bytes(hmac.digest(token.key, CA_KEY_LABEL, "sha512"), "big")
     key = ec.derive_private_key(number % (P256_GROUP_ORDER - 1) + 1, ec.SECP256R1())

@@ -35,7 +35,10 @@ def load_former_token(directory: str) -> ClusterToken | None:
 
 
 def load_member_token(datadir: DataDir) -> ClusterToken:
-    """Return a member's token, with the former one during a rotation. Raises CorruptFile."""
+    """Load the cluster token from a member's data directory. Raises CorruptFile.
+
+    During a token rotation, the result's ``former`` is the previous token.
+    """
     text = datadir.load_token()
     if text is None:
         raise CorruptFile(path=datadir.token_path, detail="the cluster's token is missing")

@@ -77,7 +77,10 @@ class ClusterToken:
         return cls.parse(text)
 
     def with_ca_pin(self, authority: bytes) -> str:
-        """Return the token's full form, which pins the CA bundle; without one, the short form."""
+        """Return the token as text that includes the hash of the CA bundle ``authority``.
+
+        If ``authority`` is empty, the text is just the secret.
+        """
         if not authority:
             return self.text
         return f"{FULL_TOKEN_PREFIX}{sha256(authority).hexdigest()}::{FULL_TOKEN_USER}:{self.text}"

@@ -297,7 +297,10 @@ class Configuration:
 
 
 class ConfigurationDraft:
-    """A mutable copy of a configuration and its progress, to which changes are applied."""
+    """A mutable copy of a membership configuration, to which membership changes are applied.
+
+    It includes a copy of each member's replication progress.
+    """
 
     def __init__(
         self, configuration: Configuration, progress: ProgressMap, make_progress: Callable[[bool], Progress]
@@ -366,7 +369,10 @@ class ConfigurationDraft:
         self.outgoing.clear()
 
     def finish(self, *, auto_leave: bool) -> tuple[Configuration, ProgressMap]:
-        """Return the configuration and progress. Raises RaftInvariantBroken if they conflict."""
+        """Return the resulting membership configuration and each member's replication progress.
+
+        Raises RaftInvariantBroken if they are inconsistent.
+        """
         configuration = Configuration(
             JointConfig.from_ids(self.incoming, self.outgoing),
             frozenset(self.learners),

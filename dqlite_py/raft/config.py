@@ -25,7 +25,7 @@ class RandomSource(Protocol):
     """The source of random numbers for the Raft core, used only for election timeouts."""
 
     def randrange(self, start: int, stop: int) -> int:
-        """Return a random integer in [start, stop)."""
+        """Return a random integer from ``start`` up to but excluding ``stop``."""
 
 
 class LogReader(Protocol):
@@ -46,10 +46,11 @@ class LogReader(Protocol):
         """
 
     def term(self, index: int) -> int:
-        """Return the term at ``index`` in [first_index - 1, last_index].
+        """Return the term of the log entry at ``index``.
 
-        The term of the position before the first entry is retained for the log matching check.
-        Raises LogCompacted or EntryUnavailable outside that range.
+        ``index`` may range from ``first_index() - 1`` to ``last_index()``. The term just before the
+        first entry is retained for Raft's log matching check. Raises LogCompacted or
+        EntryUnavailable outside that range.
         """
 
     def first_index(self) -> int:

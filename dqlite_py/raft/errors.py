@@ -1,4 +1,7 @@
-"""The exceptions of the Raft core. They are separate from ``dqlite_py.errors`` to keep it pure."""
+"""The exceptions of the Raft core.
+
+They are separate from ``dqlite_py.errors``, so that the core does not depend on the server.
+"""
 
 from __future__ import annotations
 

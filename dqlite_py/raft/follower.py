@@ -65,10 +65,11 @@ def _require_same_history(raft: RaftState, index: int, term: int) -> None:
 
 
 def _handle_heartbeat(raft: RaftState, message: Message) -> None:
-    """Advance the commit index, and echo the context that confirms pending reads.
+    """Handle the leader's heartbeat: advance the commit index, and respond if requested.
 
-    A leader never sends a commit index beyond what this member acknowledged as durable in this
-    term. Raises AcknowledgedEntriesLost if the log does not reach that index.
+    The response echoes the heartbeat's context, by which the leader confirms ReadIndex requests. A
+    leader never sends a commit index beyond what this member acknowledged as durable in this term.
+    Raises AcknowledgedEntriesLost if the log does not reach that index.
     """
     if message.commit > raft.log.last:
         raise AcknowledgedEntriesLost(message.commit, raft.log.last)
@@ -97,7 +98,11 @@ def _handle_snapshot(raft: RaftState, message: Message) -> None:
 
 
 def _restore(raft: RaftState, snapshot: Snapshot) -> bool:
-    """Replace log and configuration by ``snapshot`` unless the log already contains it."""
+    """Replace the log and the membership configuration with a snapshot from the leader.
+
+    Returns False, and keeps the log, if the log already has the entries that the snapshot covers. A
+    snapshot whose configuration lacks this member is refused too.
+    """
     log = raft.log
     if snapshot.index <= log.committed:
         _require_same_history(raft, snapshot.index, snapshot.term)
@@ -171,10 +176,12 @@ def _forward_read(raft: RaftState, message: Message) -> None:
 
 
 def _handle_read_index_response(raft: RaftState, message: Message) -> None:
-    """Let a pending read run once ``message.index`` is applied.
+    """Handle the leader's ReadIndex response: pass its log index on to the application.
 
-    The leader has committed an entry of its own term at that index (dissertation 6.4). If this
-    member's log disagrees, the read would return data that no other member regards as committed.
+    The read may run once that index is applied. The leader has committed an entry of its own term
+    at that index (dissertation 6.4). Raises CommittedEntryConflict if this member has committed a
+    different entry there. The read would otherwise return data that no other member regards as
+    committed.
     """
     _require_same_history(raft, message.index, message.term)
     raft.read_states.append(ReadState(message.index, message.context))

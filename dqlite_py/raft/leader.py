@@ -89,11 +89,11 @@ def _check_conf_changes(raft: RaftState, proposed: Sequence[Entry]) -> list[Entr
 
 
 def _rejection_reason(raft: RaftState, change: ConfChangeV2) -> str:
-    """Return why ``change`` must not be appended now, or an empty string if it may be.
+    """Return why a membership change must not be appended now, or "" if it may be.
 
     Only one change may be unapplied at a time (dissertation 4.1), or two disjoint majorities could
-    form. The change will therefore be applied to the current configuration, and can be validated
-    against it now.
+    form. An accepted change thus always applies to the current configuration, so it is validated
+    against that configuration here.
     """
     applied = raft.log.applied
     joint = raft.configuration.voters.is_joint
@@ -158,11 +158,15 @@ def broadcast_append(raft: RaftState, batches: dict[int, _Batch] | None = None) 
 def _try_send_append(
     raft: RaftState, to: int, progress: Progress, *, send_if_empty: bool, batches: dict[int, _Batch] | None = None
 ) -> bool:
-    """Send one append, or a snapshot if the entries are compacted. Return whether it was sent.
+    """Send one append message to a follower, and return whether anything was sent.
 
-    While the window of unacknowledged appends is full, only empty appends are sent; they detect a
-    follower that lost all earlier ones. A probe is resent after every heartbeat response, although
-    the first may still be in flight on a slow link, so large entries are left out of probes.
+    A snapshot is sent instead if the needed entries are compacted.
+
+    While too many appends are unacknowledged, only empty appends are sent. They reveal whether the
+    follower has lost the earlier ones.
+
+    Large entries are left out while the leader is still probing for the end of the follower's log.
+    A probe is resent after every heartbeat response, so copies would pile up on a slow link.
     """
     if progress.flow_paused or progress.state is _SNAPSHOT:
         return False
@@ -249,14 +253,14 @@ def build_commit_notices(raft: RaftState) -> list[Message]:
 
 
 def broadcast_heartbeat(raft: RaftState) -> None:
-    """Send every follower a heartbeat, which also asks it to confirm pending reads.
+    """Send every follower a heartbeat, which also confirms pending ReadIndex requests.
 
     The commit index in a heartbeat never exceeds what the follower has acknowledged, because its
     log is known to match only up to there.
 
-    A response shows that the follower is alive, and may trigger the retransmission of lost entries.
-    With low latency, the leader therefore requests no response from a follower that has all entries
-    and has been active since the last quorum check.
+    On a low-latency network, the leader asks a follower not to respond if the response would add
+    nothing. That is the case if no read is pending, and the follower has all entries and has been
+    active since the last quorum check.
     """
     context = raft.pending_reads.heartbeat_context()
     may_skip_response = raft.is_low_latency and raft.config.check_quorum and not context
@@ -507,10 +511,11 @@ def _send_timeout_now(raft: RaftState, to: int, *, immediately: bool) -> None:
 
 
 def _handle_read_index(raft: RaftState, message: Message) -> None:
-    """Respond with the commit index once it is certain that no newer leader has committed more.
+    """Handle a ReadIndex request: respond with the commit index once leadership is confirmed.
 
-    Before the first commit of its own term, a leader's commit index may be lower than what earlier
-    leaders acknowledged (dissertation 6.4 step 1), even if it is the only voter.
+    The request is postponed until the leader has committed an entry of its own term, even if it is
+    the only voter. Before that, its commit index may be lower than what earlier leaders
+    acknowledged (dissertation 6.4 step 1).
     """
     reason = ""
     if len(raft.pending_reads) + len(raft.postponed_reads) >= raft.config.max_pending_reads:
@@ -569,7 +574,10 @@ def _respond_to_read(raft: RaftState, request: Message, index: int) -> None:
 
 
 def _reject_second_leader(raft: RaftState, _message: Message) -> NoReturn:
-    """Reject a message from a second leader of this term, which requires a member to vote twice."""
+    """Raise PeerLogDiverged for a message from another leader of this leader's own term.
+
+    Two leaders in one term are possible only if some member has voted twice.
+    """
     raise PeerLogDiverged(describe_second_leader(raft.term, raft.id))
 
 

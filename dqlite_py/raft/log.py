@@ -108,10 +108,11 @@ class RaftLog:
         return self.term(index) != term if index >= start else term > self.term(start)
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """Return the last (index, term) at or before ``index`` whose term is at most ``term``.
+        """Search backwards from ``index`` for the last entry whose term is at most ``term``.
 
-        A leader that probes at this position, or a follower that suggests it, skips a whole
-        conflicting term in one round trip. The returned term is 0 if it is unknown.
+        Returns that entry's index and term; the term is 0 if it is unknown. After a rejected
+        append, the leader and the follower use this to skip a whole conflicting term in one round
+        trip.
         """
         while index > 0:
             try:
@@ -281,10 +282,11 @@ class RaftLog:
         )
 
     def next_committed(self, allow_unstable: bool) -> tuple[Entry, ...]:
-        """Return the next committed entries to apply, within the limit on bytes being applied.
+        """Return the next committed entries to apply, and mark them as being applied.
 
-        Entries that are not yet stable on this member are held back unless ``allow_unstable`` is
-        set.
+        The total size of the entries being applied is limited, so some may be left for a later
+        call. Entries that are not yet durable on this member are held back unless
+        ``allow_unstable`` is set.
         """
         limit = self.max_appliable(allow_unstable)
         if self._applying_paused or self.snapshot is not None or self.applying >= limit:

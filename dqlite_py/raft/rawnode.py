@@ -150,12 +150,14 @@ class RawNode(RaftState):
             self.campaign()
 
     def shorten_first_election_timeout(self) -> None:
-        """Campaign about one election timeout sooner if no leader was heard from since startup.
+        """Shorten the first election timeout after startup, so that a leader is elected sooner.
 
-        Call this once a majority is connected. An existing leader would make contact within a tick
-        or two, and its lease prevents others from voting for this member (as in etcd). The call has
-        no effect unless the current term is below the ``term_floor`` that was last passed to
-        ``tick``.
+        Call this once a majority is connected. It has no effect if this member has heard from a
+        leader since it started. It also has no effect unless the current term is below the
+        ``term_floor`` last passed to ``tick``.
+
+        An existing leader is not disrupted. It would make contact within a tick or two, and its
+        followers refuse to vote while they hear from it (as in etcd).
         """
         config = self.config
         is_first = not self.has_heard_from_leader and self.role is Role.FOLLOWER
@@ -181,10 +183,11 @@ class RawNode(RaftState):
             broadcast_heartbeat(self)
 
     def adapt_to_latency(self, election_tick: int, *, is_low_latency: bool) -> None:
-        """Adapt the timing to the measured latency to a majority. Neither value affects safety.
+        """Adapt elections and heartbeats to the measured network latency to a majority.
 
-        ``election_tick`` replaces the configured value. ``is_low_latency`` means that responses
-        arrive within one tick; a leader then does not request redundant heartbeat responses.
+        ``election_tick`` replaces the configured election timeout, in ticks. ``is_low_latency``
+        means that responses arrive within one tick; a leader then does not request redundant
+        heartbeat responses. Neither value affects safety.
         """
         self.is_low_latency = is_low_latency
         if election_tick != self.election_tick:
@@ -294,10 +297,11 @@ class RawNode(RaftState):
         return build_commit_notices(self) if self.role is Role.LEADER else []
 
     def take_append_messages(self) -> list[Message]:
-        """Remove and return the outgoing messages before ``ready``, if all of them are appends.
+        """Remove and return the queued append messages, so that they can be sent early.
 
-        With asynchronous storage, this lets the leader send entries to followers before it prepares
-        its own write.
+        Returns an empty list if the queue also has a message of another kind. With asynchronous
+        storage, call this before ``ready``. The leader can then send entries to followers before it
+        prepares its own disk write.
         """
         messages = self.messages
         for message in messages:
@@ -321,11 +325,13 @@ class RawNode(RaftState):
         )
 
     def ready(self, *, writes_first: bool = False) -> Ready:
-        """Return the next batch of work, and mark it as in progress.
+        """Return the next batch of work for the application, and mark it as in progress.
 
-        With synchronous storage, call ``advance`` before the next call. With asynchronous storage
-        and ``writes_first``, committed entries are held back for a later call while there are
-        entries to write, because the leader is waiting for those to be acknowledged.
+        With synchronous storage, call ``advance`` before calling this again.
+
+        With asynchronous storage, ``writes_first`` gives log writes priority over applying entries.
+        If there are entries to write, the committed entries are left for a later call. The leader
+        then gets this member's acknowledgement sooner.
         """
         log = self.log
         entries, snapshot = log.begin_write()
@@ -395,13 +401,14 @@ class RawNode(RaftState):
         )
 
     def _append_response(self, snapshot: Snapshot | None) -> Message | None:
-        """Return the message by which storage will report that all started writes are durable; None
-        if there are none.
+        """Build the message that storage sends back once the pending log writes are durable.
 
-        It carries the current term and the current end of the log, because the log may change
-        before the message is delivered (see ``RaftLog``). A report from an outdated term is
-        ignored. The message is therefore attached to every write while entries are in progress,
-        even to writes without entries, so that an ignored report is repeated.
+        Returns None if no entries and no snapshot are waiting to become durable.
+
+        The log may change before the message is delivered, so the message carries the current term
+        and the current end of the log (see ``RaftLog``). If the term has changed by then, the
+        message is ignored. To make up for that, a new message accompanies every write while any
+        entry is not durable, even a write without entries.
         """
         log = self.log
         if not log.unstable and snapshot is None:
@@ -417,7 +424,10 @@ class RawNode(RaftState):
         )
 
     def _apply_response(self, committed: tuple[Entry, ...]) -> Message:
-        """Return the message that reports ``committed`` as applied. It is valid in any term."""
+        """Build the message that tells the Raft core that the entries ``committed`` are applied.
+
+        The message is valid in any term.
+        """
         kind = MessageKind.STORAGE_APPLY_RESP
         return Message(kind, to=self.id, from_=LOCAL_APPLY_THREAD, entries=committed)
 

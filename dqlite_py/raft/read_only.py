@@ -40,11 +40,17 @@ class PendingReads:
         self._queue.append(PendingRead(request, index, self._last))
 
     def heartbeat_context(self) -> bytes:
-        """Return the context for the next heartbeat; it is empty if no request is pending."""
+        """Return the sequence number of the latest ReadIndex request, to send in a heartbeat.
+
+        The result is empty if no request is pending.
+        """
         return self._last.to_bytes(8, "big") if self._queue else b""
 
     def record_ack(self, member: int, context: bytes) -> None:
-        """Record that ``member`` echoed ``context`` in a heartbeat response."""
+        """Record that ``member`` has confirmed the ReadIndex requests up to a sequence number.
+
+        ``context`` is that number, as the member echoed it in a heartbeat response.
+        """
         sequence = int.from_bytes(context, "big")
         if sequence > self._confirmed.get(member, 0):
             self._confirmed[member] = sequence

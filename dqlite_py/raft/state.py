@@ -174,12 +174,15 @@ class RaftState:
         return self.voted_before_start and not self.has_heard_from_leader
 
     def become_candidate(self) -> None:
-        """Start a new term and vote for this member.
+        """Become a candidate: start a new term and vote for this member.
 
-        The new term is normally the next one. If a voter may have lost a vote, other members may
-        have led later terms and may return. Their entries would be indistinguishable from this
-        member's in the same term, and would override them in a later term. The new term is then at
-        least ``term_floor``, which is above all past terms.
+        The new term is normally the next one. It is raised to at least ``term_floor``, a number
+        above all past terms, if some voter may have forgotten its votes. That can happen when a
+        disk is restored from an older copy.
+
+        In that case, unreachable members may have led later terms, and may return. Without the
+        jump, their entries could have the same term as this member's different entries, or could
+        override them with a higher term.
         """
         if self.role is Role.LEADER:  # pragma: no cover - defensive
             raise RaftInvariantBroken("a leader cannot become candidate")
@@ -218,12 +221,11 @@ class RaftState:
         self._enter(Role.LEADER)
 
     def append_entries(self, proposed: Sequence[Entry]) -> tuple[tuple[Entry, ...], int]:
-        """As leader, append entries in the current term. Return them and the size of their data.
+        """As leader, append entries in the current term. Return them and their size in bytes.
 
-        The entries are copied, because a forwarded proposal may be delivered twice and would then
-        share its entries with the first delivery. The leader counts its own copy only when its
-        storage acknowledges it, as for a follower. Raises ProposalDropped if too much of the log is
-        uncommitted.
+        The log gets copies of the entries, because a forwarded proposal may be delivered twice. The
+        leader counts itself toward the quorum only once its own storage has made the entries
+        durable. Raises ProposalDropped if too much of the log is uncommitted.
         """
         term, index, size = self.term, self.log.last, 0
         entries = []

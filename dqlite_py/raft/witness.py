@@ -38,12 +38,12 @@ def transfer_to_best_voter(raft: RaftState) -> None:
 
 
 def check_successor_progress(raft: RaftState) -> bool:
-    """On a witness that is the leader, return whether the most up-to-date other voter has received
-    more entries since the last call.
+    """Return whether another voter is catching up while this witness is the leader.
 
-    Call this once per election timeout. A witness has no state machine, and leads only to bring
-    another voter up to date. Without progress, it only prevents the other members from electing a
-    leader.
+    A witness has no state machine. It leads only until another voter has caught up and can take
+    over. The result is True if the most up-to-date other voter has acknowledged more entries since
+    the last call. Without such progress, the witness only keeps the others from electing a leader.
+    Call this once per election timeout.
     """
     matched = max(_voter_matches(raft).values(), default=0)
     before, raft.successor_match = raft.successor_match, matched
