@@ -49,7 +49,7 @@ class CaSurvey:
     statuses: dict[str, MemberCaStatus]
     failures: dict[str, EnrollmentFailed]
 
-    def names_where(self, condition: Callable[[MemberCaStatus], bool]) -> str:
+    def joined_names_where(self, condition: Callable[[MemberCaStatus], bool]) -> str:
         """Return the names of the members whose status meets ``condition``."""
         return ", ".join(sorted(name for name, status in self.statuses.items() if condition(status)))
 
@@ -133,14 +133,14 @@ class CaRotation:
             time.sleep(random.uniform(0, CONFLICT_BACKOFF_S))  # noqa: S311 - jitter
         raise StartRefused(
             reason="members have created different new CAs; run `dqlite-py certificate rotate-ca "
-            f"trust` again on {members.names_where(lambda each: len(each.cas) > 1)}, and then here"
+            f"trust` again on {members.joined_names_where(lambda each: len(each.cas) > 1)}, and then here"
         )
 
     def _add_ca(self, members: CaSurvey, proposed: set[x509.Certificate]) -> None:
         (current,) = self._directory.trusted_cas()
-        if names := members.names_where(lambda each: each.cas[0] != current and current in each.cas):
+        if names := members.joined_names_where(lambda each: each.cas[0] != current and current in each.cas):
             raise _step_missing_error("the previous rotation is unfinished", FINISH_STEP, names)
-        if names := members.names_where(lambda each: current not in each.cas):
+        if names := members.joined_names_where(lambda each: current not in each.cas):
             raise _untrusted_error(names)
         if self._witness and not proposed:
             raise StartRefused(reason="a witness cannot create a CA; run this on a server first")
@@ -162,7 +162,7 @@ class CaRotation:
                 "`dqlite-py certificate rotate-ca trust`"
             )
         new = directory.trusted_cas()[-1]
-        if names := members.names_where(lambda each: new not in each.cas):
+        if names := members.joined_names_where(lambda each: new not in each.cas):
             raise _step_missing_error("not every member trusts the new CA", TRUST_STEP, names)
         if self._witness:
             sign = ca_status.remote_signer(members.servers_with_key(new), self._token, new)
@@ -181,9 +181,9 @@ class CaRotation:
         """Stop trusting the old CA, and delete its key."""
         directory, members = self._directory, self._survey()
         new = directory.trusted_cas()[-1]
-        if len(directory.trusted_cas()) == 1 and members.names_where(lambda each: each.cas[-1] != new):
+        if len(directory.trusted_cas()) == 1 and members.joined_names_where(lambda each: each.cas[-1] != new):
             raise _step_missing_error("this machine does not trust the new CA", TRUST_STEP, "this machine")
-        if names := members.names_where(lambda each: each.cas[-1] != new or not each.uses_newest_ca):
+        if names := members.joined_names_where(lambda each: each.cas[-1] != new or not each.uses_newest_ca):
             raise _step_missing_error("not every member uses the new CA", REISSUE_STEP, names)
         own = machine_profiles((), witness=self._witness)
         if not all(directory.is_issued_by(name, new) for name in own):
@@ -200,7 +200,7 @@ class CaRotation:
             if error.failure is not tolerated:
                 remedy = REMEDY_BY_FAILURE[error.failure].format(name=name)
                 raise StartRefused(reason=f"cannot check {name} ({error}); {remedy}")
-        if names := members.names_where(lambda each: each.accepts_former_token):
+        if names := members.joined_names_where(lambda each: each.accepts_former_token):
             raise StartRefused(
                 reason=f"the former token is still accepted by {names}; run `dqlite-py token "
                 "forget` there and restart the server first"

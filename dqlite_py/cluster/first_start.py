@@ -21,7 +21,7 @@ from typing import Any
 from dqlite_py.cluster import ids, initial_state, joiner
 from dqlite_py.cluster.bootstrap import BootstrapCandidate, BootstrapCredential, BootstrapRoster, ClusterBootstrap
 from dqlite_py.cluster.ca_names import is_witness_certificate
-from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, MissingMember
+from dqlite_py.cluster.initial_state import ClusterOrigin, InitialState, MemberWithoutData
 from dqlite_py.cluster.join_protocol import JoinRequest
 from dqlite_py.cluster.joiner import join_cluster
 from dqlite_py.cluster.peer_probe import MAX_FIRST_FRAME_BYTES
@@ -147,7 +147,7 @@ class FirstStart:
             seen_now = True
         return await self._rejoin(missing, given, seen_now=seen_now)
 
-    async def _rejoin(self, missing: MissingMember, given: ClusterToken | None, *, seen_now: bool) -> InitialState:
+    async def _rejoin(self, missing: MemberWithoutData, given: ClusterToken | None, *, seen_now: bool) -> InitialState:
         """Rejoin the cluster that expects a member at this address, or raise StartRefused."""
         own = self._config.member
         credential = self._credential(given, *(url for urls in missing.dialer_urls for url in urls))
@@ -327,7 +327,7 @@ def has_mutual_peer_tls(side: TlsConfig, peer_urls: Sequence[str]) -> bool:
     return side.has_key_pair and bool(side.trusted_ca_file) and all(endpoint.uses_tls for endpoint in endpoints)
 
 
-def missing_member_message(missing: MissingMember, path: str, *, seen_now: bool) -> str:
+def missing_member_message(missing: MemberWithoutData, path: str, *, seen_now: bool) -> str:
     """Return the error message for a server that seems to be a member that lost its data.
 
     An existing cluster expects a member at this server's address. The message explains why no new
@@ -378,7 +378,7 @@ def dial_wait_s(peer_urls: Sequence[str]) -> float:
 
 async def detect_existing_cluster(
     network: Network, peer_urls: Sequence[str], seconds: float, credential: BootstrapCredential | None, random: Random
-) -> MissingMember | None:
+) -> MemberWithoutData | None:
     """Detect whether an existing cluster expects a member at this server's ``peer_urls``.
 
     Listens for ``seconds`` for connections from other members. Returns the cluster id and member id
@@ -389,7 +389,7 @@ async def detect_existing_cluster(
     attacker can only prevent the creation of a cluster. Raises StartRefused if the URLs cannot be
     listened on.
     """
-    missing: list[MissingMember] = []
+    missing: list[MemberWithoutData] = []
 
     async def accept(stream: Stream) -> None:
         try:
@@ -415,7 +415,7 @@ async def detect_existing_cluster(
     return replace(first, dialer_urls=tuple(dict.fromkeys(urls for one in same_cluster for urls in one.dialer_urls)))
 
 
-def rejoin_roster(missing: MissingMember, name: str, peer_urls: tuple[str, ...]) -> BootstrapRoster:
+def rejoin_roster(missing: MemberWithoutData, name: str, peer_urls: tuple[str, ...]) -> BootstrapRoster:
     """Return the server list for rejoining a cluster: this server, and the members that tried to
     connect to it.
     """
@@ -423,7 +423,7 @@ def rejoin_roster(missing: MissingMember, name: str, peer_urls: tuple[str, ...])
     return BootstrapRoster(((name, peer_urls), *others), "", may_create_cluster=False)
 
 
-def _parse_dial(first: bytes) -> MissingMember | None:
+def _parse_dial(first: bytes) -> MemberWithoutData | None:
     """Parse the first frame that a connecting member sends to this server's peer port.
 
     Returns the cluster id and member id that the sender wants to reach, and the sender's own peer
@@ -433,7 +433,7 @@ def _parse_dial(first: bytes) -> MissingMember | None:
         case [str(magic), _, _, int(cluster_id), int(_), int(to_id), *more] if magic == HANDSHAKE_MAGIC:
             claimed = more[-1].get("peer_urls") if more and isinstance(more[-1], dict) else None
             urls = tuple(url for url in claimed or () if _is_url(url))
-            return MissingMember(cluster_id, to_id, (urls,) if urls else ())
+            return MemberWithoutData(cluster_id, to_id, (urls,) if urls else ())
         case _:
             return None
 
@@ -446,7 +446,7 @@ def _is_url(url: Any) -> bool:
 
 
 async def _authenticate_dialer(
-    stream: Stream, first: bytes, missing: MissingMember, credential: BootstrapCredential | None, random: Random
+    stream: Stream, first: bytes, missing: MemberWithoutData, credential: BootstrapCredential | None, random: Random
 ) -> bool:
     """Return whether the dialling member proves that it has the token or a trusted certificate."""
     if credential is None or credential.token is None:

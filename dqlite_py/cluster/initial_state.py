@@ -71,7 +71,7 @@ class ClusterOrigin:
 
 
 @dataclass(frozen=True, slots=True)
-class MissingMember:
+class MemberWithoutData:
     """A member that a cluster expects at this server's address, but whose data is not here."""
 
     cluster_id: int
@@ -110,20 +110,20 @@ def store_origin(datadir: DataDir, origin: ClusterOrigin | None) -> None:
         datadir.store_state_file(CLUSTER_ORIGIN_FILE, {"origin": origin.to_list()})
 
 
-def load_missing_member(datadir: DataDir) -> MissingMember | None:
+def load_missing_member(datadir: DataDir) -> MemberWithoutData | None:
     """Return the stored record that a cluster expects a member at this address, or None.
 
     While the record exists, this server does not create a new cluster.
     """
 
-    def parse(fields: Any) -> MissingMember:
+    def parse(fields: Any) -> MemberWithoutData:
         dialer_urls = tuple(tuple(urls) for urls in fields["others"])
-        return MissingMember(int(fields["cluster_id"], 16), int(fields["member_id"], 16), dialer_urls)
+        return MemberWithoutData(int(fields["cluster_id"], 16), int(fields["member_id"], 16), dialer_urls)
 
     return load_parsed_state_file(datadir, MISSING_MEMBER_FILE, parse)
 
 
-def store_missing_member(datadir: DataDir, missing: MissingMember) -> None:
+def store_missing_member(datadir: DataDir, missing: MemberWithoutData) -> None:
     """Durably record that an existing cluster expects a member at this server's address."""
     fields = {
         "cluster_id": f"{missing.cluster_id:x}",

@@ -174,7 +174,7 @@ class Node:
         self._raise_failure()
         if self._member is None:
             raise OperationalError("the member does not run")
-        if self._member.is_in_parent_process:
+        if self._member.is_in_forked_child:
             raise OperationalError(FORKED_MESSAGE)
         return self._member
 

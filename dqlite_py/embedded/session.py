@@ -119,7 +119,7 @@ class InProcessSession(DriverSession):
         return None
 
     def _can_read_directly(self, sql: str, level: str) -> bool:
-        if self.closed or self.in_transaction or self._commit_failure or self._member.is_in_parent_process:
+        if self.closed or self.in_transaction or self._commit_failure or self._member.is_in_forked_child:
             return False
         if not self.autocommit:
             if self.isolation_level == "IMMEDIATE":

@@ -55,7 +55,7 @@ class MemberThread:
         # These two attributes and `routes` are set when the server has started.
         self.databases: UserDatabases
         self._barrier: Callable[[], Awaitable[None]]
-        self.is_in_parent_process = False
+        self.is_in_forked_child = False
         forks.register_fork_listener(self)
 
     def leave_behind(self) -> None:
@@ -65,7 +65,7 @@ class MemberThread:
         would close the member's files.
         """
         forks.leak_reference(self)
-        self.is_in_parent_process = True
+        self.is_in_forked_child = True
 
     def start(self) -> None:
         """Start the member's thread and return at once.
@@ -80,7 +80,7 @@ class MemberThread:
 
         In a forked child this does nothing, because the member belongs to the parent.
         """
-        if self.is_in_parent_process:
+        if self.is_in_forked_child:
             return True
         with self._lock:
             self._wants_stop = True
@@ -99,7 +99,7 @@ class MemberThread:
         Raises ServerStopped if the member has stopped or is stopping, and in a forked child, where
         the loop does not run.
         """
-        if self.is_in_parent_process:
+        if self.is_in_forked_child:
             work.close()
             raise ServerStopped
         with self._lock:

@@ -187,7 +187,7 @@ class InProcessTransport:
             return self._member.submit(work)
         except ServerStopped:
             # There is no other server, so use a code that is not retried.
-            why = FORKED_MESSAGE if self._member.is_in_parent_process else "the member has stopped"
+            why = FORKED_MESSAGE if self._member.is_in_forked_child else "the member has stopped"
             raise CallFailed("FAILED_PRECONDITION", why) from None
 
     async def _wait(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, reads: bool = False) -> T:

@@ -172,7 +172,7 @@ class RaftStorage:
             recovered = RecoveredLog([], LogIndex(0, 0), HardState(), 0, 0)
         spares = SpareSegmentPool(disk, reserve, directory, limits.segment_bytes, limits.zeroing_step_bytes)
         if recovered.spare_path is not None:
-            spares.reuse(recovered.spare_path)
+            spares.add_for_recycling(recovered.spare_path)
         writer = LogWriter(reserve.disk, directory, limits, spares, recovered)
         storage = cls(manifest, limits, recovered, writer, spares, reserve)
         if keep:
@@ -312,7 +312,7 @@ class RaftStorage:
         self._manifest = manifest
         # Only now is it certain that no entry is read from that file.
         if compaction.reusable_path is not None:
-            self._spares.reuse(compaction.reusable_path)
+            self._spares.add_for_recycling(compaction.reusable_path)
         return partial(_close_segments, [self._readers.pop(sequence) for sequence in compaction.dropped_sequences])
 
     def publish_install(self, installation: LogReset) -> Callable[[], None]:

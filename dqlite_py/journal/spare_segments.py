@@ -69,7 +69,7 @@ class SpareSegmentPool:
         """
         return self._new_path("used") if self._lacks_space and not self._reusable else None
 
-    def reuse(self, path: str) -> None:
+    def add_for_recycling(self, path: str) -> None:
         """Queue an existing file to be zeroed and recycled as a future log segment.
 
         The file must have no readers, and its name must be durable.

@@ -141,7 +141,7 @@ class Database:
         self._damage: CorruptFile | None = None
         self.checksums = checksums or PageChecksums(page_size)
         self._vfs = DatabaseVFS(self._wal, open_main_file or open_real_file, self.checksums, temporary)
-        self._vfs.refuse_foreign_files(path)
+        self._vfs.require_no_leftover_journals(path)
         self._connections: OpenConnections | None = None
         self._replaying, self._closed = True, False
         # Whether the connections are closed until ``ensure_connections`` runs. Any thread reads it.
@@ -178,7 +178,7 @@ class Database:
             raise CorruptFile(path=self.path, detail=f"page size {page_size}, not {self.page_size}")
         self._index = WalIndex(self._lock_connection, self.page_size)
         # This check also verifies that SQLite did not put the wal-index in a -shm file.
-        self._vfs.refuse_foreign_files(self.path)
+        self._vfs.require_no_leftover_journals(self.path)
         # The file may be longer than the database on this member only (see ``copy_file``). A log
         # entry must not count the pages beyond the end.
         self._index.initialise(page_count_from_header(header))

@@ -538,7 +538,7 @@ class VirtualWalVFS(apsw.VFS):
         if not filename.endswith("-wal"):
             super().xDelete(filename, syncdir)
 
-    def refuse_foreign_files(self, path: str) -> None:
+    def require_no_leftover_journals(self, path: str) -> None:
         """Raise CorruptFile if another program left a WAL, wal-index or journal next to ``path``.
 
         A WAL may have commits that are not in the Raft log, so it is never removed silently.

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from dqlite_py.cluster import initial_state as origins
-from dqlite_py.cluster.initial_state import ClusterOrigin, MissingMember
+from dqlite_py.cluster.initial_state import ClusterOrigin, MemberWithoutData
 from dqlite_py.errors import CorruptFile
 from dqlite_py.journal.datadir import CLUSTER_ORIGIN_FILE, DISK_ID_FILE, MISSING_MEMBER_FILE, DataDir
 from dqlite_py.replica.contract import Member
@@ -20,7 +20,7 @@ MEMBERS = (
 )
 ORIGIN = ClusterOrigin(2**64 - 2, MEMBERS, {2**64 - 1: b"a" * 16, 7: b"b" * 16}, admits_by_certificate=True)
 
-MISSED = MissingMember(2**64 - 1, 5, (("http://a:1", "http://a:2"), ("http://b:1",)))
+MISSED = MemberWithoutData(2**64 - 1, 5, (("http://a:1", "http://a:2"), ("http://b:1",)))
 
 READERS: dict[str, Callable[[DataDir], object]] = {
     DISK_ID_FILE: lambda datadir: origins.ensure_disk_id(datadir, Random(2).randbytes),

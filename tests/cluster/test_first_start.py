@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.cluster import first_start, initial_state, tokens
 from dqlite_py.cluster.first_start import StartMode
-from dqlite_py.cluster.initial_state import MissingMember
+from dqlite_py.cluster.initial_state import MemberWithoutData
 from dqlite_py.cluster.join_protocol import JoinResponse
 from dqlite_py.config import ServerConfig, load
 from dqlite_py.errors import DiskFailed, StartRefused
@@ -160,8 +160,8 @@ def test_a_start_that_waits_for_other_servers_can_be_stopped(
 
 
 def test_a_server_that_a_cluster_has_dialled_never_creates_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def seen(*_: Any) -> MissingMember:
-        return MissingMember(0xC, 0xD)
+    async def seen(*_: Any) -> MemberWithoutData:
+        return MemberWithoutData(0xC, 0xD)
 
     async def nobody(*_: Any) -> None:
         return

@@ -346,7 +346,7 @@ MUTANTS: Final = (
     Mutant(
         name="dropped-segment-not-reused",
         within="RaftStorage.publish_compact",
-        old="self._spares.reuse(compaction.reusable_path)",
+        old="self._spares.add_for_recycling(compaction.reusable_path)",
         new="pass",
         slip="freed space can be allocated again",
         breaks="the log continues while another program takes all free space",

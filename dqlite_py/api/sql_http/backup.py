@@ -10,7 +10,7 @@ from typing import Final
 
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import BufferedResponse
-from dqlite_py.api.sql_http.statements import SQL_PATH_PREFIX, RouteCaller
+from dqlite_py.api.sql_http.statements import SQL_GRPC_PREFIX, RouteCaller
 from dqlite_py.api.sql_http.temp_files import CHUNK_BYTES, RequestTempFiles
 from dqlite_py.backup.database_file import SupervisedConnection, vacuum_into
 from dqlite_py.client import dump
@@ -51,7 +51,7 @@ async def send_backup(
     elif options.is_enabled("vacuum"):
         await _send_vacuumed(await download_database(run, request, scratch), output, scratch)
     else:
-        await run(SQL_PATH_PREFIX + "Backup", request, lambda response: output.write(response.data))
+        await run(SQL_GRPC_PREFIX + "Backup", request, lambda response: output.write(response.data))
     await output.end()
 
 
@@ -59,7 +59,7 @@ async def download_database(run: RouteCaller, request: pb.BackupRequest, scratch
     """Copy a database into a temporary file, and return the file's path."""
     path = await scratch.run(scratch.new_path)
     file = await scratch.run(scratch.open, path, "wb")
-    await run(SQL_PATH_PREFIX + "Backup", request, lambda part: scratch.run(scratch.append, file, part.data))
+    await run(SQL_GRPC_PREFIX + "Backup", request, lambda part: scratch.run(scratch.append, file, part.data))
     return path
 
 

@@ -32,7 +32,7 @@ from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.paths import ALLOWED_METHODS, UNIMPLEMENTED_PATH_HINTS
 from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
 from dqlite_py.api.sql_http.scripts import HttpScriptRunner, SingleStatementRunner
-from dqlite_py.api.sql_http.statements import SQL_PATH_PREFIX, HttpStatementRunner, RouteCaller, write_one
+from dqlite_py.api.sql_http.statements import SQL_GRPC_PREFIX, HttpStatementRunner, RouteCaller, write_one
 from dqlite_py.api.sql_http.temp_files import TempFileSpace
 from dqlite_py.auth.grants import cancel_on_revocation
 from dqlite_py.auth.refusals import AuthOldRevision
@@ -376,7 +376,7 @@ async def _confirm_leader(context: _RequestContext) -> None:
         return
     try:
         async with asyncio.timeout(options.linearizable_timeout_ms / 1000):
-            await context.run(SQL_PATH_PREFIX + "ListDatabases", pb.ListDatabasesRequest())
+            await context.run(SQL_GRPC_PREFIX + "ListDatabases", pb.ListDatabasesRequest())
     except TimeoutError:
         text = "no quorum confirmed the leader within linearizable_timeout: retry"
         raise GrpcError(Code.DEADLINE_EXCEEDED, text) from None

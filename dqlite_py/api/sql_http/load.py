@@ -35,7 +35,7 @@ from dqlite_py.api.sql_http.scripts import HttpScriptRunner
 from dqlite_py.api.sql_http.statements import (
     EXECUTE_PATH,
     READ_PATH,
-    SQL_PATH_PREFIX,
+    SQL_GRPC_PREFIX,
     RouteCaller,
     create_database,
     require_creatable_database,
@@ -208,7 +208,7 @@ class DatabaseLoader:
 
     async def _replace(self, upload: UploadedBody, expected_version: int | None) -> None:
         begin = pb.RestoreRequest.Begin(database=self._options.database, expected_version=expected_version)
-        async with bidi_call.open_bidi_call(self._run, SQL_PATH_PREFIX + "Restore") as stream:
+        async with bidi_call.open_bidi_call(self._run, SQL_GRPC_PREFIX + "Restore") as stream:
             _require_accepted(await stream.exchange(pb.RestoreRequest(begin=begin)))
             while data := await self._scratch.run(upload.read):
                 _require_accepted(await stream.exchange(pb.RestoreRequest(data=data)))
@@ -284,7 +284,7 @@ class DatabaseLoader:
             if is_created:
                 request = pb.DropDatabaseRequest(name=name, if_exists=True, if_unwritten=True)
                 with suppress(GrpcError):  # the client needs the error of the load, not this one
-                    await self._run(SQL_PATH_PREFIX + "DropDatabase", request)
+                    await self._run(SQL_GRPC_PREFIX + "DropDatabase", request)
             raise
 
 

@@ -22,7 +22,7 @@ from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE, ResultsWriter
 from dqlite_py.api.sql_http.script_parser import ScriptStep, TransactionNesting
 from dqlite_py.api.sql_http.statements import (
     READ_ONLY_KEYWORDS,
-    SQL_PATH_PREFIX,
+    SQL_GRPC_PREFIX,
     HttpStatementRunner,
     RouteCaller,
     create_database,
@@ -278,7 +278,7 @@ class HttpScriptRunner:
             database=self._options.database, connection=self._statements.connection, packs_rows=True
         )
         for may_create in (True, False):
-            async with bidi_call.open_bidi_call(self._run, SQL_PATH_PREFIX + "Transact") as stream:
+            async with bidi_call.open_bidi_call(self._run, SQL_GRPC_PREFIX + "Transact") as stream:
                 try:
                     response = await stream.exchange(pb.TransactRequest(begin=begin))
                 except GrpcError as refused:

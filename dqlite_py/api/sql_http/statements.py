@@ -27,9 +27,9 @@ from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
 from dqlite_py.sqlite.user.statements import SQLITE_FULL, SQLITE_TOOBIG
 from dqlite_py.sqltext import statement_pattern
 
-SQL_PATH_PREFIX: Final = "/dqlite.v1.SQL/"
-EXECUTE_PATH: Final = SQL_PATH_PREFIX + "Execute"
-READ_PATH: Final = SQL_PATH_PREFIX + "Read"
+SQL_GRPC_PREFIX: Final = "/dqlite.v1.SQL/"
+EXECUTE_PATH: Final = SQL_GRPC_PREFIX + "Execute"
+READ_PATH: Final = SQL_GRPC_PREFIX + "Read"
 SQLITE_READONLY: Final = 8
 # SQLite errors that may be caused by the size of the whole batch, not by one statement.
 WHOLE_REQUEST_ERROR_CODES: Final = frozenset({SQLITE_FULL, SQLITE_TOOBIG})
@@ -298,7 +298,7 @@ class HttpStatementRunner:
         if response.unfinished:
             rows = _RowStream(self._results)
             try:
-                await self._run(SQL_PATH_PREFIX + "Query", request, rows.write_chunk)
+                await self._run(SQL_GRPC_PREFIX + "Query", request, rows.write_chunk)
             except GrpcError as refused:
                 if not rows.has_started:
                     raise
@@ -401,7 +401,7 @@ def require_creatable_database(refused: GrpcError, options: UrlOptions) -> None:
 async def create_database(run: RouteCaller, name: str) -> bool:
     """Create a database unless it exists; return whether this call created it. Raises GrpcError."""
     try:
-        await run(SQL_PATH_PREFIX + "CreateDatabase", pb.CreateDatabaseRequest(name=name))
+        await run(SQL_GRPC_PREFIX + "CreateDatabase", pb.CreateDatabaseRequest(name=name))
     except GrpcError as refused:
         if isinstance(refused.__cause__, DatabaseExists):
             return False

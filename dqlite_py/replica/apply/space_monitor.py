@@ -125,7 +125,7 @@ class SpaceMonitor:
         report = self._measure()
         self._measured_s = self._env.clock.now_s()
         self._store(self._raft.id, report)
-        self._log_level(report)
+        self._log_low_space(report)
         self._shorten_log_if_short(report)
         return report
 
@@ -159,7 +159,7 @@ class SpaceMonitor:
             self._alarms_heard_s = self._env.clock.now_s()
             self._ledger.update_alarms()
 
-    def _log_level(self, report: SpaceReport) -> None:
+    def _log_low_space(self, report: SpaceReport) -> None:
         """Log once when free disk space falls below the minimum for SQL writes, and once when it recovers."""
         floor_bytes = report.floors.sql_bytes
         is_low = report.available_bytes < floor_bytes + self._is_low * (floor_bytes // 4)

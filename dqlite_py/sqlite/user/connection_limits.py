@@ -18,7 +18,7 @@ from dqlite_py.sqlite.user.function_costs import (
     MAX_VALUE_BYTES,
     CostlyCalls,
     SchemaCosts,
-    longest_literal_bytes,
+    longest_token_bytes,
     schema_objects,
     schema_text_bytes,
     value_size_bytes,
@@ -142,7 +142,7 @@ class ConnectionLimits:
         """
         size_bytes = self.statement_limits.literal_bytes
         if 4 * len(sql) > threshold_bytes:
-            size_bytes = max(size_bytes, longest_literal_bytes(sql))
+            size_bytes = max(size_bytes, longest_token_bytes(sql))
         for parameters in runs:
             for value in parameters.values() if isinstance(parameters, Mapping) else parameters:
                 if isinstance(value, str | bytes) and 4 * len(value) > threshold_bytes:

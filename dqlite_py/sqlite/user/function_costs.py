@@ -218,7 +218,7 @@ def value_size_bytes(value: Any) -> int:
     return len(value) if isinstance(value, bytes) else _NUMBER_BYTES
 
 
-def longest_literal_bytes(sql: str) -> int:
+def longest_token_bytes(sql: str) -> int:
     """Return an upper bound for the size in bytes of any literal in ``sql``: its longest token."""
     return max(map(value_size_bytes, tokenize(sql)), default=0)
 
@@ -357,7 +357,7 @@ def _limits_for_definition(sql: str) -> StatementLimits:
     calls = CostlyCalls.find_in(sql)
     allowance = DEFAULT_LIMITS if calls is None else calls.limits_for()
     if len(sql) > _LONG_TEXT_BYTES:
-        return allowance.merge(StatementLimits(literal_bytes=longest_literal_bytes(sql)))
+        return allowance.merge(StatementLimits(literal_bytes=longest_token_bytes(sql)))
     return allowance
 
 
