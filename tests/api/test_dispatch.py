@@ -93,7 +93,7 @@ def test_extensive_metrics_add_latency_histograms() -> None:
     assert series_value(scraped, "handling_seconds_bucket", ROUTES[0], le="0.025") == 1
 
 
-@pytest.mark.parametrize(("longest", "told"), [("300ms", [0.301, 9.0]), ("5s", [9.0]), ("0", [])])
+@pytest.mark.parametrize(("longest", "logged"), [("300ms", [0.301, 9.0]), ("5s", [9.0]), ("0", [])])
 def test_slow_unary_calls_are_logged_and_streams_are_not(
     longest: str, logged: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:

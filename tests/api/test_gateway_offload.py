@@ -17,7 +17,7 @@ KEY_BYTES = 300
 
 
 @pytest.mark.parametrize(
-    ("path", "limit_bytes", "aside"),
+    ("path", "limit_bytes", "is_offloaded"),
     [("/v3/kv/range", KEY_BYTES, True), ("/v3/kv/range", 10 * KEY_BYTES, False), ("/v3/lease/keepalive", 1, True)],
 )
 def test_large_messages_are_converted_off_the_event_loop(

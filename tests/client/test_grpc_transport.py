@@ -148,7 +148,7 @@ def relay(listener: socket.socket, address: str) -> None:
                 (far if one is near else near).sendall(data)
 
 
-@pytest.mark.parametrize("answer", [b"SSH-2.0-OpenSSH_9.2\r\n", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
+@pytest.mark.parametrize("response", [b"SSH-2.0-OpenSSH_9.2\r\n", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
 def test_a_port_with_another_protocol_fails_immediately(own: DriverAndFake, response: bytes) -> None:
     driver, _ = own
     said = pytest.raises(client.OperationalError, match=r"does not speak gRPC.*port for clients")

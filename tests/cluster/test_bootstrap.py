@@ -198,7 +198,7 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("answer", "expected"),
     [
         (
             ["newcomer", candidate(OTHERS[0], roster=replace(ROSTER, may_create_cluster=False)).to_list()],

@@ -275,7 +275,7 @@ def test_clients_find_the_leader(server: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "said", "status"),
+    ("path", "body", "status"),
     [
         ("/db/nothing", None, 404),
         ("/db/execute", None, 405),

@@ -64,7 +64,7 @@ def test_a_password_is_ignored_while_authentication_is_off(site: SingleAuth) -> 
     assert token(site, callers, basic("alice:wrong")) == ""
 
 
-@pytest.mark.parametrize("said", ["Basic", "Basic !", "Basic YWxpY2U=", "basic /w=="])
+@pytest.mark.parametrize("header_value", ["Basic", "Basic !", "Basic YWxpY2U=", "basic /w=="])
 def test_malformed_credentials_are_refused(site: SingleAuth, header_value: str) -> None:
     web_request = request("/db/query", headers={"authorization": header_value})
     if header_value == "Basic":  # treated as a token, which is invalid
