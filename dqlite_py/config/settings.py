@@ -95,7 +95,7 @@ class RaftConfig:
         parsing.integer_parser(10, ELECTION_TIMEOUT_MAX_MS),
         1000,
         "Election timeout in ms, at least five heartbeat intervals. "
-        "Unless given, it grows where a majority is far away.",
+        "Unless given, it grows where a majority is far away or the server is overloaded.",
     )
     snapshot_count: int = setting(
         "snapshot-count",

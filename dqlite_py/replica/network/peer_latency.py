@@ -102,6 +102,11 @@ class PeerLatencyMonitor:
         self._last_tick_s = now_s
         if lateness_s >= _STALL_SHARE * limits.election_timeout_s:
             if now_s - self._last_stall_s < _OVERLOAD_WINDOW_S:
+                if now_s >= self._overloaded_until_s and limits.max_election_ticks > limits.election_ticks:
+                    self._env.log_warning(
+                        "this server is overloaded, so it waits longer before it starts an election",
+                        {"stalled_s": round(lateness_s, 3)},
+                    )
                 self._overloaded_until_s = now_s + _OVERLOAD_WINDOW_S
                 self._due_s = now_s
             self._last_stall_s = now_s
