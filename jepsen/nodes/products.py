@@ -30,7 +30,7 @@ class Settings:
     """The server settings of a run. Their flags mean the same to every product."""
 
     heartbeat_ms: int = 100
-    election_ms: int = 1000
+    election_ms: int | None = 1000  # None: the default, which dqlite-py lengthens under overload
     snapshot_count: int = 10_000
     extra: tuple[str, ...] = ()
 
@@ -38,7 +38,7 @@ class Settings:
         """Return the settings as command line flags."""
         return [
             f"--heartbeat-interval={self.heartbeat_ms}",
-            f"--election-timeout={self.election_ms}",
+            *([] if self.election_ms is None else [f"--election-timeout={self.election_ms}"]),
             f"--snapshot-count={self.snapshot_count}",
             *self.extra,
         ]

@@ -100,7 +100,7 @@ class Suite:
         self._ledger.add("folders", str(members))
         server = find_product(self._options.product, together=True)
         parts = server, PrivateLoopback(), self._ledger, members
-        with Cluster(*parts, settings=Settings(), prepare=self._prepare) as cluster:
+        with Cluster(*parts, settings=Settings(election_ms=None), prepare=self._prepare) as cluster:
             try:
                 cluster.start(MEMBERS)
                 accounts.set_up(cluster.wait_leader().client)
