@@ -295,7 +295,8 @@ def restore_data_dir(
 ) -> None:
     """Create ``data_dir`` for the only member of a new cluster, with the data of a backup.
 
-    The directory appears atomically. Raises SnapshotRefused, also if it exists and is not empty.
+    The directory appears atomically. Raises SnapshotRefused if the backup is unusable, or if
+    ``data_dir`` is a mount point or is not empty. Raises DiskFailed on an I/O error.
     """
     if os.path.lexists(data_dir) and not _is_empty(data_dir):
         raise SnapshotRefused(reason=f"{data_dir} is not empty: name a --data-dir that is new, nothing is overwritten")

@@ -39,7 +39,10 @@ def series_prefix(name: str, node: str) -> str:
 
 
 def format_file_name(series: str, unix_s: float, *, encrypted: bool = False) -> str:
-    """Return the name of a snapshot, in k3s's form NAME-NODE-UNIXTIME."""
+    """Return a snapshot's file name as k3s forms it: NAME-NODE-UNIXTIME.zip.
+
+    ``series`` is the NAME-NODE part. The name of an encrypted snapshot also ends in .age.
+    """
     return f"{series}-{int(unix_s)}{SNAPSHOT_SUFFIX}{encryption.ENCRYPTED_SUFFIX if encrypted else ''}"
 
 

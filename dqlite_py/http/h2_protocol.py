@@ -185,9 +185,10 @@ class H2Protocol(asyncio.Protocol):
         return perf_counter() - began_s
 
     def _try_fast_path(self, data: bytes) -> bool:
-        """Serve ``data`` without the HTTP/2 parser if it is one simple unary gRPC call.
+        """Serve ``data`` without the HTTP/2 parser if possible, and return whether it was served.
 
-        The call must be complete and have previously seen headers. Returns whether it was served.
+        ``data`` must be exactly one complete, uncompressed unary gRPC request. Its headers must be
+        cached from an earlier request, and its method must have a fast-path handler.
         """
         CURRENT_CLIENT.set(self.client)
         now_s = self.loop.time()
