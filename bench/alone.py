@@ -45,7 +45,7 @@ def list_in_batches(connection: apsw.Connection) -> Iterator[int]:
     """Read and encode all keys in key order; yield the number of keys in each batch."""
     start = key(0)
     while True:
-        batch = bulk_encoding.encode_range(
+        batch = bulk_encoding.read_range_as_protobuf(
             connection,
             start,
             store.OPEN_RANGE_END,

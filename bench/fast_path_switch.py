@@ -73,11 +73,11 @@ PATCHES = {
     "merged-inserts": Patch(inserts, inserts.merge_inserts, iter),
     "point-reads": Patch(KvService, KvService.range, _unbatched_range),
     "compare-and-put": Patch(service, service.as_compare_and_put, _decline),
-    "bulk-range": Patch(bulk_encoding, bulk_encoding.encode_range, _decline),
+    "bulk-range": Patch(bulk_encoding, bulk_encoding.read_range_as_protobuf, _decline),
     "bulk-hash": Patch(bulk_encoding, bulk_encoding.encode_rows_for_hash, _decline),
     "bulk-events": Patch(bulk_encoding, bulk_encoding.encode_watch_events, _decline),
     "index-scan": Patch(compactor, compactor.is_index_scan_cheaper, _decline),
-    "single-write": Patch(handler, handler.write_one, _general_write),
+    "single-write": Patch(handler, handler.execute_single_write, _general_write),
     "key-value-encoding": Patch(history, history.encode_key_value, _encode_with_protobuf),
 }
 

@@ -220,7 +220,7 @@ def _encrypt_copy(bucket: BucketServer, scratch: Path) -> Path:
             target = outbox / f"{name}{encryption.ENCRYPTED_SUFFIX}"
             with closing(client.get_object(Bucket=BUCKET, Key=f"{PLAIN}/{name}")["Body"]) as body:
                 if name.endswith(snapshot_file.SNAPSHOT_SUFFIX):  # this also writes the snapshot's sidecar
-                    snapshot_file.store_chunks(str(target), body.iter_chunks(1 << 20), recipients=recipients)
+                    snapshot_file.store_snapshot_stream(str(target), body.iter_chunks(1 << 20), recipients=recipients)
                 elif name.endswith(".changes"):
                     target.write_bytes(encryption.encrypt_bytes(body.read(), recipients))
             for path in list(outbox.iterdir()):

@@ -69,11 +69,11 @@ def fold_case(name: str) -> str:
 def tokens(sql: str) -> Iterator[re.Match[str]]:
     """Yield a match for each token of ``sql``, except for white space and comments."""
     for token in TOKEN.finditer(sql):
-        if not is_blank(token.group()):
+        if not is_whitespace_or_comment(token.group()):
             yield token
 
 
-def is_blank(token: str) -> bool:
+def is_whitespace_or_comment(token: str) -> bool:
     """Return whether SQLite ignores a token: white space, a comment or a byte order mark."""
     return token.isspace() or token.startswith(("--", "/*", "\ufeff"))
 
@@ -176,7 +176,7 @@ def first_word(sql: str) -> str:
     return "" if first is None else first.group().upper()
 
 
-def is_pragma_on(value: str) -> bool:
+def is_true_pragma_value(value: str) -> bool:
     """Return whether a pragma's value, given in lower case, means true."""
     return value in _TRUE_VALUES or (value.isdecimal() and int(value) != 0)
 

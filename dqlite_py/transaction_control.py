@@ -70,7 +70,7 @@ def parse_transaction_control(sql: str) -> TransactionControl | None:
     if not TRANSACTION_CONTROL_START.match(sql):
         return None
     tokens = (token.group() for token in TOKEN.finditer(sql))
-    words = (token for token in tokens if not sqltext.is_blank(token))
+    words = (token for token in tokens if not sqltext.is_whitespace_or_comment(token))
     text = "\0".join(islice(words, _MAX_CONTROL_WORDS)).removesuffix("\0;")
     for verb, grammar in _GRAMMAR.items():
         if parsed := grammar.fullmatch(text):

@@ -211,7 +211,7 @@ def _stale_refusals() -> None:
 def _stale_feeds() -> None:
     from dqlite_py.sql.feed import FeedReader
 
-    _patch(FeedReader, FeedReader.catch_up, lambda _: asyncio.sleep(0.01))
+    _patch(FeedReader, FeedReader.wait_linearizable, lambda _: asyncio.sleep(0.01))
 
 
 def _early_snapshot() -> None:
@@ -274,7 +274,7 @@ def _former_timeline() -> None:
     index_at_time = rewind.index_at_time
 
     def oldest(inventory: BackupInventory, _target: object) -> Timeline:
-        return min(inventory.timelines.values(), key=Timeline.lifetime)
+        return min(inventory.timelines.values(), key=Timeline.backup_time_span)
 
     def index_or_end(reader: TimelineReader, *arguments: Any) -> int:
         try:

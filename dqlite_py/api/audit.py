@@ -26,7 +26,7 @@ EMBEDDED_CLIENT: Final = "embedded"
 _REASON_BY_TYPE_NAME: Final = {"GrpcError": "Refused", "BodyReadError": "BodyUnusable"}
 
 
-class AuditEvent(NamedTuple):
+class AuditEventSpec(NamedTuple):
     """Describes how the calls of one gRPC method appear in the audit log."""
 
     name: str
@@ -93,61 +93,61 @@ _DATABASE_FIELDS: Final = _copy_fields(database="name")
 _QUOTA_FIELDS: Final = _copy_fields(database="name", quota_bytes="quota_bytes")
 # Keyed by "Service/Method". A call that requires the root role and is not listed here is logged as
 # "admin".
-AUDIT_EVENTS: Final[Mapping[str, AuditEvent | None]] = {
-    "Auth/AuthEnable": AuditEvent("auth.enable"),
-    "Auth/AuthDisable": AuditEvent("auth.disable"),
-    "Auth/UserAdd": AuditEvent("user.add", _USER_FIELDS),
-    "Auth/UserDelete": AuditEvent("user.delete", _USER_FIELDS),
-    "Auth/UserChangePassword": AuditEvent("user.change-password", _USER_FIELDS),
-    "Auth/UserGrantRole": AuditEvent("user.grant-role", _copy_fields(target_user="user", role="role")),
-    "Auth/UserRevokeRole": AuditEvent("user.revoke-role", _copy_fields(target_user="name", role="role")),
-    "Auth/RoleAdd": AuditEvent("role.add", _copy_fields(role="name")),
-    "Auth/RoleDelete": AuditEvent("role.delete", _copy_fields(role="role")),
-    "Auth/RoleGrantPermission": AuditEvent("role.grant-permission", _permission_fields),
-    "Auth/RoleRevokePermission": AuditEvent(
+AUDIT_EVENTS: Final[Mapping[str, AuditEventSpec | None]] = {
+    "Auth/AuthEnable": AuditEventSpec("auth.enable"),
+    "Auth/AuthDisable": AuditEventSpec("auth.disable"),
+    "Auth/UserAdd": AuditEventSpec("user.add", _USER_FIELDS),
+    "Auth/UserDelete": AuditEventSpec("user.delete", _USER_FIELDS),
+    "Auth/UserChangePassword": AuditEventSpec("user.change-password", _USER_FIELDS),
+    "Auth/UserGrantRole": AuditEventSpec("user.grant-role", _copy_fields(target_user="user", role="role")),
+    "Auth/UserRevokeRole": AuditEventSpec("user.revoke-role", _copy_fields(target_user="name", role="role")),
+    "Auth/RoleAdd": AuditEventSpec("role.add", _copy_fields(role="name")),
+    "Auth/RoleDelete": AuditEventSpec("role.delete", _copy_fields(role="role")),
+    "Auth/RoleGrantPermission": AuditEventSpec("role.grant-permission", _permission_fields),
+    "Auth/RoleRevokePermission": AuditEventSpec(
         "role.revoke-permission", lambda request: {"role": request.role, **_key_range(request)}
     ),
-    "Cluster/MemberAdd": AuditEvent(
+    "Cluster/MemberAdd": AuditEventSpec(
         "member.add", lambda request: {"peer_urls": _join_urls(request.peerURLs), "learner": request.isLearner}
     ),
-    "Cluster/MemberUpdate": AuditEvent(
+    "Cluster/MemberUpdate": AuditEventSpec(
         "member.update", lambda request: {**_member_fields(request), "peer_urls": _join_urls(request.peerURLs)}
     ),
-    "Cluster/MemberRemove": AuditEvent("member.remove", _member_fields),
-    "Cluster/MemberPromote": AuditEvent("member.promote", _member_fields),
+    "Cluster/MemberRemove": AuditEventSpec("member.remove", _member_fields),
+    "Cluster/MemberPromote": AuditEventSpec("member.promote", _member_fields),
     "Join/Challenge": None,
     "Auth/AuthStatus": None,
-    "Join/Redeem": AuditEvent(
+    "Join/Redeem": AuditEventSpec(
         "member.join",
         lambda request: {"member_name": request.name, "peer_urls": _join_urls(request.peer_urls)},
         lambda response: AuditOutcome.FAILED if response.refusal else AuditOutcome.OK,
     ),
-    "Maintenance/MoveLeader": AuditEvent("leader.move", lambda request: {"member": f"{request.targetID:x}"}),
-    "Maintenance/Alarm": AuditEvent("alarm.change", _alarm_fields),
-    "Maintenance/Defragment": AuditEvent("member.defragment"),
-    "Maintenance/Downgrade": AuditEvent("cluster.downgrade", _downgrade_fields),
-    "Maintenance/Snapshot": AuditEvent("snapshot.download"),
-    "Admin/Snapshot": AuditEvent("snapshot.download"),
-    "SQL/CreateDatabase": AuditEvent("database.create", _QUOTA_FIELDS),
-    "SQL/SetQuota": AuditEvent("database.set-quota", _QUOTA_FIELDS),
-    "SQL/DropDatabase": AuditEvent("database.drop", _DATABASE_FIELDS),
-    "SQL/Backup": AuditEvent(
+    "Maintenance/MoveLeader": AuditEventSpec("leader.move", lambda request: {"member": f"{request.targetID:x}"}),
+    "Maintenance/Alarm": AuditEventSpec("alarm.change", _alarm_fields),
+    "Maintenance/Defragment": AuditEventSpec("member.defragment"),
+    "Maintenance/Downgrade": AuditEventSpec("cluster.downgrade", _downgrade_fields),
+    "Maintenance/Snapshot": AuditEventSpec("snapshot.download"),
+    "Admin/Snapshot": AuditEventSpec("snapshot.download"),
+    "SQL/CreateDatabase": AuditEventSpec("database.create", _QUOTA_FIELDS),
+    "SQL/SetQuota": AuditEventSpec("database.set-quota", _QUOTA_FIELDS),
+    "SQL/DropDatabase": AuditEventSpec("database.drop", _DATABASE_FIELDS),
+    "SQL/Backup": AuditEventSpec(
         "database.download",
         _copy_fields(database="database"),
         lambda response: AuditOutcome.OK if response.sha256 else None,
         is_change=False,
     ),
-    "SQL/Restore": AuditEvent(
+    "SQL/Restore": AuditEventSpec(
         "database.restore", lambda request: {"database": request.begin.database}, _restore_outcome
     ),
     # Routine maintenance and checks, which return no stored data. Only denials are logged.
     **dict.fromkeys(("KV/Compact", "Maintenance/Hash", "Maintenance/HashKV", "Admin/Check")),
 }
 # For /db/load and /boot, each of which makes several calls.
-LOAD_EVENT: Final = AuditEvent("database.load")
+LOAD_EVENT: Final = AuditEventSpec("database.load")
 
 
-class AuditTrail:
+class CallAuditor:
     """Writes the audit log lines of one call, and holds the call's user and client address.
 
     The authorization check sets ``user`` once it has authenticated the caller.
@@ -198,7 +198,7 @@ class AuditTrail:
         self._audit.record(event, outcome, user=user, client=client, is_change=is_change, **fields)
 
     def record_end(
-        self, event: AuditEvent, fields: AuditFields, outcome: AuditOutcome | None, error: BaseException | None
+        self, event: AuditEventSpec, fields: AuditFields, outcome: AuditOutcome | None, error: BaseException | None
     ) -> None:
         """Write the audit log line of a call that has ended.
 
@@ -217,7 +217,7 @@ class AuditTrail:
 
 
 # Set while a stream or an audited call is served, so that the gate finds the call's trail.
-CURRENT_TRAIL: ContextVar[AuditTrail | None] = ContextVar("trail", default=None)
+CURRENT_TRAIL: ContextVar[CallAuditor | None] = ContextVar("trail", default=None)
 
 
 def _method(path: str) -> str:
@@ -237,13 +237,13 @@ def _reason(error: BaseException) -> str:
     return _REASON_BY_TYPE_NAME.get(name, name)
 
 
-def audit_event_for(route: Route) -> AuditEvent | None:
+def audit_event_for(route: Route) -> AuditEventSpec | None:
     """Return the description of how a route's calls appear in the audit log.
 
     Returns None for a route whose calls are logged only when access is denied.
     """
     method = _method(route.path)
-    fallback = AuditEvent("admin", lambda _request: {"method": method})
+    fallback = AuditEventSpec("admin", lambda _request: {"method": method})
     return AUDIT_EVENTS.get(method, fallback if route.access in ROOT_LEVELS else None)
 
 
@@ -267,7 +267,7 @@ def with_audit(route: Route, handler: Handler, audit: AuditLog, auth_cache: Auth
 
     async def handle(*arguments: Any) -> Any:
         call: CallContext = arguments[-1]
-        trail = AuditTrail(
+        trail = CallAuditor(
             audit,
             auth_cache,
             route.path,
@@ -287,7 +287,7 @@ def with_audit(route: Route, handler: Handler, audit: AuditLog, auth_cache: Auth
 class _AuditedCall:
     """Observes the messages of one call, and writes the audit record when the call ends."""
 
-    def __init__(self, trail: AuditTrail, event: AuditEvent | None) -> None:
+    def __init__(self, trail: CallAuditor, event: AuditEventSpec | None) -> None:
         self._trail = trail
         self._event = event
         self._fields: AuditFields | None = None

@@ -47,7 +47,7 @@ DEADLINE_EXCEEDED_MESSAGE = "context deadline exceeded"
 MAX_SLOW_CALL_LOGS_PER_S = 10
 
 
-class CallDispatcher:
+class CallInstrumentation:
     """Keeps the per-method metrics of a server's calls, and converts handler errors to gRPC
     statuses.
 
@@ -74,7 +74,7 @@ class CallDispatcher:
         self.messages_sent = dict.fromkeys(self._methods, 0)  # messages of server streams
         self._finished = {path: [0] * len(Code) for path in self._methods}  # by status code
         self.long_call_latency_s = {path: Histogram(bounds) for path, bounds in LONG_CALL_BUCKETS_S.items()}
-        timed = self._methods if observing.has_call_durations else ()
+        timed = self._methods if observing.exports_grpc_latency_histogram else ()
         self._handling_s = {path: Histogram(LATENCY_BUCKETS_S) for path in timed}
         self._slow_s = observing.slow_call_threshold_s
         self.slow_call_count = 0  # unary calls that took longer than ``_slow_s``

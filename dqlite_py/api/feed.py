@@ -35,7 +35,7 @@ class ChangesHandler:
         try:
             while True:
                 # Before authentication, because a lagging member may not know the user yet.
-                await reader.catch_up()
+                await reader.wait_linearizable()
                 await self._stream_interval(reader, send, call)
         except NotKept as error:
             code, text = grpc_status_of(error)

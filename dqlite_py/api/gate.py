@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from dqlite_py.api.audit import CURRENT_TRAIL, AuditTrail, needs_audit_trail, with_audit
+from dqlite_py.api.audit import CURRENT_TRAIL, CallAuditor, needs_audit_trail, with_audit
 from dqlite_py.api.routes import ROOT_LEVELS, Access, CallContext, FastPathHandler, MethodKind, Route, SendResponse
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.grants import PermissionCheck, cancel_on_revocation
@@ -99,8 +99,8 @@ class AccessGate:
             return admitted
         return with_audit(route, admitted, self._auth.audit, self._auth.cache)
 
-    def _new_trail(self, path: str, call: CallContext) -> AuditTrail:
-        return AuditTrail(self._auth.audit, self._auth.cache, path, call.client_address)
+    def _new_trail(self, path: str, call: CallContext) -> CallAuditor:
+        return CallAuditor(self._auth.audit, self._auth.cache, path, call.client_address)
 
     def _guard_fast_path(self, fast_path: FastPathHandler) -> FastPathHandler:
         """Wrap a route's fast-path handler so that it serves only calls that need no access checks.
@@ -192,7 +192,7 @@ class AccessGate:
         return self._replica is None or self._replica.leader_id != 0
 
     async def _run_with_auth_retry(
-        self, call: CallContext, access: Access, work: Callable[[CallContext], Awaitable[T]], trail: AuditTrail
+        self, call: CallContext, access: Access, work: Callable[[CallContext], Awaitable[T]], trail: CallAuditor
     ) -> T:
         """Authorize the call and run ``work``, retrying if the cached users and roles were stale.
 
@@ -219,7 +219,7 @@ class AccessGate:
             raise
         raise AuthOldRevision
 
-    async def _authorize(self, call: CallContext, access: Access, trail: AuditTrail) -> CallContext:
+    async def _authorize(self, call: CallContext, access: Access, trail: CallAuditor) -> CallContext:
         """Check that the caller has the ``access`` level, and return the call context with the
         authenticated user filled in. Raises if access is denied.
         """
@@ -242,7 +242,7 @@ class AccessGate:
         elif access in _USER_LEVELS:
             state = await auth.cache.committed_state()
             state.require_user(caller)
-            return replace(call, caller=caller, is_restricted=not state.is_root(caller))
+            return replace(call, caller=caller, is_restricted=not state.is_root_or_auth_disabled(caller))
         elif caller is ANONYMOUS_CALLER:
             raise UserEmpty  # an anonymous client must not even get validation errors
         return replace(call, caller=caller)

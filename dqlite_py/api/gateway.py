@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from http import HTTPStatus
 from typing import Any, TypeVar
 
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.json_messages import JsonObjectSplitter, decode_utf8, from_json, to_json
@@ -156,7 +156,7 @@ class JsonGateway:
     def __init__(
         self,
         routes: Mapping[str, Route],
-        dispatcher: CallDispatcher,
+        dispatcher: CallInstrumentation,
         authenticator: HttpAuthenticator,
         *,
         max_message_bytes: int,

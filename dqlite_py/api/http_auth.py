@@ -151,7 +151,7 @@ class HttpAuthenticator:
             return False
         return parts.scheme == "https" or self._is_own_host(host)
 
-    async def make_call(self, request: WebRequest, remaining_s: float | None = None) -> CallContext:
+    async def make_call_context(self, request: WebRequest, remaining_s: float | None = None) -> CallContext:
         """Build a ``CallContext`` with the HTTP request's credentials.
 
         A Basic user name and password are exchanged for an auth token. Raises the errors of
@@ -178,7 +178,7 @@ class HttpAuthenticator:
             return await self.auth_service.identify_caller(call.metadata, call.certificate_name)
         return None
 
-    def invalidate_login(self, request: WebRequest) -> bool:
+    def drop_cached_token(self, request: WebRequest) -> bool:
         """Drop the auth token that is cached for the request's user name and password.
 
         Returns whether a token was cached.

@@ -7,13 +7,13 @@ from collections.abc import Awaitable
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.routes import Access, CallContext, Route, SendResponse, make_route
 from dqlite_py.auth.state import ANONYMOUS_CALLER
-from dqlite_py.http.grpc.messages import ChunkedMessage, LazyMessage
+from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
 from dqlite_py.kv.range_encoding import EncodedRangeResponse
 from dqlite_py.kv.service import KvService
 from dqlite_py.loop.promise import Promise
 from dqlite_py.pb import rpc_pb2 as rpc
 
-RangeResult = rpc.RangeResponse | ChunkedMessage | LazyMessage
+RangeResult = rpc.RangeResponse | ChunkedMessage | LazilyEncodedMessage
 # A fast path response must fit in one frame. A larger one would have to be read twice.
 MAX_FAST_PATH_RESPONSE_BYTES = 16_000
 

@@ -62,7 +62,7 @@ async def _completed_batches(renewals: asyncio.Queue[_PendingRenewal | None]) ->
         yield ready
 
 
-def run_without_auth(_call: CallContext, work: Callable[[Caller | None], Awaitable[Any]]) -> Awaitable[Any]:
+def run_as_anonymous(_call: CallContext, work: Callable[[Caller | None], Awaitable[Any]]) -> Awaitable[Any]:
     """Call ``work(None)``, where None means that there is no authenticated user.
 
     Routes that are built without access checks use this function in place of authentication.
@@ -123,7 +123,7 @@ class _KeepAliveHandler:
                 await send(responses)
 
 
-def routes(service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller = run_without_auth) -> list[Route]:
+def routes(service: LeaseService, headers: HeaderFiller, as_caller: RunAsCaller = run_as_anonymous) -> list[Route]:
     """Return the routes of etcd's Lease service.
 
     Errors that ``service`` raises pass through the handlers unchanged. A keep-alive stream may

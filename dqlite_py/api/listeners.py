@@ -9,7 +9,7 @@ from dataclasses import replace
 from operator import itemgetter
 from typing import TYPE_CHECKING, cast
 
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.routes import Route
 from dqlite_py.config import Endpoint, ServingConfig
 from dqlite_py.errors import StartRefused
@@ -49,7 +49,7 @@ class ClientPortServer:
         self,
         routes: Mapping[str, Route],
         web: WebHandler,
-        dispatcher: CallDispatcher,
+        dispatcher: CallInstrumentation,
         ended: Callable[[str], None],
         *,
         max_request_bytes: int,

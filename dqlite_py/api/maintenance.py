@@ -122,7 +122,7 @@ class MaintenanceHandlers:
 
         Raises NotRead if the client reads no chunk for a minute.
         """
-        with closing(await self.replica.copy_primary()) as copy:
+        with closing(await self.replica.copy_primary_database()) as copy:
             remaining = copy.size_bytes
             async for chunk in copy.chunks():
                 for at in range(0, len(chunk), SNAPSHOT_BLOB_BYTES):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from dqlite_py.api import backup_health
-from dqlite_py.api.dispatch import DEFRAGMENT_PATH, HASH_KV_PATH, HASH_PATH, SNAPSHOT_PATH, CallDispatcher
+from dqlite_py.api.dispatch import DEFRAGMENT_PATH, HASH_KV_PATH, HASH_PATH, SNAPSHOT_PATH, CallInstrumentation
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.gate import AccessGate
 from dqlite_py.api.health_pages import HealthPages
@@ -81,7 +81,7 @@ class MetricSources:
     watch_hub: WatchHub
     leases: LeaseService
     gate: AccessGate
-    dispatcher: CallDispatcher
+    dispatcher: CallInstrumentation
     client_server: ClientPortServer
     health_pages: HealthPages
     counters: ServerCounters
@@ -135,7 +135,7 @@ def _server(sources: MetricSources) -> MetricGetters:
     }
 
 
-def _consensus(replica: Replica, dispatcher: CallDispatcher) -> MetricGetters:
+def _consensus(replica: Replica, dispatcher: CallInstrumentation) -> MetricGetters:
     stats, counters = replica.stats, replica.stats.counters
     return {
         "etcd_server_leader_changes_seen_total": lambda: stats.leader_changes_seen,
@@ -353,7 +353,7 @@ def _clients(sources: MetricSources) -> MetricGetters:
         "dqlite_client_connections": lambda: len(clients.connections),
         "dqlite_client_connections_ended_total": lambda: counts.closed_connections,
         "dqlite_client_unsent_bytes": lambda: clients.connections.unsent_bytes,
-        "dqlite_client_held_back_total": lambda: clients.connections.backpressure_count,
+        "dqlite_client_held_back_total": lambda: clients.connections.slow_client_pause_count,
         "dqlite_tls_handshakes_refused_total": lambda: counts.failed_handshakes,
     }
 

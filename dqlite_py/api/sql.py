@@ -28,7 +28,7 @@ from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.access import may_read, require_query_permission, require_read_permission, require_write_permission
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
-from dqlite_py.sql.redaction import redact
+from dqlite_py.sql.redaction import redact_error_messages
 from dqlite_py.sql.service import SqlService
 from dqlite_py.system.audit import AuditLog
 
@@ -55,7 +55,7 @@ class _SqlHandlers:
         response = await self._service.execute(request, call.caller)
         if call.caller is not None and self._is_write_only(call.caller, request.database):
             failed = [response.error] if response.HasField("error") else []
-            redact([*failed, *response.refused], request.statements)
+            redact_error_messages([*failed, *response.refused], request.statements)
             # An idempotency key may replay the rows saved for a reader.
             for result in response.results:
                 del result.rows[:], result.columns[:]
@@ -83,7 +83,7 @@ class _SqlHandlers:
 
         def require(state: AuthState, current: Caller | None) -> None:
             if request.database == KEYSPACE_DATABASE:
-                state.require_same_read_access(first, current)
+                state.require_no_read_access_lost(first, current)
             else:
                 require_query_permission(state, current, request)
 
@@ -110,7 +110,7 @@ class _SqlHandlers:
             handle = transaction.forward if transaction.is_open else transaction.begin
             response = await handle(request, caller)
             if response.HasField("error") and caller and self._is_write_only(caller, database):
-                redact([response.error], request.batch.statements or [request.execute])
+                redact_error_messages([response.error], request.batch.statements or [request.execute])
             return response
 
         try:
@@ -194,7 +194,7 @@ class _SqlHandlers:
         return await self._service.list_databases(call.caller)
 
 
-def embedded_routes(service: SqlService, audit: AuditLog) -> dict[str, Route]:
+def routes_for_embedded_node(service: SqlService, audit: AuditLog) -> dict[str, Route]:
     """Return the SQL routes for an application that runs this member inside its own process.
 
     These routes skip authentication and trust the user in ``CallContext.caller``. Administrative

@@ -44,11 +44,11 @@ class AuthCache:
         self._fresh.set()
         self._state_changed = asyncio.Event()
         self._listeners: list[Callable[[], None]] = []
-        # An ordered set of callbacks for each new committed state; see ``grants.RevocableGrant``.
+        # An ordered set of callbacks for each new committed state; see ``grants.PermissionRevocationMonitor``.
         self.observers: dict[Callable[[AuthState], None], None] = {}
 
     # --- writer --------------------------------------------------------------------------------
-    def load_writer_state(self, session: SqlConnection) -> None:
+    def load_writer_thread_state(self, session: SqlConnection) -> None:
         """Load users and roles from the tables into the copy that the leader's writer thread uses.
 
         The auth tables are created first if they are missing.
@@ -77,7 +77,7 @@ class AuthCache:
             raise AuthOldRevision
         tables.add_token(session, sha256, caller.name)
 
-    def publish_version(self) -> bytes | None:
+    def take_version_for_log_entry(self) -> bytes | None:
         """Return the version of the users and roles, if the current write batch changed them.
 
         The leader records this version in the batch's Raft log entry. The result is None if the
@@ -178,6 +178,6 @@ class AuthCache:
             listener()
 
 
-def store_token_request(name: str, sha256: bytes) -> rpc.AuthenticateRequest:
+def build_store_token_request(name: str, sha256: bytes) -> rpc.AuthenticateRequest:
     """Return the replicated command that stores the hash of a user's new login token."""
     return rpc.AuthenticateRequest(name=name, password=sha256.hex())

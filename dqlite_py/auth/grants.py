@@ -14,7 +14,7 @@ from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER, AuthState, Caller
 PermissionCheck = Callable[[AuthState, Caller | None], None]
 
 
-class RevocableGrant:
+class PermissionRevocationMonitor:
     """A long-running operation's permission, monitored so that its loss is detected.
 
     The grant is revoked when a committed change removes the permission or changes the user's
@@ -90,7 +90,7 @@ async def cancel_on_revocation(
     scope = asyncio.timeout(None)
     try:
         async with scope:
-            grant = RevocableGrant(auth_cache, caller, require, lambda: scope.reschedule(0))
+            grant = PermissionRevocationMonitor(auth_cache, caller, require, lambda: scope.reschedule(0))
             try:
                 yield
             finally:

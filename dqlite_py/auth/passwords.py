@@ -111,7 +111,7 @@ class PasswordHasher:
         If many logins are waiting and the machine is busy, the release is delayed, which leaves CPU
         time for other work.
         """
-        if self._queue.waiter_count > _UNTHROTTLED_WAITING and TENANT_THROTTLE.record_activity():
+        if self._queue.waiter_count > _UNTHROTTLED_WAITING and TENANT_THROTTLE.mark_active_and_check_throttled():
             pause_s = TENANT_THROTTLE.pause_s(monotonic() - began_s)
             asyncio.get_running_loop().call_later(pause_s, self._release)
         else:

@@ -142,14 +142,14 @@ class AuthService:
     # --- changes -------------------------------------------------------------------------------
     async def apply_change(self, request: Any, caller: Caller | None) -> Any:
         """Change users or roles. The change is durable on a quorum when this returns."""
-        return await self._commands.change(request, caller)
+        return await self._commands.change_users_or_roles(request, caller)
 
     async def user_add(self, request: rpc.AuthUserAddRequest, caller: Caller | None) -> rpc.AuthUserAddResponse:
         """Add a user. The password is hashed on this member, and only the hash is replicated."""
         hashed = rpc.AuthUserAddRequest(name=request.name, options=request.options)
         if not request.options.no_password:
             hashed.hashedPassword = await self._hash_for_root(request.password, caller)
-        response: rpc.AuthUserAddResponse = await self._commands.change(hashed, caller)
+        response: rpc.AuthUserAddResponse = await self._commands.change_users_or_roles(hashed, caller)
         return response
 
     async def user_change_password(
@@ -164,7 +164,7 @@ class AuthService:
         hashed.hashedPassword = request.hashedPassword
         if request.password:
             hashed.hashedPassword = await self._hash_for_root(request.password, caller)
-        response: rpc.AuthUserChangePasswordResponse = await self._commands.change(hashed, caller)
+        response: rpc.AuthUserChangePasswordResponse = await self._commands.change_users_or_roles(hashed, caller)
         return response
 
     async def _hash_for_root(self, password: str, caller: Caller | None) -> str:
@@ -225,7 +225,7 @@ class AuthService:
         return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(state.roles))
 
     def _header(self) -> rpc.ResponseHeader:
-        return rpc.ResponseHeader(revision=self._commands.revision)
+        return rpc.ResponseHeader(revision=self._commands.kv_revision)
 
     async def linearizable_state(self) -> AuthState:
         """Return the users and roles, including every change acknowledged before this call."""

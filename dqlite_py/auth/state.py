@@ -75,7 +75,7 @@ class AuthState:
     users: Mapping[str, User] = field(default_factory=dict)
     roles: Mapping[str, tuple[RangePermission, ...]] = field(default_factory=dict)
     # Cache of the keys that each user may read and write. Any thread may fill it.
-    _key_sets: dict[str, tuple[KeySet, KeySet]] = field(default_factory=dict, compare=False)
+    _key_sets: dict[str, tuple[KeyRangeSet, KeyRangeSet]] = field(default_factory=dict, compare=False)
 
     def require_read(self, caller: Caller | None, key: bytes, range_end: bytes) -> None:
         """Raise an AuthRefusal if authentication is on and the caller may not read the key range.
@@ -114,13 +114,13 @@ class AuthState:
         if self.enabled and _require_named(caller).name not in self.users:
             raise PermissionDenied
 
-    def require_same_read_access(self, earlier: AuthState, caller: Caller | None) -> None:
+    def require_no_read_access_lost(self, earlier: AuthState, caller: Caller | None) -> None:
         """Raise an AuthRefusal if the caller can no longer read all that it could read before.
 
         ``earlier`` is an earlier state of the users and roles, with which this state is compared.
         """
         self.require_user(caller)
-        if earlier.is_root(caller):
+        if earlier.is_root_or_auth_disabled(caller):
             self.require_root(caller)
         elif caller is not None and (user := earlier.users.get(caller.name)) is not None:
             for role in user.roles:
@@ -128,7 +128,7 @@ class AuthState:
                     if kind != WRITE:
                         self.require_read(caller, key, range_end)
 
-    def is_root(self, caller: Caller | None) -> bool:
+    def is_root_or_auth_disabled(self, caller: Caller | None) -> bool:
         """Return whether the caller has every permission, as root or because auth is disabled."""
         return not self.enabled or self.has_role(caller, ROOT_NAME)
 
@@ -147,7 +147,7 @@ class AuthState:
         if ROOT_NAME not in user.roles and not self._key_sets_of(name, user)[side].covers(key, range_end):
             raise PermissionDenied
 
-    def _key_sets_of(self, name: str, user: User) -> tuple[KeySet, KeySet]:
+    def _key_sets_of(self, name: str, user: User) -> tuple[KeyRangeSet, KeyRangeSet]:
         key_sets = self._key_sets.get(name)
         if key_sets is None:
             granted = [p for role in user.roles for p in self.roles.get(role, ())]
@@ -162,12 +162,12 @@ def _require_named(caller: Caller | None) -> Caller:
     return caller
 
 
-def _key_set_for(granted: Iterable[RangePermission], kind: int) -> KeySet:
-    return KeySet((p.key, p.range_end) for p in granted if p.kind in (kind, READWRITE))
+def _key_set_for(granted: Iterable[RangePermission], kind: int) -> KeyRangeSet:
+    return KeyRangeSet((p.key, p.range_end) for p in granted if p.kind in (kind, READWRITE))
 
 
 # --- sets of keys, as ranges in etcd's notation ---------------------------------------------------
-class KeySet:
+class KeyRangeSet:
     """A union of key ranges. Adjacent and overlapping ranges are merged (etcd behaviour)."""
 
     __slots__ = ("_ends", "_starts")

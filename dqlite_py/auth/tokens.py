@@ -59,16 +59,16 @@ class AuthCommands(Protocol):
     """
 
     @property
-    def revision(self) -> int:
+    def kv_revision(self) -> int:
         """The key-value store's committed revision on this member."""
 
-    def change(self, request: Any, caller: Caller | None) -> Awaitable[Any]:
+    def change_users_or_roles(self, request: Any, caller: Caller | None) -> Awaitable[Any]:
         """Execute a change of users or roles on the leader, and return its response."""
 
-    def store(self, caller: Caller, sha256: bytes) -> Awaitable[None]:
+    def store_token_hash(self, caller: Caller, sha256: bytes) -> Awaitable[None]:
         """Store a token. Raises AuthOldRevision if users or roles changed since the login began."""
 
-    def expire(self, hashes: Sequence[bytes]) -> Awaitable[None]:
+    def delete_expired_tokens(self, hashes: Sequence[bytes]) -> Awaitable[None]:
         """Delete expired login tokens through the Raft log. Only the leader may call this."""
 
 
@@ -117,7 +117,7 @@ class SimpleTokens:
             string.ascii_letters[self._random.randrange(0, len(string.ascii_letters))]
             for _ in range(TOKEN_LETTER_COUNT)
         )
-        await self._commands.store(caller, _sha256(letters))
+        await self._commands.store_token_hash(caller, _sha256(letters))
         return f"{letters}.{self._replica.applied_index}"
 
     async def identify_caller(self, token: str) -> Caller:
@@ -208,7 +208,7 @@ class SimpleTokens:
         self._deadlines_s = {sha256: known.get(sha256, deadline_s) for sha256 in stored}
         expired = [sha256 for sha256, at_s in self._deadlines_s.items() if at_s <= now_s]
         for start in range(0, len(expired), MAX_EXPIRED_PER_COMMAND):
-            await self._commands.expire(expired[start : start + MAX_EXPIRED_PER_COMMAND])
+            await self._commands.delete_expired_tokens(expired[start : start + MAX_EXPIRED_PER_COMMAND])
 
     def _deadline_s(self) -> float:
         return self._now_s() + self._ttl_s + self._report_interval_s  # reports may be a period late

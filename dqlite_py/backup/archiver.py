@@ -124,7 +124,7 @@ class LogArchiver:
         listing = await run_in_backup_thread(lambda _: self._list(cluster_id))
         now_s = self._clock.now_s()
         self._list_at_s = began_s + min((now_s - began_s) / _LISTING_SHARE, 60 + self._interval_s)
-        self._destination.update_health(listing.timeline, self._replica.cluster_time().unix_s)
+        self._destination.record_newest_snapshot_stats(listing.timeline, self._replica.cluster_time().unix_s)
         if listing.is_forked:
             raise await self._mark_forked()
         if listing.lacks_base:
@@ -152,7 +152,7 @@ class LogArchiver:
 
         if self._builder is None and not self._has_written:
             try:
-                for name in storage.remove_unfinished(location, is_own):
+                for name in storage.remove_unfinished_writes(location, is_own):
                     log.info("unfinished backup deleted", extra={"path": os.path.join(location, name)})
             except SnapshotRefused as error:  # the scheduler's check reports a missing permission
                 log.warning("unfinished backups not deleted", extra={"reason": error.reason})
@@ -167,7 +167,7 @@ class LogArchiver:
         return _ArchiveListing(timeline, tails, progress, lacks_base, inventory.is_forked(cluster_id))
 
     def _can_continue(self, tail: ArchiveSegment) -> bool:
-        if self._builder is not None and self._builder.last_stored_index == tail.last_index:
+        if self._builder is not None and self._builder.uploaded_through_index == tail.last_index:
             return True
         try:
             self._replica.applied_entries_after(tail.last_index, 1)
@@ -180,7 +180,7 @@ class LogArchiver:
         if all(term for term, _ in (archived, own)) and archived != own:
             raise await self._mark_forked()
         # A builder that has written keeps its own period, which continues its own last segment.
-        is_current = self._builder is not None and self._builder.last_stored_index == tail.last_index
+        is_current = self._builder is not None and self._builder.uploaded_through_index == tail.last_index
         if not (is_current and self._standby.is_active and tail.member_name == self._destination.member_name):
             until_ms = tail.period.until_ms if tail.period else None
             self._start_after(tail.last_index, own if own[0] else archived, until_ms)
@@ -200,7 +200,7 @@ class LogArchiver:
 
     async def _mark_forked(self) -> SnapshotRefused:
         self._builder = None
-        return await self._destination.mark_forked(self._replica.cluster_id)
+        return await self._destination.write_fork_marker(self._replica.cluster_id)
 
     # --- writing ------------------------------------------------------------------------------
     async def _upload(self, *, is_last: bool) -> None:
@@ -214,14 +214,14 @@ class LogArchiver:
         index = self._sampler.archivable_index
         if is_last:
             with suppress(ServerStopped):  # a removed member archives what it has
-                await self._replica.flush_applied()
+                await self._replica.wait_applied_and_durable()
             index = self._replica.applied_index
         if is_current and self._builder.last_index > index:
             raise await self._mark_forked()
         await self._archive_through(index)
         builder = self._builder
         if sample is not None and sample.applied_index == builder.last_index:
-            builder.extend_period(sample)
+            builder.record_idle_until(sample)
         builder.finish_batch()
         await self._store_complete()
         if is_current and builder.last_index >= index:

@@ -68,7 +68,7 @@ class UploadClaim:
             await asyncio.sleep(CLAIM_POLL_INTERVAL_S)
         return False
 
-    async def hold_during(self, work: Awaitable[T]) -> T:
+    async def run_while_renewing(self, work: Awaitable[T]) -> T:
         """Run ``work`` and return its result, renewing this member's claim file meanwhile so that
         it does not expire.
         """

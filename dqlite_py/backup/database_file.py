@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 
 import apsw
 
-from dqlite_py.sql.limits import CpuDeadline, SqlLimits
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.user.authorizer import MAX_STATEMENT_BYTES, Authorizer
 from dqlite_py.sqlite.user.connection_state import ConnectionState
@@ -36,7 +36,7 @@ class SupervisedConnection:
         self._connect = connect
         self._is_cancelled = is_cancelled
         self._connection: apsw.Connection | None = None
-        self._work = CpuDeadline(0, SqlLimits().write_cpu_s)
+        self._work = CpuDeadline(0, SqlTimeLimits().write_cpu_s)
 
     def run(self, step: Callable[[], T]) -> T:
         """Call ``step``, which uses this connection, under the CPU and memory limits of one SQL

@@ -25,7 +25,7 @@ class BackupDestination:
     # The archiver sets this when its changes have no snapshot to be replayed on.
     base_snapshot_needed: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def update_health(self, timeline: Timeline, now_s: float) -> None:
+    def record_newest_snapshot_stats(self, timeline: Timeline, now_s: float) -> None:
         """Record the time and size of the newest automatic snapshot in ``health``, whichever member
         saved it.
         """
@@ -33,7 +33,7 @@ class BackupDestination:
         self.health.snapshot_unix_s = newest.file.unix_s if newest else 0.0
         self.health.snapshot_size_bytes = newest.file.size_bytes if newest else 0
 
-    async def mark_forked(self, cluster_id: int) -> SnapshotRefused:
+    async def write_fork_marker(self, cluster_id: int) -> SnapshotRefused:
         """Write a marker file to record that the cluster has diverged from its backups.
 
         The backups then hold changes that the cluster's log lacks. This happens when a data

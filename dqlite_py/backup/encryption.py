@@ -153,7 +153,7 @@ def _identities_in(path: str) -> list[Any]:
 
 def _read_key_file(path: str, kind: str) -> str:
     """Return the text of a key file in UTF-8 or UTF-16, with or without a byte order mark."""
-    with storage.refusing_os_errors(f"cannot read the {kind} file {path}"), open(path, "rb") as file:
+    with storage.translate_os_errors(f"cannot read the {kind} file {path}"), open(path, "rb") as file:
         data = file.read(_MAX_KEY_FILE_BYTES + 1)
     if len(data) > _MAX_KEY_FILE_BYTES:
         raise SnapshotRefused(reason=f"{path} is too large to be a key file: check the path")

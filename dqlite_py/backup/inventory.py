@@ -76,7 +76,7 @@ class SegmentChain:
         ending = (segment for segment in self.segments if segment.last_index == self.last_index)
         return max(ending, key=segment_end_ms)
 
-    def can_replay_on(self, snapshot: ListedSnapshot) -> bool:
+    def continues_snapshot(self, snapshot: ListedSnapshot) -> bool:
         """Return whether this chain of archived log entries continues ``snapshot`` without a gap."""
         origin = snapshot.origin
         return self.first_index <= origin.first_replay_index and origin.index <= self.last_index
@@ -120,7 +120,7 @@ class Timeline:
         ends = [segment.last_index for segment in self.segments]
         return max(ends + [snapshot.origin.index for snapshot in self.snapshots], default=0)
 
-    def has_two_histories(self) -> bool:
+    def has_conflicting_logs(self) -> bool:
         """Return whether this cluster's backups come from two conflicting Raft logs.
 
         This happens when a data directory is replaced by an older copy. It is detected when one
@@ -140,13 +140,13 @@ class Timeline:
         last = self.last_index
         # Archived changes that continue a snapshot prove that it is of the same history.
         newest = [chain for chain in self.segment_chains() if chain.last_index == last]
-        dated = [s for s in self.snapshots if s.has_trusted_time and not any(c.can_replay_on(s) for c in newest)]
+        dated = [s for s in self.snapshots if s.has_trusted_time and not any(c.continues_snapshot(s) for c in newest)]
         ends_ms = [segment_end_ms(segment) for segment in self.segments if segment.last_index == last]
         ends_ms += [to_ms(s.origin.unix_time_s) for s in self.snapshots if s.origin.index == last]
         limit_s = max(ends_ms, default=0) / 1000 + COMMIT_TIME_PRECISION_S
         return next((snapshot for snapshot in dated if snapshot.origin.unix_time_s > limit_s), None)
 
-    def lifetime(self) -> TimePeriod:
+    def backup_time_span(self) -> TimePeriod:
         """Return the period from the earliest to the latest time in this cluster's backups."""
         times = [moment for segment in self.segments for moment in segment.period or ()]
         times += [segment_end_ms(segment) for segment in self.segments if not segment.has_commit_times]
@@ -186,7 +186,7 @@ class Timeline:
         """
         windows: list[RecoveryWindow] = []
         for chain in self.segment_chains():
-            base = next(filter(chain.can_replay_on, self.snapshots), None)
+            base = next(filter(chain.continues_snapshot, self.snapshots), None)
             if base is not None:
                 windows += _windows_of(chain, base)
         for repeated in _repeated_periods(self.segments):
@@ -290,7 +290,7 @@ class BackupInventory:
     def is_forked(self, cluster_id: int) -> bool:
         """Return whether a cluster is known to have diverged from the history archived here."""
         is_marked = any(name == fork_marker_name(cluster_id) for name, _ in self.other_files)
-        return is_marked or self.timeline(cluster_id).has_two_histories()
+        return is_marked or self.timeline(cluster_id).has_conflicting_logs()
 
     def snapshots(self) -> Iterator[ListedSnapshot]:
         """Yield the readable snapshots of all timelines."""

@@ -47,7 +47,7 @@ class SnapshotOrigin:
 
 
 @dataclass(frozen=True, slots=True)
-class SavedDatabase:
+class ManifestDatabaseEntry:
     """The manifest's record of one database."""
 
     name: str
@@ -73,7 +73,7 @@ class SnapshotManifest:
     origin: SnapshotOrigin
     revision: int
     compact_revision: int  # 0: never compacted
-    databases: tuple[SavedDatabase, ...]
+    databases: tuple[ManifestDatabaseEntry, ...]
 
     def to_json(self) -> str:
         """Return the content of ``manifest.json``."""
@@ -185,8 +185,8 @@ def _origin_from_fields(fields: Mapping[str, Any]) -> SnapshotOrigin:
     return origin
 
 
-def _database_from_fields(fields: Mapping[str, Any]) -> SavedDatabase:
-    return SavedDatabase(
+def _database_from_fields(fields: Mapping[str, Any]) -> ManifestDatabaseEntry:
+    return ManifestDatabaseEntry(
         str(fields["name"]),
         int(fields["size_bytes"]),
         str(fields["sha256"]),

@@ -19,7 +19,7 @@ from typing import Final
 
 from dqlite_py.backup import restore, rollback, s3, scratch, snapshot_file
 from dqlite_py.backup.encryption import NO_RECIPIENTS, AgeRecipients
-from dqlite_py.backup.saver import database_sources
+from dqlite_py.backup.saver import sources_from_database_copies
 from dqlite_py.backup.snapshot_file import SnapshotManifest, SnapshotOrigin, SnapshotRefused
 from dqlite_py.cluster import ids, reset
 from dqlite_py.errors import CopyRefused, CorruptFile, DataDirInUse
@@ -40,7 +40,7 @@ from dqlite_py.journal.recovery import SPARE_SUFFIX
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.raft import HardState
 from dqlite_py.replica.assembly import ReplicaSeams, ReplicaSettings, assemble_replica
-from dqlite_py.replica.copy.export import ClusterCopy
+from dqlite_py.replica.copy.export import AllDatabasesCopy
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.replica import Replica
 from dqlite_py.seams import Stream
@@ -146,10 +146,10 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
     Returns the cluster id, log position and time to record in the snapshot. The result's ``index``
     is the commit index, up to which the replica must apply the log.
     """
-    disk, record = OsDisk(), rollback.load_record(datadir)
+    disk, record = OsDisk(), rollback.load_restore_record(datadir)
     if record is not None and not record.is_done:
         raise SnapshotRefused(reason=f"a rollback of {original} was interrupted: repeat it, or start the server once")
-    restore.install_staged(datadir, disk)
+    restore.install_staged_databases(datadir, disk)
     reset.finish_interrupted_reset(datadir, disk)
     manifest = reset.load_manifest(datadir, disk)
     catalog, members = catalogs.decode(manifest.payload), reset.committed_members(datadir, disk)
@@ -203,10 +203,10 @@ async def _export(datadir: DataDir, origin: SnapshotOrigin, path: str, recipient
         workers.close()
         await workers.wait_for_threads(_THREAD_JOIN_S)
     origin = replace(origin, index=copy.index, term=copy.term, open_transaction_index=copy.partial_transaction_index)
-    return snapshot_file.write_snapshot(path, origin, database_sources(copy), recipients=recipients)
+    return snapshot_file.write_snapshot(path, origin, sources_from_database_copies(copy), recipients=recipients)
 
 
-async def _replay_and_copy(replica: Replica, index: int) -> ClusterCopy:
+async def _replay_and_copy(replica: Replica, index: int) -> AllDatabasesCopy:
     """Run a replica until it has applied the log up to ``index``; return copies of its databases."""
     try:
         async with asyncio.TaskGroup() as tasks:

@@ -64,7 +64,7 @@ class LogReplayer:
             trigger="",
         )
 
-    def revision_after(self, change: ArchivedEntry) -> int:
+    def etcd_revision_after_entry(self, change: ArchivedEntry) -> int:
         """Return the etcd revision that applying the log entry ``change`` would produce."""
         if (
             change.log_index <= self._base.index
@@ -85,7 +85,7 @@ class LogReplayer:
         if is_new and change.term < self._position[1]:
             raise SnapshotRefused(reason=f"entry {change.log_index} belongs to another history")
         if change.data is not None:
-            self.revision = self.revision_after(change)
+            self.revision = self.etcd_revision_after_entry(change)
             self._apply_content(change.log_index, entries.decode(change.data), is_new)
         if is_new:
             self._position = change.log_index, change.term, change.unix_s or self._position[2]

@@ -20,7 +20,13 @@ import apsw
 
 from dqlite_py.auth import tables
 from dqlite_py.backup.encryption import NO_IDENTITIES, AgeIdentities
-from dqlite_py.backup.snapshot_file import SavedDatabase, SnapshotFileReader, SnapshotRefused, Tick, ignore_progress
+from dqlite_py.backup.snapshot_file import (
+    ManifestDatabaseEntry,
+    SnapshotFileReader,
+    SnapshotRefused,
+    Tick,
+    ignore_progress,
+)
 from dqlite_py.cluster.initial_state import InitialState, store_initial_state
 from dqlite_py.errors import DiskFailed
 from dqlite_py.journal import base_index
@@ -105,7 +111,7 @@ class RestoreSource:
         from dqlite_py.backup import rewind
         from dqlite_py.backup.targets import RecoveryTarget
 
-        with rewind.open_at_target(
+        with rewind.open_snapshot_at_recovery_target(
             self.path, self.target or RecoveryTarget(), self.identities, scratch, tick, self.warn
         ) as archive:
             if archive.manifest.origin.stale:
@@ -195,7 +201,7 @@ def _require_free_space(archive: SnapshotFileReader, directory: str, disk: Disk)
 
 
 def _unpack(
-    archive: SnapshotFileReader, database: SavedDatabase, directory: str, creation_index: int, tick: Tick
+    archive: SnapshotFileReader, database: ManifestDatabaseEntry, directory: str, creation_index: int, tick: Tick
 ) -> DatabaseRecord:
     """Extract one database from a snapshot under the file name that a member uses.
 
@@ -250,7 +256,7 @@ def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
     return newest
 
 
-def with_staged_databases(beginning: InitialState, staged: StagedDatabases) -> InitialState:
+def initial_state_with_databases(beginning: InitialState, staged: StagedDatabases) -> InitialState:
     """Return the initial state of a new cluster's first member, with the databases unpacked from a
     snapshot added.
     """
@@ -265,7 +271,7 @@ def with_staged_databases(beginning: InitialState, staged: StagedDatabases) -> I
     return replace(beginning, manifest=manifest)
 
 
-def install_staged(datadir: DataDir, disk: Disk) -> None:
+def install_staged_databases(datadir: DataDir, disk: Disk) -> None:
     """Move the databases that a restore has unpacked to their final place in the data directory.
 
     If the directory has no member identity, the restore was interrupted, and they are deleted
@@ -312,8 +318,8 @@ def restore_data_dir(
     try:
         with closing(DataDir.open(disk, unfinished)) as datadir:
             staged = stage_backup(datadir, disk, source, revisions)
-            store_initial_state(datadir, disk, with_staged_databases(beginning, staged))
-            install_staged(datadir, disk)
+            store_initial_state(datadir, disk, initial_state_with_databases(beginning, staged))
+            install_staged_databases(datadir, disk)
         disk.rename(unfinished, data_dir)
         disk.sync_dir(os.path.dirname(os.path.abspath(data_dir)))
     except OSError as error:

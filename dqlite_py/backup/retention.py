@@ -109,7 +109,7 @@ def prune_automatic_backups(
     ``on_deleted`` is called with each path. Raises SnapshotRefused.
     """
     timeline = inventory.timeline(cluster_id)
-    series = {snapshot_names.series_prefix(snapshot_names.SCHEDULED_PREFIX, member) for member in members}
+    series = {snapshot_names.member_file_name_prefix(snapshot_names.SCHEDULED_PREFIX, member) for member in members}
     own = [s for s in timeline.snapshots if s.origin.trigger or s.file.series in series]
     to_delete = expired_snapshots(own, policy, now_s)
     # A snapshot that was saved by hand keeps its changes only until the schedule has moved on.

@@ -52,7 +52,7 @@ def write_snapshot_at(
         last = index_at_time(reader, target.unix_s, warn)
     parent = "" if s3.is_s3_url(path) else os.path.dirname(path) or "."
     with (
-        storage.refusing_os_errors(f"{path} cannot be written"),
+        storage.translate_os_errors(f"{path} cannot be written"),
         _best_state(reader, target, last, is_lenient, parent, tick) as state,
     ):
         origin = state.origin
@@ -90,7 +90,7 @@ def _require_known_end(
     if target.timeline is None and not timeline.parent_and_branch_index[0]:
         # This may be an empty cluster, founded after the disk of the real one was lost.
         _require_only_damage([error for _, error in inventory.unreadable])
-    end_s = timeline.lifetime().until_ms // 1000
+    end_s = timeline.backup_time_span().until_ms // 1000
     newer = [error for file, error in inventory.unreadable if file.unix_s >= end_s]
     if newer and target.revision is None:
         _require_only_damage(newer)
@@ -99,7 +99,7 @@ def _require_known_end(
 
 
 @contextmanager
-def open_at_target(
+def open_snapshot_at_recovery_target(
     path: str,
     target: RecoveryTarget,
     identities: AgeIdentities,
@@ -175,7 +175,7 @@ def _best_state(
 
 def _reaches(reader: TimelineReader, base: ListedSnapshot, last: int) -> bool:
     chains = reader.timeline.segment_chains()
-    return base.origin.index == last or any(c.can_replay_on(base) and c.last_index >= last for c in chains)
+    return base.origin.index == last or any(c.continues_snapshot(base) and c.last_index >= last for c in chains)
 
 
 def replay_from_snapshot(
@@ -193,21 +193,21 @@ def replay_from_snapshot(
             state = LogReplayer(snapshot, directory, tick)
     except SnapshotRefused as error:
         tick()  # raises if the cause was a cancellation
-        reader.discard(base, error)
+        reader.skip_unusable_file(base, error)
         return None
     if base.origin.index >= last:
         return state
-    with closing(reader.read_changes(base.origin.first_replay_index, last)) as changes:
+    with closing(reader.read_log_entries(base.origin.first_replay_index, last)) as changes:
         for change in changes:
             tick()
-            if revision is not None and (following := state.revision_after(change)) > revision:
+            if revision is not None and (following := state.etcd_revision_after_entry(change)) > revision:
                 state.next_revision = following
                 break
             try:
                 state.apply(change)
             except SnapshotRefused as error:
                 reason = f"the archived changes do not fit {base.file.path}: {error.reason}"
-                reader.discard(base, SnapshotRefused(reason=reason))
+                reader.skip_unusable_file(base, SnapshotRefused(reason=reason))
                 return None
     return state
 

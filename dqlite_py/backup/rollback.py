@@ -3,9 +3,9 @@
 The directory itself is never renamed, because it may be a mount point or lie in a directory that
 its owner cannot write. The steps are:
 
-- ``prepare_rollback`` builds a complete member in ``new``, below a work directory. Nothing else
+- ``prepare_in_place_restore`` builds a complete member in ``new``, below a work directory. Nothing else
   changes.
-- ``commit_rollback`` writes ``rollback.json``. From then on the member belongs to the new cluster.
+- ``record_restore_decision`` writes ``rollback.json``. From then on the member belongs to the new cluster.
 - ``finish_rollback`` moves the old log and databases to ``old``, moves the new ones in, and gives
   ``old`` its final name. It is idempotent, and every start calls it.
 
@@ -53,7 +53,7 @@ _COPIED_FILES: Final = (IDENTITY_FILE, TOKEN_FILE, *_REPLACED_FILES)
 
 
 @dataclass(frozen=True, slots=True)
-class RollbackRecord:
+class InPlaceRestoreRecord:
     """The stored record of a decision to replace a member's data with a snapshot.
 
     It is kept until the member is next started.
@@ -66,26 +66,26 @@ class RollbackRecord:
     is_done: bool = False
 
 
-def work_path(datadir: DataDir) -> str:
+def restore_work_directory(datadir: DataDir) -> str:
     """Return the directory that holds all temporary files of a rollback."""
     return f"{datadir.path}/{ROLLBACK_DIRECTORY}"
 
 
 @contextmanager
-def rollback_workspace(datadir: DataDir, disk: Disk) -> Iterator[str]:
+def in_place_restore_workspace(datadir: DataDir, disk: Disk) -> Iterator[str]:
     """Create and yield the temporary directory for replacing a member's data with a snapshot.
 
     On every exit, the replacement is completed if it was committed, and is discarded otherwise.
     """
     try:
-        with _disk_errors(work_path(datadir)):
-            disk.mkdir(work_path(datadir))
-        yield work_path(datadir)
+        with _disk_errors(restore_work_directory(datadir)):
+            disk.mkdir(restore_work_directory(datadir))
+        yield restore_work_directory(datadir)
     finally:
-        finish_rollback(datadir, disk)
+        finish_in_place_restore(datadir, disk)
 
 
-def prepare_rollback(
+def prepare_in_place_restore(
     datadir: DataDir, disk: Disk, archive: SnapshotFileReader, beginning: InitialState, revisions: RevisionBump
 ) -> StagedDatabases:
     """Build a complete new member from a snapshot, in a work directory inside the old member's data
@@ -105,12 +105,12 @@ def prepare_rollback(
     revisions = replace(
         revisions, replaced_revision=_revision_in(datadir.database_path(old.generation, PRIMARY_DATABASE))
     )
-    with closing(DataDir.open(disk, f"{work_path(datadir)}/new")) as new, _disk_errors(new.path):
+    with closing(DataDir.open(disk, f"{restore_work_directory(datadir)}/new")) as new, _disk_errors(new.path):
         staged = restore.stage_snapshot(new, disk, archive, revisions, after_index=old.index)
-        store_initial_state(new, disk, restore.with_staged_databases(beginning, staged))
-        restore.install_staged(new, disk)
+        store_initial_state(new, disk, restore.initial_state_with_databases(beginning, staged))
+        restore.install_staged_databases(new, disk)
         reset.record_former_clusters(new, reset.former_cluster_ids(datadir) | {datadir.identity.cluster_id})
-        kept = f"{work_path(datadir)}/old"
+        kept = f"{restore_work_directory(datadir)}/old"
         disk.mkdir(kept)
         for name in _COPIED_FILES:
             if datadir.has_state_file(name):
@@ -118,8 +118,8 @@ def prepare_rollback(
     return staged
 
 
-def commit_rollback(datadir: DataDir, record: RollbackRecord) -> None:
-    """Durably record the decision to replace the old member with the one that ``prepare_rollback``
+def record_restore_decision(datadir: DataDir, record: InPlaceRestoreRecord) -> None:
+    """Durably record the decision to replace the old member with the one that ``prepare_in_place_restore``
     built.
 
     Raises DiskFailed.
@@ -127,16 +127,16 @@ def commit_rollback(datadir: DataDir, record: RollbackRecord) -> None:
     _store(datadir, record)
 
 
-def finish_rollback(datadir: DataDir, disk: Disk) -> RollbackRecord | None:
+def finish_in_place_restore(datadir: DataDir, disk: Disk) -> InPlaceRestoreRecord | None:
     """Complete or discard a pending rollback, which replaces a member's data with a snapshot.
 
-    A rollback that ``commit_rollback`` has recorded is completed, and its record is returned.
+    A rollback that ``record_restore_decision`` has recorded is completed, and its record is returned.
     Otherwise the temporary files are deleted, and None is returned. Call this before anything else
     reads the data directory. Blocks; raises DiskFailed and CorruptFile.
     """
     if datadir.identity is None:
         return None
-    record, work = load_record(datadir), work_path(datadir)
+    record, work = load_restore_record(datadir), restore_work_directory(datadir)
     with _disk_errors(work):
         if record is not None and not record.is_done:
             # As in a reset, the identity comes first: an older program that finds half of the
@@ -149,7 +149,7 @@ def finish_rollback(datadir: DataDir, disk: Disk) -> RollbackRecord | None:
     return record
 
 
-def load_record(datadir: DataDir) -> RollbackRecord | None:
+def load_restore_record(datadir: DataDir) -> InPlaceRestoreRecord | None:
     """Return the record of a rollback to a snapshot, if one happened since the last start.
 
     Returns None otherwise. Raises CorruptFile.
@@ -159,18 +159,18 @@ def load_record(datadir: DataDir) -> RollbackRecord | None:
         return None
     try:
         cluster_id = int(fields["cluster_id"], 16)
-        return RollbackRecord(cluster_id, fields["aside"], fields["request"], fields["report"], fields["done"])
+        return InPlaceRestoreRecord(cluster_id, fields["aside"], fields["request"], fields["report"], fields["done"])
     except (ValueError, KeyError, TypeError) as error:
         path = f"{datadir.path}/{ROLLBACK_FILE}"
         raise CorruptFile(path=path, detail="its content is wrong") from error
 
 
-def delete_record(datadir: DataDir) -> None:
+def delete_restore_record(datadir: DataDir) -> None:
     """Delete the record of a finished rollback to a snapshot, before the member accepts writes."""
     datadir.remove_state_file(ROLLBACK_FILE)
 
 
-def _store(datadir: DataDir, record: RollbackRecord) -> None:
+def _store(datadir: DataDir, record: InPlaceRestoreRecord) -> None:
     fields = {
         "cluster_id": f"{record.cluster_id:x}",
         "aside": record.old_data_directory,

@@ -80,7 +80,7 @@ def open_upload(path: str) -> Iterator[Callable[[bytes], None]]:
         raise
 
 
-def download(path: str, **conditions: str) -> bytes:
+def get_object(path: str, **conditions: str) -> bytes:
     """Return an object with one GET. ``conditions`` are further parameters of GetObject."""
     attempts_left = _DOWNLOAD_ATTEMPTS
     while True:
@@ -358,7 +358,7 @@ class _RangeReader(io.RawIOBase):
         start = max(0, min(self._position, self._size_bytes - _FIRST_RANGE_BYTES))
         end = min(start + length, self._size_bytes)
         self._window = b""  # free it before the next one arrives
-        window = download(self._path, Range=f"bytes={start}-{end - 1}", **self._same_version)
+        window = get_object(self._path, Range=f"bytes={start}-{end - 1}", **self._same_version)
         if len(window) != end - start:
             raise OSError(errno.EIO, f"requested {end - start} bytes, but received {len(window)}")
         self._window, self._window_start = window, start

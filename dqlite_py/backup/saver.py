@@ -16,7 +16,7 @@ from dqlite_py.backup.snapshot_file import DatabaseSource, SnapshotManifest, Sna
 from dqlite_py.backup.threads import run_in_backup_thread
 from dqlite_py.errors import OutcomeUnknown, RequestRefused
 from dqlite_py.loop.executor import BoundedExecutor
-from dqlite_py.replica.copy.export import ClusterCopy
+from dqlite_py.replica.copy.export import AllDatabasesCopy
 from dqlite_py.replica.core.free_space import SMALLEST_FLOORS
 from dqlite_py.replica.replica import Replica
 from dqlite_py.system.disk import OsDisk
@@ -39,7 +39,7 @@ def _write(
     if not s3.is_s3_url(path):
         size_bytes = sum(os.path.getsize(source.path) for source in sources)
         directory = os.path.dirname(path) or "."
-        with storage.refusing_os_errors(f"cannot use {directory}"):
+        with storage.translate_os_errors(f"cannot use {directory}"):
             free_bytes = OsDisk().free_bytes(directory)
         kept_bytes = SMALLEST_FLOORS.temporary_bytes
         if free_bytes < size_bytes + kept_bytes:
@@ -50,7 +50,7 @@ def _write(
     return snapshot_file.write_snapshot(path, origin, sources, tick, recipients)
 
 
-def database_sources(copy: ClusterCopy) -> list[DatabaseSource]:
+def sources_from_database_copies(copy: AllDatabasesCopy) -> list[DatabaseSource]:
     """Describe the database files that were copied from a replica, in the form that the snapshot
     writer takes.
     """
@@ -81,7 +81,7 @@ class SnapshotSaver:
         # A replica allows two copies at a time. This lock leaves one of them for clients.
         self._saving = asyncio.Lock()
 
-    async def confirm_up_to_date(self) -> bool:
+    async def try_read_barrier(self) -> bool:
         """Wait until this member has applied every acknowledged write, and return True.
 
         Returns False if no quorum confirms that.
@@ -98,13 +98,13 @@ class SnapshotSaver:
         Close the iterator if it is not exhausted. Raises the errors of ``Replica.copy_all``.
         """
         # A stale snapshot is better than none: a backup matters most without a quorum.
-        async with self._copied(stale=not await self.confirm_up_to_date()) as (origin, sources):
+        async with self._copied(stale=not await self.try_read_barrier()) as (origin, sources):
             chunks = snapshot_file.snapshot_chunks(origin, sources)
             while (chunk := await self._compressor.run(next, chunks, None)) is not None:
                 yield chunk
 
     async def save(self, path: str, trigger: str, recipients: AgeRecipients, *, stale: bool) -> SnapshotManifest:
-        """Write a snapshot to ``path``. Pass ``stale`` if ``confirm_up_to_date`` returned False.
+        """Write a snapshot to ``path``. Pass ``stale`` if ``try_read_barrier`` returned False.
 
         Raises the errors of ``Replica.copy_all`` and ``snapshot_file.write_snapshot``.
         """
@@ -128,6 +128,6 @@ class SnapshotSaver:
                 branch_index=branch_index,
                 has_reliable_time=now.is_reliable,
             )
-            yield origin, database_sources(copy)
+            yield origin, sources_from_database_copies(copy)
         finally:
             copy.close()

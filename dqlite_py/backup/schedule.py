@@ -158,7 +158,7 @@ class SnapshotScheduler:
         """
         location, node = self._destination.location, self._destination.member_name
         own = {
-            snapshot_names.series_prefix(name, node)
+            snapshot_names.member_file_name_prefix(name, node)
             for name in (snapshot_names.SCHEDULED_PREFIX, snapshot_names.BASE_PREFIX)
         }
 
@@ -168,13 +168,13 @@ class SnapshotScheduler:
 
         storage.create_destination(location)
         storage.probe_destination(location)
-        for name in storage.remove_unfinished(location, is_own):
+        for name in storage.remove_unfinished_writes(location, is_own):
             log.info("unfinished backup deleted", extra={"path": os.path.join(location, name)})
 
     async def _list(self) -> tuple[BackupInventory, Timeline]:
         inventory = await run_in_backup_thread(lambda _: self._lister.list())
         timeline = inventory.timeline(self._replica.cluster_id)
-        self._destination.update_health(timeline, self._now_s())
+        self._destination.record_newest_snapshot_stats(timeline, self._now_s())
         return inventory, timeline
 
     def _trigger(self, timeline: Timeline) -> str:
@@ -200,15 +200,15 @@ class SnapshotScheduler:
             inventory, timeline = await self._list()
             if not (trigger := self._trigger(timeline)):
                 return False
-            if not await self._saver.confirm_up_to_date():
+            if not await self._saver.try_read_barrier():
                 await claim.release()
                 await self._save_stale(trigger, inventory)
                 raise SnapshotRefused(reason="this member cannot reach a quorum")
             if await claim.try_acquire(inventory):
                 break
-        await claim.hold_during(self._save(trigger, inventory, stale=False))
+        await claim.run_while_renewing(self._save(trigger, inventory, stale=False))
         inventory, timeline = await self._list()
-        await claim.hold_during(self._prune(inventory))
+        await claim.run_while_renewing(self._prune(inventory))
         if self._trigger(timeline) == BASE_TRIGGER:
             raise SnapshotRefused(reason="the archived changes still have no base snapshot")
         return True
@@ -228,7 +228,7 @@ class SnapshotScheduler:
     async def _save(self, trigger: str, inventory: BackupInventory, *, stale: bool) -> None:
         destination, began_s = self._destination, self._clock.now_s()
         name = snapshot_names.SCHEDULED_PREFIX if trigger == SCHEDULE_TRIGGER else snapshot_names.BASE_PREFIX
-        series, unix_s = (snapshot_names.series_prefix(name, destination.member_name), int(self._now_s()))
+        series, unix_s = (snapshot_names.member_file_name_prefix(name, destination.member_name), int(self._now_s()))
         files = [snapshot.file for snapshot in inventory.snapshots()]
         files += [unreadable.file for unreadable in inventory.unreadable]
         taken = {file.unix_s for file in files if file.series == series}
@@ -261,10 +261,10 @@ class SnapshotScheduler:
 
         try:
             last_index = inventory.timeline(cluster_id).last_index
-            is_ahead = await self._saver.confirm_up_to_date() and last_index > self._replica.applied_index
+            is_ahead = await self._saver.try_read_barrier() and last_index > self._replica.applied_index
             if is_ahead or inventory.is_forked(cluster_id):
                 # The abandoned snapshots would count as newer than every new one.
-                raise await self._destination.mark_forked(cluster_id)
+                raise await self._destination.write_fork_marker(cluster_id)
             await run_in_backup_thread(prune)
             self._health.retention_error = ""
         except SnapshotRefused as error:

@@ -116,7 +116,7 @@ class SegmentBuilder:
         self.finished_batches: list[SegmentBatch] = []  # the caller removes each once it is stored
 
     @property
-    def last_stored_index(self) -> int:
+    def uploaded_through_index(self) -> int:
         """The log index up to which this builder has nothing left to upload."""
         return (self.finished_batches[0].first_index if self.finished_batches else self._first) - 1
 
@@ -133,7 +133,7 @@ class SegmentBuilder:
         if self._size_bytes >= TARGET_SEGMENT_BYTES:
             self.finish_batch()
 
-    def extend_period(self, sample: CommitSample) -> None:
+    def record_idle_until(self, sample: CommitSample) -> None:
         """Record that the cluster was idle from the last added log entry until ``sample``.
 
         This extends the time period that the current batch of entries can restore. The sample's

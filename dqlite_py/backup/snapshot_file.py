@@ -32,7 +32,7 @@ import apsw
 
 from dqlite_py.backup import encryption, s3, storage
 from dqlite_py.backup.encryption import NO_IDENTITIES, NO_RECIPIENTS, AgeIdentities, AgeRecipients, KeyRequired
-from dqlite_py.backup.manifest import SavedDatabase as SavedDatabase
+from dqlite_py.backup.manifest import ManifestDatabaseEntry as ManifestDatabaseEntry
 from dqlite_py.backup.manifest import SnapshotManifest as SnapshotManifest
 from dqlite_py.backup.manifest import SnapshotOrigin as SnapshotOrigin
 from dqlite_py.backup.manifest import SnapshotSidecar
@@ -161,10 +161,10 @@ def write_snapshot(
     ``path``, and is encrypted if there are ``recipients``. ``tick`` is a progress callback that may
     raise to cancel. Raises SnapshotRefused.
     """
-    return store_chunks(path, snapshot_chunks(origin, databases), tick, recipients)
+    return store_snapshot_stream(path, snapshot_chunks(origin, databases), tick, recipients)
 
 
-def store_chunks(
+def store_snapshot_stream(
     path: str, source_chunks: Iterable[bytes], tick: Tick = ignore_progress, recipients: AgeRecipients = NO_RECIPIENTS
 ) -> SnapshotManifest:
     """Write the byte stream of a snapshot to ``path``, and return the snapshot's manifest.
@@ -226,7 +226,7 @@ def _remove_lone_sidecar(path: str) -> None:
     """After a failed snapshot write, delete its metadata file (the sidecar) unless the snapshot
     exists.
 
-    Errors are ignored, because ``remove_unfinished`` deletes such files later.
+    Errors are ignored, because ``remove_unfinished_writes`` deletes such files later.
     """
     with suppress(SnapshotRefused):
         if not storage.exists(path):  # an upload may succeed although its response was lost
@@ -285,7 +285,7 @@ def snapshot_chunks(origin: SnapshotOrigin, databases: Sequence[DatabaseSource])
     output, saved = _ZipOutputBuffer(), []
     with zipfile.ZipFile(cast(Any, output), "w") as archive:
         for source in ordered:
-            with storage.refusing_os_errors(f"{source.path} can not be read"), open(source.path, "rb") as file:
+            with storage.translate_os_errors(f"{source.path} can not be read"), open(source.path, "rb") as file:
                 described, digest = _describe(source, file), sha256()
                 entry = _entry(described.zip_entry_name, described.size_bytes, modified_time)
                 with archive.open(entry, "w") as packed:
@@ -305,7 +305,7 @@ def snapshot_chunks(origin: SnapshotOrigin, databases: Sequence[DatabaseSource])
     yield output.take()
 
 
-def _describe(source: DatabaseSource, file: IO[bytes]) -> SavedDatabase:
+def _describe(source: DatabaseSource, file: IO[bytes]) -> ManifestDatabaseEntry:
     """Return the manifest's record for one database.
 
     Its digest is empty, because the file has not been read yet.
@@ -316,7 +316,7 @@ def _describe(source: DatabaseSource, file: IO[bytes]) -> SavedDatabase:
     if any(os.path.exists(source.path + ending) for ending in ("-wal", "-journal")):
         raise SnapshotRefused(reason=f"{source.path} is in use, or was not closed: SQLite has to")
     settings = source.quota_bytes, source.creation_index
-    return SavedDatabase(source.name, size_bytes, "", enforces_foreign_keys(header), *settings)
+    return ManifestDatabaseEntry(source.name, size_bytes, "", enforces_foreign_keys(header), *settings)
 
 
 def _entry(name: str, size_bytes: int, moment: Any) -> zipfile.ZipInfo:
@@ -510,7 +510,7 @@ class SnapshotFileReader:
                 pass
 
     def extract(
-        self, database: SavedDatabase, path: str, tick: Tick = ignore_progress, *, durable: bool = True
+        self, database: ManifestDatabaseEntry, path: str, tick: Tick = ignore_progress, *, durable: bool = True
     ) -> None:
         """Write one database of the snapshot to ``path``, which must not exist.
 
@@ -518,7 +518,7 @@ class SnapshotFileReader:
         called for each megabyte. On failure, removes the file and raises SnapshotRefused.
         """
         chunks = _with_ticks(self._chunks(database), tick)
-        with storage.refusing_os_errors(f"{path} can not be written"):
+        with storage.translate_os_errors(f"{path} can not be written"):
             file = storage.create_private_file(path)
             try:
                 with file:
@@ -589,7 +589,7 @@ class SnapshotFileReader:
                 "it is a database, but not from `etcdctl snapshot save`; of k3s's, "
                 f"`dqlite-py import kine {self.path} NEW.zip` makes a snapshot"
             )
-        etcd = SavedDatabase(PRIMARY_DATABASE, size_bytes, digest, foreign_keys=False)
+        etcd = ManifestDatabaseEntry(PRIMARY_DATABASE, size_bytes, digest, foreign_keys=False)
         origin = SnapshotOrigin("", cluster_id=0, index=0, term=0, unix_time_s=self._file.saved_s)
         return SnapshotManifest(origin, *_revisions(self.path), (etcd,))
 
@@ -610,7 +610,7 @@ class SnapshotFileReader:
         except ValueError as error:
             raise self._refused(str(error)) from error
 
-    def _chunks(self, database: SavedDatabase) -> Iterator[bytes]:
+    def _chunks(self, database: ManifestDatabaseEntry) -> Iterator[bytes]:
         """Yield a database in chunks. Raises SnapshotRefused at the end if its digest is wrong."""
         member, left_bytes, digest, header = (database.zip_entry_name, database.size_bytes, sha256(), b"")
         with self._translate_errors():

@@ -31,7 +31,7 @@ class SnapshotName:
         return os.path.basename(self.path)
 
 
-def series_prefix(name: str, node: str) -> str:
+def member_file_name_prefix(name: str, node: str) -> str:
     """Return ``NAME-NODE``, the start of the file names of all snapshots that one member saves
     under ``name``.
     """

@@ -64,7 +64,7 @@ def is_io_failure(error: SnapshotRefused) -> bool:
 
 
 @contextmanager
-def refusing_os_errors(failure: str) -> Iterator[None]:
+def translate_os_errors(failure: str) -> Iterator[None]:
     """Convert an OSError to SnapshotRefused, whose reason is ``failure`` and the error's text."""
     try:
         yield
@@ -135,7 +135,7 @@ def list_files(location: str) -> list[tuple[str, int]]:
         return files
 
 
-def remove_unfinished(location: str, is_own: Callable[[str], bool]) -> list[str]:
+def remove_unfinished_writes(location: str, is_own: Callable[[str], bool]) -> list[str]:
     """Delete the leftovers of interrupted writes from a backup directory or bucket.
 
     Returns the names that the finished files would have had. Leftovers are temporary files,
@@ -279,7 +279,7 @@ def read_bytes(path: str) -> bytes:
     require_supported_location(path)
     with translate_read_errors(path):
         if s3.is_s3_url(path):
-            return s3.download(path)
+            return s3.get_object(path)
         with open(path, "rb") as file:
             return file.read()
 
@@ -297,7 +297,7 @@ def translate_read_errors(path: str) -> Iterator[None]:
 def unlink(path: str) -> None:
     """Delete a file. A missing file is not an error."""
     require_supported_location(path)
-    with refusing_os_errors(f"cannot delete {path}"), suppress(FileNotFoundError):
+    with translate_os_errors(f"cannot delete {path}"), suppress(FileNotFoundError):
         (s3.delete if s3.is_s3_url(path) else os.unlink)(path)
 
 
@@ -319,7 +319,7 @@ def open_atomic_writer(path: str, verify: Callable[[str], None] = lambda _: None
     """
     require_supported_location(path)
     upload = s3.open_upload(path) if s3.is_s3_url(path) else _replacing(path, verify)
-    with refusing_os_errors(f"{path} can not be written"), upload as write:
+    with translate_os_errors(f"{path} can not be written"), upload as write:
         yield write
 
 

@@ -54,7 +54,7 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
 
     Raises SnapshotRefused if none fits, or if the choice is ambiguous.
     """
-    timelines = sorted(inventory.timelines.values(), key=lambda one: one.lifetime().until_ms)
+    timelines = sorted(inventory.timelines.values(), key=lambda one: one.backup_time_span().until_ms)
     location = inventory.location
     if not any(timeline.snapshots for timeline in timelines):
         if inventory.unreadable:
@@ -92,8 +92,10 @@ def _supersedes(newest: Timeline, others: Sequence[Timeline]) -> bool:
     that started from scratch is never a successor. A server may have created it after losing its
     disk, and its empty backups must not hide the real data.
     """
-    began_ms = newest.lifetime().from_ms + to_ms(COMMIT_TIME_PRECISION_S)
-    return bool(newest.parent_and_branch_index[0]) and all(one.lifetime().until_ms <= began_ms for one in others)
+    began_ms = newest.backup_time_span().from_ms + to_ms(COMMIT_TIME_PRECISION_S)
+    return bool(newest.parent_and_branch_index[0]) and all(
+        one.backup_time_span().until_ms <= began_ms for one in others
+    )
 
 
 def _may_differ_at(timeline: Timeline, timelines: Sequence[Timeline], revision: int) -> bool:
@@ -113,12 +115,13 @@ def _may_differ_at(timeline: Timeline, timelines: Sequence[Timeline], revision: 
 
 
 def _was_running(timeline: Timeline, unix_s: float) -> bool:
-    return timeline.lifetime().contains(unix_s) or _snapshot_of(timeline, unix_s) is not None
+    return timeline.backup_time_span().contains(unix_s) or _snapshot_of(timeline, unix_s) is not None
 
 
 def _format_timelines(timelines: Iterable[Timeline]) -> str:
     return ", ".join(
-        f"{timeline.cluster_id:x} ({' to '.join(map(format_time, timeline.lifetime()))})" for timeline in timelines
+        f"{timeline.cluster_id:x} ({' to '.join(map(format_time, timeline.backup_time_span()))})"
+        for timeline in timelines
     )
 
 
@@ -266,7 +269,7 @@ def _why_uncovered(reader: TimelineReader, unix_s: float) -> str:
         return "a file that it needs cannot be used"
     if not timeline.segments:
         return "it has only snapshots, and no archived changes (--snapshot-changes)"
-    lifetime = timeline.lifetime()
+    lifetime = timeline.backup_time_span()
     if to_ms(unix_s) < lifetime.from_ms:
         return "it has no snapshot from before that moment"
     if to_ms(unix_s) > lifetime.until_ms:

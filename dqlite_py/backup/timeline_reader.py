@@ -36,7 +36,7 @@ class TimelineReader:
         self.verified_segments: set[str] = set()  # the names of those read without a failure
         self._warn = warn
 
-    def discard(self, file: ArchiveSegment | ListedSnapshot, error: SnapshotRefused) -> None:
+    def skip_unusable_file(self, file: ArchiveSegment | ListedSnapshot, error: SnapshotRefused) -> None:
         """Stop using a backup file that is unusable, and warn about it. The file is not deleted."""
         if isinstance(file, ArchiveSegment):
             self.timeline.segments.remove(file)
@@ -54,10 +54,10 @@ class TimelineReader:
         try:
             return segments.read_segment(self.location, segment, self.identities)
         except SnapshotRefused as error:
-            self.discard(segment, error)
+            self.skip_unusable_file(segment, error)
             return None
 
-    def read_changes(self, first: int, last: int) -> Generator[ArchivedEntry, None, None]:
+    def read_log_entries(self, first: int, last: int) -> Generator[ArchivedEntry, None, None]:
         """Yield the archived log entries from index ``first`` to ``last``, stopping at any gap."""
         while first <= last and (wanted := _cover(self.timeline.segments, first, last)):
             with closing(self._read_ahead(wanted)) as results:
@@ -65,7 +65,7 @@ class TimelineReader:
                     try:
                         changes = result.result()
                     except SnapshotRefused as error:  # another member may have a copy
-                        self.discard(segment, error)
+                        self.skip_unusable_file(segment, error)
                         break
                     self.verified_segments.add(segment.name)
                     yield from changes[first - segment.first_index : last + 1 - segment.first_index]

@@ -47,7 +47,7 @@ def _verify_timeline(location: str, timeline: Timeline, identities: AgeIdentitie
     reader = TimelineReader(location, timeline, identities, lambda _: None)
     chains = timeline.segment_chains()
     for base, following in zip(timeline.snapshots, [*timeline.snapshots[1:], None], strict=False):
-        last = next((chain.last_index for chain in chains if chain.can_replay_on(base)), base.origin.index)
+        last = next((chain.last_index for chain in chains if chain.continues_snapshot(base)), base.origin.index)
         last = min(last, following.origin.index) if following else last
         problem = _restore(reader, base, last, following)
         yield VerificationResult(timeline.cluster_id, base.file.name, base.origin.index, last, problem)

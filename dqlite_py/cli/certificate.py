@@ -254,7 +254,7 @@ def _translate_errors(path: str) -> Iterator[None]:
     try:
         yield
     except EnrollmentFailed as error:
-        if error.failure is enrollment.EnrollmentFailure.UNREACHABLE:
+        if error.failure is enrollment.EnrollmentFailureReason.UNREACHABLE:
             remedy = "name a running server with --endpoints"
         else:
             remedy = REMEDY_BY_FAILURE[error.failure].format(name="that machine")

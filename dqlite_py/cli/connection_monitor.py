@@ -27,7 +27,7 @@ RESTART_GRACE_S: Final = 6.0  # for servers that have responded before
 
 
 @contextmanager
-def monitor_first_connection(targets: Sequence[ServerTarget], give_up: Callable[[], None]) -> Iterator[None]:
+def abort_if_cannot_connect(targets: Sequence[ServerTarget], give_up: Callable[[], None]) -> Iterator[None]:
     """Abort the SQL driver's first connection in the ``with`` block if no server can respond.
 
     The driver keeps retrying, because a server may be starting or electing a leader. Meanwhile, a
@@ -65,7 +65,7 @@ def monitor_first_connection(targets: Sequence[ServerTarget], give_up: Callable[
 
 
 @contextmanager
-def monitor_connection_loss(
+def abort_if_servers_stay_down(
     targets: Sequence[ServerTarget], current_servers: Callable[[], FailoverClient | None]
 ) -> Iterator[None]:
     """Abort the SQL driver's requests in the ``with`` block if all servers stay unreachable.

@@ -21,7 +21,7 @@ from dqlite_py.system.tls.authority import (
     UntrustedServer,
     client_context_for_bundle,
     connect_tls,
-    read_pem,
+    read_ca_key_and_cert_pem,
     system_ca_bundle,
 )
 from dqlite_py.system.tls.contexts import TlsFiles, client_context
@@ -101,7 +101,7 @@ class ServerTarget:
         files = self.tls.files()
         try:
             context = client_context(files, verify_server=not self.tls.insecure_skip_verify)
-            given, key, certificate = read_pem(files)
+            given, key, certificate = read_ca_key_and_cert_pem(files)
             authorities = given or system_ca_bundle() or None
             if self.tls.insecure_skip_verify:
                 authorities, host = self._fetch_certificate(context, files)
@@ -179,7 +179,7 @@ _USER_OPTION = click.option(
 )
 
 
-def endpoint_options(function: F) -> F:
+def connection_and_output_options(function: F) -> F:
     """Add ``--endpoints``, the TLS options, ``--user`` and ``--output`` to a click command.
 
     The command receives the arguments ``endpoints``, ``tls`` and ``output``.

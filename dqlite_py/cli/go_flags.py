@@ -21,7 +21,7 @@ class WrongFlag(Exception):
         self.unknown = unknown
 
 
-def known_flags() -> dict[str, bool]:
+def is_boolean_by_setting_flag() -> dict[str, bool]:
     """Return the flag names of all settings, each mapped to whether the flag is boolean."""
     every = {flag.name: flag.is_switch for flag in UNSUPPORTED_FLAGS}
     every.update((setting.name, setting.is_switch) for setting in SETTINGS)
@@ -33,7 +33,7 @@ def commands_flags() -> dict[str, bool]:
 
     These are the flags of the settings, plus ``--config-file`` and ``--check-config``.
     """
-    return {**known_flags(), "config-file": False, "check-config": True}
+    return {**is_boolean_by_setting_flag(), "config-file": False, "check-config": True}
 
 
 def as_options(arguments: Sequence[str], is_switch: Mapping[str, bool]) -> list[str]:

@@ -9,9 +9,9 @@ from typing import Any
 import click
 
 from dqlite_py.cli.diagnosis import RUN_STATUS_ADVICE
-from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, endpoint_options, parse_endpoints
+from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, connection_and_output_options, parse_endpoints
 from dqlite_py.cli.output import print_rows, print_table
-from dqlite_py.cli.rpc import call_once, fetch_members, find_member
+from dqlite_py.cli.rpc import call_on_new_connection, fetch_members, find_member
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.cli.survey import survey_cluster
 from dqlite_py.pb import rpc_pb2
@@ -31,7 +31,7 @@ def command() -> None:
 
 
 @command.command("list")
-@endpoint_options
+@connection_and_output_options
 def list_command(endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """List the members of the cluster."""
     _print(fetch_members(parse_endpoints(endpoints, tls))[1], output)
@@ -41,7 +41,7 @@ def list_command(endpoints: str, tls: ClientTlsOptions, output: str) -> None:
 @click.argument("name")
 @PEER_URLS_OPTION
 @click.option("--learner", is_flag=True, help="Let it have no vote until `member promote`.")
-@endpoint_options
+@connection_and_output_options
 def add_command(name: str, peer_urls: str, learner: bool, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Add a member, and print how to start its server.
 
@@ -56,7 +56,7 @@ def add_command(name: str, peer_urls: str, learner: bool, endpoints: str, tls: C
             )
     # A change is never retried on another endpoint, because it may have succeeded without a
     # response. So send it to the server that has just responded.
-    response = call_once(target, rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner))
+    response = call_on_new_connection(target, rpc_pb2.MemberAddRequest(peerURLs=_urls(peer_urls), isLearner=learner))
     flags = server_flags_for(name, response)
     if output == "json":
         print_rows([{**member_row(response.member), "name": name, "server_flags": flags}], output)
@@ -76,12 +76,12 @@ def add_command(name: str, peer_urls: str, learner: bool, endpoints: str, tls: C
 @command.command("update")
 @click.argument("member", metavar="ID|NAME")
 @PEER_URLS_OPTION
-@endpoint_options
+@connection_and_output_options
 def update_command(member: str, peer_urls: str, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Tell the others where they reach a member from now on."""
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
     urls = _urls(peer_urls)
-    response = call_once(target, rpc_pb2.MemberUpdateRequest(ID=entry.ID, peerURLs=urls))
+    response = call_on_new_connection(target, rpc_pb2.MemberUpdateRequest(ID=entry.ID, peerURLs=urls))
     _print(
         response.members,
         output,
@@ -92,14 +92,14 @@ def update_command(member: str, peer_urls: str, endpoints: str, tls: ClientTlsOp
 
 @command.command("remove")
 @click.argument("member", metavar="ID|NAME")
-@endpoint_options
+@connection_and_output_options
 def remove_command(member: str, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Remove a member for good.
 
     Its server stops, and its data directory becomes unusable.
     """
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
-    response = call_once(target, rpc_pb2.MemberRemoveRequest(ID=entry.ID))
+    response = call_on_new_connection(target, rpc_pb2.MemberRemoveRequest(ID=entry.ID))
     _print(
         response.members,
         output,
@@ -110,14 +110,14 @@ def remove_command(member: str, endpoints: str, tls: ClientTlsOptions, output: s
 
 @command.command("promote")
 @click.argument("member", metavar="ID|NAME")
-@endpoint_options
+@connection_and_output_options
 def promote_command(member: str, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Make a learner a voter.
 
     Members that were added without --learner become voters by themselves once they have caught up.
     """
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
-    response = call_once(target, rpc_pb2.MemberPromoteRequest(ID=entry.ID))
+    response = call_on_new_connection(target, rpc_pb2.MemberPromoteRequest(ID=entry.ID))
     tolerance = describe_fault_tolerance(response.members)
     _print(response.members, output, f"{_name(entry)} votes from now on. {tolerance}")
 
@@ -238,7 +238,7 @@ def leader_command() -> None:
 
 @leader_command.command("move")
 @click.argument("successor", metavar="[ID|NAME]", required=False)
-@endpoint_options
+@connection_and_output_options
 def move_leader_command(successor: str | None, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
     """Make this member the leader; if none is named, the one that has caught up most."""
     targets = parse_endpoints(endpoints, tls)
@@ -248,7 +248,7 @@ def move_leader_command(successor: str | None, endpoints: str, tls: ClientTlsOpt
     if leading is None:
         raise CallRefused(f"there is no leader that can be reached: {RUN_STATUS_ADVICE}")
     target = best_successor(view, leading.member_id) if wanted is None else wanted
-    call_once(leading.target, rpc_pb2.MoveLeaderRequest(targetID=target))
+    call_on_new_connection(leading.target, rpc_pb2.MoveLeaderRequest(targetID=target))
     if output == "json":
         print_rows([{"from": f"{leading.member_id:x}", "to": f"{target:x}"}], output)
     else:

@@ -132,7 +132,9 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
         process.notify_systemd_forever(),
         memory.trim_heap_periodically(),
         _exit_despite_statements(process.stop),
-        TENANT_THROTTLE.regulate(config.limits.sql_min_cpu_percent / 100, process.etcd_activity),
+        TENANT_THROTTLE.monitor_loop_lag(
+            config.limits.sql_min_cpu_percent / 100, process.revision_and_range_request_count
+        ),
     )
     tasks = [asyncio.ensure_future(one) for one in background]
     for task in tasks:
@@ -292,7 +294,7 @@ class ServerProcess:
         role = "leader" if replica.is_leader else "follower"
         return f"{member} serves as {role}, {len(replica.members())} members"
 
-    def etcd_activity(self) -> tuple[int, int] | None:
+    def revision_and_range_request_count(self) -> tuple[int, int] | None:
         """Return the current revision of the etcd keys, and this server's count of range requests.
 
         The server limits the CPU time of SQL statements while etcd clients are active. It detects

@@ -20,8 +20,13 @@ from typing import Final
 
 from dqlite_py.cluster.ca_names import CA_FILE, CERTIFICATES_PENDING_FILE
 from dqlite_py.cluster.certificates import CertificateDirectory
-from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
-from dqlite_py.cluster.provisioning import CaRole, CertificateProvisioner, MachineInfo, give_ca_keys_to_server_user
+from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
+from dqlite_py.cluster.provisioning import (
+    CertificateProvisioner,
+    MachineInfo,
+    MissingCaAction,
+    give_ca_keys_to_server_user,
+)
 from dqlite_py.cluster.token_rotation import load_current_token
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config.loading import read_token
@@ -32,10 +37,10 @@ from dqlite_py.system.tls.self_signed import replace_files
 RETRY_DELAY_S: Final = 1.0
 MAX_JOIN_ATTEMPTS: Final = 15  # matches how long a server tries to join
 ADVICE_BY_FAILURE: Final = {
-    EnrollmentFailure.UNREACHABLE: ("start that server, or name others as well with --server URL,URL"),
-    EnrollmentFailure.WRONG_TOKEN: ("`dqlite-py token --data-dir DIR` on a server prints the current token"),
-    EnrollmentFailure.UNSUPPORTED: ("check the token, and upgrade that server or copy its ca.crt and ca.key"),
-    EnrollmentFailure.REFUSED: "correct that on the server, and run this again",
+    EnrollmentFailureReason.UNREACHABLE: ("start that server, or name others as well with --server URL,URL"),
+    EnrollmentFailureReason.WRONG_TOKEN: ("`dqlite-py token --data-dir DIR` on a server prints the current token"),
+    EnrollmentFailureReason.UNSUPPORTED: ("check the token, and upgrade that server or copy its ca.crt and ca.key"),
+    EnrollmentFailureReason.REFUSED: "correct that on the server, and run this again",
 }
 
 
@@ -61,12 +66,12 @@ def _machine(options: argparse.Namespace) -> MachineInfo:
     listed = [entry.partition("=")[::2] for entry in _urls(options.initial_cluster)]
     others = [url for name, url in listed if name != options.name]
     if options.server or options.initial_cluster_state == "existing":
-        role = CaRole.WAITS_FOR_CA
+        role = MissingCaAction.WAITS_FOR_CA
     elif others and not options.can_resume:
-        role = CaRole.DERIVES_CA_FROM_TOKEN
+        role = MissingCaAction.DERIVES_CA_FROM_TOKEN
     else:
         is_first = not others or options.name == min(name for name, _ in listed)
-        role = CaRole.CREATES_CA if is_first else CaRole.WAITS_FOR_CA
+        role = MissingCaAction.CREATES_CA if is_first else MissingCaAction.WAITS_FOR_CA
     return MachineInfo(
         tuple(options.hosts),
         role,
@@ -90,11 +95,11 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
             provisioner.run()
         except EnrollmentFailed as error:
             is_new = directory.has_file(CERTIFICATES_PENDING_FILE) or not directory.has_file(CA_FILE)
-            is_unreachable = error.failure is EnrollmentFailure.UNREACHABLE
+            is_unreachable = error.failure is EnrollmentFailureReason.UNREACHABLE
             if not (may_defer and is_unreachable and is_new and not machine.has_data):
                 raise
             replace_files({directory.path(CERTIFICATES_PENDING_FILE): json.dumps(arguments).encode()})
-            provisioner.install_derived_ca()
+            provisioner.issue_from_token_derived_ca()
             print(f"The certificates will be fetched before the server's first start ({error})")
             return
         if not machine.is_witness:
@@ -118,7 +123,9 @@ def _resume(directory: str) -> None:
         try:
             _provision(arguments, may_defer=False)
         except EnrollmentFailed as error:
-            if error.failure is not EnrollmentFailure.UNREACHABLE or (is_limited and attempt >= MAX_JOIN_ATTEMPTS):
+            if error.failure is not EnrollmentFailureReason.UNREACHABLE or (
+                is_limited and attempt >= MAX_JOIN_ATTEMPTS
+            ):
                 raise
             if str(error) != reported:
                 reported = str(error)

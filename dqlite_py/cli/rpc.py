@@ -20,7 +20,7 @@ from dqlite_py.system.escaping import printable
 CALL_TIMEOUT_S = 5.0
 
 
-def bind_method(make_stub: Callable[..., Any], request: Message) -> Any:
+def grpc_stub_for_request(make_stub: Callable[..., Any], request: Message) -> Any:
     """Return a gRPC stub for the method that takes ``request``, such as Put for a PutRequest.
 
     ``make_stub`` is the channel's method that creates the stub, such as ``channel.unary_unary``.
@@ -83,7 +83,7 @@ class ServerConnection:
 
         Raises ServerCallFailed if the call fails.
         """
-        stub = bind_method(self._channel.unary_stream, request)
+        stub = grpc_stub_for_request(self._channel.unary_stream, request)
         try:
             self._log_in(CALL_TIMEOUT_S)
             yield from stub(request, metadata=self._metadata)
@@ -96,11 +96,11 @@ class ServerConnection:
             self._metadata = (("token", self._call(login, timeout_s).token),)
 
     def _call(self, request: Message, timeout_s: float) -> Any:
-        stub = bind_method(self._channel.unary_unary, request)
+        stub = grpc_stub_for_request(self._channel.unary_unary, request)
         return stub(request, timeout=timeout_s, metadata=self._metadata)
 
 
-def call_once(target: ServerTarget, request: Message) -> Any:
+def call_on_new_connection(target: ServerTarget, request: Message) -> Any:
     """Make one unary call on a new connection to ``target``. Raises ServerCallFailed."""
     with ServerConnection(target) as server:
         return server.call(request)
@@ -127,7 +127,7 @@ def call_first_available(targets: list[ServerTarget], request: Message) -> tuple
     refused: CallRefused | None = None
     for target in targets:
         try:
-            return target, call_once(target, request)
+            return target, call_on_new_connection(target, request)
         except CallRefused as error:
             is_down = isinstance(error, ServerCallFailed) and error.cause == CONNECTION_REFUSED_REASON
             refused = error if refused is None or not is_down else refused

@@ -12,7 +12,7 @@ import click
 
 import dqlite_py
 from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.cli.go_flags import known_flags
+from dqlite_py.cli.go_flags import is_boolean_by_setting_flag
 from dqlite_py.cli.snapshot_options import recovery_target_options
 from dqlite_py.cli.suggestions import SuggestingGroup, closest_match
 
@@ -158,7 +158,7 @@ def _require_known(words: tuple[str, ...]) -> None:
     Without this check, a mistyped flag would be noticed only at the end of the installation, when
     the server starts.
     """
-    known = [*_OWN_FLAGS, *(f"--{name}" for name in known_flags())]
+    known = [*_OWN_FLAGS, *(f"--{name}" for name in is_boolean_by_setting_flag())]
     for word in words:
         name = word.partition("=")[0].replace("--no-", "--")
         if name.startswith("--") and name not in known:

@@ -22,7 +22,13 @@ from dqlite_py.backup.rewind import write_snapshot_at
 from dqlite_py.backup.snapshot_file import SnapshotFileReader, SnapshotRefused, SnapshotSummary
 from dqlite_py.backup.targets import RecoveryTarget, choose_timeline
 from dqlite_py.backup.verify import verify_backups
-from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget, endpoint_options, parse_endpoints
+from dqlite_py.cli.endpoints import (
+    CallRefused,
+    ClientTlsOptions,
+    ServerTarget,
+    connection_and_output_options,
+    parse_endpoints,
+)
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.rpc import ServerConnection
 from dqlite_py.cli.snapshot_options import (
@@ -66,7 +72,7 @@ command.add_command(restore_command)
 @click.option("--data-dir", default="", metavar="DIR", help="Read the data of a stopped server instead.")
 @DIRECTORY_OPTION
 @RECIPIENT_OPTION
-@endpoint_options
+@connection_and_output_options
 def save_command(
     path: str | None,
     name: str,
@@ -134,12 +140,12 @@ def _save_from(
         first = next(responses)
         path = path or _new_path(directory, name, first.member, recipients)
         chunks = _with_progress(response.data for response in responses)
-        return path, snapshot_file.store_chunks(path, chunks, recipients=recipients)
+        return path, snapshot_file.store_snapshot_stream(path, chunks, recipients=recipients)
 
 
 def _new_path(directory: str, name: str, member: str, recipients: AgeRecipients) -> str:
     storage.create_destination(directory)
-    series = snapshot_names.series_prefix(name, member)
+    series = snapshot_names.member_file_name_prefix(name, member)
     return os.path.join(directory, snapshot_names.format_file_name(series, time.time(), encrypted=bool(recipients)))
 
 
@@ -166,7 +172,7 @@ def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
 @IDENTITY_OPTION
 @RECIPIENT_OPTION
 @OUTPUT_OPTION
-def rewind_command(
+def write_past_snapshot_command(
     path: str, point: RecoveryTarget, directory: str, identities: AgeIdentities, recipients: AgeRecipients, output: str
 ) -> None:
     """Write a snapshot of a past moment (point-in-time recovery), without a server.
@@ -290,7 +296,7 @@ def _print_windows(inventory: BackupInventory, output: str) -> None:
 
 
 def _window_rows(inventory: BackupInventory) -> list[OutputRow]:
-    timelines = sorted(inventory.timelines.values(), key=lambda one: one.lifetime().until_ms)
+    timelines = sorted(inventory.timelines.values(), key=lambda one: one.backup_time_span().until_ms)
     return [
         {
             "timeline": f"{timeline.cluster_id:x}",

@@ -13,9 +13,9 @@ import click
 
 from dqlite_py.backup import scratch
 from dqlite_py.backup.restore import MAX_REVISION_BUMP, RestoreSource, RevisionBump, restore_data_dir
-from dqlite_py.backup.snapshot_file import SavedDatabase, SnapshotFileReader, SnapshotRefused, open_immutable
+from dqlite_py.backup.snapshot_file import ManifestDatabaseEntry, SnapshotFileReader, SnapshotRefused, open_immutable
 from dqlite_py.backup.targets import RecoveryTarget
-from dqlite_py.cli.connection_monitor import monitor_first_connection
+from dqlite_py.cli.connection_monitor import abort_if_cannot_connect
 from dqlite_py.cli.diagnosis import explain_driver_error
 from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, driver_settings, parse_endpoints
 from dqlite_py.cli.snapshot_options import (
@@ -165,7 +165,7 @@ def _connect(database: str, targets: Sequence[ServerTarget]) -> Connection:
     return Connection(open_session(settings, lambda address: by_address[address].driver_transport()))
 
 
-def _upload(connection: Connection, path: str, saved: SavedDatabase, targets: Sequence[ServerTarget]) -> None:
+def _upload(connection: Connection, path: str, saved: ManifestDatabaseEntry, targets: Sequence[ServerTarget]) -> None:
     """Restore the connection's database from the SQLite file ``path``, including its settings.
 
     The settings are the database's size quota and its ``PRAGMA change_log`` value, as the backup
@@ -174,7 +174,7 @@ def _upload(connection: Connection, path: str, saved: SavedDatabase, targets: Se
     reuses. Raises SnapshotRefused and the SQL driver's errors.
     """
     servers, name = connection.session.servers, connection.session.settings.database
-    with monitor_first_connection(targets, servers.interrupt):
+    with abort_if_cannot_connect(targets, servers.interrupt):
         existing = [one for one in run_blocking(admin.list_databases(servers)) if one.name == name]
     is_empty = not existing or not connection.execute(_USER_OBJECTS).fetchall()
     if not is_empty and name != saved.name:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import click
 
-from dqlite_py.cli.endpoints import ClientTlsOptions, endpoint_options, parse_endpoints
+from dqlite_py.cli.endpoints import ClientTlsOptions, connection_and_output_options, parse_endpoints
 from dqlite_py.cli.members import membership_role
 from dqlite_py.cli.output import print_rows, print_table
 from dqlite_py.cli.suggestions import SuggestingCommand
@@ -24,7 +24,7 @@ from dqlite_py.status.findings import (
     diagnose_cluster,
     max_commit_index,
     member_name,
-    sqlite_versions,
+    members_by_sqlite_version,
 )
 from dqlite_py.status.formatting import format_date, format_size
 from dqlite_py.system.tls.expiry import CA_CERT
@@ -38,7 +38,7 @@ OPTIONAL_COLUMNS: Final = ("db_size", "term", "applied_index", "committed_index"
 
 @click.command("status", cls=SuggestingCommand)
 @click.option("--cluster", is_flag=True, help="Ask every member that the endpoints know of.")
-@endpoint_options
+@connection_and_output_options
 def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -> int:
     """Show the servers, and what is wrong with them.
 
@@ -103,7 +103,7 @@ def status_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
         "endpoint": str(report.target),
         "member_id": f"{report.member_id:x}",
         "version": status.version,
-        "role": role_of(status),
+        "role": raft_role_from_status(status),
         "leader_id": f"{status.leader:x}" if status.leader else "none",
         "term": status.raftTerm,
         "committed_index": status.raftIndex,
@@ -138,7 +138,7 @@ def _backup_row(destination: admin_pb2.BackupDestination) -> dict[str, Any]:
     }
 
 
-def role_of(status: rpc_pb2.StatusResponse) -> str:
+def raft_role_from_status(status: rpc_pb2.StatusResponse) -> str:
     """Return ``leader``, ``learner`` or ``follower`` for a server's Status response."""
     if status.leader == status.header.member_id:
         return "leader"
@@ -154,11 +154,11 @@ def _print_members(view: ClusterView, *, everybody: bool) -> None:
     has_leader = all(one.status.leader for one in view.reports)
     spare = [name for name in OPTIONAL_COLUMNS if has_leader or name != "last_index"]
     print_table([*rows, *(_unqueried_row(view, one) for one in others)], optional=spare)
-    unasked = [one for one in others if one.clientURLs and not view.failure_of(one)]
+    unasked = [one for one in others if one.clientURLs and not view.why_unreachable(one)]
     if unasked and not everybody:
         names = ", ".join(member_name(view, one.ID) for one in unasked)
         click.echo(f"Not asked: {names}. --cluster asks every member.")
-    versions = sqlite_versions(view)
+    versions = members_by_sqlite_version(view)
     if len(versions) > 1:
         parts = "; ".join(f"{one} on {', '.join(names)}" for one, names in versions.items())
         click.echo(f"SQLite differs: {parts}.")
@@ -170,7 +170,7 @@ def _report_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
         "name": view.server_name(report) or UNKNOWN_CELL,
         "id": f"{report.member_id:x}",
         "endpoint": str(report.target),
-        "role": role_of(status),
+        "role": raft_role_from_status(status),
         "version": report.version or UNKNOWN_CELL,
         "etcd": status.version,
         "db_size": format_size(status.dbSize),
@@ -191,7 +191,7 @@ def _unqueried_row(view: ClusterView, member: rpc_pb2.Member) -> dict[str, Any]:
     versions = [one.version for one in view.peer_observations(member.ID) if one.version]
     if not (member.clientURLs or member.isWitness):
         version = "not started"
-    elif view.failure_of(member):
+    elif view.why_unreachable(member):
         version = "no answer"
     else:
         unconnected = any(not one.connected for one in view.peer_observations(member.ID))

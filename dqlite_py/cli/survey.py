@@ -55,7 +55,7 @@ def _with_others(view: ClusterView, tls: ClientTlsOptions) -> ClusterView:
         others = [
             member
             for member in sorted(view.members, key=lambda one: str(one.name))
-            if member.clientURLs and not view.report_of(member.ID) and not view.failure_of(member)
+            if member.clientURLs and not view.report_of(member.ID) and not view.why_unreachable(member)
         ]
         if not others:
             break

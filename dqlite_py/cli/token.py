@@ -124,7 +124,7 @@ def _warn_of_ca(path: Path, token: ClusterToken | None) -> None:
 
 @command.command("forget")
 @data_dir_option
-def forget_command(data_dir: str) -> None:
+def forget_former_token_command(data_dir: str) -> None:
     """Take the former secret no more, once all servers have the new one."""
     path = Path(os.path.abspath(data_dir))
     with _as_owner(path):

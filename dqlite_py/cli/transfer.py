@@ -15,13 +15,13 @@ from typing import Final
 import click
 
 from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
-from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, call_once, fetch_members
+from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, call_on_new_connection, fetch_members
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.system.escaping import escape_controls
 from dqlite_py.transfer import etcd_file, keyspace, kine, kine_listing, kine_servers, kine_sqlite, microk8s
 from dqlite_py.transfer.bolt import BoltReader
-from dqlite_py.transfer.follower import WatchFollower
+from dqlite_py.transfer.follower import EtcdWatchImporter
 from dqlite_py.transfer.keyspace import KeyspaceSummary, ProgressCallback
 from dqlite_py.transfer.kine_endpoints import (
     ETCD_SCHEMES,
@@ -91,7 +91,7 @@ def import_kine(
     tls = DatastoreTlsFiles(datastore_cafile, datastore_certfile, datastore_keyfile)
     if bool(tls.certfile) != bool(tls.keyfile):
         raise click.UsageError("--datastore-certfile and --datastore-keyfile belong together")
-    with keyspace.work_directory(snapshot) as directory:
+    with keyspace.temp_directory_for_output(snapshot) as directory:
         if source.startswith(ETCD_SCHEMES):
             summary = _import_from_server(source, ClientTlsOptions(tls.cafile, tls.certfile, tls.keyfile), directory)
         else:
@@ -142,7 +142,7 @@ def import_dqlite(source: str, snapshot: str, cert: str, key: str) -> None:
     """
     if bool(cert) != bool(key):
         raise click.UsageError("--cert and --key belong together")
-    with keyspace.work_directory(snapshot) as directory:
+    with keyspace.temp_directory_for_output(snapshot) as directory:
         summary = _import_table(_dqlite(source, cert, key, directory), directory)
         keyspace.save_snapshot(directory, snapshot)
     _print_summary(snapshot, summary)
@@ -150,9 +150,9 @@ def import_dqlite(source: str, snapshot: str, cert: str, key: str) -> None:
 
 def _dqlite(source: str, cert: str, key: str, directory: str) -> AbstractContextManager[kine.KineTable]:
     if os.path.isdir(source):
-        cluster = microk8s.read_cluster(source)
+        cluster = microk8s.read_connection_settings(source)
     elif _is_server(source):
-        cluster = microk8s.DqliteCluster([address.strip() for address in source.split(",")])
+        cluster = microk8s.DqliteConnectionSettings([address.strip() for address in source.split(",")])
     elif cert:
         raise click.UsageError(f"{source} is neither a directory nor HOST:PORT, as --cert requires")
     else:
@@ -175,7 +175,7 @@ def import_etcd(source: str, snapshot: str, skip_hash_check: bool, follow: bool,
     """
     if follow and not _is_server(source):
         raise click.UsageError("--follow needs the URL of a running server")
-    with keyspace.work_directory(snapshot) as directory:
+    with keyspace.temp_directory_for_output(snapshot) as directory:
         if _is_server(source):
             summary = _import_from_server(source, tls, directory, follow=follow, skip_hash_check=skip_hash_check)
         else:
@@ -230,7 +230,7 @@ def _import_etcd_snapshot(
         with source as bolt, _progress(2 * etcd_file.count_changes(bolt), "imported") as on_progress:
             compact_revision = etcd_file.import_keyspace(bolt, session, on_progress, _warn)
         if followed is not None:
-            _follow(followed, WatchFollower(session, compact_revision))
+            _follow(followed, EtcdWatchImporter(session, compact_revision))
         return keyspace.finish_import(session, compact_revision, compact_revision)
 
 
@@ -260,7 +260,7 @@ def _download_snapshot(target: ServerTarget, directory: str) -> str:
     return path
 
 
-def _follow(target: ServerTarget, follower: WatchFollower) -> None:
+def _follow(target: ServerTarget, follower: EtcdWatchImporter) -> None:
     """Import the changes of the running etcd ``target`` until the user presses Ctrl-C.
 
     Then copy any remaining changes, up to that server's current revision.
@@ -277,7 +277,7 @@ def _follow(target: ServerTarget, follower: WatchFollower) -> None:
                 click.echo(f"{escape_controls(gone.format_message())}; trying again", err=True)
                 time.sleep(RETRY_DELAY_S)
     try:
-        newest = call_once(target, rpc_pb2.RangeRequest(key=b"\0"))
+        newest = call_on_new_connection(target, rpc_pb2.RangeRequest(key=b"\0"))
         _watch_until(target, follower, newest.header.revision)
     except ServerCallFailed:
         click.echo(
@@ -286,7 +286,7 @@ def _follow(target: ServerTarget, follower: WatchFollower) -> None:
         )
 
 
-def _watch_until(target: ServerTarget, follower: WatchFollower, revision: int) -> None:
+def _watch_until(target: ServerTarget, follower: EtcdWatchImporter, revision: int) -> None:
     """Watch all keys of the etcd ``target``, and add its changes up to ``revision`` to the import.
 
     Raises ServerCallFailed.
@@ -329,8 +329,8 @@ def _print_summary(snapshot: str, summary: KeyspaceSummary) -> None:
 def export_kine(snapshot: str, target: str, identity_files: tuple[str, ...]) -> None:
     """Write a snapshot's keys as a database for k3s, to be put in the place of its own."""
     with (
-        keyspace.work_directory(target) as directory,
-        keyspace.open_from_snapshot(snapshot, directory, identity_files) as session,
+        keyspace.temp_directory_for_output(target) as directory,
+        keyspace.open_keyspace_from_snapshot(snapshot, directory, identity_files) as session,
         _progress(2 * keyspace.count_changes(session), "exported") as on_progress,
     ):
         rows = kine_sqlite.export_keyspace(session, directory, target, on_progress)
@@ -344,8 +344,8 @@ def export_kine(snapshot: str, target: str, identity_files: tuple[str, ...]) -> 
 def export_etcd(snapshot: str, target: str, identity_files: tuple[str, ...]) -> None:
     """Write a snapshot's keys, leases and users for `etcdutl snapshot restore`."""
     with (
-        keyspace.work_directory(target) as directory,
-        keyspace.open_from_snapshot(snapshot, directory, identity_files) as session,
+        keyspace.temp_directory_for_output(target) as directory,
+        keyspace.open_keyspace_from_snapshot(snapshot, directory, identity_files) as session,
         _progress(2 * keyspace.count_changes(session), "exported") as on_progress,
     ):
         summary = keyspace.summarize(session)

@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from operator import index
 from typing import Any, Self
 
-from dqlite_py.client.exceptions import OperationalError, ProgrammingError, sqlite_error
+from dqlite_py.client.exceptions import OperationalError, ProgrammingError, generic_sqlite_error
 from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
 from dqlite_py.client.session_state import SQLITE_READONLY
 from dqlite_py.client.values import UnadaptedValue
@@ -59,7 +59,7 @@ class AsyncBlob:
         query = f"SELECT typeof({self._value}), length({self._column})"
         kind, size = await self._fetch_row(query, self._target.rowid)
         if kind not in {"blob", "text"}:
-            raise sqlite_error(f"cannot open value of type {kind}")
+            raise generic_sqlite_error(f"cannot open value of type {kind}")
         self._size = size
         return self
 
@@ -136,7 +136,7 @@ class AsyncBlob:
             rows = await self._session.execute(f"{query} {self._query}", parameters)
         fetched = await rows.fetch()
         if not fetched or fetched[0][0] is None:
-            raise sqlite_error(f"no such rowid: {self._target.rowid}")
+            raise generic_sqlite_error(f"no such rowid: {self._target.rowid}")
         return fetched[0]
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, Never, Self, TypeVar
 from dqlite_py.client import backup, exceptions, forks
 from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.feed import AsyncFeed, Feed
-from dqlite_py.client.restore import consistent_copy
+from dqlite_py.client.restore import temporary_database_copy
 from dqlite_py.client.rows import NO_ROWS, Description, ResultSet, Row
 from dqlite_py.client.scripts import execute_script
 from dqlite_py.client.session import DriverSession, ParameterValues
@@ -230,8 +230,8 @@ class Connection(ConnectionProperties):
             if self.in_transaction:
                 query = dump.session_query_function(self.session, self.run)
             else:
-                query = stack.enter_context(dump.open_query_function(stack.enter_context(self._temporary_copy())))
-            names = (dump.matching_names(query, filter) or [""]) if filter else ()
+                query = stack.enter_context(dump.open_file_query_function(stack.enter_context(self._temporary_copy())))
+            names = (dump.schema_names_matching(query, filter) or [""]) if filter else ()
             yield from dump.wrap_in_transaction(dump.dump_statements(query, names))
 
     def backup(self, target: sqlite3.Connection | Connection, **how: Any) -> None:
@@ -262,7 +262,7 @@ class Connection(ConnectionProperties):
         """
         if self.in_transaction:
             raise exceptions.ProgrammingError("a transaction is open: commit or roll back before")
-        with consistent_copy(source) as path:
+        with temporary_database_copy(source) as path:
             self.run(self.session.restore(path, told))
 
     @contextmanager

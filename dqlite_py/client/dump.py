@@ -84,11 +84,11 @@ def dump_file(path: str, names: Sequence[str] = (), *, with_dependents: bool = F
     The file must not change meanwhile. ``names`` and ``with_dependents`` select the objects, as in
     ``dump_statements``. Raises DatabaseError if SQLite cannot read the file.
     """
-    with open_query_function(path) as query:
+    with open_file_query_function(path) as query:
         yield from dump_statements(query, names, with_dependents=with_dependents)
 
 
-def open_file(path: str) -> apsw.Connection:
+def open_database_read_only(path: str) -> apsw.Connection:
     """Open a database file read-only with apsw, because Python's ``sqlite3`` may be too old to
     parse the file's schema.
     """
@@ -99,13 +99,13 @@ def open_file(path: str) -> apsw.Connection:
 
 
 @contextmanager
-def open_query_function(path: str) -> Iterator[QueryFunction]:
+def open_file_query_function(path: str) -> Iterator[QueryFunction]:
     """Open a database file, and yield a function that runs SQL queries on it.
 
     Raises DatabaseError if SQLite cannot read the file.
     """
     try:
-        with closing(open_file(path)) as connection:
+        with closing(open_database_read_only(path)) as connection:
             yield connection.execute
     except apsw.Error as error:
         raise DatabaseError(f"cannot dump the database: {error}") from error
@@ -177,7 +177,7 @@ def dump_statements(query: QueryFunction, names: Sequence[str] = (), *, with_dep
         yield COMMIT
 
 
-def matching_names(query: QueryFunction, pattern: str) -> list[str]:
+def schema_names_matching(query: QueryFunction, pattern: str) -> list[str]:
     """Return the names in the schema that match a LIKE pattern."""
     return [row[0] for row in query("SELECT name FROM sqlite_schema WHERE name LIKE ?", (pattern,))]
 
@@ -188,7 +188,7 @@ def _select_objects(
     existing = {sqltext.fold_case(entry.name) for entry in schema}
     wanted: set[str] = set()
     for name in names:
-        matches = [name] if sqltext.fold_case(name) in existing else matching_names(query, name)
+        matches = [name] if sqltext.fold_case(name) in existing else schema_names_matching(query, name)
         if with_dependents and not matches:
             raise ProgrammingError(f"cannot dump {name!r}: no table has this name or pattern")
         wanted.update(map(sqltext.fold_case, matches))
@@ -225,7 +225,7 @@ def _statistics(query: QueryFunction) -> Iterator[str]:
 
     sqlite_stat4 is left out, because most builds of SQLite lack it.
     """
-    if matching_names(query, "sqlite_stat1"):
+    if schema_names_matching(query, "sqlite_stat1"):
         yield "ANALYZE sqlite_schema;"  # creates the table
         where = " WHERE tbl NOT GLOB '_dqlite_*'"
         yield from _internal_table_inserts(query, "sqlite_stat1", ("tbl", "idx", "stat"), where)

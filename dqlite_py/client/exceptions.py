@@ -110,7 +110,7 @@ _CLASS_BY_RESULT_CODE: Final[dict[int, type[DatabaseError]]] = {
 }
 
 
-def parse_too_large_error(text: str) -> DataError | None:
+def parse_request_too_large_error(text: str) -> DataError | None:
     """Return a DataError if ``text`` is gRPC's message for an oversized request, else None."""
     sizes = _TOO_LARGE.search(text)
     if sizes is None:
@@ -164,7 +164,7 @@ def locked_error(reason: str) -> OperationalError:
     )
 
 
-def sqlite_error(message: str) -> OperationalError:
+def generic_sqlite_error(message: str) -> OperationalError:
     """Return the exception for SQLite's generic result code, SQLITE_ERROR."""
     return OperationalError(message, 1, "SQLITE_ERROR")
 

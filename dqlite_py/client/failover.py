@@ -141,7 +141,7 @@ class FailoverClient:
 
         return await self.call_with_failover(attempt, Idempotency.IDEMPOTENT)
 
-    async def repeat_read(self, method: RpcMethod, request: bytes) -> bytes | None:
+    async def try_fast_path_read(self, method: RpcMethod, request: bytes) -> bytes | None:
         """Send a serialized read request to the current server once, without retries.
 
         This is the fast path for cached queries.
@@ -156,7 +156,7 @@ class FailoverClient:
         self.call_started_s, self.retry_reason = time.monotonic(), ""
         response = None
         try:
-            response = await transport.repeat_unary(method, request, self._metadata)
+            response = await transport.try_fast_path_unary(method, request, self._metadata)
         except CallFailed as failure:
             if failure.code == "INTERNAL":
                 raise _to_driver_error(failure, may_have_run=False, database="") from None
@@ -257,7 +257,7 @@ def _to_driver_error(failure: CallFailed, may_have_run: bool, database: str) -> 
         return exceptions.OutcomeUnknown(f"it is not known whether this took effect: {failure.detail or failure.code}")
     if failure.detail == NO_DATABASE_MESSAGE:
         return exceptions.no_such_database_error(database)
-    if (refused := exceptions.parse_too_large_error(failure.detail)) is not None:
+    if (refused := exceptions.parse_request_too_large_error(failure.detail)) is not None:
         return refused
     kind = ERROR_CLASS_BY_CODE.get(failure.code, exceptions.OperationalError)
     if failure.detail == WRONG_PASSWORD_MESSAGE:

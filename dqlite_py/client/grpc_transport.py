@@ -263,7 +263,7 @@ class GrpcTransport:
         await call.send_request(request, last=True, deadline_s=deadline_s)
         return await call.unary_response(deadline_s)
 
-    async def repeat_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
+    async def try_fast_path_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
         """Send a serialized, idempotent request on an idle connection, reusing the HTTP/2 headers
         of its previous call.
 
@@ -274,7 +274,7 @@ class GrpcTransport:
         if not self._idle:
             return None
         sock, exchange = self._idle.pop()
-        data = exchange.encode_repeated_call(method.path, metadata, request)
+        data = exchange.encode_call_with_cached_headers(method.path, metadata, request)
         if not data:
             self._idle.append((sock, exchange))
             return None
@@ -287,7 +287,7 @@ class GrpcTransport:
                 exchange.ping()
                 sock.write(exchange.data_to_send())
                 received = await sock.read(self.timeouts.ping_s)
-            reply = exchange.decode_repeated_response(received)
+            reply = exchange.decode_fast_path_response(received)
             if reply is None:
                 return await self._finish_repeated(method, sock, exchange, received)
             if exchange.pending_frames:
@@ -314,7 +314,7 @@ class GrpcTransport:
     async def _finish_repeated(
         self, method: RpcMethod, sock: ClientSocket, exchange: GrpcClientConnection, received: bytes
     ) -> bytes:
-        """Read the rest of the response to a ``repeat_unary`` call, if the first socket read did
+        """Read the rest of the response to a ``try_fast_path_unary`` call, if the first socket read did
         not return all of it.
 
         Raises CallFailed.

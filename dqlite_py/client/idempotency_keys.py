@@ -34,7 +34,7 @@ class IdempotencyKeyGenerator:
         self._prefix_version = self._number = self._process_id = 0
 
     @property
-    def needs_version(self) -> bool:
+    def is_database_version_stale(self) -> bool:
         """Whether the last known version of the database is too old to put into a new idempotency
         key.
 
@@ -42,7 +42,7 @@ class IdempotencyKeyGenerator:
         """
         return time.monotonic() - self._version_s > MAX_VERSION_AGE_S
 
-    def observe_version(self, version: int) -> None:
+    def observe_database_version(self, version: int) -> None:
         """Record a version of the database that a server has just reported."""
         self._version = max(self._version, version)
         self._version_s = time.monotonic()
@@ -58,7 +58,7 @@ class IdempotencyKeyGenerator:
         return self.latest_key
 
     @contextmanager
-    def track_in_flight(self, key: str) -> Iterator[None]:
+    def remember_key_if_outcome_unknown(self, key: str) -> Iterator[None]:
         """Remember a write's idempotency key if the ``with`` block ends with an unknown outcome.
 
         The block sends the write. If it raises OutcomeUnknown or is interrupted, the key is stored
@@ -88,7 +88,7 @@ def is_stale_key_error(error: Error) -> bool:
     return is_refusal and _NO_RECORD in str(error)
 
 
-def fence_failed_error(error: Error) -> OperationalError:
+def earlier_write_in_flight_error(error: Error) -> OperationalError:
     """Return the error for a write that the driver has refused to send, to keep writes in order.
 
     An earlier write has an unknown outcome, and the driver has failed to cancel it. That earlier

@@ -38,7 +38,7 @@ _JOURNAL_SUFFIXES: Final = ("-wal", "-journal")
 
 # --- the source ---------------------------------------------------------------------------------
 @contextmanager
-def consistent_copy(source: RestoreSource) -> Iterator[str]:
+def temporary_database_copy(source: RestoreSource) -> Iterator[str]:
     """Yield the path of a temporary file with the committed content of ``source``.
 
     The source is not modified. Raises DatabaseError if it cannot be read.

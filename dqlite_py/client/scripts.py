@@ -40,7 +40,7 @@ async def execute_script(session: DriverSession, script: str) -> None:
     await session.commit()
     before, session.autocommit = session.autocommit, True
     try:
-        await session.abort_if_interrupted(ScriptRunner(session).run(script))
+        await session.await_aborting_on_interrupt(ScriptRunner(session).run(script))
     finally:
         session.autocommit = before
 
@@ -48,7 +48,7 @@ async def execute_script(session: DriverSession, script: str) -> None:
 async def execute_dml(session: DriverSession, texts: Sequence[str]) -> None:
     """Run INSERT, UPDATE and DELETE statements until one fails. Requires autocommit mode."""
     session.require_usable()
-    await session.abort_if_interrupted(ScriptRunner(session).run_dml(texts))
+    await session.await_aborting_on_interrupt(ScriptRunner(session).run_dml(texts))
 
 
 class ScriptRunner:
@@ -93,7 +93,7 @@ class ScriptRunner:
             merged = list(inserts.merge_inserts(texts)) if may_merge else texts
             if len(merged) < len(texts) and await self._try_in_one_request(merged):
                 return
-        await session.commit_batch(texts)
+        await session.execute_and_commit_batch(texts)
 
     async def _in_order(self, parts: Sequence[tuple[str, str]]) -> None:
         """Run statements in order, and stop at the first that fails.
@@ -162,7 +162,7 @@ class ScriptRunner:
     async def _try_in_one_request(self, texts: Sequence[str]) -> bool:
         """Commit statements in one request. Return False if one fails, which undoes all of them."""
         try:
-            await self._session.commit_batch(texts)
+            await self._session.execute_and_commit_batch(texts)
         except Error as error:
             if not _is_statement_error(error):
                 raise
@@ -175,7 +175,7 @@ class ScriptRunner:
         try:
             await self._in_batches([f"SAVEPOINT {_SAVEPOINT}", *texts, f"RELEASE {_SAVEPOINT}"])
         except Error as error:
-            if not (_is_statement_error(error) and self._session.accepts_statements):
+            if not (_is_statement_error(error) and self._session.has_usable_transaction):
                 raise
             self._session.session_state.restore_snapshot(before)
             await self._in_batches([f"ROLLBACK TO {_SAVEPOINT}", f"RELEASE {_SAVEPOINT}"])

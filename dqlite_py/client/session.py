@@ -19,7 +19,7 @@ from dqlite_py.client.failover import FailoverClient, Idempotency
 from dqlite_py.client.idempotency_keys import (
     KEY_TOO_OLD_MESSAGE,
     IdempotencyKeyGenerator,
-    fence_failed_error,
+    earlier_write_in_flight_error,
     is_stale_key_error,
 )
 from dqlite_py.client.query_cache import CachedQuery
@@ -88,7 +88,7 @@ class DriverSession:
         return self._transaction is not None
 
     @property
-    def accepts_statements(self) -> bool:
+    def has_usable_transaction(self) -> bool:
         """Whether a transaction is open on the server, and has not been lost."""
         return self._transaction is not None and self._transaction.is_open
 
@@ -144,7 +144,7 @@ class DriverSession:
         verb = sqltext.statement_verb(sql)
         if verb in CONTROL_HANDLERS:
             self._check_open()
-            statements.require_transaction_control(sql)
+            statements.parse_transaction_control_or_raise(sql)
             if verb == "BEGIN":
                 self.trace(sql)
             await CONTROL_HANDLERS[verb](self)
@@ -162,12 +162,12 @@ class DriverSession:
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             return await self._query(statement, level)
         if verb in SAVEPOINT_VERBS:
-            return to_result_set(await self.abort_if_interrupted(self._run_savepoint(statement)), verb)
+            return to_result_set(await self.await_aborting_on_interrupt(self._run_savepoint(statement)), verb)
         if not reads:
             self.session_state.require_writable()
-        return to_result_set(await self.abort_if_interrupted(self._run(verb, [statement])), verb)
+        return to_result_set(await self.await_aborting_on_interrupt(self._run(verb, [statement])), verb)
 
-    async def abort_if_interrupted(self, operation: Awaitable[T]) -> T:
+    async def await_aborting_on_interrupt(self, operation: Awaitable[T]) -> T:
         """Await an operation, and abort the open transaction if the operation is interrupted.
 
         Any exception other than the driver's own counts as an interruption: a cancellation, or
@@ -198,11 +198,11 @@ class DriverSession:
         chunks = list(_chunk_parameters(sql, runs))
         if not chunks:
             return ResultSet(rowcount=0)
-        rows = to_result_set(await self.abort_if_interrupted(self._run(verb, chunks)), verb)
+        rows = to_result_set(await self.await_aborting_on_interrupt(self._run(verb, chunks)), verb)
         rows.last_insert_rowid = None
         return rows
 
-    async def commit_batch(self, texts: Sequence[str]) -> None:
+    async def execute_and_commit_batch(self, texts: Sequence[str]) -> None:
         """Run statements as one transaction in a single request, without calling the trace
         callback.
         """
@@ -265,7 +265,7 @@ class DriverSession:
                 await self._request(Request(write_blob=chunk))
 
         alone = self._transaction is None and self.autocommit
-        await self.abort_if_interrupted(self._in_own_transaction(write) if alone else write())
+        await self.await_aborting_on_interrupt(self._in_own_transaction(write) if alone else write())
 
     async def restore(self, path: str, progress: Callable[[int], Any]) -> None:
         """Replace the database with the file at ``path``, which must not change meanwhile."""
@@ -274,14 +274,14 @@ class DriverSession:
         self._keys.renew_client_id()  # an evicted client ID would waste the upload
         key, database = await self._new_key(), self.settings.database
         self._reads = ReadSet()
-        with self._keys.track_in_flight(key):
-            self._keys.observe_version(await upload_database(self.servers, database, path, key, progress))
+        with self._keys.remember_key_if_outcome_unknown(key):
+            self._keys.observe_database_version(await upload_database(self.servers, database, path, key, progress))
 
     async def _in_own_transaction(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Begin a transaction, run ``operation`` in it, and commit. Roll back if anything fails."""
         try:
             await self.begin()
-            result = await self.abort_if_interrupted(operation())
+            result = await self.await_aborting_on_interrupt(operation())
             await self.commit()
         except BaseException:
             await self.rollback()
@@ -291,8 +291,8 @@ class DriverSession:
     async def begin(self) -> None:
         """Begin a transaction on the leader."""
         if self._transaction is not None:
-            raise exceptions.sqlite_error("cannot start a transaction within a transaction")
-        await self.abort_if_interrupted(self._begin())
+            raise exceptions.generic_sqlite_error("cannot start a transaction within a transaction")
+        await self.await_aborting_on_interrupt(self._begin())
 
     async def _begin(self, first: Request | None = None) -> None:
         """Begin a transaction on the leader.
@@ -336,18 +336,18 @@ class DriverSession:
         begin = Request.Begin(database=self.settings.database)
         try:
             fence = await self._start(begin, self._keys.abandoned_key)
-            self.session_state.record_commit(fence.version, await fence.commit_as_fence())
+            self.session_state.record_own_version_advance(fence.version, await fence.commit_as_fence())
         except exceptions.Error as error:
             # A refusal of the key means that the write has happened, or is too old to be accepted.
             if not (isinstance(error, exceptions.ProgrammingError) or KEY_TOO_OLD_MESSAGE in str(error)):
-                raise fence_failed_error(error) from error
+                raise earlier_write_in_flight_error(error) from error
         self._keys.abandoned_key = ""
         self._keys.renew_client_id()  # the age of the key may have been the cause
 
     async def _validate_reads(self, begun: ClientTransaction) -> None:
         """Raise TransactionLost if data that was read before the transaction has changed since."""
-        self._keys.observe_version(begun.version)
-        if not (begun.are_reads_current or self._transaction_reads.is_current_at(begun.version)):
+        self._keys.observe_database_version(begun.version)
+        if not (begun.are_reads_current or self._transaction_reads.all_reads_saw_version(begun.version)):
             begun.is_lost, begun.is_replayable = True, False
             await begun.rollback()  # last, because the caller may be cancelled here
             raise exceptions.read_conflict_error()
@@ -366,7 +366,7 @@ class DriverSession:
         self._reads = ReadSet()
         if self._transaction is not None:
             self.trace("COMMIT")
-            await self.abort_if_interrupted(self._commit(self._transaction))
+            await self.await_aborting_on_interrupt(self._commit(self._transaction))
 
     async def _commit(self, transaction: ClientTransaction) -> None:
         try:
@@ -392,7 +392,7 @@ class DriverSession:
             self._transaction, self._commit_failure = None, copy(error)  # without its traceback
             raise
         self._transaction = None
-        self.session_state.record_commit(transaction.version, version)
+        self.session_state.record_own_version_advance(transaction.version, version)
 
     async def _replay(self, lost: ClientTransaction) -> ClientTransaction:
         """Rerun an aborted transaction's requests in a new transaction, and return the new one.
@@ -452,10 +452,10 @@ class DriverSession:
 
     async def _run_savepoint(self, statement: sql_pb2.Statement) -> sql_pb2.Result:
         """Run SAVEPOINT, RELEASE or ROLLBACK TO, which may begin or end the transaction."""
-        control = statements.require_transaction_control(statement.sql)
+        control = statements.parse_transaction_control_or_raise(statement.sql)
         begins = self._transaction is None
         if begins and control.verb != "SAVEPOINT":
-            raise exceptions.sqlite_error(f"no such savepoint: {control.savepoint}")
+            raise exceptions.generic_sqlite_error(f"no such savepoint: {control.savepoint}")
         if control.verb == "RELEASE" and self._is_outermost(control.savepoint_key):
             await self.commit()  # if it fails, the transaction and its savepoint stay open
             return sql_pb2.Result()
@@ -531,7 +531,9 @@ class DriverSession:
         total = sql_pb2.Result()
         try:
             for chunk in chunks:
-                result = await self._request(Request(execute=chunk, connection=self.session_state.take_changed_state()))
+                result = await self._request(
+                    Request(execute=chunk, connection=self.session_state.take_state_if_pragma_changed())
+                )
                 if len(chunks) == 1:
                     return result
                 if not total.columns:
@@ -586,7 +588,7 @@ class DriverSession:
                 idempotency_key=key,
                 connection=self.session_state.state,
             )
-            with self._keys.track_in_flight(key):
+            with self._keys.remember_key_if_outcome_unknown(key):
                 return await self.servers.call_unary(
                     EXECUTE_RPC, request, Idempotency.KEYED, lambda reply: str(reply.error.message)
                 )
@@ -594,9 +596,9 @@ class DriverSession:
         response = await self._with_new_key(write)
         if response.HasField("error"):
             raise exceptions.from_statement_error(response.error)
-        self._keys.observe_version(response.version)
+        self._keys.observe_database_version(response.version)
         if response.HasField("previous_version"):
-            self.session_state.record_commit(response.previous_version, response.version)
+            self.session_state.record_own_version_advance(response.previous_version, response.version)
         return response.results  # type: ignore[no-any-return]
 
     async def _query(self, statement: sql_pb2.Statement, level: Consistency) -> ResultSet:
@@ -631,7 +633,7 @@ class DriverSession:
         names = () if type(values) in SEQUENCE_TYPES else statements.parameter_names(sql)
         request = cached.encode_request(values, names, level, self.session_state.counters)
         self.trace(sql)
-        data = await self.servers.repeat_read(READ_RPC, request)
+        data = await self.servers.try_fast_path_read(READ_RPC, request)
         if data is not None:
             reply = sql_pb2.QueryResponse.FromString(data)
             if not reply.unfinished:
@@ -670,7 +672,7 @@ class DriverSession:
         refused = response.HasField("error")
         if level.level == sql_pb2.LINEARIZABLE:
             if not refused:
-                self._keys.observe_version(response.version)
+                self._keys.observe_database_version(response.version)
             counts = not self.autocommit and self.isolation_level == "SERIALIZABLE"
             if counts:  # even "no such table" is a read
                 self._reads.add(response)
@@ -702,7 +704,7 @@ class DriverSession:
                 raise
             # Older servers refuse every query of a write-only user, but accept an empty write.
             empty = sql_pb2.ExecuteRequest(database=self.settings.database)
-            self._keys.observe_version(
+            self._keys.observe_database_version(
                 (await self.servers.call_unary(EXECUTE_RPC, empty, Idempotency.IDEMPOTENT)).version
             )
 
@@ -713,7 +715,7 @@ class DriverSession:
         effect.
         """
         await self._fence_abandoned_write()
-        if self._keys.needs_version:
+        if self._keys.is_database_version_stale:
             await self._probe_database(Consistency())
         return self._keys.next_key()
 

@@ -14,7 +14,7 @@ from dqlite_py.client.exceptions import OperationalError
 from dqlite_py.client.rows import DML_VERBS, INSERT_VERBS, ResultSet
 from dqlite_py.client.statements import require_single_statement
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sqltext import cache_by_sql, is_pragma_on, parse_pragma
+from dqlite_py.sqltext import cache_by_sql, is_true_pragma_value, parse_pragma
 
 # Boolean pragmas that change how statements behave. All but foreign_keys are off by default.
 CONNECTION_PRAGMAS = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "legacy_alter_table")
@@ -61,7 +61,7 @@ class SessionState:
         """
         return self.state if depends_on_connection_state(sql) else self.counters
 
-    def take_changed_state(self) -> sql_pb2.Connection | None:
+    def take_state_if_pragma_changed(self) -> sql_pb2.Connection | None:
         """Return the connection state if a pragma has changed it inside the open transaction, else
         None.
 
@@ -82,9 +82,9 @@ class SessionState:
             enabled = self.query_only if name == QUERY_ONLY else getattr(self.state, name)
             return ResultSet.from_local_rows(((name, None, None, None, None, None, None),), [(int(enabled),)])
         if name == QUERY_ONLY:
-            self.query_only = is_pragma_on(value)
+            self.query_only = is_true_pragma_value(value)
         elif name != CONNECTION_PRAGMAS[0] or not in_transaction:  # a no-op in a transaction
-            setattr(self.state, name, is_pragma_on(value))
+            setattr(self.state, name, is_true_pragma_value(value))
             self._changed = in_transaction
         return ResultSet()
 
@@ -94,7 +94,7 @@ class SessionState:
             text = "attempt to write a readonly database"
             raise OperationalError(text, SQLITE_READONLY, "SQLITE_READONLY")
 
-    def record_commit(self, previous_version: int, version: int) -> None:
+    def record_own_version_advance(self, previous_version: int, version: int) -> None:
         """Record by how much this connection's own commit has advanced the database's version.
 
         The total is subtracted from ``PRAGMA data_version``, which must reflect only the commits of

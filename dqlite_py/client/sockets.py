@@ -18,7 +18,7 @@ from weakref import finalize
 from dqlite_py.client import forks
 from dqlite_py.client.exceptions import InterfaceError
 from dqlite_py.client.settings import Settings
-from dqlite_py.client.transport import raise_if_caller_timeout
+from dqlite_py.client.transport import raise_if_signal_handler_timeout
 
 MAX_PORT = 65535
 UNIX_HOST = "localhost"  # the name that the certificate of a Unix socket must have
@@ -161,7 +161,7 @@ class BlockingSocket:
         try:
             return self._socket.recv(READ_BYTES)
         except TimeoutError as error:
-            raise_if_caller_timeout(error, started_s, timeout_s)
+            raise_if_signal_handler_timeout(error, started_s, timeout_s)
             raise
         except (BlockingIOError, ssl.SSLWantReadError):
             raise TimeoutError from None
@@ -185,7 +185,7 @@ class BlockingSocket:
         try:
             self._socket.sendall(data)
         except TimeoutError as error:
-            raise_if_caller_timeout(error, started_s, self._socket.gettimeout())
+            raise_if_signal_handler_timeout(error, started_s, self._socket.gettimeout())
             raise
 
     async def drain(self) -> None:
@@ -212,7 +212,7 @@ def blocking_dialer(context: ssl.SSLContext | None, *, is_unix: bool = False) ->
         try:
             return connect(address, timeout_s, plain=plain)
         except TimeoutError as error:
-            raise_if_caller_timeout(error, started_s, timeout_s)
+            raise_if_signal_handler_timeout(error, started_s, timeout_s)
             raise
 
     def connect(address: str, timeout_s: float, *, plain: bool) -> ClientSocket:

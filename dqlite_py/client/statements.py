@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from dqlite_py.client.exceptions import ProgrammingError, sqlite_error
+from dqlite_py.client.exceptions import ProgrammingError, generic_sqlite_error
 from dqlite_py.sqltext import QUOTED_OR_COMMENT, READ_VERBS, cache_by_sql, split_statements, statement_verb, token_texts
 from dqlite_py.transaction_control import TransactionControl, parse_transaction_control
 
@@ -55,7 +55,7 @@ def require_single_statement(sql: str) -> str:
 
 
 @cache_by_sql
-def require_transaction_control(sql: str) -> TransactionControl:
+def parse_transaction_control_or_raise(sql: str) -> TransactionControl:
     """Parse a statement such as BEGIN, COMMIT, ROLLBACK, SAVEPOINT or RELEASE.
 
     The driver checks the syntax itself, because it may carry out the statement without sending it
@@ -64,5 +64,5 @@ def require_transaction_control(sql: str) -> TransactionControl:
     """
     parsed = parse_transaction_control(require_single_statement(sql))
     if parsed is None:
-        raise sqlite_error(f"syntax error in {sql.strip():.100}")
+        raise generic_sqlite_error(f"syntax error in {sql.strip():.100}")
     return parsed

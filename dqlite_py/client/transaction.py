@@ -57,7 +57,7 @@ class ReadSet:
             sql_pb2.Read(version=version, tables=[name] if name else ()) for name, version in self._versions.items()
         ]
 
-    def is_current_at(self, version: int) -> bool:
+    def all_reads_saw_version(self, version: int) -> bool:
         """Return whether all recorded reads saw the database at ``version``.
 
         If ``version`` is the current version, this means that nothing has been written since the
@@ -364,7 +364,7 @@ class ClientTransaction:
         self.is_lost = True
         self.is_replayable &= not isinstance(failure, CallOwnedByParent)
         self.close()
-        if (refused := exceptions.parse_too_large_error(failure.detail)) is not None:
+        if (refused := exceptions.parse_request_too_large_error(failure.detail)) is not None:
             return refused  # a retry would fail in the same way
         reason = failure.detail or failure.code
         return exceptions.TransactionLost(f"the transaction was lost, run it again: {reason}")

@@ -83,7 +83,7 @@ class CallerTimeout(BaseException):
         self.error = error
 
 
-def raise_if_caller_timeout(error: TimeoutError, started_s: float, timeout_s: float | None) -> None:
+def raise_if_signal_handler_timeout(error: TimeoutError, started_s: float, timeout_s: float | None) -> None:
     """Raise CallerTimeout if a signal handler of the program, and not the socket, raised this
     TimeoutError.
 
@@ -119,7 +119,7 @@ class Transport(Protocol):
         If ``timeout_s`` is None, the call has no deadline.
         """
 
-    async def repeat_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
+    async def try_fast_path_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
         """Send an encoded, idempotent request on the fast path, and return the encoded response.
 
         Return None if the caller must use ``call_unary`` instead. Raises CallFailed.

@@ -24,7 +24,7 @@ from dqlite_py.cluster.join_protocol import (
     PendingChallenges,
     join_request_error,
 )
-from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, probe_key_of, serve_probe
+from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, derive_probe_key, serve_probe
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.pb import join_pb2
 from dqlite_py.peers.contract import FeatureVersion
@@ -45,7 +45,7 @@ class AddMember:
 
 
 @dataclass(frozen=True, slots=True)
-class ResumeMember:
+class ReadmitUnstartedMember:
     """Admission decision: the server is in the member list but has never served clients, so admit
     it again.
     """
@@ -75,7 +75,7 @@ class ReplaceMember:
     reason: str  # the rejection to send if that member is alive
 
 
-AdmissionDecision = AddMember | ResumeMember | RejectJoin | ReplaceMember
+AdmissionDecision = AddMember | ReadmitUnstartedMember | RejectJoin | ReplaceMember
 
 
 def decide_admission(members: Sequence[Member], request: JoinRequest) -> AdmissionDecision:
@@ -105,7 +105,7 @@ def decide_admission(members: Sequence[Member], request: JoinRequest) -> Admissi
     return AddMember()
 
 
-def has_served(member: Member) -> bool:
+def has_ever_served_clients(member: Member) -> bool:
     """Return whether a member has ever started to serve clients.
 
     A member publishes its client URLs at that moment. A witness (a member that stores only the log)
@@ -142,19 +142,19 @@ def _decide_conflict(member: Member, reason: str) -> RejectJoin | ReplaceMember:
     join request and never served clients. It is then usually the same server, which has been
     restarted with corrected flags.
     """
-    if has_served(member) or not member.is_self_joined:
+    if has_ever_served_clients(member) or not member.is_self_joined:
         return RejectJoin(reason)
     return ReplaceMember(member, f"{reason}; it was let in and is about to serve")
 
 
-def _decide_known_member(member: Member) -> ResumeMember | RejectJoin:
-    if has_served(member):
+def _decide_known_member(member: Member) -> ReadmitUnstartedMember | RejectJoin:
+    if has_ever_served_clients(member):
         return RejectJoin(
             f"member {member.id:x} ({member.name}) has run before and its data is not here; "
             f"if that data is lost, run `dqlite-py member remove {member.id:x}` on another member "
             "and start again"
         )
-    return ResumeMember(member)
+    return ReadmitUnstartedMember(member)
 
 
 # --- joining through the client port --------------------------------------------------------------
@@ -210,7 +210,7 @@ class JoinService:
             server_nonce=nonces.server,
             cluster_id=self._replica.cluster_id,
             member_id=own,
-            proof=self._prover(token).challenge_proof(nonces),
+            proof=self._prover(token).member_challenge_proof(nonces),
             peer_urls=[url for one in self._replica.members() if one.id == own for url in one.peer_urls],
         )
 
@@ -235,11 +235,11 @@ class JoinService:
             members=[join_protocol.member_to_pb(replace(one, is_witness=False)) for one in response.members],
             refusal=response.refusal,
             retry=response.retry,
-            proof=proofs.response_proof(nonces, join_request, response),
+            proof=proofs.member_response_proof(nonces, join_request, response),
         )
 
     def _prover(self, token: ClusterToken) -> JoinProver:
-        return join_protocol.make_prover(token, self._replica.cluster_id, self._replica.member_id)
+        return join_protocol.make_join_prover(token, self._replica.cluster_id, self._replica.member_id)
 
     def _verify_redeem(self, nonces: JoinNonces, request: JoinRequest, proof: bytes) -> JoinProver:
         """Check a joining server's proof against each accepted token; raise AuthenticationFailed if
@@ -251,9 +251,9 @@ class JoinService:
         newest, *former = map(self._prover, self._token.accepted_tokens)
         for candidate in former:
             with suppress(errors.AuthenticationFailed):
-                candidate.check_redeem(nonces, request, proof)
+                candidate.verify_joiner_request_proof(nonces, request, proof)
                 return candidate
-        newest.check_redeem(nonces, request, proof)
+        newest.verify_joiner_request_proof(nonces, request, proof)
         return newest
 
     async def admit(self, request: JoinRequest) -> JoinResponse:
@@ -298,7 +298,7 @@ class JoinService:
         members, own = self._replica.members(), self._replica.member_id
         others = [member for member in members if not member.is_learner and member.id != own]
         decision = decide_admission(members, request) if len(others) == 1 else None
-        if not isinstance(decision, ResumeMember) or decision.member != others[0]:
+        if not isinstance(decision, ReadmitUnstartedMember) or decision.member != others[0]:
             return None
         return decision.member if self._replica.leader_id != decision.member.id else None
 
@@ -331,7 +331,7 @@ class JoinService:
             match decision:
                 case RejectJoin():
                     return _pack_decision(0, [], decision.reason)
-                case ResumeMember(member):
+                case ReadmitUnstartedMember(member):
                     member_id = await self._resume(member, request)
                 case AddMember():
                     member_id = await self._add(request, request.name)
@@ -427,7 +427,7 @@ class PeerProbeService:
         self._origin = origin
         self._random_bytes = random_bytes
         self._token = token
-        self._keys = [*map(probe_key_of, token.accepted_tokens)]
+        self._keys = [*map(derive_probe_key, token.accepted_tokens)]
         if by_certificate and origin is not None and origin.admits_by_certificate:
             self._keys.append(CERTIFICATE_PROBE_KEY)
         replica.serve_peer_probes(self.serve)
@@ -453,7 +453,7 @@ class PeerProbeService:
 
     def _describe_cluster(self, candidate: BootstrapCandidate, token: str) -> list[Any]:
         replica, origin = self._replica, self._origin
-        is_founding_member = origin is not None and origin.member_with_disk(candidate.disk_id) is not None
+        is_founding_member = origin is not None and origin.founder_with_disk_id(candidate.disk_id) is not None
         return [
             "settled",
             replica.cluster_id,
@@ -584,9 +584,9 @@ class LearnerPromoter:
         now_s = asyncio.get_running_loop().time()
         if is_alive:
             state.last_seen_s = now_s
-        elif has_served(member):
+        elif has_ever_served_clients(member):
             state.last_missed_s = now_s
-        if not has_served(member) and not (member.is_witness and is_alive):
+        if not has_ever_served_clients(member) and not (member.is_witness and is_alive):
             blocker = "it has not served yet" if is_alive else "it has not come yet"
             is_abandoned = now_s - state.last_seen_s >= self._abandoned_after_s
             if is_abandoned and member.is_self_joined:

@@ -201,7 +201,7 @@ def _step_into_cluster(own: BootstrapCandidate, members: Mapping[str, ExistingMe
     best_first = sorted(members, key=lambda name: -members[name].applied_index)
     newest = members[best_first[0]]
     for reply in members.values():
-        founding_member = reply.origin.member_with_disk(own.disk_id) if reply.origin is not None else None
+        founding_member = reply.origin.founder_with_disk_id(own.disk_id) if reply.origin is not None else None
         # Do not start as a founding member that has been removed, according to the newest reply.
         if reply.origin is not None and founding_member is not None and founding_member.id in newest.member_ids:
             return StartAsFoundingMember(reply.origin, founding_member, reply.token)
@@ -238,7 +238,7 @@ class BootstrapCredential:
     @property
     def probe_key(self) -> ProbeKey:
         """The HMAC key that authenticates this server's bootstrap requests to other servers."""
-        return peer_probe.CERTIFICATE_PROBE_KEY if self.token is None else peer_probe.probe_key_of(self.token)
+        return peer_probe.CERTIFICATE_PROBE_KEY if self.token is None else peer_probe.derive_probe_key(self.token)
 
     def cluster_token(self, received: str) -> ClusterToken:
         """Return the configured cluster token, or else the one received from a member."""

@@ -26,8 +26,8 @@ from cryptography import x509
 from dqlite_py.cluster import ca_status, signing
 from dqlite_py.cluster.ca_names import CA_KEY_FILES, CLIENT_PAIR, PEER_PAIR, SERVER_PAIR
 from dqlite_py.cluster.ca_status import ListedMember, MemberCaStatus
-from dqlite_py.cluster.certificates import CertificateDirectory, machine_profiles
-from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
+from dqlite_py.cluster.certificates import CertificateDirectory, machine_certificate_profiles
+from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 
@@ -35,10 +35,10 @@ TRUST_STEP, REISSUE_STEP, FINISH_STEP = ROTATION_STEPS = ("trust", "reissue", "f
 CONFLICT_ATTEMPTS: Final = 8
 CONFLICT_BACKOFF_S: Final = 0.5
 REMEDY_BY_FAILURE: Final = {
-    EnrollmentFailure.UNREACHABLE: ("start it, or run `dqlite-py member remove {name}` if it is lost"),
-    EnrollmentFailure.UNSUPPORTED: "upgrade every member with install.sh first",
-    EnrollmentFailure.WRONG_TOKEN: ("complete `dqlite-py token rotate` on every member and restart it"),
-    EnrollmentFailure.REFUSED: "run install.sh again on {name}",
+    EnrollmentFailureReason.UNREACHABLE: ("start it, or run `dqlite-py member remove {name}` if it is lost"),
+    EnrollmentFailureReason.UNSUPPORTED: "upgrade every member with install.sh first",
+    EnrollmentFailureReason.WRONG_TOKEN: ("complete `dqlite-py token rotate` on every member and restart it"),
+    EnrollmentFailureReason.REFUSED: "run install.sh again on {name}",
 }
 
 
@@ -49,11 +49,11 @@ class CaSurvey:
     statuses: dict[str, MemberCaStatus]
     failures: dict[str, EnrollmentFailed]
 
-    def joined_names_where(self, condition: Callable[[MemberCaStatus], bool]) -> str:
+    def format_matching_member_names(self, condition: Callable[[MemberCaStatus], bool]) -> str:
         """Return the names of the members whose status meets ``condition``."""
         return ", ".join(sorted(name for name, status in self.statuses.items() if condition(status)))
 
-    def servers_with_key(self, ca: x509.Certificate) -> list[str]:
+    def server_urls_with_ca_key(self, ca: x509.Certificate) -> list[str]:
         """Return the URLs of the servers that have the key of ``ca``."""
         statuses = self.statuses.values()
         return [status.url for status in statuses if ca in status.cas and not status.is_witness]
@@ -81,9 +81,9 @@ def survey_members(urls: Sequence[str], token: ClusterToken) -> CaSurvey:
 def _query_member(url: str, token: ClusterToken, member_id: int = 0) -> MemberCaStatus:
     status = ca_status.query_ca_status(url, token)
     if not status.member_id or member_id not in (0, status.member_id):
-        raise EnrollmentFailed(url, EnrollmentFailure.UNREACHABLE, "the member is not running there")
+        raise EnrollmentFailed(url, EnrollmentFailureReason.UNREACHABLE, "the member is not running there")
     if not status.cas:
-        raise EnrollmentFailed(url, EnrollmentFailure.REFUSED, "the server cannot read its certificates")
+        raise EnrollmentFailed(url, EnrollmentFailureReason.REFUSED, "the server cannot read its certificates")
     return status
 
 
@@ -120,11 +120,11 @@ class CaRotation:
         """
         directory = self._directory
         for _ in range(CONFLICT_ATTEMPTS):
-            members = self._survey(tolerated=EnrollmentFailure.UNREACHABLE)
+            members = self._survey(tolerated=EnrollmentFailureReason.UNREACHABLE)
             proposed = _new_cas(members)
             if len(directory.trusted_cas()) == 1 and len(proposed) <= 1:
                 self._add_ca(members, proposed)
-                members = self._survey(tolerated=EnrollmentFailure.UNREACHABLE)
+                members = self._survey(tolerated=EnrollmentFailureReason.UNREACHABLE)
             own = directory.trusted_cas()[1:]
             if own and (_new_cas(members) <= {*own} or directory.is_issued_by(PEER_PAIR, own[0])):
                 return members
@@ -133,14 +133,14 @@ class CaRotation:
             time.sleep(random.uniform(0, CONFLICT_BACKOFF_S))  # noqa: S311 - jitter
         raise StartRefused(
             reason="members have created different new CAs; run `dqlite-py certificate rotate-ca "
-            f"trust` again on {members.joined_names_where(lambda each: len(each.cas) > 1)}, and then here"
+            f"trust` again on {members.format_matching_member_names(lambda each: len(each.cas) > 1)}, and then here"
         )
 
     def _add_ca(self, members: CaSurvey, proposed: set[x509.Certificate]) -> None:
         (current,) = self._directory.trusted_cas()
-        if names := members.joined_names_where(lambda each: each.cas[0] != current and current in each.cas):
+        if names := members.format_matching_member_names(lambda each: each.cas[0] != current and current in each.cas):
             raise _step_missing_error("the previous rotation is unfinished", FINISH_STEP, names)
-        if names := members.joined_names_where(lambda each: current not in each.cas):
+        if names := members.format_matching_member_names(lambda each: current not in each.cas):
             raise _untrusted_error(names)
         if self._witness and not proposed:
             raise StartRefused(reason="a witness cannot create a CA; run this on a server first")
@@ -149,7 +149,7 @@ class CaRotation:
             self._directory.add_ca(created.certificate, created.key)
             return
         (new,) = proposed
-        servers = members.servers_with_key(new)
+        servers = members.server_urls_with_ca_key(new)
         keys = [None] if self._witness else ca_status.fetch_keys_from_any(servers, self._token, [new])
         self._directory.add_ca(new, keys[0])
 
@@ -162,30 +162,30 @@ class CaRotation:
                 "`dqlite-py certificate rotate-ca trust`"
             )
         new = directory.trusted_cas()[-1]
-        if names := members.joined_names_where(lambda each: new not in each.cas):
+        if names := members.format_matching_member_names(lambda each: new not in each.cas):
             raise _step_missing_error("not every member trusts the new CA", TRUST_STEP, names)
         if self._witness:
-            sign = ca_status.remote_signer(members.servers_with_key(new), self._token, new)
+            sign = ca_status.remote_witness_cert_signer(members.server_urls_with_ca_key(new), self._token, new)
         else:
             sign = directory.load_ca(new).sign
         profiles = {
             name: replace(profile, hosts=directory.certificate_hosts(name) or profile.hosts)
-            for name, profile in machine_profiles((), witness=self._witness).items()
+            for name, profile in machine_certificate_profiles((), witness=self._witness).items()
         }
         if not profiles[SERVER_PAIR].hosts or not profiles[PEER_PAIR].hosts:
             raise StartRefused(reason=f"a certificate in {directory.root} is damaged; run install.sh again")
-        directory.renew_pairs(profiles, new, sign)
+        directory.renew_outdated_key_pairs(profiles, new, sign)
         return members
 
     def finish(self) -> CaSurvey:
         """Stop trusting the old CA, and delete its key."""
         directory, members = self._directory, self._survey()
         new = directory.trusted_cas()[-1]
-        if len(directory.trusted_cas()) == 1 and members.joined_names_where(lambda each: each.cas[-1] != new):
+        if len(directory.trusted_cas()) == 1 and members.format_matching_member_names(lambda each: each.cas[-1] != new):
             raise _step_missing_error("this machine does not trust the new CA", TRUST_STEP, "this machine")
-        if names := members.joined_names_where(lambda each: each.cas[-1] != new or not each.uses_newest_ca):
+        if names := members.format_matching_member_names(lambda each: each.cas[-1] != new or not each.uses_newest_ca):
             raise _step_missing_error("not every member uses the new CA", REISSUE_STEP, names)
-        own = machine_profiles((), witness=self._witness)
+        own = machine_certificate_profiles((), witness=self._witness)
         if not all(directory.is_issued_by(name, new) for name in own):
             raise _step_missing_error("this machine does not use the new CA", REISSUE_STEP, "this machine")
         if len(directory.trusted_cas()) > 1:
@@ -194,13 +194,13 @@ class CaRotation:
             directory.drop_old_ca()
         return members
 
-    def _survey(self, tolerated: EnrollmentFailure | None = None) -> CaSurvey:
+    def _survey(self, tolerated: EnrollmentFailureReason | None = None) -> CaSurvey:
         members = survey_members(self._urls, self._token)
         for name, error in members.failures.items():
             if error.failure is not tolerated:
                 remedy = REMEDY_BY_FAILURE[error.failure].format(name=name)
                 raise StartRefused(reason=f"cannot check {name} ({error}); {remedy}")
-        if names := members.joined_names_where(lambda each: each.accepts_former_token):
+        if names := members.format_matching_member_names(lambda each: each.accepts_former_token):
             raise StartRefused(
                 reason=f"the former token is still accepted by {names}; run `dqlite-py token "
                 "forget` there and restart the server first"

@@ -12,7 +12,7 @@ from cryptography import x509
 
 from dqlite_py.cluster import enrollment, key_transfer
 from dqlite_py.cluster.certificates import CertificateSigner
-from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
+from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
 from dqlite_py.cluster.signing import PrivateKey
 from dqlite_py.cluster.tokens import ClusterToken
 
@@ -77,8 +77,8 @@ def try_urls(urls: Iterable[str], request: Callable[[str], T]) -> T:
         except EnrollmentFailed as error:
             failures.append(error)
     if not failures:
-        raise EnrollmentFailed("the cluster", EnrollmentFailure.UNREACHABLE, "no server can be asked")
-    raise min(failures, key=lambda error: error.failure is EnrollmentFailure.UNREACHABLE)
+        raise EnrollmentFailed("the cluster", EnrollmentFailureReason.UNREACHABLE, "no server can be asked")
+    raise min(failures, key=lambda error: error.failure is EnrollmentFailureReason.UNREACHABLE)
 
 
 def fetch_keys_from_any(urls: Sequence[str], token: ClusterToken, cas: Sequence[x509.Certificate]) -> list[PrivateKey]:
@@ -89,7 +89,7 @@ def fetch_keys_from_any(urls: Sequence[str], token: ClusterToken, cas: Sequence[
     return try_urls(urls, lambda url: key_transfer.fetch_ca_keys(url, token, cas))
 
 
-def remote_signer(urls: Sequence[str], token: ClusterToken, ca: x509.Certificate) -> CertificateSigner:
+def remote_witness_cert_signer(urls: Sequence[str], token: ClusterToken, ca: x509.Certificate) -> CertificateSigner:
     """Return a function that gets a witness's certificate signed by a server.
 
     That function raises EnrollmentFailed.

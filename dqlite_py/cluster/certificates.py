@@ -21,7 +21,7 @@ from dqlite_py.cluster.tokens import CA_TOKEN_MIN_LENGTH, ClusterToken
 from dqlite_py.errors import InvalidSetting, StartRefused
 from dqlite_py.journal.datadir import TOKEN_FILE
 from dqlite_py.system.disk import OsDisk
-from dqlite_py.system.tls.self_signed import key_pem, replace_files, subject_names
+from dqlite_py.system.tls.self_signed import key_pem, replace_files, subject_alt_names
 
 KEY_PAIR_NAMES = (SERVER_PAIR, PEER_PAIR, CLIENT_PAIR)
 RENEW_BEFORE_EXPIRY = timedelta(days=365)
@@ -46,9 +46,11 @@ def write_certificates(folder: str, secret: str, hosts: Sequence[str]) -> list[s
         token = ClusterToken.parse(secret)
         require_long_token(token)
         ca = signing.derived_ca(token) if directory.has_file(TOKEN_FILE) else signing.random_ca()
-        directory.store_cas([ca.certificate], [ca.key])
+        directory.replace_trusted_cas([ca.certificate], [ca.key])
     ca = directory.load_ca(directory.current_issuer())
-    return directory.renew_pairs(machine_profiles(hosts, witness=False), ca.certificate, ca.sign)
+    return directory.renew_outdated_key_pairs(
+        machine_certificate_profiles(hosts, witness=False), ca.certificate, ca.sign
+    )
 
 
 def require_long_token(token: ClusterToken) -> None:
@@ -61,7 +63,7 @@ def require_long_token(token: ClusterToken) -> None:
         )
 
 
-def machine_profiles(hosts: Sequence[str], *, witness: bool) -> dict[str, CertificateProfile]:
+def machine_certificate_profiles(hosts: Sequence[str], *, witness: bool) -> dict[str, CertificateProfile]:
     """Return the subject and purpose of each certificate that a server or a witness needs, by key
     pair name.
     """
@@ -150,7 +152,7 @@ class CertificateDirectory:
             raise StartRefused(reason=f"{path} is missing, unreadable, or not the key of {self.path(CA_FILE)}")
         return CertificateAuthority(certificate, key)
 
-    def store_cas(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
+    def replace_trusted_cas(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
         """Trust exactly ``cas``.
 
         ``keys`` are their private keys in the same order, or empty on a witness.
@@ -196,7 +198,7 @@ class CertificateDirectory:
                 return tuple(str(host.value) for host in extension.value)
         return ()
 
-    def renew_pairs(
+    def renew_outdated_key_pairs(
         self, profiles: Mapping[str, CertificateProfile], ca: x509.Certificate, sign: CertificateSigner
     ) -> list[str]:
         """Replace the outdated key pairs, and return their names.
@@ -217,7 +219,7 @@ class CertificateDirectory:
             return False
         return (
             is_signed_by(certificate, ca)
-            and {*subject_names(profile.hosts)} <= {*subject_names(self.certificate_hosts(name))}
+            and {*subject_alt_names(profile.hosts)} <= {*subject_alt_names(self.certificate_hosts(name))}
             and datetime.now(UTC) + RENEW_BEFORE_EXPIRY < certificate.not_valid_after_utc
         )
 

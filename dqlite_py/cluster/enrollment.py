@@ -38,7 +38,7 @@ _RESPONSE_LABEL: Final = b"dqlite-py enrollment 1: response"
 STATUS_REQUEST, CA_KEYS_REQUEST, SIGN_WITNESS_REQUEST, AUDIT_REQUEST = ("status", "ca-keys", "sign-witness", "audit")
 
 
-class EnrollmentFailure(Enum):
+class EnrollmentFailureReason(Enum):
     """The reason why an enrollment request failed."""
 
     UNREACHABLE = "unreachable"
@@ -50,7 +50,7 @@ class EnrollmentFailure(Enum):
 class EnrollmentFailed(Exception):
     """An enrollment request failed. The message names the URL and the cause."""
 
-    def __init__(self, url: str, failure: EnrollmentFailure, detail: str) -> None:
+    def __init__(self, url: str, failure: EnrollmentFailureReason, detail: str) -> None:
         super().__init__(f"{url}: {detail}")
         self.url = url
         self.failure = failure
@@ -119,10 +119,10 @@ def send_request(url: str, token: ClusterToken, kind: str, **fields: Any) -> dic
     response = _exchange(url, request)
     expected = _mac(token, _RESPONSE_LABEL + request.mac, response.body)
     if not hmac.compare_digest(response.mac, expected):
-        raise EnrollmentFailed(url, EnrollmentFailure.WRONG_TOKEN, "the server does not accept this token")
+        raise EnrollmentFailed(url, EnrollmentFailureReason.WRONG_TOKEN, "the server does not accept this token")
     result: dict[str, Any] = json.loads(response.body)
     if "error" in result:
-        raise EnrollmentFailed(url, EnrollmentFailure.REFUSED, result["error"])
+        raise EnrollmentFailed(url, EnrollmentFailureReason.REFUSED, result["error"])
     return result
 
 
@@ -130,7 +130,7 @@ def _exchange(url: str, request: EnrollmentFrame) -> EnrollmentFrame:
     endpoint = Endpoint.parse("server", url)
     unsupported = EnrollmentFailed(
         url,
-        EnrollmentFailure.UNSUPPORTED,
+        EnrollmentFailureReason.UNSUPPORTED,
         "the server runs an earlier release, or does not use the certificates of install.sh",
     )
     if not endpoint.uses_tls or endpoint.is_unix:
@@ -139,7 +139,7 @@ def _exchange(url: str, request: EnrollmentFrame) -> EnrollmentFrame:
         connection = socket.create_connection((endpoint.host, endpoint.port), ENROLLMENT_TIMEOUT_S)
     except OSError as error:
         raise EnrollmentFailed(
-            url, EnrollmentFailure.UNREACHABLE, describe_socket_error(error) or "no response"
+            url, EnrollmentFailureReason.UNREACHABLE, describe_socket_error(error) or "no response"
         ) from None
     received = b""
     try:
@@ -154,6 +154,6 @@ def _exchange(url: str, request: EnrollmentFrame) -> EnrollmentFrame:
         raise unsupported from None
     except OSError as error:
         raise EnrollmentFailed(
-            url, EnrollmentFailure.UNREACHABLE, describe_socket_error(error) or "no response"
+            url, EnrollmentFailureReason.UNREACHABLE, describe_socket_error(error) or "no response"
         ) from None
     return response

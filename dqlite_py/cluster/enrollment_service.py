@@ -60,7 +60,7 @@ class EnrollmentService:
         self.refresh_callbacks: list[Callable[[], None]] = []
 
     @classmethod
-    def for_ca_files(cls, *paths: str) -> EnrollmentService | None:
+    def create_if_ca_is_managed(cls, *paths: str) -> EnrollmentService | None:
         """Create the service if one of ``paths`` is a CA file that `install.sh` manages; otherwise
         return None.
         """
@@ -69,14 +69,14 @@ class EnrollmentService:
                 return cls(os.path.dirname(os.path.abspath(path)))
         return None
 
-    def end_audit_window(self) -> None:
+    def reset_audit_rate_limit_if_due(self) -> None:
         """Reset the audit log's rate limit if the current time window is over.
 
         Call this periodically.
         """
         if time.monotonic() - self._window_started_s >= RATE_LIMIT_WINDOW_S:
             self._window_started_s = time.monotonic()
-            self._audit.end_window()
+            self._audit.log_suppressed_and_reset_limits()
 
     def respond(self, received: bytes) -> bytes | None:
         """Return the response to a request, or None while the request is incomplete."""

@@ -133,17 +133,17 @@ class FirstStart:
         state = create_single_member_cluster(self._config, secrets.token_bytes, by_certificate=self._has_mutual_tls())
         _require_matching_ca_pin(state.token, self._ca_bundle)
         given = state.token if self._config.join.token else None
-        missing, seen_now = initial_state.load_missing_member(self._datadir), False
+        missing, seen_now = initial_state.load_lost_data_marker(self._datadir), False
         if missing is None:
             own = self._config.member
-            seconds = dial_wait_s(own.advertise_peer_urls)
+            seconds = wait_for_incoming_peers_s(own.advertise_peer_urls)
             missing = await detect_existing_cluster(
                 self._network, own.listen_peer_urls, seconds, self._credential(given), SystemRandom()
             )
             if missing is None:
                 return state
             # Persist this, because the dials stop once the operator has removed that member.
-            initial_state.store_missing_member(self._datadir, missing)
+            initial_state.store_lost_data_marker(self._datadir, missing)
             seen_now = True
         return await self._rejoin(missing, given, seen_now=seen_now)
 
@@ -157,7 +157,7 @@ class FirstStart:
                     roster = rejoin_roster(missing, own.name, own.advertise_peer_urls)
                     return await self._bootstrap_with(roster, credential)
         path = f"{self._datadir.path}/{MISSING_MEMBER_FILE}"
-        raise StartRefused(reason=missing_member_message(missing, path, seen_now=seen_now))
+        raise StartRefused(reason=lost_member_data_message(missing, path, seen_now=seen_now))
 
     def _credential(self, given: ClusterToken | None, *more_urls: str) -> BootstrapCredential | None:
         """Return the credential for contacting other servers' peer ports: ``--token``, else the
@@ -327,7 +327,7 @@ def has_mutual_peer_tls(side: TlsConfig, peer_urls: Sequence[str]) -> bool:
     return side.has_key_pair and bool(side.trusted_ca_file) and all(endpoint.uses_tls for endpoint in endpoints)
 
 
-def missing_member_message(missing: MemberWithoutData, path: str, *, seen_now: bool) -> str:
+def lost_member_data_message(missing: MemberWithoutData, path: str, *, seen_now: bool) -> str:
     """Return the error message for a server that seems to be a member that lost its data.
 
     An existing cluster expects a member at this server's address. The message explains why no new
@@ -367,7 +367,7 @@ Once the machine is back, the longest gap between packets is therefore 2.5 s.
 """
 
 
-def dial_wait_s(peer_urls: Sequence[str]) -> float:
+def wait_for_incoming_peers_s(peer_urls: Sequence[str]) -> float:
     """Return how many seconds a new server listens for connections from an existing cluster.
 
     The wait is shorter if all of ``peer_urls`` are loopback addresses.

@@ -45,7 +45,7 @@ class ClusterOrigin:
     disk_ids: Mapping[int, bytes] = field(default_factory=dict)  # by member id
     admits_by_certificate: bool = False  # a certificate of the peer CA can replace the token
 
-    def member_with_disk(self, disk_id: bytes) -> Member | None:
+    def founder_with_disk_id(self, disk_id: bytes) -> Member | None:
         """Return the founding member whose data directory had this random disk id, or None."""
         return next((member for member in self.members if self.disk_ids.get(member.id) == disk_id), None)
 
@@ -110,7 +110,7 @@ def store_origin(datadir: DataDir, origin: ClusterOrigin | None) -> None:
         datadir.store_state_file(CLUSTER_ORIGIN_FILE, {"origin": origin.to_list()})
 
 
-def load_missing_member(datadir: DataDir) -> MemberWithoutData | None:
+def load_lost_data_marker(datadir: DataDir) -> MemberWithoutData | None:
     """Return the stored record that a cluster expects a member at this address, or None.
 
     While the record exists, this server does not create a new cluster.
@@ -123,7 +123,7 @@ def load_missing_member(datadir: DataDir) -> MemberWithoutData | None:
     return load_parsed_state_file(datadir, MISSING_MEMBER_FILE, parse)
 
 
-def store_missing_member(datadir: DataDir, missing: MemberWithoutData) -> None:
+def store_lost_data_marker(datadir: DataDir, missing: MemberWithoutData) -> None:
     """Durably record that an existing cluster expects a member at this server's address."""
     fields = {
         "cluster_id": f"{missing.cluster_id:x}",

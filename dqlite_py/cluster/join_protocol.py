@@ -91,32 +91,34 @@ class JoinProver:
     cluster_id: int
     member_id: int  # of the responding member
 
-    def challenge_proof(self, nonces: JoinNonces) -> bytes:
+    def member_challenge_proof(self, nonces: JoinNonces) -> bytes:
         """Return the HMAC by which a member proves to a joiner that it knows the cluster token."""
         return self._mac(_LABEL_CHALLENGE, nonces)
 
-    def redeem_proof(self, nonces: JoinNonces, request: JoinRequest) -> bytes:
+    def joiner_request_proof(self, nonces: JoinNonces, request: JoinRequest) -> bytes:
         """Return the HMAC by which a joining server authenticates ``request``.
 
         It proves that the server knows the cluster token and sent exactly this request.
         """
         return self._mac(_LABEL_REDEEM, nonces, _request_fields(request))
 
-    def response_proof(self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse) -> bytes:
+    def member_response_proof(self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse) -> bytes:
         """Return the member's proof that it sent exactly ``response`` in reply to ``request``."""
         return self._mac(_LABEL_RESPONSE, nonces, _request_fields(request), _response_fields(response))
 
-    def check_challenge(self, nonces: JoinNonces, proof: bytes) -> None:
+    def verify_member_challenge_proof(self, nonces: JoinNonces, proof: bytes) -> None:
         """On the joining server, verify the member's proof that it knows the cluster token."""
-        self._check(self.challenge_proof(nonces), proof, "the server does not know this token")
+        self._check(self.member_challenge_proof(nonces), proof, "the server does not know this token")
 
-    def check_redeem(self, nonces: JoinNonces, request: JoinRequest, proof: bytes) -> None:
+    def verify_joiner_request_proof(self, nonces: JoinNonces, request: JoinRequest, proof: bytes) -> None:
         """On the member, verify that the joiner knows the cluster token and sent ``request``."""
-        self._check(self.redeem_proof(nonces, request), proof, "the joiner does not know the token")
+        self._check(self.joiner_request_proof(nonces, request), proof, "the joiner does not know the token")
 
-    def check_response(self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse, proof: bytes) -> None:
+    def verify_member_response_proof(
+        self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse, proof: bytes
+    ) -> None:
         """On the joiner, verify that the response was not forged or modified in transit."""
-        expected = self.response_proof(nonces, request, response)
+        expected = self.member_response_proof(nonces, request, response)
         self._check(expected, proof, "the answer was changed on the way")
         if response.cluster_id != self.cluster_id:
             raise AuthenticationFailed(detail="the answer is about another cluster")
@@ -131,7 +133,7 @@ class JoinProver:
             raise AuthenticationFailed(detail=detail)
 
 
-def make_prover(token: ClusterToken, cluster_id: int, member_id: int) -> JoinProver:
+def make_join_prover(token: ClusterToken, cluster_id: int, member_id: int) -> JoinProver:
     """Return the object that computes and verifies join proofs with ``token``, for one member of
     one cluster.
     """

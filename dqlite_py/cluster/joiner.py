@@ -23,7 +23,7 @@ from google.protobuf.message import Message
 
 from dqlite_py.cluster import enrollment, join_protocol
 from dqlite_py.cluster.ca_names import is_witness_certificate
-from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailure
+from dqlite_py.cluster.enrollment import EnrollmentFailed, EnrollmentFailureReason
 from dqlite_py.cluster.join_protocol import JoinNonces, JoinRequest, JoinResponse
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.config import Endpoint, TlsConfig
@@ -189,7 +189,7 @@ async def run_join_protocol(
     """
     challenge = await _challenge(channel, token, client_nonce)
     nonces = JoinNonces(client_nonce, challenge.server_nonce)
-    proofs = join_protocol.make_prover(token, challenge.cluster_id, challenge.member_id)
+    proofs = join_protocol.make_join_prover(token, challenge.cluster_id, challenge.member_id)
     await check_peers(challenge.peer_urls)
     response = await channel.call(
         REDEEM_METHOD,
@@ -200,7 +200,7 @@ async def run_join_protocol(
             name=request.name,
             peer_urls=request.peer_urls,
             client_urls=request.client_urls,
-            proof=proofs.redeem_proof(nonces, request),
+            proof=proofs.joiner_request_proof(nonces, request),
         ),
         join_pb2.RedeemResponse,
         REDEEM_TIMEOUT_S,
@@ -212,7 +212,7 @@ async def run_join_protocol(
         response.refusal,
         response.retry,
     )
-    proofs.check_response(nonces, request, result, response.proof)
+    proofs.verify_member_response_proof(nonces, request, result, response.proof)
     return result
 
 
@@ -230,8 +230,8 @@ async def _challenge(channel: JoinChannel, token: ClusterToken, client_nonce: by
         CHALLENGE_TIMEOUT_S,
     )
     nonces = JoinNonces(client_nonce, challenge.server_nonce)
-    proofs = join_protocol.make_prover(token, challenge.cluster_id, challenge.member_id)
-    proofs.check_challenge(nonces, challenge.proof)
+    proofs = join_protocol.make_join_prover(token, challenge.cluster_id, challenge.member_id)
+    proofs.verify_member_challenge_proof(nonces, challenge.proof)
     return challenge
 
 
@@ -275,9 +275,9 @@ async def fetch_enrollment_status(
                 call = partial(enrollment.send_request, url, token, enrollment.STATUS_REQUEST)
                 return await run_in_daemon_thread(call, "join")
             except EnrollmentFailed as error:
-                if error.failure is EnrollmentFailure.UNSUPPORTED:
+                if error.failure is EnrollmentFailureReason.UNSUPPORTED:
                     return None
-                if error.failure is not EnrollmentFailure.UNREACHABLE:
+                if error.failure is not EnrollmentFailureReason.UNREACHABLE:
                     raise StartRefused(reason=f"could not join through {error}") from None
                 failures.append(str(error))
         if loop.time() >= deadline_s:
@@ -354,7 +354,7 @@ def _rejected_certificate_message(endpoint: Endpoint, own: TlsFiles, refusal: st
 
 
 def _trusted_cas(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> bytes:
-    given = authority.read_pem(TlsFiles(ca_bundle=own.ca_bundle))[0] or b""
+    given = authority.read_ca_key_and_cert_pem(TlsFiles(ca_bundle=own.ca_bundle))[0] or b""
     if not token.ca_sha256:
         return given or authority.system_ca_bundle()
     if _matches_pin(given, token):

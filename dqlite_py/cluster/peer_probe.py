@@ -67,7 +67,7 @@ CERTIFICATE_PROBE_KEY = ProbeKey("", b"certificates")
 """The key for peers that authenticate by mutual TLS. It is not a secret."""
 
 
-def probe_key_of(token: ClusterToken) -> ProbeKey:
+def derive_probe_key(token: ClusterToken) -> ProbeKey:
     """Derive from ``token`` the HMAC key for peer probes, the requests of servers that are not
     members yet.
     """

@@ -15,8 +15,13 @@ from functools import partial
 from cryptography import x509
 
 from dqlite_py.cluster import ca_names, ca_status, signing
-from dqlite_py.cluster.certificates import KEY_PAIR_NAMES, CertificateDirectory, machine_profiles, require_long_token
-from dqlite_py.cluster.enrollment import ENROLLMENT_TIMEOUT_S, EnrollmentFailed, EnrollmentFailure
+from dqlite_py.cluster.certificates import (
+    KEY_PAIR_NAMES,
+    CertificateDirectory,
+    machine_certificate_profiles,
+    require_long_token,
+)
+from dqlite_py.cluster.enrollment import ENROLLMENT_TIMEOUT_S, EnrollmentFailed, EnrollmentFailureReason
 from dqlite_py.cluster.first_start import REMOTE_DIAL_WAIT_S
 from dqlite_py.cluster.signing import CertificateAuthority, CertificateProfile, PrivateKey, to_pem
 from dqlite_py.cluster.tokens import ClusterToken
@@ -31,7 +36,7 @@ FIRST_BYTE_TIMEOUT_S = 0.5
 TLS_HANDSHAKE_BYTE = b"\x16"  # the type of the first TLS record
 
 
-class CaRole(Enum):
+class MissingCaAction(Enum):
     """The action that a machine takes if no member gives it a CA."""
 
     CREATES_CA = "founder"  # creates the CA
@@ -44,7 +49,7 @@ class MachineInfo:
     """The facts about a machine that decide its certificates."""
 
     hosts: tuple[str, ...]
-    role: CaRole
+    role: MissingCaAction
     contact_urls: tuple[str, ...] = ()  # client or peer URLs of other servers
     own_peer_url: str = ""  # where members would dial this machine; empty if none can know it
     is_witness: bool = False
@@ -58,7 +63,7 @@ class CertificateProvisioner:
         self._directory = directory
         self._token = token
         self._machine = machine
-        self._profiles = machine_profiles(machine.hosts, witness=machine.is_witness)
+        self._profiles = machine_certificate_profiles(machine.hosts, witness=machine.is_witness)
 
     def run(self) -> None:
         """Write the missing and outdated certificates and keys.
@@ -80,10 +85,10 @@ class CertificateProvisioner:
         except EnrollmentFailed as error:
             if has_ca:
                 self._renew()
-            elif machine.role is CaRole.WAITS_FOR_CA or (urls and not self._may_create_ca(error)):
+            elif machine.role is MissingCaAction.WAITS_FOR_CA or (urls and not self._may_create_ca(error)):
                 raise
-            elif machine.role is CaRole.DERIVES_CA_FROM_TOKEN:
-                self.install_derived_ca()
+            elif machine.role is MissingCaAction.DERIVES_CA_FROM_TOKEN:
+                self.issue_from_token_derived_ca()
             else:
                 require_long_token(self._token)
                 self._install_own(signing.random_ca())
@@ -94,14 +99,14 @@ class CertificateProvisioner:
         It may if the failure shows that its cluster has no CA yet.
         """
         machine = self._machine
-        if error.failure is EnrollmentFailure.UNSUPPORTED:
+        if error.failure is EnrollmentFailureReason.UNSUPPORTED:
             return True  # the cluster has run without TLS so far
-        if machine.has_data or error.failure is EnrollmentFailure.REFUSED:
-            return error.url == machine.own_peer_url and error.failure is EnrollmentFailure.UNREACHABLE
+        if machine.has_data or error.failure is EnrollmentFailureReason.REFUSED:
+            return error.url == machine.own_peer_url and error.failure is EnrollmentFailureReason.UNREACHABLE
         if machine.contact_urls:
             # The other servers are not installed yet.
-            return error.failure is EnrollmentFailure.UNREACHABLE
-        if error.failure is EnrollmentFailure.UNREACHABLE:
+            return error.failure is EnrollmentFailureReason.UNREACHABLE
+        if error.failure is EnrollmentFailureReason.UNREACHABLE:
             raise StartRefused(
                 reason=f"another machine dials this machine's peer port but gave no CA ({error}). "
                 "If this machine was a member of its cluster, join with --server URL; otherwise "
@@ -109,7 +114,7 @@ class CertificateProvisioner:
             )
         return True  # the dialer belongs to a cluster with another token
 
-    def install_derived_ca(self) -> None:
+    def issue_from_token_derived_ca(self) -> None:
         """Write certificates signed by the CA that is derived from the token."""
         require_long_token(self._token)
         self._install_own(signing.derived_ca(self._token))
@@ -118,9 +123,9 @@ class CertificateProvisioner:
         directory = self._directory
         ca = directory.current_issuer()
         if self._machine.is_witness and directory.ca_key(ca) is None:
-            directory.renew_pairs(self._profiles, ca, partial(self._sign_remotely, ca))
+            directory.renew_outdated_key_pairs(self._profiles, ca, partial(self._sign_remotely, ca))
         else:
-            directory.renew_pairs(self._profiles, ca, directory.load_ca(ca).sign)
+            directory.renew_outdated_key_pairs(self._profiles, ca, directory.load_ca(ca).sign)
 
     def _sign_remotely(
         self, ca: x509.Certificate, profile: CertificateProfile, key: signing.PublicKey
@@ -129,34 +134,34 @@ class CertificateProvisioner:
         if derived.key.public_key() == ca.public_key():
             return derived.sign(profile, key)
         urls = (*self._machine.contact_urls, *self._listed_by_own_server())
-        return ca_status.remote_signer(urls, self._token, ca)(profile, key)
+        return ca_status.remote_witness_cert_signer(urls, self._token, ca)(profile, key)
 
     def _enroll(self, url: str) -> None:
         derived = signing.derived_ca(self._token)
         try:
             status = ca_status.query_ca_status(url, self._token)
         except EnrollmentFailed as error:
-            if error.failure is EnrollmentFailure.UNSUPPORTED and _presents_certificate_of(url, derived):
-                self.install_derived_ca()
+            if error.failure is EnrollmentFailureReason.UNSUPPORTED and _presents_certificate_of(url, derived):
+                self.issue_from_token_derived_ca()
                 return
             raise
         if not status.cas or status.is_witness:
-            raise EnrollmentFailed(url, EnrollmentFailure.UNSUPPORTED, "the member has no CA to share")
+            raise EnrollmentFailed(url, EnrollmentFailureReason.UNSUPPORTED, "the member has no CA to share")
         if [ca.public_key() for ca in status.cas] == [derived.key.public_key()]:
-            self.install_derived_ca()
+            self.issue_from_token_derived_ca()
             return
         issuer = status.cas[-1 if status.uses_newest_ca else 0]
         if self._machine.is_witness:
             self._store(status.cas, ())
-            sign = ca_status.remote_signer([url], self._token, issuer)
+            sign = ca_status.remote_witness_cert_signer([url], self._token, issuer)
         else:
             self._store(status.cas, ca_status.fetch_keys_from_any([url], self._token, status.cas))
             sign = self._directory.load_ca(issuer).sign
-        self._directory.renew_pairs(self._profiles, issuer, sign)
+        self._directory.renew_outdated_key_pairs(self._profiles, issuer, sign)
 
     def _install_own(self, ca: CertificateAuthority) -> None:
         self._store([ca.certificate], [] if self._machine.is_witness else [ca.key])
-        self._directory.renew_pairs(self._profiles, ca.certificate, ca.sign)
+        self._directory.renew_outdated_key_pairs(self._profiles, ca.certificate, ca.sign)
 
     def _store(self, cas: Sequence[x509.Certificate], keys: Sequence[PrivateKey]) -> None:
         directory = self._directory
@@ -164,7 +169,7 @@ class CertificateProvisioner:
             directory.remove(*(f"{name}.{kind}" for name in KEY_PAIR_NAMES for kind in ("crt", "key")))
         if self._machine.is_witness:
             directory.remove(f"{ca_names.CLIENT_PAIR}.crt", f"{ca_names.CLIENT_PAIR}.key")
-        directory.store_cas(cas, keys)
+        directory.replace_trusted_cas(cas, keys)
 
     def _former_peers(self) -> list[str]:
         """Return the URLs of servers that may be members of this machine's earlier cluster.
@@ -242,7 +247,7 @@ def _presents_certificate_of(url: str, ca: CertificateAuthority) -> bool:
     context.check_hostname = False
     context.load_verify_locations(cadata=to_pem(ca.certificate).decode())
     own = to_pem(ca.sign(CertificateProfile(ca_names.CLIENT_PAIR), key.public_key())) + key_pem(key)
-    with pem.as_memory_path(own) as path:
+    with pem.in_memory_file_path(own) as path:
         context.load_cert_chain(path)
     try:
         with socket.create_connection((endpoint.host, endpoint.port), ENROLLMENT_TIMEOUT_S) as connection:

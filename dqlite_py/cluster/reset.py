@@ -34,7 +34,7 @@ from dqlite_py.raft import (
     decode_conf_change,
     encode_conf_change,
 )
-from dqlite_py.replica.consensus.log_extent import LogExtent
+from dqlite_py.replica.consensus.log_extent import LogIndexRange
 from dqlite_py.replica.consensus.member_changes import (
     MemberChangeContext,
     apply_member_change,
@@ -60,9 +60,9 @@ class SurvivingMember:
     members: tuple[Member, ...]  # as of the committed index
 
     @property
-    def log_extent(self) -> LogExtent:
+    def log_extent(self) -> LogIndexRange:
         """The end of this member's log, for comparison with the logs of other members."""
-        return LogExtent(self.last_index, self.last_term, self.last_index, self.last_term)
+        return LogIndexRange(self.last_index, self.last_term, self.last_index, self.last_term)
 
     @property
     def own_member(self) -> Member | None:
@@ -76,7 +76,7 @@ class SurvivingMember:
         return tuple(sorted(others, key=lambda member: member.name))
 
 
-def inspect_survivor(datadir: DataDir, disk: Disk) -> SurvivingMember:
+def read_surviving_member_state(datadir: DataDir, disk: Disk) -> SurvivingMember:
     """Read the log position and member list from an open data directory. Blocks.
 
     Raises StartRefused if the member never received data or has been removed, and CorruptFile or

@@ -16,7 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, PEER_PAIR, RANDOM_CA_PREFIX, USER_ORG_UNIT, WITNESS_ORG_UNIT
 from dqlite_py.cluster.tokens import ClusterToken
-from dqlite_py.system.tls.self_signed import subject_names
+from dqlite_py.system.tls.self_signed import subject_alt_names
 
 CA_KEY_LABEL = b"dqlite-py authority key 1"
 P256_GROUP_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
@@ -85,7 +85,7 @@ class CertificateAuthority:
             .add_extension(issuer, critical=False)
         )
         if profile.hosts:
-            names = x509.SubjectAlternativeName(subject_names(profile.hosts))
+            names = x509.SubjectAlternativeName(subject_alt_names(profile.hosts))
             builder = builder.add_extension(names, critical=False)
         return builder.sign(self.key, hashes.SHA256())
 

@@ -53,8 +53,8 @@ class ElectionService:
         Raises LeaderKeyMissing, ElectionNotLeader or LeaseNotFound.
         """
         leader = _require_leader_key(request)
-        lease = await locks.ensure_lease(client, leader.lease)
-        response = await client.txn(locks.put_if_created_at(leader.key, leader.rev, request.value, lease))
+        lease = await locks.grant_lease_if_unset(client, leader.lease)
+        response = await client.txn(locks.build_put_if_create_rev_txn(leader.key, leader.rev, request.value, lease))
         if not response.succeeded:
             raise errors.ElectionNotLeader
         return election_pb2.ProclaimResponse(header=response.header)
@@ -82,11 +82,11 @@ class ElectionService:
         Resigning a key that no longer exists succeeds (etcd behaviour). Raises LeaderKeyMissing.
         """
         leader = _require_leader_key(request)
-        response = await client.txn(locks.delete_if_created_at(leader.key, leader.rev))
+        response = await client.txn(locks.build_delete_if_create_rev_txn(leader.key, leader.rev))
         return election_pb2.ResignResponse(header=response.header)
 
     async def _replace_value(self, client: KeyspaceClient, contender: LockContender, value: bytes) -> None:
-        put = locks.put_if_created_at(contender.key, contender.create_revision, value, contender.lease)
+        put = locks.build_put_if_create_rev_txn(contender.key, contender.create_revision, value, contender.lease)
         if not (await client.txn(put)).succeeded:
             raise errors.SessionExpired
 

@@ -104,7 +104,7 @@ def predecessor_request(prefix: bytes, revision: int) -> rpc.RangeRequest:
     )
 
 
-def enqueue_txn(prefix: bytes, key: bytes, lease: int, value: bytes) -> rpc.TxnRequest:
+def build_join_lock_queue_txn(prefix: bytes, key: bytes, lease: int, value: bytes) -> rpc.TxnRequest:
     """Build the transaction with which a client joins the queue of a lock.
 
     It creates the client's ``key``, or reads that key if it already exists. It also reads the
@@ -113,22 +113,22 @@ def enqueue_txn(prefix: bytes, key: bytes, lease: int, value: bytes) -> rpc.TxnR
     first = rpc.RequestOp(request_range=oldest_key_request(prefix, keys_only=True))
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
     get = rpc.RequestOp(request_range=rpc.RangeRequest(key=key))
-    return rpc.TxnRequest(compare=[compare_create_revision(key, 0)], success=[put, first], failure=[get, first])
+    return rpc.TxnRequest(compare=[build_create_revision_compare(key, 0)], success=[put, first], failure=[get, first])
 
 
-def put_if_created_at(key: bytes, revision: int, value: bytes, lease: int) -> rpc.TxnRequest:
+def build_put_if_create_rev_txn(key: bytes, revision: int, value: bytes, lease: int) -> rpc.TxnRequest:
     """Build a transaction that puts ``key`` only if its create revision is ``revision``."""
     put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
-    return rpc.TxnRequest(compare=[compare_create_revision(key, revision)], success=[put])
+    return rpc.TxnRequest(compare=[build_create_revision_compare(key, revision)], success=[put])
 
 
-def delete_if_created_at(key: bytes, revision: int) -> rpc.TxnRequest:
+def build_delete_if_create_rev_txn(key: bytes, revision: int) -> rpc.TxnRequest:
     """Build a transaction that deletes ``key`` only if its create revision is ``revision``."""
     delete = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
-    return rpc.TxnRequest(compare=[compare_create_revision(key, revision)], success=[delete])
+    return rpc.TxnRequest(compare=[build_create_revision_compare(key, revision)], success=[delete])
 
 
-def withdraw_txn(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
+def build_leave_lock_queue_txn(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
     """Build a transaction that removes a waiting client from the queue of a lock.
 
     The transaction deletes the client's ``key`` only if its create revision is ``revision``. It
@@ -141,11 +141,11 @@ def withdraw_txn(prefix: bytes, key: bytes, revision: int) -> rpc.TxnRequest:
         result=rpc.Compare.GREATER,
         create_revision=revision - 1,
     )
-    delete = rpc.RequestOp(request_txn=delete_if_created_at(key, revision))
+    delete = rpc.RequestOp(request_txn=build_delete_if_create_rev_txn(key, revision))
     return rpc.TxnRequest(compare=[is_first], failure=[delete])
 
 
-def compare_create_revision(key: bytes, revision: int) -> rpc.Compare:
+def build_create_revision_compare(key: bytes, revision: int) -> rpc.Compare:
     """Build a transaction compare that is true if the create revision of ``key`` is ``revision``.
 
     A ``revision`` of 0 tests that the key does not exist.
@@ -182,7 +182,7 @@ class _LocalWaiters:
     is_granted: bool = False  # one of the calls has already been given the lock
 
 
-async def ensure_lease(client: KeyspaceClient, lease: int) -> int:
+async def grant_lease_if_unset(client: KeyspaceClient, lease: int) -> int:
     """Return the id ``lease``, or the id of a newly granted lease if ``lease`` is 0.
 
     The server never renews the new lease (etcd behaviour).
@@ -202,9 +202,9 @@ async def enqueue_contender(client: KeyspaceClient, name: bytes, lease: int, val
     Raises LeaseNotFound or any error of a transaction. The key may exist even after an error. It is
     not deleted then, because another call with the same lease may be using it.
     """
-    lease = await ensure_lease(client, lease)
+    lease = await grant_lease_if_unset(client, lease)
     prefix, key = lock_key_prefix(name), contender_key(name, lease)
-    response = await client.txn(enqueue_txn(prefix, key, lease, value))
+    response = await client.txn(build_join_lock_queue_txn(prefix, key, lease, value))
     revision = response.header.revision
     if not response.succeeded:
         own = response.responses[0].response_range.kvs[0]
@@ -318,7 +318,7 @@ async def _withdraw(client: KeyspaceClient, contender: LockContender) -> None:
     # may have been given the lock, and would then hold it at the same time as the next contender.
     try:
         async with asyncio.timeout(WITHDRAW_TIMEOUT_S):
-            await client.txn(withdraw_txn(contender.prefix, contender.key, contender.create_revision))
+            await client.txn(build_leave_lock_queue_txn(contender.prefix, contender.key, contender.create_revision))
     except (errors.DqliteError, TimeoutError) as error:
         reason = str(error) or "timed out"
         log.info("a key is left to its lease", extra={"key": repr(contender.key), "reason": reason})

@@ -91,7 +91,7 @@ class RestoreConfig:
     identity_file: str = text_setting("restore-identity", "File with the age private key of an encrypted backup.")
 
     @property
-    def given_settings(self) -> list[str]:
+    def given_flag_names(self) -> list[str]:
         """The names of the ``--restore-*`` flags that the user has set."""
         values = {
             "restore-until": self.until,

@@ -55,7 +55,7 @@ def resolve_data_directory(path: str) -> str:
         silent.cancel()
 
 
-def require_snapshot_directory(path: str, setting: str = "snapshot-dir") -> None:
+def reject_file_as_snapshot_directory(path: str, setting: str = "snapshot-dir") -> None:
     """Raise InvalidSetting if ``path`` or one of its ancestors is a file.
 
     A missing or hanging disk is no error, because a server can run without snapshots.

@@ -20,12 +20,12 @@ from dqlite_py.config.settings import (
     CLIENT_TLS_PORT,
     PEER_TLS_PORT,
     SETTINGS,
+    IneffectiveSettingNotice,
     MemberConfig,
     ServerConfig,
-    SettingNotice,
     TlsConfig,
-    TlsPort,
-    with_values,
+    TlsFlagWording,
+    with_flag_values,
 )
 from dqlite_py.config.sources import SettingsFile, SettingSources
 from dqlite_py.errors import InvalidSetting
@@ -46,7 +46,7 @@ def load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str
     try:
         return _load(flags, environ, file)
     except InvalidSetting as error:
-        raise (file.with_location(error) if isinstance(file, SettingsFile) else error) from None
+        raise (file.error_with_file_location(error) if isinstance(file, SettingsFile) else error) from None
 
 
 def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[str, Any]) -> ServerConfig:
@@ -57,7 +57,7 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
     values = {one.name: sources.value(one) for one in SETTINGS}
     gates = dict(values["feature-gates"])
     values.update(flags_set_by_gates(gates))
-    sources.notices += [SettingNotice("--feature-gates", line) for line in ignored_gate_warnings(gates)]
+    sources.notices += [IneffectiveSettingNotice("--feature-gates", line) for line in ignored_gate_warnings(gates)]
     for flag in UNSUPPORTED_FLAGS:
         sources.check_unsupported(flag)
     listens = sources.find("listen-peer-urls") is not None
@@ -72,7 +72,7 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
     sources.notices += _wildcard_notices(values)
     values.update(_advertised_urls(values))
     values["token"] = _token(values)
-    config: ServerConfig = with_values(ServerConfig(), values)
+    config: ServerConfig = with_flag_values(ServerConfig(), values)
     _require_tls_for(config)
     must_listen = sources.find("listen-metrics-urls") is not None
     member = replace(config.member, data_dir=data_dir, metrics_port_required=must_listen)
@@ -80,7 +80,7 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
     return replace(config, member=member, raft=raft, notices=tuple(sources.notices))
 
 
-def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[SettingNotice]:
+def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[IneffectiveSettingNotice]:
     """Return warnings for settings that do not apply to this kind of member.
 
     A witness (a member that only votes) ignores client URLs. A regular server ignores
@@ -91,7 +91,7 @@ def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[Se
         given = [sources.find("listen-client-urls"), sources.find("advertise-client-urls")]
     else:
         reason, given = "only a witness (--witness) has it", [sources.find("witness-log-mib")]
-    return [SettingNotice(one.source, reason) for one in given if one is not None]
+    return [IneffectiveSettingNotice(one.source, reason) for one in given if one is not None]
 
 
 def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> None:
@@ -103,12 +103,12 @@ def _require_backup_directories(values: Mapping[str, Any], data_dir: str) -> Non
     if data_directory.has_member_data(data_dir):
         return
     if any(values[f"snapshot-{name}"] for name in ("dir", "schedule", "changes")):
-        data_directory.require_snapshot_directory(values["snapshot-dir"] or f"{data_dir}-snapshots")
+        data_directory.reject_file_as_snapshot_directory(values["snapshot-dir"] or f"{data_dir}-snapshots")
     if values["snapshot-mirror"]:
-        data_directory.require_snapshot_directory(values["snapshot-mirror"], "snapshot-mirror")
+        data_directory.reject_file_as_snapshot_directory(values["snapshot-mirror"], "snapshot-mirror")
 
 
-def _idle_backup_settings(sources: SettingSources, values: Mapping[str, Any]) -> list[SettingNotice]:
+def _idle_backup_settings(sources: SettingSources, values: Mapping[str, Any]) -> list[IneffectiveSettingNotice]:
     """Return a notice for each backup setting that was given to a member that makes no backups."""
     if values["witness"]:
         reason, names = "a witness has no data to back up", ["schedule", "changes", "dir"]
@@ -118,7 +118,7 @@ def _idle_backup_settings(sources: SettingSources, values: Mapping[str, Any]) ->
     else:
         return []
     given = (sources.find(f"snapshot-{name}") for name in names)
-    return [SettingNotice(setting.source, reason) for setting in given if setting is not None]
+    return [IneffectiveSettingNotice(setting.source, reason) for setting in given if setting is not None]
 
 
 def _peer_urls_from_initial_cluster(values: Mapping[str, Any], *, listens: bool) -> dict[str, Any]:
@@ -275,9 +275,9 @@ def _wildcard_error(url: str, values: Mapping[str, Any], setting: str) -> Invali
     return InvalidSetting(setting=setting, reason=reason)
 
 
-def _wildcard_notices(values: Mapping[str, Any]) -> list[SettingNotice]:
+def _wildcard_notices(values: Mapping[str, Any]) -> list[IneffectiveSettingNotice]:
     return [
-        SettingNotice(f"--{setting}", f"others can not reach {url}: name an address of this machine")
+        IneffectiveSettingNotice(f"--{setting}", f"others can not reach {url}: name an address of this machine")
         for setting in ("advertise-client-urls", "initial-advertise-peer-urls")
         for url in values[setting]
         if Endpoint.parse(setting, url).is_wildcard
@@ -335,7 +335,7 @@ def _require_tls_for(config: ServerConfig) -> None:
     _require_consistent_tls(security.peer, PEER_TLS_PORT, own.listen_peer_urls)
 
 
-def _require_consistent_tls(side: TlsConfig, port: TlsPort, urls: Sequence[str]) -> None:
+def _require_consistent_tls(side: TlsConfig, port: TlsFlagWording, urls: Sequence[str]) -> None:
     prefix = port.flag_prefix
     _require_both(side.cert_file, side.key_file, prefix)
     _require_both(side.client_cert_file, side.client_key_file, f"{prefix}client-")
@@ -366,7 +366,7 @@ def _require_both(cert_file: str, key_file: str, prefix: str) -> None:
         )
 
 
-def _require_plain(urls: Sequence[str], port: TlsPort) -> None:
+def _require_plain(urls: Sequence[str], port: TlsFlagWording) -> None:
     """Raise InvalidSetting if a port without a certificate has a listen URL that requires TLS.
 
     ``urls`` are the listen URLs of ``port``. The error message is the same as etcd's.

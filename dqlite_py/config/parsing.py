@@ -216,11 +216,11 @@ _DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|\u00b5s|\u03bcs|ms|s|m
 def parse_duration_s(text: str) -> float | None:
     """Parse a Go duration into seconds. Return None if it is invalid or too long for Go."""
     sign, rest = (-1.0, text[1:]) if text.startswith("-") else (1.0, text.removeprefix("+"))
-    total_s = unsigned_duration_s(rest)
+    total_s = parse_unsigned_duration_s(rest)
     return sign * total_s if total_s is not None and total_s < MAX_DURATION_S else None
 
 
-def unsigned_duration_s(text: str) -> float | None:
+def parse_unsigned_duration_s(text: str) -> float | None:
     """Parse an unsigned Go duration such as ``1h30m`` into seconds; return None if it is invalid.
 
     Unlike Go, this function accepts durations of any length.

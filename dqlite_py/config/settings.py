@@ -361,7 +361,7 @@ class ObservabilityConfig:
     )
 
     @property
-    def has_call_durations(self) -> bool:
+    def exports_grpc_latency_histogram(self) -> bool:
         """Whether the histogram grpc_server_handling_seconds is exported."""
         return self.metrics == EXTENSIVE_METRICS
 
@@ -445,7 +445,7 @@ class MaintenanceConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class TlsPort:
+class TlsFlagWording:
     """The words that distinguish the TLS flags of the client port from those of the peer port.
 
     There is one instance per port. ``TlsConfig`` declares each TLS setting once, with placeholders
@@ -458,7 +458,7 @@ class TlsPort:
     remote_label: str
     dialed_label: str
 
-    def specialize(self, template: Setting) -> Setting:
+    def fill_setting_template(self, template: Setting) -> Setting:
         """Return a copy of the TLS setting ``template`` with this port's flag name and help text.
 
         For example, ``{prefix}cert-file`` becomes ``peer-cert-file`` for the peer port.
@@ -469,8 +469,8 @@ class TlsPort:
         return replace(template, name=name, help_text=summary)
 
 
-CLIENT_TLS_PORT = TlsPort("client", "", "clients", "the server that is joined through")
-PEER_TLS_PORT = TlsPort("peer", "peer-", "members", "members that are dialled")
+CLIENT_TLS_PORT = TlsFlagWording("client", "", "clients", "the server that is joined through")
+PEER_TLS_PORT = TlsFlagWording("peer", "peer-", "members", "members that are dialled")
 
 
 @dataclass(frozen=True, slots=True)
@@ -585,7 +585,7 @@ class AuthConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class SettingNotice:
+class IneffectiveSettingNotice:
     """A warning for the operator that a given setting has no effect."""
 
     setting: str  # as it was given: a flag with its dashes, or a variable
@@ -607,15 +607,15 @@ class ServerConfig:
     snapshots: SnapshotConfig = SnapshotConfig()
     security: SecurityConfig = SecurityConfig()
     authentication: AuthConfig = AuthConfig()
-    notices: tuple[SettingNotice, ...] = ()  # to be logged
+    notices: tuple[IneffectiveSettingNotice, ...] = ()  # to be logged
     restore: RestoreConfig = RestoreConfig()
 
     def __post_init__(self) -> None:
         join, reset = self.join, self.reset
         restores = bool(join.restore or reset.restore_path)
-        if self.restore.given_settings and not restores:
+        if self.restore.given_flag_names and not restores:
             raise InvalidSetting(
-                setting=self.restore.given_settings[0], reason="it requires --restore or --cluster-reset-restore-path"
+                setting=self.restore.given_flag_names[0], reason="it requires --restore or --cluster-reset-restore-path"
             )
         if bool(join.bump_revision) != join.mark_compacted or (join.bump_revision and not restores):
             raise InvalidSetting(
@@ -623,17 +623,17 @@ class ServerConfig:
             )
 
 
-def with_values(config: Any, values: Mapping[str, Any], port: TlsPort | None = None) -> Any:
+def with_flag_values(config: Any, values: Mapping[str, Any], port: TlsFlagWording | None = None) -> Any:
     """Return a copy of the dataclass ``config`` with all its settings, also nested ones, filled in.
 
     ``values`` maps every flag name to its parsed value.
     """
     changes = {name: values[one.name] for name, one in _declared(config, port).items()}
-    parts = {name: with_values(part, values, of) for name, (part, of) in _parts(config).items()}
+    parts = {name: with_flag_values(part, values, of) for name, (part, of) in _parts(config).items()}
     return replace(config, **changes, **parts)
 
 
-def _all_settings(config: Any, port: TlsPort | None = None) -> Iterator[Setting]:
+def _all_settings(config: Any, port: TlsFlagWording | None = None) -> Iterator[Setting]:
     """Yield the declarations of all settings in the configuration dataclass ``config``.
 
     The settings of nested dataclasses are included, and come first.
@@ -643,20 +643,20 @@ def _all_settings(config: Any, port: TlsPort | None = None) -> Iterator[Setting]
     yield from _declared(config, port).values()
 
 
-def _declared(config: Any, port: TlsPort | None) -> dict[str, Setting]:
+def _declared(config: Any, port: TlsFlagWording | None) -> dict[str, Setting]:
     """Return the settings that the dataclass ``config`` declares, by field name.
 
     Settings of nested dataclasses are not included.
     """
     declared = {one.name: one.metadata.get("setting") for one in fields(config)}
     return {
-        name: one if port is None else port.specialize(one)
+        name: one if port is None else port.fill_setting_template(one)
         for name, one in declared.items()
         if one is not None and (port is None or one.only_for_port in ("", port.name))
     }
 
 
-def _parts(config: Any) -> dict[str, tuple[Any, TlsPort | None]]:
+def _parts(config: Any) -> dict[str, tuple[Any, TlsFlagWording | None]]:
     """Return the dataclasses nested in the configuration dataclass ``config``, by field name.
 
     Each is paired with the port (client or peer) whose TLS settings it holds, or with None.

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import yaml
 
 from dqlite_py.config.etcd_flags import NO_DISCOVERY_REASON, flag_aliases
-from dqlite_py.config.settings import SettingNotice
+from dqlite_py.config.settings import IneffectiveSettingNotice
 from dqlite_py.config.sources import SettingsFile, flag_names, nearest, normalize_name
 
 _SIDE = ("cert-file", "key-file", "client-cert-auth", "trusted-ca-file", "auto-tls")
@@ -134,7 +134,7 @@ def _settings(
 
 def _ignored(
     settings: SettingsFile, entry: SettingsEntry, known: Iterable[str], critical: frozenset[str]
-) -> SettingNotice:
+) -> IneffectiveSettingNotice:
     """Return the warning for an unknown key in the settings file.
 
     Raise InvalidSetting instead if the key looks like a misspelling of a setting in ``critical``,
@@ -144,12 +144,12 @@ def _ignored(
         raise settings.error_at(f"{entry.key}: {NO_DISCOVERY_REASON}", entry.line)
     place = f"{entry.key} ({settings.path}, line {entry.line})"
     if replacement := _OBSOLETE.get(entry.key):
-        return SettingNotice(place, f"etcd ignores this key too; the current setting is {replacement}")
+        return IneffectiveSettingNotice(place, f"etcd ignores this key too; the current setting is {replacement}")
     suggestion = nearest(entry.key, known)
     hint = f"; did you mean {suggestion}?" if suggestion else ""
     if suggestion in critical:
         raise settings.error_at(f"there is no setting {entry.key!r}{hint}", entry.line)
-    return SettingNotice(place, f"there is no such setting{hint}")
+    return IneffectiveSettingNotice(place, f"there is no such setting{hint}")
 
 
 # --- decoding and parsing -------------------------------------------------------------------------

@@ -9,7 +9,7 @@ from typing import Any
 from dqlite_py.config.backup_settings import RECOVERY_ONLY_FLAGS
 from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, env_variable_name
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, UnsupportedFlag, flag_aliases
-from dqlite_py.config.settings import SETTINGS, SettingNotice
+from dqlite_py.config.settings import SETTINGS, IneffectiveSettingNotice
 from dqlite_py.errors import InvalidSetting
 
 # Variables that are not settings. Kubernetes, for example, sets some for a service named "etcd".
@@ -19,7 +19,7 @@ _MAY_BE_EMPTY = frozenset(setting.name for setting in SETTINGS if setting.may_be
 
 
 @dataclass(frozen=True, slots=True)
-class GivenValue:
+class UnparsedSettingValue:
     """The unparsed value of a setting, and the flag or variable that supplied it."""
 
     source: str  # "--name", or the name of a variable
@@ -45,7 +45,7 @@ class SettingsFile(dict[str, Any]):
         super().__init__()
         self.path = path
         self.is_blank = False  # the file has no key, not even one without a value
-        self.notices: list[SettingNotice] = []  # about keys that are not settings
+        self.notices: list[IneffectiveSettingNotice] = []  # about keys that are not settings
         self._locations: dict[str, tuple[int, str]] = {}
 
     def add_setting(self, flag: str, value: Any, key: str, line: int) -> None:
@@ -61,7 +61,7 @@ class SettingsFile(dict[str, Any]):
         place = f"{self.path}, line {line}" if line else self.path
         return InvalidSetting(setting="config-file", reason=f"{place}: {reason}")
 
-    def with_location(self, error: InvalidSetting) -> InvalidSetting:
+    def error_with_file_location(self, error: InvalidSetting) -> InvalidSetting:
         """Return a copy of ``error`` that names the invalid setting's line and key in this file.
 
         Return ``error`` unchanged if this file does not contain that setting.
@@ -93,17 +93,18 @@ class SettingSources:
         else:
             self._warn_of_unknown()
 
-    def find(self, name: str) -> GivenValue | None:
+    def find(self, name: str) -> UnparsedSettingValue | None:
         """Return the value that was given for the flag ``name``, or None."""
         if self._file and not (name in RECOVERY_ONLY_FLAGS and name in self._flags):
             return next(
-                (GivenValue(f"--{one}", self._file[one]) for one in flag_aliases(name) if one in self._file), None
+                (UnparsedSettingValue(f"--{one}", self._file[one]) for one in flag_aliases(name) if one in self._file),
+                None,
             )
-        flags = [GivenValue(f"--{one}", self._flags[one]) for one in flag_aliases(name) if one in self._flags]
-        variables = [GivenValue(one, self._environ[one]) for one in self._set_variables(name)]
+        flags = [UnparsedSettingValue(f"--{one}", self._flags[one]) for one in flag_aliases(name) if one in self._flags]
+        variables = [UnparsedSettingValue(one, self._environ[one]) for one in self._set_variables(name)]
         if flags:
             for shadowed in variables:
-                notice = SettingNotice(shadowed.source, f"{flags[0].source} is given")
+                notice = IneffectiveSettingNotice(shadowed.source, f"{flags[0].source} is given")
                 if notice not in self.notices:
                     self.notices.append(notice)
         candidates = flags or variables
@@ -130,7 +131,7 @@ class SettingSources:
             return
         if flag.is_refused:
             raise InvalidSetting(setting=flag.name, reason=flag.reason)
-        self.notices.append(SettingNotice(given.source, flag.reason))
+        self.notices.append(IneffectiveSettingNotice(given.source, flag.reason))
 
     def _set_variables(self, name: str) -> list[str]:
         every = [
@@ -142,7 +143,7 @@ class SettingSources:
     def _warn_of_overridden(self) -> None:
         given = [f"--{name}" for name in self._flags if name not in RECOVERY_ONLY_FLAGS]
         given += [one for name in flag_names() for one in self._set_variables(name)]
-        self.notices += [SettingNotice(one, "--config-file stands alone") for one in given]
+        self.notices += [IneffectiveSettingNotice(one, "--config-file stands alone") for one in given]
 
     def _warn_of_unknown(self) -> None:
         names = [name for env_name in flag_names() for name in flag_aliases(env_name)]
@@ -155,7 +156,7 @@ class SettingSources:
                 hint = f"; did you mean {env_variable_name(meant, prefix)}?" if meant else ""
                 # Other DQLITE_PY_ variables may be meant for the client commands.
                 if hint or prefix == ETCD_ENV_PREFIX:
-                    self.notices.append(SettingNotice(env_name, f"there is no such setting{hint}"))
+                    self.notices.append(IneffectiveSettingNotice(env_name, f"there is no such setting{hint}"))
 
 
 def normalize_name(name: str) -> str:

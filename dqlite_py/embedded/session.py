@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from dqlite_py import sqltext
 from dqlite_py.client import statements
-from dqlite_py.client.exceptions import from_statement_error, interrupted_error, sqlite_error
+from dqlite_py.client.exceptions import from_statement_error, generic_sqlite_error, interrupted_error
 from dqlite_py.client.failover import FailoverClient
 from dqlite_py.client.rows import ResultSet
 from dqlite_py.client.session import DriverSession, ParameterValues
@@ -29,7 +29,7 @@ from dqlite_py.sqlite.user.statements import (
     DEFAULT_CONNECTION_STATE,
     DirectQueryResult,
     StatementError,
-    direct_query_error,
+    rerun_query_to_get_error,
     run_direct_query,
 )
 
@@ -102,7 +102,7 @@ class InProcessSession(DriverSession):
                 if result is not None or self.app_functions.error is not None:
                     return result
                 # No server could report this error.
-                return direct_query_error(connection, sql, values, connection_state)
+                return rerun_query_to_get_error(connection, sql, values, connection_state)
 
         for _ in range(MAX_APP_FUNCTION_ATTEMPTS):
             result = self._read(self._name, with_functions)
@@ -112,7 +112,7 @@ class InProcessSession(DriverSession):
                 return result
             if self.app_functions.error is not None:
                 text = "user-defined function raised exception"
-                raise sqlite_error(text) from self.app_functions.error
+                raise generic_sqlite_error(text) from self.app_functions.error
             # The database is closed, or a write is uncommitted. A read through the member waits for
             # both.
             (await super().execute("SELECT 1", ())).close()

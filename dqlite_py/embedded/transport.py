@@ -25,7 +25,7 @@ from dqlite_py.client.transport import (
     CallMetadata,
     CallStream,
     RpcMethod,
-    raise_if_caller_timeout,
+    raise_if_signal_handler_timeout,
 )
 from dqlite_py.embedded.pending import PendingCall
 from dqlite_py.embedded.thread import FORKED_MESSAGE, MemberThread
@@ -142,7 +142,7 @@ class InProcessTransport:
 
         return await self._wait(answered(), timeout_s, reads=method in READ_METHODS)
 
-    async def repeat_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
+    async def try_fast_path_unary(self, method: RpcMethod, request: bytes, metadata: CallMetadata) -> bytes | None:
         """Return None, which tells the caller to use ``call_unary`` instead.
 
         The network transport uses this method as a fast path for requests that are already encoded.
@@ -214,7 +214,7 @@ class InProcessTransport:
         try:
             return future.result(timeout_s)
         except TimeoutError as error:
-            raise_if_caller_timeout(error, started_s, timeout_s)
+            raise_if_signal_handler_timeout(error, started_s, timeout_s)
             raise
 
 

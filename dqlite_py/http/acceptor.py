@@ -75,7 +75,7 @@ class Acceptor:
             self._owner.create_task(self._serve(connection))
         now_s = self._loop.time()
         took_s, self._batch_began_s, self._batch_remaining = (now_s - self._batch_began_s, now_s, ACCEPT_BATCH_SIZE)
-        if took_s < 10 * MAX_PAUSE_S and TENANT_THROTTLE.record_activity():
+        if took_s < 10 * MAX_PAUSE_S and TENANT_THROTTLE.mark_active_and_check_throttled():
             self._pause_for(min(TENANT_THROTTLE.pause_s(ACCEPT_BATCH_SIZE * CONNECTION_COST_S), MAX_PAUSE_S))
 
     async def _serve(self, connection: socket.socket) -> None:

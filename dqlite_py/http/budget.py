@@ -60,7 +60,7 @@ class RequestMemoryBudget:
         self._tenant_holders.pop(holder, None)
 
 
-class UnreadInput:
+class UnreadInputReservation:
     """Accounts for the memory of received bytes that no request handler has read yet.
 
     An example is a request body that waits for a password check. The bytes count against the
@@ -76,7 +76,7 @@ class UnreadInput:
         self._abort: Callable[[], None] | None = abort
         self._charged_bytes = 0
 
-    def set_size(self, size_bytes: int) -> None:
+    def set_reserved_bytes(self, size_bytes: int) -> None:
         """Reserve or release memory budget to match ``size_bytes`` of unread input."""
         if size_bytes <= UNCHARGED_UNREAD_BYTES:
             size_bytes = 0
@@ -98,5 +98,5 @@ class UnreadInput:
 
     def close(self) -> None:
         """Return the reserved bytes to the memory budget, and reserve no more from now on."""
-        self.set_size(0)
+        self.set_reserved_bytes(0)
         self._budget = self._abort = None

@@ -25,7 +25,7 @@ from dqlite_py.http.connections import (
     ServedConnection,
     certificate_common_name,
     client_address,
-    register_with_tls,
+    close_when_ca_distrusted,
 )
 from dqlite_py.http.h1_limits import Http1Limits
 from dqlite_py.http.h2 import frames
@@ -287,7 +287,7 @@ class TlsHandshakeProtocol(asyncio.Protocol):
 
     def abort(self, reason: CloseReason) -> None:
         """Cancel the TLS handshake, and count ``reason`` in the metrics of closed connections."""
-        self._port.connections.count_close(reason)
+        self._port.connections.count_close_by_server(reason)
         self.close_gracefully()
 
     def check_timeouts(self, now_s: float) -> None:
@@ -360,7 +360,7 @@ class ProtocolDetector(asyncio.Protocol):
 
     def abort(self, reason: CloseReason) -> None:
         """Close the connection immediately, and count ``reason`` in the metrics."""
-        self._port.connections.count_close(reason)
+        self._port.connections.count_close_by_server(reason)
         if self._transport is not None:
             self._transport.abort()
 
@@ -381,7 +381,7 @@ class ProtocolDetector(asyncio.Protocol):
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
         if speaks_h2:
-            register_with_tls(protocol, transport)
+            close_when_ca_distrusted(protocol, transport)
         first, self._first_bytes = self._first_bytes, b""
         protocol.data_received(first)
 
@@ -443,7 +443,7 @@ class _Http1Adapter:
 
     def abort(self, reason: CloseReason) -> None:
         """Close the connection now. A second call also discards output that is still buffered."""
-        self._port.connections.count_close(reason)
+        self._port.connections.count_close_by_server(reason)
         if self._is_closing:
             self.protocol.abort()
         else:
@@ -464,6 +464,6 @@ def _admit(port: ClientPort, connection: ServedConnection, transport: asyncio.Tr
         return False
     refused = port.connections.admit(connection, client_address(transport))
     if refused is not None:
-        port.connections.count_close(refused)
+        port.connections.count_close_by_server(refused)
         transport.abort()
     return refused is None

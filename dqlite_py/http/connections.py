@@ -136,7 +136,7 @@ class ResponseBackpressure:
         self._total_bytes = 0
         self.pause_count = 0  # how often a client was paused
 
-    def set_backlog(self, client: ClientState, size_bytes: int) -> None:
+    def set_queued_response_bytes(self, client: ClientState, size_bytes: int) -> None:
         """Record how many bytes of unary gRPC responses are waiting to be sent to a client.
 
         Depending on the amount, this pauses or resumes the client's read requests. Pass 0 when the
@@ -197,7 +197,7 @@ class ConnectionRegistry:
         if len(self._open) >= self._limits.max_connections:
             if not self._tenants.total:
                 return CloseReason.TOO_MANY
-            self._evict_one(self._tenants.largest_tenant_usage())
+            self._evict_one(self._tenants.top_tenant_usage_by_connection())
         address_connections = self._by_address.get(address)
         if address_connections is None:
             address_connections = self._by_address[address] = _AddressConnections()
@@ -212,7 +212,7 @@ class ConnectionRegistry:
 
     def _evict_from_address(self, address_connections: _AddressConnections) -> bool:
         """Close one connection from an IP address that is at its limit; False if all are busy."""
-        tenant_connections = address_connections.tenants.largest_tenant_usage()
+        tenant_connections = address_connections.tenants.top_tenant_usage_by_connection()
         if len(tenant_connections) > address_connections.count_unused():
             self._evict_one(tenant_connections)
             return True
@@ -248,7 +248,7 @@ class ConnectionRegistry:
         self._set_unsent(connection, unsent_bytes)
         self._tenants.set_usage(tenant, connection, 1)
         self._by_address[address].tenants.set_usage(tenant, connection, 1)
-        self.backpressure.set_backlog(client, 0)
+        self.backpressure.set_queued_response_bytes(client, 0)
         self._by_address[address].remove(connection)
         self._by_address[address].used[connection] = None
 
@@ -305,18 +305,20 @@ class ConnectionRegistry:
         if self.unsent_bytes > self._limits.max_unsent_bytes:
             self._abort_largest(self._unsent)
         elif client.tenant is not None and self._tenants_hold_too_much():
-            self._abort_largest(self._tenants_unsent.largest_tenant_usage())
-        self.set_unary_backlog(client, unary_backlog_bytes)
+            self._abort_largest(self._tenants_unsent.top_tenant_usage_by_connection())
+        self.set_queued_unary_response_bytes(client, unary_backlog_bytes)
 
-    def set_unary_backlog(self, client: ClientState, size_bytes: int) -> None:
+    def set_queued_unary_response_bytes(self, client: ClientState, size_bytes: int) -> None:
         """Record the bytes of a client's queued unary responses, to apply backpressure.
 
         The client's read requests are paused while it has too much queued, and resumed afterwards.
         """
-        (self.backpressure if client.tenant is None else self._tenant_backpressure).set_backlog(client, size_bytes)
+        (self.backpressure if client.tenant is None else self._tenant_backpressure).set_queued_response_bytes(
+            client, size_bytes
+        )
 
     @property
-    def backpressure_count(self) -> int:
+    def slow_client_pause_count(self) -> int:
         """How often a client's read requests were paused because it received responses slowly."""
         return self.backpressure.pause_count + self._tenant_backpressure.pause_count
 
@@ -329,7 +331,7 @@ class ConnectionRegistry:
 
     def _tenants_hold_too_much(self) -> bool:
         excess_bytes = self._tenants_unsent.total - self._limits.max_tenant_unsent_bytes
-        return excess_bytes > 0 and excess_bytes > max(self._tenants_unsent.largest_tenant_usage().values())
+        return excess_bytes > 0 and excess_bytes > max(self._tenants_unsent.top_tenant_usage_by_connection().values())
 
     def _abort_largest(self, unsent: dict[ServedConnection, int]) -> None:
         worst = max(unsent, key=unsent.__getitem__)
@@ -340,7 +342,7 @@ class ConnectionRegistry:
         """Wait until no connection is open."""
         await self._empty.wait()
 
-    def count_close(self, reason: CloseReason) -> None:
+    def count_close_by_server(self, reason: CloseReason) -> None:
         """Count in the metrics that the server closed a connection, except at shutdown."""
         if reason is not CloseReason.LEAVING:
             self.count_event(reason.name.lower())
@@ -357,7 +359,7 @@ def client_address(transport: asyncio.BaseTransport) -> str:
     return str(peer[0]).removeprefix("::ffff:") if isinstance(peer, tuple) else "unix"
 
 
-def register_with_tls(protocol: object, transport: asyncio.BaseTransport) -> None:
+def close_when_ca_distrusted(protocol: object, transport: asyncio.BaseTransport) -> None:
     """Register a TLS connection, so that it is closed if the client's CA stops being trusted."""
     register = getattr(transport.get_extra_info("ssl_object"), "register_transport", None)
     if register is not None:

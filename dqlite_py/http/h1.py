@@ -10,8 +10,8 @@ from typing import Any, Protocol, cast
 
 import h11
 
-from dqlite_py.http.budget import RequestMemoryBudget, UnreadInput
-from dqlite_py.http.connections import certificate_common_name, client_address, register_with_tls
+from dqlite_py.http.budget import RequestMemoryBudget, UnreadInputReservation
+from dqlite_py.http.connections import certificate_common_name, client_address, close_when_ca_distrusted
 from dqlite_py.http.h1_fast_path import FastPathExchange, parse_simple_request, reason_phrase
 from dqlite_py.http.h1_limits import Http1Limits
 from dqlite_py.http.tenants import TenantLoopShare
@@ -132,7 +132,7 @@ class Http1Protocol(asyncio.Protocol):
         self._client_address = client_address(transport)
         if self._secure:
             self._certificate_name = certificate_common_name(transport.get_extra_info("peercert"))
-            register_with_tls(self, transport)
+            close_when_ca_distrusted(self, transport)
         self._task = self._owner.create_task(self._serve_connection())
 
     def data_received(self, data: bytes) -> None:
@@ -251,7 +251,7 @@ class Http1Protocol(asyncio.Protocol):
         now_s = asyncio.get_running_loop().time()
         if self.client.tenant is None:
             share.last_non_tenant_request_s = now_s
-        elif share.is_contended(now_s):
+        elif share.must_yield_to_non_sql_clients(now_s):
             await share.admit(self.client.tenant, _REQUEST_COST_S)
 
     async def _try_fast_path(self) -> FastPathExchange | None:
@@ -429,7 +429,7 @@ class BufferedTransport:
         self._lost = asyncio.Event()
         self._readable = asyncio.Event()
         self._reading_paused = self._is_throttled = False
-        self._unread = UnreadInput(budget, self._drop_for_unread_input)
+        self._unread = UnreadInputReservation(budget, self._drop_for_unread_input)
         self._writable = asyncio.Event()
         self._writable.set()
         self._is_full = False  # the negation of ``_writable``, which saves a call
@@ -440,7 +440,7 @@ class BufferedTransport:
         """Buffer bytes from the client, and pause reading if the buffer is full."""
         self._inbox += data
         self._readable.set()
-        self._unread.set_size(len(self._inbox))
+        self._unread.set_reserved_bytes(len(self._inbox))
         if len(self._inbox) > self._limits.read_ahead_bytes and not self._reading_paused:
             self._reading_paused = True
             self._transport.pause_reading()
@@ -530,7 +530,7 @@ class BufferedTransport:
     def consume(self, size_bytes: int) -> None:
         """Remove the first ``size_bytes`` from the input buffer."""
         del self._inbox[:size_bytes]
-        self._unread.set_size(len(self._inbox))
+        self._unread.set_reserved_bytes(len(self._inbox))
         if not self._ended and not self._inbox:
             self._readable.clear()
         if self._reading_paused and not self._inbox:

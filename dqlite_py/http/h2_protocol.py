@@ -172,7 +172,7 @@ class H2Protocol(asyncio.Protocol):
         Returns the seconds that the processing took.
         """
         began_s, share = perf_counter(), self._tenant_share
-        self._slice_bytes = TENANT_SLICE_BYTES if share.is_contended(self.loop.time()) else SLICE_BYTES
+        self._slice_bytes = TENANT_SLICE_BYTES if share.must_yield_to_non_sql_clients(self.loop.time()) else SLICE_BYTES
         share.backlogged.discard(self)
         if self.process_input():
             self._pause_reading()
@@ -264,7 +264,7 @@ class H2Protocol(asyncio.Protocol):
         self._connections.remove(self)
         self.connection.fail(ErrorCode.NO_ERROR, "the connection is closed")
         self.connection.data_to_send()
-        self._connections.set_unary_backlog(self.client, 0)
+        self._connections.set_queued_unary_response_bytes(self.client, 0)
         self.client.on_tenant = None
         if not self.has_made_request:  # after a flood, collecting the cycles would stall the loop
             self.connection.break_cycles()
@@ -299,7 +299,7 @@ class H2Protocol(asyncio.Protocol):
             if self._transport is not None:
                 self._transport.abort()
             return
-        self._connections.count_close(reason)
+        self._connections.count_close_by_server(reason)
         self._is_close_counted = True
         # An evicted connection does not linger: its slot is needed now, and an idle one has no
         # unread input.
@@ -326,7 +326,7 @@ class H2Protocol(asyncio.Protocol):
                 self.abort(CloseReason.SLOW_WRITER)
         elif self._pinged_s is not None:
             if now_s - self._pinged_s > timeouts.ping_timeout_s:
-                self._connections.count_close(CloseReason.NO_SIGN_OF_LIFE)
+                self._connections.count_close_by_server(CloseReason.NO_SIGN_OF_LIFE)
                 transport.abort()
         elif now_s - self._last_received_s > timeouts.ping_interval_s:
             self._pinged_s = now_s
@@ -338,7 +338,7 @@ class H2Protocol(asyncio.Protocol):
         if unsent_bytes < self._stalled_bytes:  # the peer reads, however slowly
             self._stalled_since_s, self._stalled_bytes = now_s, unsent_bytes
         elif now_s - since_s > self._config.timeouts.write_stall_timeout_s:
-            self._connections.count_close(CloseReason.SLOW_READER)
+            self._connections.count_close_by_server(CloseReason.SLOW_READER)
             transport.abort()  # the peer would not read a GOAWAY either
 
     def _check_close_timeout(self, transport: asyncio.Transport, now_s: float) -> None:
@@ -435,7 +435,7 @@ class H2Protocol(asyncio.Protocol):
             self._needs_flush = True
         elif not self._is_flush_scheduled:
             self._is_flush_scheduled = True
-            self.owner.call_after_delivery(self._flush)
+            self.owner.call_after_completion_batch(self._flush)
 
     def _flush(self) -> None:
         self._is_flush_scheduled = False

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
-from dqlite_py.http.budget import RequestMemoryBudget, UnreadInput
+from dqlite_py.http.budget import RequestMemoryBudget, UnreadInputReservation
 from dqlite_py.http.h2.connection import H2Connection
 from dqlite_py.http.h2.frames import ErrorCode
 from dqlite_py.http.h2.request_head import RequestHead
@@ -69,7 +69,7 @@ class H2WebCall:
         self._budget = budget
         self._body_timeout = body_timeout
         self._buffer = bytearray()  # a single buffer, so tiny frames add no overhead
-        self._unread = UnreadInput(budget, self._drop_for_unread_input)
+        self._unread = UnreadInputReservation(budget, self._drop_for_unread_input)
         self._client_done = False
         self._body_waiter: asyncio.Future[None] | None = None
         self._drain_waiter: asyncio.Future[None] | None = None
@@ -96,7 +96,7 @@ class H2WebCall:
             return
         if data:
             self._buffer += data
-            self._unread.set_size(len(self._buffer))
+            self._unread.set_reserved_bytes(len(self._buffer))
         self._client_done = ended
         if self._body_waiter is not None and not self._body_waiter.done():
             self._body_waiter.set_result(None)
@@ -226,7 +226,7 @@ class H2WebCall:
         chunk = bytes(self._buffer)
         if chunk:
             self._buffer.clear()
-            self._unread.set_size(0)
+            self._unread.set_reserved_bytes(0)
             self._body_timeout.on_data(len(chunk))
             self._host.connection.acknowledge_data(self._stream, len(chunk))
             self._host.schedule_flush()

@@ -58,7 +58,7 @@ class TaskOwner:
         promise.flush_callbacks = self._deliver_callback
         promise.add_done_callback(self._on_resolved_callback)
 
-    def call_after_delivery(self, callback: Callable[[], None]) -> None:
+    def call_after_completion_batch(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` after the current batch of completed requests has been handled.
 
         Requests that complete in the same event loop iteration have their completion callbacks run

@@ -31,7 +31,7 @@ class TenantLoopShare(LoopShare):
         self.last_non_tenant_request_s = -CONTENDED_FOR_S  # by the loop's clock
         self.backlogged: set[object] = set()  # connections with much unprocessed input
 
-    def is_contended(self, now_s: float) -> bool:
+    def must_yield_to_non_sql_clients(self, now_s: float) -> bool:
         """Return whether SQL clients must give way to other clients on the event loop.
 
         That is the case if a non-SQL client has made a request recently. As a side effect, this
@@ -70,7 +70,7 @@ class UsageByTenant(Generic[C]):
         elif not amounts:
             del self._amounts[tenant], self._sums[tenant]
 
-    def largest_tenant_usage(self) -> dict[C, int]:
+    def top_tenant_usage_by_connection(self) -> dict[C, int]:
         """Return the per-connection usage of the tenant that uses the most of a resource.
 
         A tenant is an SQL user or database, and the resource may be unsent bytes, for example. The

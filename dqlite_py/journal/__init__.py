@@ -8,14 +8,14 @@ from __future__ import annotations
 from dqlite_py.journal.datadir import DataDir, MemberIdentity
 from dqlite_py.journal.log_writer import AppendBatch, LogStorageLimits, LogWriteResult
 from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import LogCompaction, LogReset, RaftStorage
+from dqlite_py.journal.raft_storage import LogCompactionResult, LogResetResult, RaftStorage
 
 __all__ = [
     "AppendBatch",
     "DataDir",
-    "LogCompaction",
+    "LogCompactionResult",
     "LogManifest",
-    "LogReset",
+    "LogResetResult",
     "LogStorageLimits",
     "LogWriteResult",
     "MemberIdentity",

@@ -106,7 +106,7 @@ class LogWriter:
         self.bytes_written = 0  # total for ``write`` calls
 
     @property
-    def unallocated_bytes(self) -> int:
+    def bytes_to_preallocate(self) -> int:
         """The bytes that the log must still allocate to have two segments' worth of unused space.
 
         The log preallocates its segment files, so the free disk space drops by a whole segment at a
@@ -148,7 +148,7 @@ class LogWriter:
         """Durably append ``hard_state``. The stored term and commit index never decrease."""
         return self.write((AppendBatch(hard_state=hard_state),))
 
-    def store_commit(self, commit: int) -> LogWriteResult:
+    def store_commit_index(self, commit: int) -> LogWriteResult:
         """Durably store the commit index ``commit``, unless the stored one is already as high."""
         self._require_healthy()
         if commit <= self._hard_state.commit:
@@ -182,7 +182,7 @@ class LogWriter:
 
     def _rename_for_reuse(self, path: str) -> str | None:
         try:
-            new_path = self._spares.path_for_reuse()
+            new_path = self._spares.path_to_recycle_into()
             if new_path is not None:
                 self._disk.rename(path, new_path)
         except OSError as error:
@@ -204,7 +204,7 @@ class LogWriter:
         except OSError as error:
             raise self._fail(self._directory, error) from error
 
-    def restart_at(self, index: int, term: int) -> LogWriteResult:
+    def start_empty_log_after(self, index: int, term: int) -> LogWriteResult:
         """Durably start an empty log whose first entry will be ``index + 1``.
 
         The header of the new segment marks all earlier segments as obsolete before they are

@@ -11,7 +11,7 @@ from dqlite_py.journal.log_writer import LogStorageLimits, LogWriter, LogWriteRe
 from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.journal.recovery import LogSegment, RecoveredLog, recover
 from dqlite_py.journal.reserve import DiskReserve
-from dqlite_py.journal.segment import RECORD_HEADER_BYTES, LogIndex, checksum_seed, decode_entry
+from dqlite_py.journal.segment import RECORD_HEADER_BYTES, EntryLocationTable, checksum_seed, decode_entry
 from dqlite_py.journal.spare_segments import SpareSegmentPool
 from dqlite_py.raft import ConfState, Entry, EntryUnavailable, HardState, LogCompacted
 from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES
@@ -19,7 +19,7 @@ from dqlite_py.seams import Disk
 
 
 @dataclass(frozen=True, slots=True)
-class LogCompaction:
+class LogCompactionResult:
     """The result of compacting the Raft log on the worker thread: the segments it removed.
 
     The event loop passes it to ``RaftStorage.publish_compact`` to update its in-memory state.
@@ -31,7 +31,7 @@ class LogCompaction:
 
 
 @dataclass(frozen=True, slots=True)
-class LogReset:
+class LogResetResult:
     """The new, empty Raft log that the worker thread started when installing a snapshot.
 
     The event loop passes it to ``RaftStorage.publish_install`` to switch to that log.
@@ -102,7 +102,7 @@ class RaftStorage:
     not run concurrently with each other. The event loop sees a write only after passing its result
     to one of the ``publish`` methods, which must happen in the order of the writes.
 
-    The worker methods ``write``, ``store_hard_state`` and ``store_commit`` are those of
+    The worker methods ``write``, ``store_hard_state`` and ``store_commit_index`` are those of
     ``LogWriter``. ``prepare_spare`` preallocates the next segment file and may run on a third
     thread.
     """
@@ -127,8 +127,8 @@ class RaftStorage:
         self.torn_tail_bytes = recovered.torn_tail_bytes
         self.write = writer.write
         self.store_hard_state = writer.store_hard_state
-        self.store_commit = writer.store_commit
-        self.prepare_spare, self.has_spare = spares.prepare, spares.has_spare
+        self.store_commit_index = writer.store_commit_index
+        self.prepare_spare, self.has_spare = spares.zero_next_chunk, spares.has_spare
 
     @classmethod
     def open(
@@ -169,7 +169,7 @@ class RaftStorage:
                 segment.file.close()
             raise
         if recovered is None:
-            recovered = RecoveredLog([], LogIndex(0, 0), HardState(), 0, 0)
+            recovered = RecoveredLog([], EntryLocationTable(0, 0), HardState(), 0, 0)
         spares = SpareSegmentPool(disk, reserve, directory, limits.segment_bytes, limits.zeroing_step_bytes)
         if recovered.spare_path is not None:
             spares.add_for_recycling(recovered.spare_path)
@@ -193,13 +193,13 @@ class RaftStorage:
         return self._writer.bytes_written
 
     @property
-    def unallocated_bytes(self) -> int:
+    def bytes_to_preallocate(self) -> int:
         """The bytes that the log must still allocate to have two segments' worth of unused space.
 
         The log preallocates its segment files, so the free disk space drops by a whole segment at a
         time. Free disk space minus this value drops smoothly as entries are written. Thread-safe.
         """
-        return self._writer.unallocated_bytes
+        return self._writer.bytes_to_preallocate
 
     # --- event loop: reads by the Raft core -------------------------------------------------------
     def initial_state(self) -> tuple[HardState, ConfState]:
@@ -244,7 +244,7 @@ class RaftStorage:
             entries.append(entry)
         return entries
 
-    def retained_tail_start(self, end: int, max_entries: int, max_bytes: int) -> int:
+    def last_index_to_compact(self, end: int, max_entries: int, max_bytes: int) -> int:
         """Return the last log index to compact away, so that only a limited tail remains.
 
         The tail of entries ends at index ``end``. It is as long as possible, but has at most
@@ -260,20 +260,20 @@ class RaftStorage:
         return index
 
     # --- worker thread ----------------------------------------------------------------------------
-    def compact(self, manifest: LogManifest) -> LogCompaction:
+    def compact(self, manifest: LogManifest) -> LogCompactionResult:
         """Delete the log segments that the snapshot in ``manifest`` covers completely.
 
         Worker thread only. ``manifest`` must already be stored. Raises DiskFailed.
         """
-        return LogCompaction(manifest, *self._writer.drop_segments_through(manifest.index))
+        return LogCompactionResult(manifest, *self._writer.drop_segments_through(manifest.index))
 
-    def install(self, manifest: LogManifest) -> LogReset:
+    def install(self, manifest: LogManifest) -> LogResetResult:
         """Durably replace the log with an empty one that starts after the snapshot in ``manifest``.
 
         The term and vote are kept. Worker thread only. ``manifest`` must already be stored. Raises
         DiskFailed.
         """
-        return LogReset(manifest, self._writer.restart_at(manifest.index, manifest.term))
+        return LogResetResult(manifest, self._writer.start_empty_log_after(manifest.index, manifest.term))
 
     def close(self) -> None:
         """Store the commit index and close all files. Worker thread only; raises DiskFailed."""
@@ -300,7 +300,7 @@ class RaftStorage:
         if result.hard_state is not None:
             self._hard_state = result.hard_state
 
-    def publish_compact(self, compaction: LogCompaction) -> Callable[[], None]:
+    def publish_compact(self, compaction: LogCompactionResult) -> Callable[[], None]:
         """Remove compacted entries from memory, and return a function that closes their files.
 
         Run that function on a worker thread. The files are already unlinked, so closing them frees
@@ -315,7 +315,7 @@ class RaftStorage:
             self._spares.add_for_recycling(compaction.reusable_path)
         return partial(_close_segments, [self._readers.pop(sequence) for sequence in compaction.dropped_sequences])
 
-    def publish_install(self, installation: LogReset) -> Callable[[], None]:
+    def publish_install(self, installation: LogResetResult) -> Callable[[], None]:
         """Switch reads to the new, empty log that was started when a snapshot was installed.
 
         Returns a function that closes the old segment files. Run it on a worker thread.
@@ -324,7 +324,7 @@ class RaftStorage:
         old = list(self._readers.values())
         self._readers.clear()
         self._cache.clear()
-        self._index = LogIndex(manifest.index, manifest.term)
+        self._index = EntryLocationTable(manifest.index, manifest.term)
         self._manifest = manifest
         self.publish(result)
         return partial(_close_segments, old)

@@ -22,7 +22,7 @@ from dqlite_py.journal.segment import (
     BATCH_MAGIC,
     FIRST_BATCH_OFFSET,
     SECTOR_BYTES,
-    LogIndex,
+    EntryLocationTable,
     SegmentHeader,
     batch_length_at,
     checksum_seed,
@@ -55,7 +55,7 @@ class RecoveredLog:
     """The log as read at startup. The next batch goes to ``end_offset`` in the last segment."""
 
     segments: list[LogSegment]
-    index: LogIndex
+    index: EntryLocationTable
     hard_state: HardState
     end_offset: int
     torn_tail_bytes: int
@@ -132,7 +132,7 @@ def _require_contiguous(directory: str, headers: list[SegmentHeader]) -> None:
 
 
 def _scan(disk: Disk, directory: str, headers: list[SegmentHeader]) -> RecoveredLog:
-    index = LogIndex(headers[0].first_index - 1, headers[0].previous_term)
+    index = EntryLocationTable(headers[0].first_index - 1, headers[0].previous_term)
     state = RecoveredLog([], index, HardState(), FIRST_BATCH_OFFSET, 0)
     try:
         for header, following in zip(headers, [*headers[1:], None], strict=True):

@@ -123,7 +123,7 @@ class DiskReserve:
                 if error.errno not in _NO_SPACE or not self.release_ballast():
                     raise
 
-    def move_slot_to(self, path: str) -> bool:
+    def create_from_reserved_file(self, path: str) -> bool:
         """Create ``path`` on a full disk by renaming a slot, a small preallocated file, to it.
 
         Returns False if no slot is left. Both directories are synced, so that a crash cannot leave
@@ -158,7 +158,7 @@ class _ReservingDisk:
         try:
             file = self._reserve.retry_on_disk_full(partial(self._disk.open, path, create=create))
         except OSError as error:  # a slot also helps when the file system has no inode left
-            if error.errno not in _NO_SPACE or not (create and self._reserve.move_slot_to(path)):
+            if error.errno not in _NO_SPACE or not (create and self._reserve.create_from_reserved_file(path)):
                 raise
             file = self._disk.open(path)
             file.truncate(0)
@@ -221,7 +221,7 @@ class _ReservingFile:
             self._reserve.retry_on_disk_full(lambda: self._file.pwrite(data, offset))
         except OSError as error:
             fits = new_path and not offset and len(data) <= self._reserve.slot_bytes
-            if error.errno not in _NO_SPACE or not (fits and self._reserve.move_slot_to(new_path)):
+            if error.errno not in _NO_SPACE or not (fits and self._reserve.create_from_reserved_file(new_path)):
                 raise
             self._file.close()
             self._file = self._disk.open(new_path)

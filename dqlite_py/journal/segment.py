@@ -272,7 +272,7 @@ def _checked_record_at(data: bytes, at: int, seed: int) -> bytes | None:
     return stored
 
 
-class LogIndex:
+class EntryLocationTable:
     """An in-memory table of the term and file location of each entry in the Raft log.
 
     ``start`` is the index of the last compacted entry, and the table begins with the entry after

@@ -61,7 +61,7 @@ class SpareSegmentPool:
         spare = self._ready or self._in_progress
         return 0 if spare is None else spare.length
 
-    def path_for_reuse(self) -> str | None:
+    def path_to_recycle_into(self) -> str | None:
         """Return the path to which a compacted segment file should be renamed for reuse, or None.
 
         None means that the file should be deleted. A file is reused as a future segment only if the
@@ -76,7 +76,7 @@ class SpareSegmentPool:
         """
         self._reusable.append(path)
 
-    def prepare(self) -> bool:
+    def zero_next_chunk(self) -> bool:
         """Zero the next part of the spare segment, and return whether another call is needed.
 
         Each call writes and syncs ``step_bytes``. Raises DiskFailed. After DiskFull, the part that

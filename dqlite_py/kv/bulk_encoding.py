@@ -115,7 +115,7 @@ class EncodedKeyValues(NamedTuple):
     data: bytes
 
 
-def encode_range(
+def read_range_as_protobuf(
     session: SqlConnection, key: bytes, range_end: bytes, bound: int, *, limit: int, max_bytes: int
 ) -> EncodedKeyValues | None:
     """Read up to ``limit`` keys of a range, and have SQLite encode them as RangeResponse fields.

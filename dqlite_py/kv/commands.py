@@ -168,7 +168,7 @@ class KvCommand:
         self.compare_and_put = update
 
 
-def is_quick_command(command: KvCommand) -> bool:
+def touches_few_rows(command: KvCommand) -> bool:
     """Return whether a write command touches only a few rows, and so executes quickly.
 
     This is true for a put, a lease grant, and a transaction with a few operations on single keys,

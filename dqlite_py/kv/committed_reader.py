@@ -97,7 +97,7 @@ class CommittedReader:
         if started > revision:
             raise CompactedDuringRead
         compact_revision = max(started, self._machine.compact_revision)
-        return RevisionView(session, store.row_id_bound(revision), revision, compact_revision)
+        return RevisionView(session, store.first_row_id_after_revision(revision), revision, compact_revision)
 
 
 async def gather_pair(first: Coroutine[Any, Any, T], second: Coroutine[Any, Any, U]) -> tuple[T, U]:

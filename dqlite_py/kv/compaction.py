@@ -60,7 +60,7 @@ def set_compact_revision(session: SqlConnection, wanted: int, compact_revision: 
     set_meta(session, store.META_REVISION_FLOOR, revision)
 
 
-class CompactionStepSize:
+class CompactionStepSizer:
     """Chooses how many history rows each step of a compaction examines.
 
     The number shrinks if the previous step modified many database pages, and grows if it modified
@@ -154,7 +154,7 @@ def delete_listed_rows(session: SqlConnection, request: CompactRowsRequest) -> N
             _mark_finished(session, request.revision)
 
 
-def run_compaction_step(session: SqlConnection, target: int, step_size: CompactionStepSize) -> bool:
+def run_compaction_step(session: SqlConnection, target: int, step_size: CompactionStepSizer) -> bool:
     """Run one step of a compaction: delete some history rows that are obsolete at ``target``.
 
     Returns True when no obsolete rows are left. The caller guarantees that a compact revision of at
@@ -174,7 +174,7 @@ def run_compaction_step(session: SqlConnection, target: int, step_size: Compacti
     if get_meta(session, store.META_COMPACT_FINISHED, store.NEVER_COMPACTED) >= target:
         return True
     cursor = _mark_started(session, target)
-    end, last = store.row_id_bound(target), target << MAIN_REVISION_SHIFT
+    end, last = store.first_row_id_after_revision(target), target << MAIN_REVISION_SHIFT
     next_start = _next_step_start(session, cursor, end, step_size.max_rows)
     stop = end if next_start is None else next_start
     # If revision ``target`` deleted a key and put it again, both rows are kept for watchers.

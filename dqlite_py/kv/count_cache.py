@@ -79,14 +79,16 @@ class ResponseSizeCache:
         cached = self._entries.get((key, range_end, with_value))
         if cached is None:
             return None
-        (before, keys, size_bytes), bound = cached, store.row_id_bound(revision)
+        (before, keys, size_bytes), bound = cached, store.first_row_id_after_revision(revision)
         changed = min(before, bound), max(before, bound)
-        if changed[0] < store.row_id_bound(view.compact_revision) or changed[1] > view.id_bound:
+        if changed[0] < store.first_row_id_after_revision(view.compact_revision) or changed[1] > view.id_bound:
             return None
         if store.key_count_delta(view.session, key, range_end, *changed, int(keys / CHANGE_TO_KEY_COST_RATIO)) is None:
             return None
         for at, sign in ((before, -1), (bound, 1)) if before != bound else ():
-            measured = store.measure_range(view.session, key, range_end, at, with_value=with_value, changed=changed)
+            measured = store.encoded_range_size(
+                view.session, key, range_end, at, with_value=with_value, changed=changed
+            )
             keys += sign * measured.key_count
             size_bytes += sign * measured.size_bytes
         return keys, size_bytes
@@ -97,7 +99,7 @@ class ResponseSizeCache:
         with self._lock:
             self._entries.pop(name, None)
             if len(request.key) + len(request.range_end) <= MAX_CACHED_RANGE_KEY_BYTES:
-                self._entries[name] = store.row_id_bound(revision), keys, size_bytes
+                self._entries[name] = store.first_row_id_after_revision(revision), keys, size_bytes
                 if len(self._entries) > MAX_CACHED_RANGES:
                     del self._entries[next(iter(self._entries))]
 
@@ -117,7 +119,7 @@ def _adjusted_count(
     first, last = min(known_bound, bound), max(known_bound, bound)
     if first == last:
         return size
-    if first < store.row_id_bound(view.compact_revision) or last > view.id_bound:
+    if first < store.first_row_id_after_revision(view.compact_revision) or last > view.id_bound:
         return None
     change = store.key_count_delta(view.session, key, range_end, first, last, int(size / CHANGE_TO_KEY_COST_RATIO))
     if change is None:

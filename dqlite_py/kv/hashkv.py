@@ -95,7 +95,7 @@ class _HashProgress(NamedTuple):
     @property
     def is_finished(self) -> bool:
         """Whether every row up to the requested revision has been hashed."""
-        return self.next_id >= store.row_id_bound(self.revision)
+        return self.next_id >= store.first_row_id_after_revision(self.revision)
 
     @property
     def section_end(self) -> int:
@@ -104,7 +104,7 @@ class _HashProgress(NamedTuple):
         The key history is hashed in two sections: first the rows up to the compact revision, and
         then the later rows.
         """
-        end, compacted = store.row_id_bound(self.revision), self.compacted_end
+        end, compacted = store.first_row_id_after_revision(self.revision), self.compacted_end
         return compacted if self.next_id < compacted else end
 
     @property
@@ -134,7 +134,9 @@ class _HashProgress(NamedTuple):
         If the revision being hashed is lower than the compact revision, this is the first id after
         that lower revision.
         """
-        return min(store.row_id_bound(self.compact_revision), store.row_id_bound(self.revision))
+        return min(
+            store.first_row_id_after_revision(self.compact_revision), store.first_row_id_after_revision(self.revision)
+        )
 
 
 async def hash_kv(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVResponse:
@@ -148,7 +150,7 @@ async def hash_kv(reader: CommittedReader, revision: int) -> rpc_pb2.HashKVRespo
     def chunk(current: _HashProgress | None, view: RevisionView) -> _HashProgress:
         if current is None:
             current = _start_hash(view, revision)
-        elif store.row_id_bound(view.compact_revision) > current.next_id:
+        elif store.first_row_id_after_revision(view.compact_revision) > current.next_id:
             current = _resume_after_compaction(view, revision, current)
         return _advance(view, current)
 
@@ -238,13 +240,13 @@ def _start_hash(view: RevisionView, revision: int) -> _HashProgress:
 
 
 def _initial_progress(view: RevisionView, revision: int, compact_revision: int) -> _HashProgress:
-    keep_bound = store.row_id_bound(revision)
+    keep_bound = store.first_row_id_after_revision(revision)
     if not list(
         store.select_range(
             view.session, store.OPEN_RANGE_END, store.OPEN_RANGE_END, keep_bound, limit=1, with_value=False
         )
     ):
-        keep_bound = store.row_id_bound(compact_revision)
+        keep_bound = store.first_row_id_after_revision(compact_revision)
     checksum = google_crc32c.value(_SEED)
     return _HashProgress(revision, compact_revision, keep_bound, 0, checksum, view.revision, checksum)
 
@@ -257,7 +259,9 @@ def _resume_after_compaction(view: RevisionView, revision: int, current: _HashPr
     """
     if view.compact_revision == current.compact_revision:
         return current
-    if view.compact_revision > current.revision or current.keep_bound != store.row_id_bound(current.revision):
+    if view.compact_revision > current.revision or current.keep_bound != store.first_row_id_after_revision(
+        current.revision
+    ):
         return _start_hash(view, revision)
     if current.next_id > current.compacted_end:
         current = current._replace(next_id=current.compacted_end, checksum=current.compacted_checksum)

@@ -153,7 +153,7 @@ def _create(session: SqlConnection, index: ExpressionIndex) -> None:
 
     def entries(row: str, source: str) -> str:
         expression = compile_index_expression(index.expression, row)
-        return _ENTRIES_SQL.format(kept=stored_value_sql("found"), expression=expression, source=source)
+        return _ENTRIES_SQL.format(kept=sql_to_normalize_indexed_value("found"), expression=expression, source=source)
 
     every = entries("revisions", "id FROM revisions") + " ORDER BY 1, 2"
     for statement in (
@@ -201,7 +201,7 @@ def compile_index_expression(expression: str, row: str) -> str:
     return sql
 
 
-def stored_value_sql(value: str) -> str:
+def sql_to_normalize_indexed_value(value: str) -> str:
     """Return SQL that converts ``value`` to the form in which a user-defined index stores it.
 
     Text is cast to a BLOB, because it may be invalid UTF-8, which Python cannot read as text. The

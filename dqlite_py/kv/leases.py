@@ -50,7 +50,7 @@ def lease_has_keys(session: SqlConnection, lease: int) -> bool:
     return bool(list(session.execute("SELECT 1 FROM lease_keys WHERE lease=? LIMIT 1", (lease,))))
 
 
-def first_key_batch(session: SqlConnection, lease: int) -> list[bytes]:
+def first_batch_of_lease_keys(session: SqlConnection, lease: int) -> list[bytes]:
     """Return a batch of a lease's keys, in key order: at most 1,000 keys and about 1 MiB."""
     query = "SELECT key FROM lease_keys WHERE lease=? ORDER BY key LIMIT ?"
     batch: list[bytes] = []
@@ -89,7 +89,7 @@ def delete_lease(session: SqlConnection, lease: int) -> None:
     list(session.execute("DELETE FROM leases WHERE id=?", (lease,)))
 
 
-def reattach_key(session: SqlConnection, key: bytes, old: int, new: int) -> None:
+def move_key_between_leases(session: SqlConnection, key: bytes, old: int, new: int) -> None:
     """Move a key from the lease ``old`` to the existing lease ``new``. An id of 0 means no lease."""
     if old:
         list(session.execute("DELETE FROM lease_keys WHERE lease=? AND key=?", (old, key)))

@@ -34,7 +34,7 @@ from dqlite_py.kv.commands import (
     encode_kv_metadata,
     has_multiple_operations,
 )
-from dqlite_py.kv.range_pins import RangePinRegistry
+from dqlite_py.kv.range_pins import RevisionPinRegistry
 from dqlite_py.kv.store import FIRST_REVISION, NEVER_COMPACTED, UNBOUNDED_ID, RevisionView, get_meta
 from dqlite_py.kv.validation import has_put
 from dqlite_py.pb import rpc_pb2, sql_pb2
@@ -72,7 +72,7 @@ class EtcdStateMachine:
     has_derived_state = True
     on_results = write_intent = None
 
-    can_run_inline = staticmethod(commands.is_quick_command)
+    can_run_inline = staticmethod(commands.touches_few_rows)
     encode_command = staticmethod(commands.encode_command)
     decode_command = staticmethod(commands.decode_command)
     encode_result = staticmethod(commands.encode_response)
@@ -84,7 +84,7 @@ class EtcdStateMachine:
         self._keys = store.KeyWriter()
         self._compact_revision = NEVER_COMPACTED
         self._finished_compact_revision = NEVER_COMPACTED
-        self._step_size = compaction.CompactionStepSize()
+        self._step_size = compaction.CompactionStepSizer()
         self._alarms: AlarmSet = frozenset()
         self._published_alarms: AlarmSet = frozenset()  # as of the last entry metadata
         self._lease_changes: list[tuple[int, int]] = []
@@ -99,7 +99,7 @@ class EtcdStateMachine:
         self._disk_alarms: AlarmSet = frozenset()  # not stored: they last only while a disk is full
         self.downgrade_target = NO_DOWNGRADE
         self.operation_counts = ZERO_COUNTS  # since the process started
-        self.range_pins = RangePinRegistry()
+        self.range_pins = RevisionPinRegistry()
         self.has_schema = False
         self._revision_listeners: list[Callable[[int], None]] = []
         self._lease_listeners: list[Callable[[LeaseChanges], None]] = []
@@ -161,7 +161,7 @@ class EtcdStateMachine:
         self._downgrade = get_meta(session, store.META_DOWNGRADE_TARGET, NO_DOWNGRADE)
         self._lease_changes = []
         self._unapplied_lease_changes.clear()
-        self.auth.load_writer_state(session)
+        self.auth.load_writer_thread_state(session)
 
     def execute(self, session: SqlConnection, command: KvCommand) -> Any:
         """Execute one write command on the leader and return its response.
@@ -204,10 +204,10 @@ class EtcdStateMachine:
                 return False
         return guard()
 
-    def save_counters(self) -> WriterStateMark:
+    def capture_savepoint_state(self) -> WriterStateMark:
         """Return a copy of the writer thread's in-memory state, such as the revision and alarms.
 
-        If later writes are rolled back, ``restore_counters`` returns to this copy.
+        If later writes are rolled back, ``restore_savepoint_state`` returns to this copy.
         """
         keys = self._keys
         return (
@@ -222,8 +222,8 @@ class EtcdStateMachine:
             keys.latest_rows.change_count,
         )
 
-    def restore_counters(self, mark: WriterStateMark) -> None:
-        """After a rollback, restore the writer thread's in-memory state from ``save_counters``."""
+    def restore_savepoint_state(self, mark: WriterStateMark) -> None:
+        """After a rollback, restore the writer thread's in-memory state from ``capture_savepoint_state``."""
         keys = self._keys
         keys.revision, self._compact_revision, self._finished_compact_revision = mark[:3]
         del self._lease_changes[mark[3] :]
@@ -251,7 +251,9 @@ class EtcdStateMachine:
                 tuple(changed) if len(changed) <= MAX_LISTED_LEASES else None,
                 alarms,
                 self._downgrade,
-                None if self.auth.writer_state is self.auth.last_published_state else self.auth.publish_version(),
+                None
+                if self.auth.writer_state is self.auth.last_published_state
+                else self.auth.take_version_for_log_entry(),
                 count_operations(operations, changed),
             )
         )
@@ -437,7 +439,7 @@ class EtcdStateMachine:
         for listener in self._lease_listeners:
             listener(None)
 
-    def set_full_members(self, member_ids: frozenset[int]) -> None:
+    def set_disk_full_members(self, member_ids: frozenset[int]) -> None:
         """Record which members have a full disk.
 
         A NOSPACE alarm is reported for each of these members until a later call omits it. These

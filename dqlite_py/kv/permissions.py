@@ -58,7 +58,7 @@ def authorize_command(state: AuthState, session: SqlConnection, command: KvComma
             state.require_user(caller)
         case KvCommandKind.LEASE_REVOKE:
             state.require_user(caller)
-            authorize_lease_write(state, caller, attached(request.ID))
+            authorize_write_of_lease_keys(state, caller, attached(request.ID))
         case _:
             state.require_root(caller)
 
@@ -92,19 +92,19 @@ def authorize_txn(
                 authorize_txn(state, caller, op.request_txn, attached)
 
 
-def authorize_lease_write(state: AuthState, caller: Caller | None, keys: Iterable[bytes]) -> None:
+def authorize_write_of_lease_keys(state: AuthState, caller: Caller | None, keys: Iterable[bytes]) -> None:
     """Raise an AuthRefusal unless the caller may write all of ``keys``, the keys of a lease."""
     for key in keys:
         state.require_write(caller, key, b"")
 
 
-def authorize_lease_read(state: AuthState, caller: Caller | None, keys: Iterable[bytes]) -> None:
+def authorize_read_of_lease_keys(state: AuthState, caller: Caller | None, keys: Iterable[bytes]) -> None:
     """Raise an AuthRefusal unless the caller may read all of ``keys``, the keys of a lease."""
     for key in keys:
         state.require_read(caller, key, b"")
 
 
-def no_attached_keys(_lease: int) -> Iterable[bytes]:
+def empty_lease_key_lookup(_lease: int) -> Iterable[bytes]:
     """Return an empty list, as a stand-in for the function that looks up a lease's keys.
 
     The permission check for a transaction takes such a lookup function. Read-only transactions
@@ -117,10 +117,10 @@ def _authorize_put(
     state: AuthState, caller: Caller | None, request: rpc_pb2.PutRequest, attached: LeaseKeysLookup
 ) -> None:
     state.require_write(caller, request.key, b"")
-    if request.lease and not state.is_root(caller):
+    if request.lease and not state.is_root_or_auth_disabled(caller):
         # Revoking a lease deletes all its keys, so using a lease needs write permission on all of
         # them.
-        authorize_lease_write(state, caller, attached(request.lease))
+        authorize_write_of_lease_keys(state, caller, attached(request.lease))
     if request.prev_kv:
         state.require_read(caller, request.key, b"")
 

@@ -53,7 +53,7 @@ class StorageQuota:
         self._allowance_bytes = max(0, free_bytes) // ALLOWANCE_DIVISOR
         return cost_bytes < free_bytes
 
-    async def raise_no_space(self) -> NoReturn:
+    async def set_alarm_and_raise_no_space(self) -> NoReturn:
         """Activate this member's NOSPACE alarm if that is not done yet, then raise NoSpace."""
         own = (self._replica.member_id, int(rpc_pb2.NOSPACE))
         if own not in self._machine.alarms and not self._is_raising_alarm:

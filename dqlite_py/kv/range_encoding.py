@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 
-from dqlite_py.http.grpc.messages import ChunkedMessage, LazyMessage
+from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
 from dqlite_py.kv.store import MAIN_REVISION_SHIFT, KeyRow
 from dqlite_py.pb import kv_pb2, rpc_pb2
 
@@ -186,7 +186,7 @@ class EncodedRangeResponse:
         """The size in bytes of the chunks that are already serialized."""
         return sum(map(len, self._chunks))
 
-    def serialize(self) -> ChunkedMessage | LazyMessage:
+    def serialize(self) -> ChunkedMessage | LazilyEncodedMessage:
         """Return the complete RangeResponse message as a sequence of serialized chunks."""
         return ChunkedMessage((*self._chunks, self._response.SerializeToString()))
 
@@ -215,10 +215,10 @@ class LazyRangeResponse(EncodedRangeResponse):
         self._keys_bytes = keys_bytes
         self._read = read
 
-    def serialize(self) -> LazyMessage:
+    def serialize(self) -> LazilyEncodedMessage:
         """Return the complete message as a stream of chunks, which can be consumed only once."""
         last = self._response.SerializeToString()
-        return LazyMessage(self._keys_bytes + len(last), self._generate_chunks(last))
+        return LazilyEncodedMessage(self._keys_bytes + len(last), self._generate_chunks(last))
 
     async def _generate_chunks(self, last: bytes) -> AsyncGenerator[ChunkedMessage, None]:
         async with aclosing(self._read()) as parts:

@@ -28,7 +28,7 @@ _pin_ids = itertools.count(1)
 logger = logging.getLogger(__name__)
 
 
-class RangePinRegistry:
+class RevisionPinRegistry:
     """The leader's record of the revisions that large range responses are still reading.
 
     Each such response registers a *pin* on its revision. Compaction waits a limited time for the
@@ -81,7 +81,7 @@ class RangePinRegistry:
         return max((ends_s for of, ends_s in self._pins.values() if of < revision), default=0.0)
 
 
-class RangePin:
+class RevisionPin:
     """Asks the leader to delay compaction of the revision that one large range response is reading.
 
     Use it only on the event loop.

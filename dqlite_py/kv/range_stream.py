@@ -24,20 +24,20 @@ from dqlite_py.kv.committed_reader import gather_pair
 from dqlite_py.kv.count_cache import KeyCountCache, ResponseSizeCache
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.range_encoding import EncodedRangeResponse, LazyRangeResponse
-from dqlite_py.kv.range_pins import RangePin
-from dqlite_py.kv.ranges import EncodedRangeRows, RangeCursor, RangeMeasurement
+from dqlite_py.kv.range_pins import RevisionPin
+from dqlite_py.kv.ranges import EncodedRangeRows, RangeBatchSize, RangeCursor
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2
 from dqlite_py.replica.contract import ReplicaPort
 
 T = TypeVar("T")
-P = TypeVar("P", RangeMeasurement, EncodedRangeRows)
+P = TypeVar("P", RangeBatchSize, EncodedRangeRows)
 # Limit on the assumed number of history rows per key when sizing a part.
 MAX_ROWS_PER_KEY: Final = 64
 _Request = rpc_pb2.RangeRequest
 
 
-class AuthorizedRangeRead(Protocol):
+class AuthorizingRangeReader(Protocol):
     """A function that reads a key range after checking the caller's permission for it."""
 
     async def __call__(
@@ -56,7 +56,7 @@ class _RangeScan:
         self.request = request
         self.caller = caller
         self.cursor = cursor  # where the next read starts
-        self.pin = RangePin(replica)
+        self.pin = RevisionPin(replica)
 
     def subrange(self, start: bytes, end: bytes) -> tuple[_Request, RangeCursor]:
         """Return the request and cursor for reading one part of the key range of a large response.
@@ -73,7 +73,7 @@ class RangeStreamer:
     """Sends large range responses in parts, with bounded memory. Use it only on the event loop."""
 
     def __init__(
-        self, replica: ReplicaPort, machine: EtcdStateMachine, read: AuthorizedRangeRead, counts: KeyCountCache
+        self, replica: ReplicaPort, machine: EtcdStateMachine, read: AuthorizingRangeReader, counts: KeyCountCache
     ) -> None:
         self._replica = replica
         self._machine = machine
@@ -93,7 +93,7 @@ class RangeStreamer:
         measured = await self._measure(scan)
         response.count = measured.keys_sent
         if measured.keys_sent == request.limit:
-            count = partial(ranges.count_paged_range, request, start.revision, measured, counts=self._counts)
+            count = partial(ranges.count_keys_ignoring_limit, request, start.revision, measured, counts=self._counts)
             response.count = await self._read_authorized(scan, count)
             response.more = response.count > measured.keys_sent
         scan.cursor = start
@@ -108,11 +108,11 @@ class RangeStreamer:
 
         return LazyRangeResponse(response, measured.size_bytes, read)
 
-    async def _measure(self, scan: _RangeScan) -> RangeMeasurement:
+    async def _measure(self, scan: _RangeScan) -> RangeBatchSize:
         """Return the encoded size, the key count and the last key of the complete response."""
         request, revision = scan.request, scan.cursor.revision
         await scan.pin.renew(revision)
-        from_cache = partial(ranges.measure_from_cache, request, scan.cursor, sizes=self._sizes)
+        from_cache = partial(ranges.response_size_from_cache, request, scan.cursor, sizes=self._sizes)
         measured = await self._read_authorized(scan, from_cache)
         if measured is None:
             size_bytes, last = 0, b""
@@ -120,7 +120,7 @@ class RangeStreamer:
             async for parts in self._scan(scan, ranges.measure_next_rows, ranges.ROWS_PER_MEASUREMENT - 1):
                 size_bytes += sum(part.size_bytes for part in parts)
                 last = next((part.last_key for part in reversed(parts) if part.last_key), last)
-            measured = RangeMeasurement(size_bytes, scan.cursor.keys_sent, last, None)
+            measured = RangeBatchSize(size_bytes, scan.cursor.keys_sent, last, None)
         if request.limit <= 0:
             self._sizes.put(request, revision, measured.keys_sent, measured.size_bytes)
         return measured

@@ -139,7 +139,7 @@ def _id_bound(request: rpc_pb2.RangeRequest, view: RevisionView) -> int:
     if request.revision <= 0:
         return view.id_bound
     require_readable_revision(view, request.revision)
-    return store.row_id_bound(request.revision)
+    return store.first_row_id_after_revision(request.revision)
 
 
 def require_readable_revision(view: RevisionView, revision: int) -> None:
@@ -285,7 +285,7 @@ def read_stream_chunk(
     response.header.revision = cursor.header_revision
     if scan is None or scan.more:
         key, range_end = request.key, request.range_end
-        response.count = counts.count_keys(view, key, range_end, store.row_id_bound(revision))
+        response.count = counts.count_keys(view, key, range_end, store.first_row_id_after_revision(revision))
         response.more = scan is not None
     else:  # every key of the range was sent
         response.count = scan.keys_sent
@@ -316,7 +316,7 @@ def find_split_keys(request: rpc_pb2.RangeRequest, cursor: RangeCursor, stride: 
     """
     split_keys, start = list[bytes](), cursor.start_key
     while len(split_keys) < SPLIT_KEYS_PER_READ:
-        split_key = store.key_after_rows(view.session, start, request.range_end, stride)
+        split_key = store.key_after_skipping_rows(view.session, start, request.range_end, stride)
         if split_key is None:
             break
         start = split_key
@@ -324,8 +324,8 @@ def find_split_keys(request: rpc_pb2.RangeRequest, cursor: RangeCursor, stride: 
     return split_keys
 
 
-def count_paged_range(
-    request: rpc_pb2.RangeRequest, revision: int, end: RangeMeasurement, view: RevisionView, counts: KeyCountCache
+def count_keys_ignoring_limit(
+    request: rpc_pb2.RangeRequest, revision: int, end: RangeBatchSize, view: RevisionView, counts: KeyCountCache
 ) -> int:
     """Count all keys in the range of a paginated request, at ``revision``, ignoring its limit.
 
@@ -334,7 +334,7 @@ def count_paged_range(
     client's request for the next page. Raises Compacted.
     """
     _check_rows_exist(view, revision)
-    bound = store.row_id_bound(revision)
+    bound = store.first_row_id_after_revision(revision)
     size = counts.count_keys(view, request.key, request.range_end, bound)
     counts.put(end.last_key + b"\0", request.range_end, bound, size - end.keys_sent)
     return size
@@ -349,7 +349,7 @@ def _scan(
     rows, last, sent, with_value = RangeEncoder(), b"", cursor.keys_sent, not request.keys_only
     if request.range_end and with_value:
         last, sent = _scan_in_bulk(request.range_end, cursor, view, end, max_bytes, rows)
-    start, bound = last + b"\0" if last else cursor.start_key, store.row_id_bound(cursor.revision)
+    start, bound = last + b"\0" if last else cursor.start_key, store.first_row_id_after_revision(cursor.revision)
     wanted = end - sent + 1  # the extra row shows whether more follow
     for row in store.select_range(view.session, start, request.range_end, bound, limit=wanted, with_value=with_value):
         if sent == limit:
@@ -377,12 +377,14 @@ def _scan_in_bulk(
     Returns a pair: the last key added, and the number of keys in the whole response so far.
     """
     last, sent, batch, start = b"", cursor.keys_sent, MIN_BULK_ROWS, cursor.start_key
-    max_batch, bound = MAX_BULK_ROWS, store.row_id_bound(cursor.revision)
+    max_batch, bound = MAX_BULK_ROWS, store.first_row_id_after_revision(cursor.revision)
     while sent < end and batch >= min(MIN_BULK_ROWS, end - sent):
         batch = min(batch, end - sent)
         free_bytes = min(max_bytes - rows.size_bytes, RANGE_CHUNK_BYTES)
         row_bytes = free_bytes // batch - ROW_OVERHEAD_BYTES
-        encoded = bulk_encoding.encode_range(view.session, start, range_end, bound, limit=batch, max_bytes=row_bytes)
+        encoded = bulk_encoding.read_range_as_protobuf(
+            view.session, start, range_end, bound, limit=batch, max_bytes=row_bytes
+        )
         # Some row is too large or unusual: retry with fewer.
         if encoded is None and batch > MIN_BULK_ROWS:
             max_batch = batch = max(MIN_BULK_ROWS, batch // BULK_SHRINK_FACTOR)
@@ -400,7 +402,7 @@ def _scan_in_bulk(
     return last, sent
 
 
-class RangeMeasurement(NamedTuple):
+class RangeBatchSize(NamedTuple):
     """The serialized size of one batch of a range response's rows, and the next batch's cursor."""
 
     size_bytes: int
@@ -409,28 +411,28 @@ class RangeMeasurement(NamedTuple):
     next_cursor: RangeCursor | None
 
 
-def measure_from_cache(
+def response_size_from_cache(
     request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView, sizes: ResponseSizeCache
-) -> RangeMeasurement | None:
+) -> RangeBatchSize | None:
     """Compute a range response's size from the cached size of an earlier one for that range.
 
     Returns None on a cache miss. Raises Compacted.
     """
     _check_rows_exist(view, cursor.revision)
     cached = sizes.get(view, request, cursor.revision) if request.limit <= 0 else None
-    return None if cached is None else RangeMeasurement(cached[1], cached[0], b"", None)
+    return None if cached is None else RangeBatchSize(cached[1], cached[0], b"", None)
 
 
-def measure_next_rows(request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView) -> RangeMeasurement:
+def measure_next_rows(request: rpc_pb2.RangeRequest, cursor: RangeCursor, view: RevisionView) -> RangeBatchSize:
     """Measure the encoded size of the next rows of a range response. Raises Compacted."""
     _check_rows_exist(view, cursor.revision)
     left = request.limit - cursor.keys_sent if request.limit > 0 else ROWS_PER_MEASUREMENT
     limit = min(left, ROWS_PER_MEASUREMENT)
-    bound, with_value = store.row_id_bound(cursor.revision), not request.keys_only
-    size = store.measure_range(
+    bound, with_value = store.first_row_id_after_revision(cursor.revision), not request.keys_only
+    size = store.encoded_range_size(
         view.session, cursor.start_key, request.range_end, bound, limit=limit, with_value=with_value
     )
     sent = cursor.keys_sent + size.key_count
     done = size.key_count < limit or sent == request.limit
     next_cursor = None if done else cursor._replace(start_key=size.last_key + b"\0", keys_sent=sent)
-    return RangeMeasurement(size.size_bytes, sent, size.last_key, next_cursor)
+    return RangeBatchSize(size.size_bytes, sent, size.last_key, next_cursor)

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from dqlite_py import errors
-from dqlite_py.auth.cache import store_token_request
+from dqlite_py.auth.cache import build_store_token_request
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.kv import commands, permissions, range_pins, ranges, txn, validation
@@ -180,7 +180,7 @@ class KvService:
         Raises NoSpace if the quota is exceeded.
         """
         if not self._quota.has_space_for(put_cost_bytes(request)):
-            return self._quota.raise_no_space()
+            return self._quota.set_alarm_and_raise_no_space()
         validation.validate_put(request)
         return self._write(KvCommandKind.PUT, request, caller)
 
@@ -199,7 +199,7 @@ class KvService:
         update = as_compare_and_put(request)
         cost_bytes = txn_cost_bytes(request) if update is None else put_cost_bytes(update[1])
         if not self._quota.has_space_for(cost_bytes):
-            return self._quota.raise_no_space()
+            return self._quota.set_alarm_and_raise_no_space()
         if update is not None:
             return self._write(KvCommandKind.TXN, request, caller, update)
         validation.validate_txn(request, self._max_txn_ops)
@@ -212,7 +212,7 @@ class KvService:
             await self._replica.read_barrier()
         return await self._read(
             partial(txn.execute_txn, request),
-            lambda state: permissions.authorize_txn(state, caller, request, permissions.no_attached_keys),
+            lambda state: permissions.authorize_txn(state, caller, request, permissions.empty_lease_key_lookup),
             inline=_can_run_inline(request),
         )
 
@@ -310,11 +310,11 @@ class AuthCommandWriter:
         self._machine = machine
 
     @property
-    def revision(self) -> int:
+    def kv_revision(self) -> int:
         """The key-value store's committed revision on this member."""
         return self._machine.revision
 
-    def change(self, request: Any, caller: Caller | None) -> Awaitable[Any]:
+    def change_users_or_roles(self, request: Any, caller: Caller | None) -> Awaitable[Any]:
         """Submit a change of users or roles. The response means that it is durable on a quorum.
 
         Raises an AuthRefusal.
@@ -322,12 +322,12 @@ class AuthCommandWriter:
         kind = commands.KIND_BY_REQUEST_TYPE[type(request)]
         return self._replica.write(KvCommand(kind, request, caller=caller))
 
-    async def store(self, caller: Caller, sha256: bytes) -> None:
+    async def store_token_hash(self, caller: Caller, sha256: bytes) -> None:
         """Store the SHA-256 hash of a new token. Raises AuthNotEnabled or AuthOldRevision."""
-        request = store_token_request(caller.name, sha256)
+        request = build_store_token_request(caller.name, sha256)
         await self._replica.write(KvCommand(KvCommandKind.AUTHENTICATE, request, caller=caller))
 
-    async def expire(self, hashes: Sequence[bytes]) -> None:
+    async def delete_expired_tokens(self, hashes: Sequence[bytes]) -> None:
         """Delete expired login tokens through the Raft log.
 
         Only the leader may do this. On any other member the command is not forwarded, and

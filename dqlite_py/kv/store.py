@@ -147,7 +147,7 @@ def row_id(main: int, sub: int, tombstone: int) -> int:
     return main << MAIN_REVISION_SHIFT | sub << SUB_REVISION_SHIFT | tombstone
 
 
-def row_id_bound(revision: int) -> int:
+def first_row_id_after_revision(revision: int) -> int:
     """Return the lowest row id that a change after ``revision`` can have.
 
     The history rows with smaller ids make up the store's state at ``revision``.
@@ -302,7 +302,7 @@ class RevisionView(NamedTuple):
     latest_rows: LatestRowCache | None = None
 
 
-def find_key(session: SqlConnection, key: bytes, bound: int, *, with_value: bool) -> KeyRow | None:
+def find_latest_key_row(session: SqlConnection, key: bytes, bound: int, *, with_value: bool) -> KeyRow | None:
     """Return the newest history row of ``key`` among the rows with ids below ``bound``.
 
     Returns None if there is no such row or it is a tombstone.
@@ -322,7 +322,7 @@ def select_range(
     exhaust or drop the iterator before it writes.
     """
     if not range_end:
-        row = find_key(session, key, bound, with_value=with_value)
+        row = find_latest_key_row(session, key, bound, with_value=with_value)
         return () if row is None or limit == 0 else (row,)
     interval, bindings = range_condition(key, range_end)
     statement = _RANGES[interval, with_value]
@@ -335,7 +335,7 @@ def count_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: int)
     The query reads only the SQL index on keys, not the table.
     """
     if not range_end:
-        return 0 if find_key(session, key, bound, with_value=False) is None else 1
+        return 0 if find_latest_key_row(session, key, bound, with_value=False) is None else 1
     interval, bindings = range_condition(key, range_end)
     return int(_fetch_only_row(session, _COUNTS[interval], (*bindings, bound))[0])
 
@@ -347,7 +347,7 @@ def has_min_keys(session: SqlConnection, key: bytes, range_end: bytes, bound: in
     return bool(_fetch_only_row(session, statement, (keys, *bindings, bound, keys))[0])
 
 
-def key_after_rows(session: SqlConnection, key: bytes, range_end: bytes, changes: int) -> bytes | None:
+def key_after_skipping_rows(session: SqlConnection, key: bytes, range_end: bytes, changes: int) -> bytes | None:
     """Return the key that lies a given number of history rows after ``key``, in key order.
 
     ``changes`` is that number of rows. Every stored version of a key counts as one row. Returns
@@ -372,7 +372,7 @@ def key_count_delta(
     return None if row[0] > max_rows else int(row[1])
 
 
-class EncodedSize(NamedTuple):
+class EncodedRangeSize(NamedTuple):
     """The number of keys in a range, the bytes they take in a RangeResponse, and the last key."""
 
     key_count: int
@@ -380,7 +380,7 @@ class EncodedSize(NamedTuple):
     last_key: bytes
 
 
-def measure_range(
+def encoded_range_size(
     session: SqlConnection,
     key: bytes,
     range_end: bytes,
@@ -389,7 +389,7 @@ def measure_range(
     limit: int = -1,
     with_value: bool,
     changed: tuple[int, int] | None = None,
-) -> EncodedSize:
+) -> EncodedRangeSize:
     """Return the number of keys in a range, and the bytes they would take in a RangeResponse.
 
     Only history rows with ids below ``bound`` are considered. ``changed`` is an optional pair of
@@ -400,7 +400,7 @@ def measure_range(
     if changed is not None:
         interval, bindings = interval + _CHANGED, (*bindings, *changed)
     row = _fetch_only_row(session, _MEASURES[interval, with_value], (*bindings, bound, limit))
-    return EncodedSize(row[0], int(row[1]), row[2] or b"")
+    return EncodedRangeSize(row[0], int(row[1]), row[2] or b"")
 
 
 def range_condition(key: bytes, range_end: bytes) -> tuple[str, tuple[Any, ...]]:
@@ -463,7 +463,7 @@ class KeyWriter:
         key, value, lease = request.key, request.value, request.lease
         response = rpc_pb2.PutResponse() if response is None else response
         if request.prev_kv or request.ignore_value or request.ignore_lease:
-            previous = find_key(session, key, UNBOUNDED_ID, with_value=True)
+            previous = find_latest_key_row(session, key, UNBOUNDED_ID, with_value=True)
             if previous is not None:
                 value = previous.value or b"" if request.ignore_value else value
                 lease = previous.lease if request.ignore_lease else lease
@@ -483,7 +483,7 @@ class KeyWriter:
         A ``lease`` of 0 detaches the key from its previous lease (etcd behaviour). Raises
         LeaseNotFound before anything is changed.
         """
-        previous = self.latest_rows.get(key) or find_key(session, key, UNBOUNDED_ID, with_value=False)
+        previous = self.latest_rows.get(key) or find_latest_key_row(session, key, UNBOUNDED_ID, with_value=False)
         if previous is None:
             before, created, version = 0, self._main, 1
         else:
@@ -492,7 +492,7 @@ class KeyWriter:
         if lease != before:
             if lease and not leases.can_attach_keys(session, lease):
                 raise errors.LeaseNotFound
-            leases.reattach_key(session, key, before, lease)
+            leases.move_key_between_leases(session, key, before, lease)
         self.operations.append(len(key) + len(value))
         self._insert_row(session, 0, key, created, version, lease, value)
         return self.revision
@@ -535,10 +535,10 @@ class KeyWriter:
         if not leases.lease_exists(session, lease):
             raise errors.LeaseNotFound
         leases.mark_expired(session, lease)
-        self._delete_attached(session, leases.first_key_batch(session, lease))
+        self._delete_attached(session, leases.first_batch_of_lease_keys(session, lease))
 
     def _delete_attached(self, session: SqlConnection, keys: Iterable[bytes]) -> None:
-        found = [find_key(session, key, UNBOUNDED_ID, with_value=False) for key in keys]
+        found = [find_latest_key_row(session, key, UNBOUNDED_ID, with_value=False) for key in keys]
         rows = [row for row in found if row is not None]
         # Each key counts as a separate delete request in the metrics (etcd behaviour).
         self.operations.extend([DELETE_OP_MARKER] * len(rows))
@@ -547,7 +547,7 @@ class KeyWriter:
     def _delete(self, session: SqlConnection, rows: Iterable[KeyRow]) -> None:
         for row in rows:
             if row.lease:
-                leases.reattach_key(session, row.key, row.lease, 0)
+                leases.move_key_between_leases(session, row.key, row.lease, 0)
             self._insert_row(session, TOMBSTONE_BIT, row.key, 0, 0, 0, None)
 
     def _insert_row(

@@ -106,7 +106,7 @@ def _scan_index(target: int, key: bytes, limit: int, view: RevisionView) -> tupl
     Returns a pair: the ids of the obsolete rows, and the last key scanned. That key is None if the
     scan reached the end of the index.
     """
-    row_ids, end, session = array("q"), store.row_id_bound(target), view.session
+    row_ids, end, session = array("q"), store.first_row_id_after_revision(target), view.session
     last = store.fetch_first_row(session, _LAST_KEY, (key, _INDEX_ENTRIES_PER_READ))
     query = _UP_TO_END if last is None else _UP_TO_KEY
     for row_key, oldest, newest, count in list(session.execute(query, (key, *(last or ()), end))):

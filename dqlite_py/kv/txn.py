@@ -131,7 +131,7 @@ def _check_branch(branch: _Branch, view: RevisionView) -> None:
         elif put.lease and not leases.can_attach_keys(session, put.lease):
             raise errors.LeaseNotFound
         elif (put.ignore_value or put.ignore_lease) and (
-            store.find_key(session, put.key, view.id_bound, with_value=False) is None
+            store.find_latest_key_row(session, put.key, view.id_bound, with_value=False) is None
         ):
             raise errors.KeyNotFound
 

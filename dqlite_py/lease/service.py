@@ -58,7 +58,7 @@ class LeaseStore:
     ) -> rpc_pb2.LeaseGrantResponse:
         """Grant a lease with the id and TTL in the request. Raises LeaseExists or NoSpace."""
         if not self._quota.has_space_for(LEASE_COST_BYTES):
-            await self._quota.raise_no_space()
+            await self._quota.set_alarm_and_raise_no_space()
         command = KvCommand(KvCommandKind.LEASE_GRANT, request, caller=caller)
         response: rpc_pb2.LeaseGrantResponse = await self._replica.write(command)
         return response
@@ -75,12 +75,12 @@ class LeaseStore:
         """Raise an AuthRefusal unless the caller may write all keys attached to a lease."""
         auth = self.machine.auth
         state = await auth.committed_state()
-        if state.is_root(caller):
+        if state.is_root_or_auth_disabled(caller):
             return
         state.require_user(caller)
         with bypass_backpressure():
             keys = await self._replica.read_committed(lambda session: leases.keys_of_lease(session, lease))
-        permissions.authorize_lease_write(state, caller, keys)
+        permissions.authorize_write_of_lease_keys(state, caller, keys)
 
     async def authorize_key_read(self, keys: Sequence[bytes], caller: Caller | None) -> None:
         """Raise an AuthRefusal unless the caller may read ``keys``, the keys attached to a lease."""
@@ -91,17 +91,17 @@ class LeaseStore:
         await self._replica.read_barrier()
         state = await auth.committed_state()
         state.require_user(caller)
-        permissions.authorize_lease_read(state, caller, keys)
+        permissions.authorize_read_of_lease_keys(state, caller, keys)
 
     async def authorize_list(self, caller: Caller | None) -> None:
         """Raise an AuthRefusal unless the caller may read the keys attached to every lease."""
         state = await self.machine.auth.committed_state()
-        if state.is_root(caller):
+        if state.is_root_or_auth_disabled(caller):
             return
         state.require_user(caller)
 
         def check(session: SqlConnection) -> None:
-            permissions.authorize_lease_read(state, caller, leases.all_attached_keys(session))
+            permissions.authorize_read_of_lease_keys(state, caller, leases.all_attached_keys(session))
 
         with bypass_backpressure():
             await self._replica.read_committed(check)

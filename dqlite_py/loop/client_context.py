@@ -21,7 +21,7 @@ UNIDENTIFIED_TENANT = "unidentified"
 """The tenant of a connection whose first SQL request has begun, but has no known user yet."""
 
 
-class AuthCheckClient:
+class PlaceholderClientForAuthReads:
     """A placeholder client to which the server attributes the database reads of permission checks.
 
     The server pauses the read requests of a client that is slow to receive responses. Permission
@@ -45,7 +45,7 @@ class ClientState:
         self.tenant: str | None = None
         self.on_tenant: Callable[[str], None] | None = None
         self.reads_paused = False
-        self.auth_check_client = AuthCheckClient()
+        self.auth_check_client = PlaceholderClientForAuthReads()
         self._resume_callbacks: list[Callable[[], None]] = []
 
     def set_tenant(self, tenant: str) -> None:

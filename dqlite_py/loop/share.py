@@ -48,11 +48,11 @@ class LoopShare:
         Returns immediately if the current iteration's budget is not used up.
         """
         if self.is_exhausted:
-            await self.next_iteration(tenant, cost_s)
+            await self.wait_for_later_iteration(tenant, cost_s)
         else:
             self.charge(cost_s)
 
-    async def next_iteration(self, tenant: str, cost_s: float) -> None:
+    async def wait_for_later_iteration(self, tenant: str, cost_s: float) -> None:
         """Wait for a later event loop iteration with time for about ``cost_s`` seconds of work.
 
         Unlike ``admit``, this always yields to the event loop, even if the current iteration has
@@ -66,7 +66,7 @@ class LoopShare:
         if not self.is_exhausted:
             self.is_exhausted = True
             loop = asyncio.get_running_loop()
-            if TENANT_THROTTLE.record_activity() and self._spent_s > 0:
+            if TENANT_THROTTLE.mark_active_and_check_throttled() and self._spent_s > 0:
                 loop.call_later(TENANT_THROTTLE.pause_s(self._spent_s * _COST_FACTOR), self._run_deferred)
             else:
                 loop.call_soon(self._run_deferred)

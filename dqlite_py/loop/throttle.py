@@ -39,7 +39,7 @@ class TenantThrottle:
         self._was_used = False
         self._wake: Callable[[], object] | None = None  # set while ``regulate`` is idle
 
-    def record_activity(self) -> bool:
+    def mark_active_and_check_throttled(self) -> bool:
         """Record that an SQL client is doing work; return whether such work is being throttled.
 
         Thread-safe.
@@ -57,7 +57,7 @@ class TenantThrottle:
         """
         return min(cost_s * (1.0 / self.share - 1.0), MAX_PAUSE_S)
 
-    def adjust(self, late_samples: int, min_share: float) -> None:
+    def adjust_share_to_loop_lag(self, late_samples: int, min_share: float) -> None:
         """Update the fraction of time in which SQL may run, after measuring event loop lag.
 
         ``late_samples`` is the number of test timers that fired late. If several did, the fraction
@@ -68,7 +68,7 @@ class TenantThrottle:
         elif not late_samples:
             self.share = min(self.share * RECOVERY_FACTOR, 1.0)
 
-    async def regulate(self, min_share: float, priority_work: Callable[[], object]) -> None:
+    async def monitor_loop_lag(self, min_share: float, priority_work: Callable[[], object]) -> None:
         """Measure event loop lag until cancelled, and slow SQL work down while the loop lags.
 
         Sleeps while there is no SQL work. ``priority_work`` returns a value, such as a counter,
@@ -94,7 +94,7 @@ class TenantThrottle:
             if (current := priority_work()) != seen:
                 seen, priority_s = current, now_s
             if now_s - priority_s < ACTIVE_FOR_S:
-                self.adjust(await _late_samples(), min_share)
+                self.adjust_share_to_loop_lag(await _late_samples(), min_share)
             else:
                 self.share = 1.0
                 await asyncio.sleep(SAMPLE_INTERVAL_S * SAMPLES_PER_WINDOW)

@@ -190,13 +190,13 @@ def decode_message(content: list[Any]) -> Message:
     )
 
 
-def encode_failure(call_id: int, error: DqliteError) -> bytes:
+def encode_call_failure_frame(call_id: int, error: DqliteError) -> bytes:
     """Return the frame that reports a failed RPC to the calling member, which raises ``error``."""
     try:
         return encode_frame([FrameKind.FAILURE.value, call_id, to_wire(error)])
     except (TypeError, OverflowError):
         # If msgpack cannot encode a field of the error, send at least the error's name.
-        return encode_failure(call_id, PeerFailed(detail=type(error).__name__))
+        return encode_call_failure_frame(call_id, PeerFailed(detail=type(error).__name__))
 
 
 def decode_error(data: object) -> DqliteError:

@@ -20,7 +20,7 @@ from dqlite_py.peers.frames import (
     SendQueue,
     decode_frame_body,
     decode_message,
-    encode_failure,
+    encode_call_failure_frame,
     encode_frame,
     encode_message,
     read_frame_body,
@@ -132,7 +132,7 @@ class InboundConnection:
                 asyncio.get_running_loop().call_soon(task.cancel)  # by then it has started
             return
         if self._calls >= self._limits.max_calls_in_flight or self._queue.should_reject_call(method):
-            self._put(encode_failure(call_id, TooManyRequests()))
+            self._put(encode_call_failure_frame(call_id, TooManyRequests()))
             return
         self._counters.calls_served += 1
         try:
@@ -181,7 +181,7 @@ class InboundConnection:
         if not isinstance(error, DqliteError) or isinstance(error, Fatal):
             self._handler.on_error(error)
             error = PeerFailed(detail=type(error).__name__)
-        self._put(encode_failure(call_id, error))
+        self._put(encode_call_failure_frame(call_id, error))
 
     # --- the stream ---------------------------------------------------------------------------
     def _put(self, frame: bytes) -> None:
@@ -226,7 +226,7 @@ class InboundRegistry:
         """Return the ids of the members that have an inbound connection."""
         return frozenset(self._live)
 
-    def dialed_addresses(self) -> frozenset[str]:
+    def own_addresses_dialed_by_peers(self) -> frozenset[str]:
         """Return the addresses that the connected members used to reach this member.
 
         The set contains "" if some member did not report the address that it dialed.

@@ -171,7 +171,7 @@ class PeerTransport:
         peer_info = self._peer_infos.get(member_id)
         return peer_info is not None and peer_info.protocol_version >= version
 
-    def wall_clock(self, member_id: int) -> PeerClockEstimate | None:
+    def peer_clock_estimate(self, member_id: int) -> PeerClockEstimate | None:
         """Return the estimate of a peer's wall clock; None if ``set_peers`` did not list that
         member.
         """
@@ -182,13 +182,13 @@ class PeerTransport:
         """Return the ids of the members that have an inbound connection."""
         return self._inbound.connected_members()
 
-    def dialed_addresses(self) -> frozenset[str]:
+    def own_addresses_dialed_by_peers(self) -> frozenset[str]:
         """Return the addresses that the connected members used to reach this member.
 
         An empty string stands for a member that runs an older release and does not report the
         address. Such a member dials only the addresses in the member list.
         """
-        return self._inbound.dialed_addresses()
+        return self._inbound.own_addresses_dialed_by_peers()
 
     def send(self, message: Message, *, soon: bool = True) -> None:
         """Queue a Raft message for another member. Never blocks or raises.

@@ -103,7 +103,7 @@ def handle_vote_request(raft: RaftState, message: Message) -> None:
             from_=raft.id,
             term=message.term if granted else raft.term,
             reject=not granted,
-            context=MAY_HAVE_LOST_VOTES_CONTEXT if is_pre_vote and raft.may_have_lost_votes else b"",
+            context=MAY_HAVE_LOST_VOTES_CONTEXT if is_pre_vote and raft.may_have_forgotten_own_votes else b"",
         )
     )
     if granted and not is_pre_vote:

@@ -31,7 +31,7 @@ class PeerLogDiverged(PeerNotFound):
     """
 
 
-def describe_second_leader(term: int, leader_id: int) -> str:
+def two_leaders_error_text(term: int, leader_id: int) -> str:
     """Return the error text for a peer that claims to lead ``term``, which ``leader_id`` leads."""
     return f"it leads term {term} as {leader_id:x} does: a member has voted twice, as one may whose disk was put back"
 

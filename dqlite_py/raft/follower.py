@@ -10,7 +10,7 @@ from dqlite_py.raft.errors import (
     AcknowledgedEntriesLost,
     CommittedEntryConflict,
     PeerLogDiverged,
-    describe_second_leader,
+    two_leaders_error_text,
 )
 from dqlite_py.raft.messages import Message, MessageKind, ReadState, Role, Snapshot
 from dqlite_py.raft.state import RaftState
@@ -145,7 +145,7 @@ def _handle_leader_message(raft: RaftState, message: Message) -> None:
     """
     if raft.leader_id != message.from_:
         if raft.leader_id:
-            raise PeerLogDiverged(describe_second_leader(raft.term, raft.leader_id))
+            raise PeerLogDiverged(two_leaders_error_text(raft.term, raft.leader_id))
         raft.leader_id = message.from_
         raft.has_heard_from_leader = True
     raft.election_elapsed = 0

@@ -14,7 +14,7 @@ from dqlite_py.raft.errors import (
     ProposalDropped,
     RaftInvariantBroken,
     SnapshotTemporarilyUnavailable,
-    describe_second_leader,
+    two_leaders_error_text,
 )
 from dqlite_py.raft.messages import (
     ENTRY_OVERHEAD_BYTES,
@@ -578,7 +578,7 @@ def _reject_second_leader(raft: RaftState, _message: Message) -> NoReturn:
 
     Two leaders in one term are possible only if some member has voted twice.
     """
-    raise PeerLogDiverged(describe_second_leader(raft.term, raft.id))
+    raise PeerLogDiverged(two_leaders_error_text(raft.term, raft.id))
 
 
 LEADER_HANDLERS: Final = {

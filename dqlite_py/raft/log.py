@@ -226,7 +226,7 @@ class RaftLog:
         self.snapshot_in_progress = False
 
     # --- writing ------------------------------------------------------------------------------
-    def begin_write(self) -> tuple[tuple[Entry, ...], Snapshot | None]:
+    def take_unstable_for_write(self) -> tuple[tuple[Entry, ...], Snapshot | None]:
         """Return the entries and snapshot that still need writing, and mark them as in progress."""
         entries: tuple[Entry, ...] = ()
         if self.last >= self.offset_in_progress:

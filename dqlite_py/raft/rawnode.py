@@ -53,7 +53,7 @@ from dqlite_py.raft.messages import (
     payload_bytes,
 )
 from dqlite_py.raft.state import RaftState
-from dqlite_py.raft.witness import check_successor_progress, transfer_to_best_voter
+from dqlite_py.raft.witness import check_voter_is_catching_up, transfer_to_best_voter
 
 _APP, _NORMAL = MessageKind.APP, EntryKind.NORMAL
 _Handlers = dict[MessageKind, Callable[["RawNode", Message], None]]
@@ -172,7 +172,7 @@ class RawNode(RaftState):
                 check_quorum(self)
             # A transfer that takes this long has failed; proposals are accepted again.
             self.lead_transferee = 0
-            if self.config.is_witness and self.role is Role.LEADER and not check_successor_progress(self):
+            if self.config.is_witness and self.role is Role.LEADER and not check_voter_is_catching_up(self):
                 self.trace("stepped down since nobody can take over")
                 self.become_follower(self.term, 0)
             leave_joint_if_due(self)
@@ -334,7 +334,7 @@ class RawNode(RaftState):
         then gets this member's acknowledgement sooner.
         """
         log = self.log
-        entries, snapshot = log.begin_write()
+        entries, snapshot = log.take_unstable_for_write()
         committed: tuple[Entry, ...] = ()
         if log.applying < log.committed and not (writes_first and entries):
             committed = log.next_committed(not self._async)

@@ -60,7 +60,7 @@ class RaftState:
         self.needs_term_floor = False  # see ``become_candidate``
         self.term_floor = 0  # see ``RawNode.tick``
         self.diverged_peers: set[int] = set()  # peers that sent impossible messages in this term
-        self.successor_match = 0  # see ``witness.check_successor_progress``
+        self.successor_match = 0  # see ``witness.check_voter_is_catching_up``
         self.votes: dict[int, bool] = {}
         self.pending_reads = PendingReads()
         self.postponed_reads: list[Message] = []
@@ -165,7 +165,7 @@ class RaftState:
         self._enter(Role.FOLLOWER)
 
     @property
-    def may_have_lost_votes(self) -> bool:
+    def may_have_forgotten_own_votes(self) -> bool:
         """Whether this member voted before it started and has not heard from a leader since.
 
         Its disk may have been restored from an older copy, so it may have voted in later terms than
@@ -196,7 +196,7 @@ class RaftState:
         if self.role is Role.LEADER:  # pragma: no cover - defensive
             raise RaftInvariantBroken("a leader cannot become pre-candidate")
         self.votes = {}
-        self.needs_term_floor = self.may_have_lost_votes
+        self.needs_term_floor = self.may_have_forgotten_own_votes
         self.leader_id = 0
         self._enter(Role.PRE_CANDIDATE)
 

@@ -37,7 +37,7 @@ def transfer_to_best_voter(raft: RaftState) -> None:
         transfer_leadership(raft, max(active, key=lambda peer: matches[peer]))
 
 
-def check_successor_progress(raft: RaftState) -> bool:
+def check_voter_is_catching_up(raft: RaftState) -> bool:
     """Return whether another voter is catching up while this witness is the leader.
 
     A witness has no state machine. It leads only until another voter has caught up and can take

@@ -20,7 +20,7 @@ from dqlite_py.raft import RawNode, Snapshot
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
 from dqlite_py.replica.apply.space_monitor import SpaceMonitor
-from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
 from dqlite_py.replica.consensus.cluster_time import ClusterTime
 from dqlite_py.replica.consensus.commit_stamps import CommitStamper
 from dqlite_py.replica.consensus.driver import RaftDriver
@@ -43,7 +43,7 @@ from dqlite_py.replica.core.read_index import AppliedIndex, ReadBarrier
 from dqlite_py.replica.handoffs import FullDiskHandoff, OneWayLinkHandoff, StalledDiskHandoff
 from dqlite_py.replica.members.member_calls import MemberIdFactory, MembershipCalls
 from dqlite_py.replica.members.membership import MembershipChanger
-from dqlite_py.replica.network.addresses import AddressLookup, PeerUrlPublisher
+from dqlite_py.replica.network.addresses import PeerAddressDiscovery, PeerUrlPublisher
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
 from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
@@ -232,7 +232,7 @@ class ReplicaComponents:
 
     def _build_apply_path(self, datadir: DataDir, commit: int) -> None:
         env, raft, databases = self.env, self.raft, self.databases
-        self.state_changes = StateChanges(env, raft, databases, self.storage, datadir, commit)
+        self.state_changes = CatalogChangeApplier(env, raft, databases, self.storage, datadir, commit)
         self.applier = EntryApplier(env, databases, self.state_changes, raft, self.storage)
         self.checkpointer = Checkpointer(env, databases, self.state_changes, self.leadership, self.driver)
         self.space_monitor = SpaceMonitor(
@@ -257,7 +257,7 @@ class ReplicaComponents:
     def _build_periodic_checks(self) -> None:
         env, raft, membership = self.env, self.raft, self.membership
         self.peer_url_publisher = PeerUrlPublisher(env, self.settings.peer_urls, self.peer_view, self.router)
-        self.address_lookup = AddressLookup(self.transport, self.router)
+        self.address_lookup = PeerAddressDiscovery(self.transport, self.router)
         self._one_way_link_handoff = OneWayLinkHandoff(env, self.peer_view, self.leadership, membership)
         self._log_preallocator = LogPreallocator(env, self.storage)
         self._stalled_disk_handoff = StalledDiskHandoff(env, raft, self.databases.wal_capacity, membership)
@@ -270,10 +270,10 @@ class ReplicaComponents:
     def _register_calls(self) -> None:
         register = self.router.register
         register("log.held", self.membership.serve_match_indexes)
-        register(SPACE_REPORT_CALL, self.space_monitor.serve_report)
+        register(SPACE_REPORT_CALL, self.space_monitor.serve_space_report)
         register("snapshot.begin", self.snapshot_receiver.serve_begin)
         register("snapshot.chunk", self.snapshot_receiver.serve_chunk)
-        register(page_reuse.PAGE_DIGESTS_CALL, self.snapshot_receiver.serve_page_digests)
+        register(page_reuse.PAGE_DIGESTS_CALL, self.snapshot_receiver.serve_reuse_matching_pages)
         register("snapshot.finish", self.snapshot_receiver.serve_finish)
         register("copy.begin", self.repair_source.serve_begin)
         register("copy.piece", self.repair_source.serve_chunk)
@@ -281,11 +281,11 @@ class ReplicaComponents:
     def _connect(self) -> None:
         """Finish wiring the components: pass each one the later-built components that it must notify."""
         self.databases.try_repair = self.tasks.try_repair = self.repairer.try_repair
-        self.driver.connect(
+        self.driver.set_components(
             self.transport, self.applier, self.leadership, self.read_barrier, self.snapshot_sender, self.installer
         )
-        self.applier.connect(self.driver, self.leadership, self.checkpointer)
-        self.state_changes.connect(
+        self.applier.set_components(self.driver, self.leadership, self.checkpointer)
+        self.state_changes.set_components(
             self.leadership,
             self.membership,
             self.peer_events,
@@ -293,7 +293,7 @@ class ReplicaComponents:
             snapshot_floor=lambda: self.snapshot_sender.retention_index,
             discard_snapshot=self.snapshot_receiver.discard_if_obsolete,
         )
-        self.peer_events.connect(
+        self.peer_events.set_components(
             self.transport, self.router, self.snapshot_receiver, self.state_changes.self_removed.set
         )
         self.peer_events.members_changed()
@@ -304,7 +304,7 @@ class ReplicaComponents:
         self.read_barrier.check_timeouts()
         self.unreachable_peers.warn_if_overdue()
         self.peer_latency.adapt_if_due()
-        self.stamper.read_time()
+        self.stamper.read_cluster_time()
         self._one_way_link_handoff.transfer_if_one_way()
         self.leadership.on_tick()
         self.space_monitor.poll_if_due()
@@ -315,11 +315,11 @@ class ReplicaComponents:
     def measure_space(self) -> SpaceReport:
         """Return this member's free-space report. Raises DiskFailed."""
         env = self.env
-        owed_bytes = self.storage.unallocated_bytes + sum(
-            hosted.db.checkpoint_space_bytes for hosted in self.databases.hosted if hosted.is_sql_open
+        owed_bytes = self.storage.bytes_to_preallocate + sum(
+            hosted.db.disk_bytes_for_checkpoint for hosted in self.databases.hosted if hosted.is_sql_open
         )
         return SpaceReport.measure(env.disk, env.directory, owed_bytes, env.applied.index)
 
     def _disks_full(self, machine: PrimaryStateMachine, member_ids: frozenset[int]) -> None:
-        machine.set_full_members(member_ids)
+        machine.set_disk_full_members(member_ids)
         self.space_monitor.broadcast_alarms()

@@ -120,16 +120,16 @@ class StateMachine(Protocol):
         client receives the error. The method must not commit, roll back, or leave a savepoint open.
         """
 
-    def save_counters(self) -> Any:
+    def capture_savepoint_state(self) -> Any:
         """(on the writer thread) Return the in-memory counters, such as etcd's revision.
 
-        If a command's savepoint is rolled back, ``restore_counters`` receives this value.
+        If a command's savepoint is rolled back, ``restore_savepoint_state`` receives this value.
         """
 
-    def restore_counters(self, mark: Any) -> None:
+    def restore_savepoint_state(self, mark: Any) -> None:
         """(on the writer thread) Restore the in-memory counters after a savepoint rollback.
 
-        The argument is a value that ``save_counters`` returned.
+        The argument is a value that ``capture_savepoint_state`` returned.
         """
 
     def entry_metadata(self) -> bytes:
@@ -167,7 +167,7 @@ class PrimaryStateMachine(StateMachine, Protocol):
     serializable.
     """
 
-    def set_full_members(self, member_ids: frozenset[int]) -> None:
+    def set_disk_full_members(self, member_ids: frozenset[int]) -> None:
         """(on the event loop) Set the members that lack disk space. While there are any, refuse to add data."""
 
     def encode_command(self, command: Any) -> bytes:
@@ -385,10 +385,10 @@ class ReplicaPort(Protocol):
         The query runs on a reader thread and may be retried, so it must have no side effects.
         """
 
-    async def require_space(self, size_bytes: int) -> None:
+    async def require_space_on_voters(self, size_bytes: int) -> None:
         """On the leader, raise StatementError unless every voter has disk space for a database of ``size_bytes``."""
 
-    async def copy_primary(self) -> DatabaseCopy:
+    async def copy_primary_database(self) -> DatabaseCopy:
         """Return a copy of the primary (etcd) database's file, as of one applied log index.
 
         See ``DatabaseExporter.copy`` for the errors.

@@ -17,7 +17,7 @@ from dqlite_py.raft import Entry
 from dqlite_py.replica.assembly import ReplicaComponents
 from dqlite_py.replica.consensus.cluster_time import ClusterTimeReading
 from dqlite_py.replica.contract import DatabaseCopy, Member, ReplicaStatus, SqlConnection
-from dqlite_py.replica.copy.export import ClusterCopy
+from dqlite_py.replica.copy.export import AllDatabasesCopy
 from dqlite_py.replica.core.catalog import Catalog
 from dqlite_py.replica.core.free_space import SpaceReport
 from dqlite_py.replica.stats import ReplicaStats
@@ -244,7 +244,7 @@ class Replica:
         reports = self._components.space_monitor.recent_reports() | {self.member_id: self.space_report()}
         return {each.id: reports[each.id] for each in self.members() if each.id in reports}
 
-    async def require_space(self, size_bytes: int) -> None:
+    async def require_space_on_voters(self, size_bytes: int) -> None:
         """On the leader, raise StatementError unless every voter has disk space for a database of ``size_bytes``."""
         await self._components.space_monitor.refresh_reports()
         cost = disk_cost_of(size_bytes, size_bytes, self._components.settings.limits.multi_part_threshold_bytes)
@@ -309,7 +309,7 @@ class Replica:
             except ReadInterrupted:
                 await asyncio.sleep(0)  # pragma: no cover - concurrent rollback
 
-    async def copy_primary(self) -> DatabaseCopy:
+    async def copy_primary_database(self) -> DatabaseCopy:
         """Return a copy of the primary (etcd) database's file, as of one applied log index.
 
         See ``DatabaseExporter.copy`` for the errors.
@@ -318,7 +318,7 @@ class Replica:
             exporter, databases = self._components.exporter, self._components.databases
             return await exporter.retry_after_repair(lambda: exporter.copy(lambda: databases.primary))
 
-    async def copy_all(self) -> ClusterCopy:
+    async def copy_all(self) -> AllDatabasesCopy:
         """Return copies of all database files, as of one applied log index.
 
         See ``DatabaseExporter.copy_all`` for the errors.
@@ -330,7 +330,7 @@ class Replica:
         """Return the applied log entries after ``index``, up to ``max_bytes`` in total.
 
         The first entry is returned even if it is larger. Only entries that are on the local disk
-        are returned; see ``flush_applied``. Raises Compacted if the log has been trimmed beyond
+        are returned; see ``wait_applied_and_durable``. Raises Compacted if the log has been trimmed beyond
         ``index``.
         """
         end = min(self._applied.index, self._components.raft.stable_commit)
@@ -344,7 +344,7 @@ class Replica:
         """
         self._components.state_changes.archived_index = index
 
-    async def flush_applied(self) -> None:
+    async def wait_applied_and_durable(self) -> None:
         """Wait until every entry that this member knows to be committed is applied and on the local disk.
 
         ``applied_entries_after`` then returns all of them. The wait is needed because a leader

@@ -22,8 +22,8 @@ from dqlite_py.replica.contract import Member
 from dqlite_py.replica.core import catalog as catalogs
 from dqlite_py.replica.core.catalog import Catalog, CatalogHistory, CatalogVersion, StampState
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.replica.storage.database_set import DatabaseSeams, DatabaseSet, require_base_committed
-from dqlite_py.replica.storage.partial_transactions import parts_file_record
+from dqlite_py.replica.storage.database_set import DatabaseSeams, DatabaseSet, require_base_index_committed
+from dqlite_py.replica.storage.partial_transactions import partial_transaction_file_record
 from dqlite_py.seams import Worker
 
 
@@ -71,8 +71,8 @@ async def recover_state(
     servers = sum(not member.is_witness for member in catalog.members)
     for record in catalog.databases:
         hosted = await databases.open_existing(record, has_other_servers=servers > 1)
-        await databases.load_snapshot_parts(hosted, manifest.index)
-        require_base_committed(datadir, record.name, hosted.base_index, commit)
+        await databases.load_partial_transaction(hosted, manifest.index)
+        require_base_index_committed(datadir, record.name, hosted.base_index, commit)
     history = CatalogHistory(CatalogVersion(manifest.index, manifest.conf_state, catalog))
     return RecoveredState(manifest, storage, databases, history, commit)
 
@@ -133,7 +133,7 @@ def _remove_dropped(seams: DatabaseSeams, datadir: DataDir, manifest: LogManifes
     """Delete the files of databases that were dropped before the start of the log."""
     directory = datadir.generation_path(manifest.generation)
     records = catalog.databases
-    kept = {one.file_name for each in records for one in (each, parts_file_record(each))}
+    kept = {one.file_name for each in records for one in (each, partial_transaction_file_record(each))}
     for disk in (seams.disk, seams.file_disk):
         if not disk.exists(directory):  # pragma: no cover - no database yet
             continue

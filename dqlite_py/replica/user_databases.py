@@ -245,7 +245,7 @@ class UserDatabases:
             if len(databases.hosted) > self._env.limits.max_databases:
                 raise TooManyDatabases
             genesis = empty_database_image(page_size, foreign_keys=foreign_keys)
-            return await self._commit(entries.encode_create(name, page_size, genesis, quota_bytes))
+            return await self._commit(entries.encode_create_database(name, page_size, genesis, quota_bytes))
 
     async def _serve_drop(self, payload: bytes, *, if_unwritten: bool = False) -> bytes:
         async with self._catalog_lock:
@@ -263,7 +263,7 @@ class UserDatabases:
                     raise NotLeader  # a repair is replacing the file, and with it the pipeline
                 if if_unwritten and hosted.visible_write_index > hosted.record.creation_index:
                     return bytes(msgpack.packb(self._env.applied.index))
-                return await self._commit(entries.encode_drop(hosted.record.creation_index))
+                return await self._commit(entries.encode_drop_database(hosted.record.creation_index))
             finally:
                 if self._proposed == before:  # pragma: no cover - concurrent drop
                     open_gate()
@@ -454,7 +454,7 @@ class UserDatabases:
             self._env.workers.call_on_loop(partial(self._env.tasks.fail, error))
             return None
 
-    def new_spool(self) -> ResultSpool:
+    def new_result_spool(self) -> ResultSpool:
         """Return a temporary file for a query result that may be large. The caller closes it."""
         path = self._exporter.new_temporary_path()
         return ResultSpool(self._env.disk, path, self._spool_files, self._env.tasks.spawn)

@@ -52,7 +52,7 @@ from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FileWorker
 from dqlite_py.replica.core.read_index import AppliedIndex
-from dqlite_py.replica.network.addresses import AddressLookup, PeerUrlPublisher
+from dqlite_py.replica.network.addresses import PeerAddressDiscovery, PeerUrlPublisher
 from dqlite_py.replica.network.peer_events import PeerEventHandler
 from dqlite_py.replica.network.peer_latency import PeerLatencyMonitor
 from dqlite_py.replica.network.reachability import PeerView, UnreachablePeers
@@ -137,14 +137,14 @@ class WitnessRetention:
             one: index if index and is_recent else max(index, known.get(one, 0)) for one, index in match_indexes.items()
         }
 
-    def record_growth(self, last: int, written_bytes: int) -> bool:
+    def record_size_and_check_trim_due(self, last: int, written_bytes: int) -> bool:
         """Record the log's current size; return whether it has grown enough to try trimming."""
         if self._size_samples and written_bytes - self._size_samples[-1][1] < self._limits.trim_step_bytes:
             return False
         self._size_samples.append((last, written_bytes))
         return True
 
-    def load_from_storage(self, storage: RaftStorage) -> None:
+    def estimate_initial_log_size(self, storage: RaftStorage) -> None:
         """Estimate the log's size at start-up, as samples of (log index, bytes written).
 
         When the log exceeds its size limit, the samples show up to which index it must be trimmed.
@@ -152,7 +152,7 @@ class WitnessRetention:
         start, end, behind_bytes = storage.first_index() - 1, storage.last_index(), 0
         self._size_samples.append((end, 0))
         while end > start:
-            end = min(storage.retained_tail_start(end, end, self._limits.trim_step_bytes), end - 1)
+            end = min(storage.last_index_to_compact(end, end, self._limits.trim_step_bytes), end - 1)
             behind_bytes += self._limits.trim_step_bytes
             self._size_samples.appendleft((end, -behind_bytes))
 
@@ -270,7 +270,7 @@ class Witness:
         catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
         self.history = CatalogHistory(CatalogVersion(manifest.index, manifest.conf_state, catalog))
         self.retention = WitnessRetention(settings.log_limits)
-        self.retention.load_from_storage(storage)
+        self.retention.estimate_initial_log_size(storage)
         self.applied = AppliedIndex(manifest.index)
         self.own_proposals: deque[tuple[int, int, HostedDatabase]] = deque()  # always empty
         self.is_installing = False  # whether a received snapshot is being installed
@@ -329,9 +329,9 @@ class Witness:
         self.calls.register(SPACE_REPORT_CALL, self._serve_space)
         self.peer_view = PeerView(env, raft, self.transport, self._unreachable_peers, identity.versions)
         self.peer_url_publisher = PeerUrlPublisher(env, settings.peer_urls, self.peer_view, self.calls)
-        self._address_lookup = AddressLookup(self.transport, self.calls)
-        self.driver.connect(self.transport, self, self, self, self, self)
-        self._peer_events.connect(self.transport, self.calls, self, self.removed.set)
+        self._address_lookup = PeerAddressDiscovery(self.transport, self.calls)
+        self.driver.set_components(self.transport, self, self, self, self, self)
+        self._peer_events.set_components(self.transport, self.calls, self, self.removed.set)
         self._peer_events.members_changed()
 
     # --- lifecycle --------------------------------------------------------------------------------
@@ -386,14 +386,14 @@ class Witness:
 
     def space_report(self) -> SpaceReport:
         """Measure and return this witness's free disk space. Raises DiskFailed."""
-        owed_bytes = self.storage.unallocated_bytes
+        owed_bytes = self.storage.bytes_to_preallocate
         return SpaceReport.measure(self._env.disk, self._env.directory, owed_bytes, self.applied.index)
 
     async def _serve_space(self, _payload: bytes) -> bytes:
         return self.space_report().encode()
 
     # --- the driver's ports -----------------------------------------------------------------------
-    def check_role(self) -> None:
+    def react_to_role_change(self) -> None:
         """Set ``ready`` once there is a leader, and log each change of leader."""
         leader_id = self.raft.leader_id
         if leader_id and self.is_voter:
@@ -413,7 +413,7 @@ class Witness:
         """Raise AssertionError: a witness never provides a snapshot, so none can be sent."""
         raise AssertionError(message)  # pragma: no cover - defensive
 
-    def accepts(self, message: Message) -> bool:
+    def can_install_snapshot(self, message: Message) -> bool:
         """Return whether the Raft snapshot in ``message`` is one that a witness can install.
 
         A witness stores no databases. Its snapshot has no files, and carries the member list in the
@@ -439,7 +439,7 @@ class Witness:
                     if entry.index <= self.applied.index:  # pragma: no cover - concurrent snapshot
                         continue  # a snapshot that was installed meanwhile covers it
                     if entry.kind is not EntryKind.NORMAL:
-                        await self.driver.make_commit_durable(entry.index)
+                        await self.driver.persist_commit_index_retrying(entry.index)
                         self._change_members(entry)
                     self.applied.advance(entry.index)
             for response in message.responses:
@@ -490,7 +490,7 @@ class Witness:
         """
         while True:
             await asyncio.sleep(_POLL_S)
-            grown = self.retention.record_growth(self.applied.index, self.storage.bytes_written)
+            grown = self.retention.record_size_and_check_trim_due(self.applied.index, self.storage.bytes_written)
             is_short = self._log_preallocator.lacks_space or self.driver.is_log_full
             is_due = grown or is_short or not (self.covers_servers and self._reported_covers)
             if self._peers_changed_recently() or is_due:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from dqlite_py.api import metrics_binding
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.gateway import JsonGateway
 from dqlite_py.api.health_pages import HealthPages
 from dqlite_py.api.http_auth import HttpAuthenticator
@@ -49,7 +49,7 @@ class LazySqlHttpHandler(PathHandler):
     def __init__(
         self,
         routes: Mapping[str, Route],
-        dispatcher: CallDispatcher,
+        dispatcher: CallInstrumentation,
         authenticator: HttpAuthenticator,
         max_bytes: int,
         scratch_directory: str = EXPORT_DIRECTORY,
@@ -111,7 +111,7 @@ class ServerPorts:
         self._config = config
         self._tls = security.client_context
         metrics, self._routes = MetricsRegistry(), services.guarded_routes()
-        self._dispatcher = CallDispatcher(self._routes.values(), _call_failed, config.observability)
+        self._dispatcher = CallInstrumentation(self._routes.values(), _call_failed, config.observability)
         ca_bundle = bytes if security.client_ca is None else security.client_ca.pem
         pages = HealthPages(replica, machine, metrics.render_exposition, ca_bundle)
         status_sources = StatusDependencies(

@@ -84,7 +84,7 @@ async def reset_if_safe(
     changed, or a storage error such as CorruptFile.
     """
     with preserve_log_mtime(datadir.raft_path) as written_s:
-        survivor = resets.inspect_survivor(datadir, disk)
+        survivor = resets.read_surviving_member_state(datadir, disk)
     if all(member.is_learner for member in survivor.other_members):
         raise StartRefused(
             reason=f"{survivor.identity.name} is the only voter of its cluster already; start it as usual"

@@ -23,7 +23,7 @@ from dqlite_py.peers.frames import FrameKind, decode_frame_body, encode_frame, r
 from dqlite_py.peers.handshake import INCARNATION_BYTES, ConnectionEpoch, Handshaker, describe_peer_error
 from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.replica.consensus import log_extent
-from dqlite_py.replica.consensus.log_extent import LogExtent
+from dqlite_py.replica.consensus.log_extent import LogIndexRange
 from dqlite_py.replica.contract import Member
 from dqlite_py.seams import Network, Stream
 from dqlite_py.system.network import split_scheme
@@ -54,7 +54,7 @@ class MemberProbeResult:
     url: str
     state: ProbeOutcome
     error: str = ""  # why the connection or the handshake failed
-    log_extent: LogExtent | None = None  # None unless the member runs and reports its log
+    log_extent: LogIndexRange | None = None  # None unless the member runs and reports its log
 
     @property
     def label(self) -> str:
@@ -125,7 +125,7 @@ class MemberProber:
             return MemberProbeResult(member, url, ProbeOutcome.UNIDENTIFIED, describe_peer_error(error))
 
 
-async def _request_extent(stream: Stream) -> LogExtent | None:
+async def _request_extent(stream: Stream) -> LogIndexRange | None:
     """Ask a peer for the index and term at which its Raft log starts and ends.
 
     Returns None if the peer's release does not support the request.
@@ -189,7 +189,7 @@ def reset_refusal_reason(survivor: SurvivingMember, probes: Sequence[MemberProbe
     return _better_survivor(survivor, servers) or _unknown_logs(running)
 
 
-def _can_catch_up(server: LogExtent, witness: LogExtent) -> bool:
+def _can_catch_up(server: LogIndexRange, witness: LogIndexRange) -> bool:
     """Return whether a server can catch up from the Raft log of a witness.
 
     A witness is a voter that stores the log but no databases. Catching up is impossible in two
@@ -212,7 +212,7 @@ def _handshakes_fail(probes: Sequence[MemberProbeResult]) -> str:
     )
 
 
-def _only_witness_has_more(survivor: SurvivingMember, witness: MemberProbeResult, log: LogExtent) -> str:
+def _only_witness_has_more(survivor: SurvivingMember, witness: MemberProbeResult, log: LogIndexRange) -> str:
     return (
         f"the witness {witness.label} has the log up to index {log.last_index}, but cannot bring "
         f"this server up to date, whose log ends at {survivor.last_index}. If a server that is "

@@ -12,7 +12,7 @@ from dqlite_py.config import ServerConfig
 from dqlite_py.errors import InvalidSetting
 
 
-def resolve_backup(config: ServerConfig, path: str) -> RestoreSource:
+def build_restore_source(config: ServerConfig, path: str) -> RestoreSource:
     """Return the source of a restore: the backup at ``path``, the point in time to restore, and any
     decryption keys.
 

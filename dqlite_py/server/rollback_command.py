@@ -13,7 +13,7 @@ from hashlib import sha256
 
 from dqlite_py.backup import rollback
 from dqlite_py.backup.restore import RevisionBump, StagedDatabases
-from dqlite_py.backup.rollback import RollbackRecord
+from dqlite_py.backup.rollback import InPlaceRestoreRecord
 from dqlite_py.backup.snapshot_file import SnapshotManifest
 from dqlite_py.cluster import ids
 from dqlite_py.cluster import reset as resets
@@ -28,7 +28,7 @@ from dqlite_py.seams import Disk
 from dqlite_py.server.log_mtime import preserve_log_mtime
 from dqlite_py.server.reset_command import format_utc, probe_other_members
 from dqlite_py.server.reset_safety import member_label, rollback_refusal_reason
-from dqlite_py.server.restore_source import resolve_backup
+from dqlite_py.server.restore_source import build_restore_source
 from dqlite_py.server.tls import ServerTls
 from dqlite_py.system import audit
 
@@ -47,7 +47,7 @@ async def roll_back_to_backup(
     error, such as StartRefused, the member is unchanged.
     """
     assert datadir.identity is not None
-    backup = resolve_backup(config, config.reset.restore_path)
+    backup = build_restore_source(config, config.reset.restore_path)
     members = _members(datadir, disk)
     others = [member for member in members if member.id != datadir.identity.member_id]
 
@@ -59,20 +59,20 @@ async def roll_back_to_backup(
     await require_others_stopped()
     revisions = RevisionBump(config.join.bump_revision, config.join.mark_compacted)
     state = _initial_state(config, datadir, members, token)
-    previous = rollback.load_record(datadir)
-    with rollback.rollback_workspace(datadir, disk) as scratch:
+    previous = rollback.load_restore_record(datadir)
+    with rollback.in_place_restore_workspace(datadir, disk) as scratch:
         with backup.open_snapshot(scratch) as archive:
             request = _fingerprint(archive.manifest, revisions)
             if previous is not None and previous.request_fingerprint == request:
                 return ["This rollback is already complete.", *previous.report_lines]
-            staged = rollback.prepare_rollback(datadir, disk, archive, state, revisions)
+            staged = rollback.prepare_in_place_restore(datadir, disk, archive, state, revisions)
         await require_others_stopped()  # unpacking takes long enough for a restart
         saved_name, cluster_id = _unused_name(datadir, disk), state.identity.cluster_id
         report = [
             *_describe_data(backup.path, archive.manifest, staged),
             *_describe_cluster(datadir, cluster_id, others, saved_name),
         ]
-        rollback.commit_rollback(datadir, RollbackRecord(cluster_id, saved_name, request, report))
+        rollback.record_restore_decision(datadir, InPlaceRestoreRecord(cluster_id, saved_name, request, report))
     audit.log_event("cluster.restore", cluster=f"{cluster_id:x}")
     return report
 

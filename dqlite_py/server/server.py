@@ -25,7 +25,7 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.server.log_mtime import preserve_log_mtime
 from dqlite_py.server.ports import ServerPorts
 from dqlite_py.server.services import ServerServices
-from dqlite_py.server.startup import ClusterMembership, open_or_join_cluster
+from dqlite_py.server.startup import MemberStartupResult, open_or_join_cluster
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.disk import SyncTimingDisk
@@ -110,7 +110,7 @@ async def _build_and_run(
 
 
 def _serve_enrollment(
-    config: ServerConfig, membership: ClusterMembership, replica: Replica, machine: EtcdStateMachine
+    config: ServerConfig, membership: MemberStartupResult, replica: Replica, machine: EtcdStateMachine
 ) -> None:
     def authenticates_certificates() -> bool:
         return config.security.client.client_cert_auth and not machine.auth.is_auth_disabled
@@ -136,7 +136,7 @@ def _replica_limits(config: ServerConfig, direct_readers: int) -> ReplicaLimits:
     )
 
 
-def _replica_settings(config: ServerConfig, membership: ClusterMembership, limits: ReplicaLimits) -> ReplicaSettings:
+def _replica_settings(config: ServerConfig, membership: MemberStartupResult, limits: ReplicaLimits) -> ReplicaSettings:
     peer_urls = config.member.advertise_peer_urls
     return ReplicaSettings(
         secret=membership.token.key,
@@ -160,7 +160,7 @@ class Server:
     """A fully constructed server. Call ``run`` once."""
 
     config: ServerConfig
-    membership: ClusterMembership
+    membership: MemberStartupResult
     replica: Replica
     services: ServerServices
     ports: ServerPorts
@@ -211,7 +211,7 @@ class Server:
         try:
             await asyncio.wait([stopping, removed, opened], return_when=asyncio.FIRST_COMPLETED)
             if opened.done():
-                await self.services.check_before_serving()
+                await self.services.run_initial_corruption_check()
                 await self.ports.open_for_clients(tasks)
                 self.host.on_serving(self)
                 waiting.append(tasks.create_task(self._publish()))

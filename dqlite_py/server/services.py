@@ -48,11 +48,11 @@ from dqlite_py.lease.service import LeaseService, LeaseStore
 from dqlite_py.replica.assembly import ReplicaSeams
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.replica import Replica
-from dqlite_py.server.startup import ClusterMembership
+from dqlite_py.server.startup import MemberStartupResult
 from dqlite_py.sql.keyspace import KeyspaceTables
-from dqlite_py.sql.limits import SqlLimits
+from dqlite_py.sql.limits import SqlTimeLimits
 from dqlite_py.sql.service import SqlService
-from dqlite_py.status.site import lazy_overview
+from dqlite_py.status.site import make_lazy_overview_collector
 from dqlite_py.system.tls.expiry import ExpiryMonitor
 from dqlite_py.version import CLUSTER_VERSION, PRODUCT_VERSION
 from dqlite_py.watch.history import HistoryReader
@@ -73,7 +73,7 @@ class ServerServices:
     def __init__(
         self,
         config: ServerConfig,
-        membership: ClusterMembership,
+        membership: MemberStartupResult,
         replica: Replica,
         machine: EtcdStateMachine,
         world: ReplicaSeams,
@@ -204,7 +204,7 @@ class ServerServices:
             await self._machine.auth.wait_for_change()
             await self.watch_hub.reauthorize_watchers()
 
-    def _serve_members(self, membership: ClusterMembership) -> None:
+    def _serve_members(self, membership: MemberStartupResult) -> None:
         """Build the services that manage cluster membership.
 
         They serve etcd's Cluster API, join requests, and other requests from servers that are not
@@ -234,19 +234,19 @@ class ServerServices:
             new_id=self._world.random.randbytes,
             request_timeout_s=self._limits.request_timeout_s,
             keyspace=KeyspaceTables(self._replica, self._machine),
-            limits=SqlLimits(limits.sql_statement_timeout_s, limits.sql_query_timeout_s, limits.sql_idle_timeout_s),
+            limits=SqlTimeLimits(limits.sql_statement_timeout_s, limits.sql_query_timeout_s, limits.sql_idle_timeout_s),
         )
         self.feeds = service.feeds
         self._routes += sql.routes(service, self.gate.run_as_caller)
         # The same routes, for the program that embeds this member.
-        self.make_embedded_sql_routes = partial(sql.embedded_routes, service, self.auth_service.audit)
+        self.make_embedded_sql_routes = partial(sql.routes_for_embedded_node, service, self.auth_service.audit)
 
     def _serve_admin(self, dates: ExpiryMonitor) -> None:
         """Build the Admin service and, if configured, scheduled snapshots and log archiving."""
         own, clock = self._config.member, self._world.clock
         saver = SnapshotSaver(self._replica, PRODUCT_VERSION)
         self._routes += admin.AdminHandlers(
-            self._replica, own.name, saver, self.backups, dates.validities, lazy_overview(self._replica)
+            self._replica, own.name, saver, self.backups, dates.validities, make_lazy_overview_collector(self._replica)
         ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.archive_interval_s:
@@ -264,7 +264,7 @@ class ServerServices:
         if self._backup is not None:
             await self._backup.flush(timeout_s)
 
-    async def check_before_serving(self) -> None:
+    async def run_initial_corruption_check(self) -> None:
         """Compare this member's data with the other members', if the initial check is enabled.
 
         Raises StartRefused if the data differs, because the server cannot know which copy is

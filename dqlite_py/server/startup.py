@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterMembership:
+class MemberStartupResult:
     """The result of startup: a member's open data directory, with the cluster token and the TLS
     settings.
     """
@@ -50,7 +50,7 @@ async def open_or_join_cluster(
     disk: Disk,
     on_tls_failure: Callable[[str], None] | None = None,
     stop: asyncio.Event | None = None,
-) -> ClusterMembership:
+) -> MemberStartupResult:
     """Open the data directory. If it does not belong to a cluster yet, create or join one.
 
     Existing data takes precedence over flags. Nothing is written before the ports are known to be
@@ -74,10 +74,10 @@ async def open_or_join_cluster(
     datadir = DataDir.open(disk, config.member.data_dir)
     try:
         require_datadir_kind(datadir, witness=config.join.witness)
-        rollback.finish_rollback(datadir, disk)
-        restore.install_staged(datadir, disk)  # in case a crash interrupted a restore
+        rollback.finish_in_place_restore(datadir, disk)
+        restore.install_staged_databases(datadir, disk)  # in case a crash interrupted a restore
         mode = choose_start_mode(datadir.identity is not None, config.join)
-        unused = [f"--{name}" for name in config.restore.given_settings if mode is StartMode.RESUME]
+        unused = [f"--{name}" for name in config.restore.given_flag_names if mode is StartMode.RESUME]
         for flag in (*ignored_settings(mode, config.join), *unused):
             log.info(_ignored_flag_message(flag), extra={"flag": flag})
         security = load_server_tls(config, datadir, disk, on_tls_failure)
@@ -88,7 +88,7 @@ async def open_or_join_cluster(
         else:
             state = await _first_start(config, datadir, disk, security, mode, stop)
             token, origin = state.token, state.origin
-        return ClusterMembership(datadir, token, mode, security, origin, resets.former_cluster_ids(datadir))
+        return MemberStartupResult(datadir, token, mode, security, origin, resets.former_cluster_ids(datadir))
     except BaseException as error:
         # Another process may have created or joined a cluster here since ``is_new`` was set.
         is_empty = is_new and datadir.identity is None and not initial_state.has_bootstrap_files(datadir)
@@ -128,7 +128,7 @@ async def _resume(config: ServerConfig, datadir: DataDir, disk: Disk, token: Clu
     ``--force-new-cluster`` if that flag is given.
     """
     initial_state.remove_bootstrap_files(datadir)
-    rollback.delete_record(datadir)
+    rollback.delete_restore_record(datadir)
     resets.finish_interrupted_reset(datadir, disk)
     if config.reset.reset_and_serve:
         await _force_new_cluster(config, datadir, disk, token, security)
@@ -156,8 +156,8 @@ async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
     datadir = DataDir.open(disk, directory)
     try:
         require_datadir_kind(datadir, witness=False)
-        rollback.finish_rollback(datadir, disk)
-        restore.install_staged(datadir, disk)
+        rollback.finish_in_place_restore(datadir, disk)
+        restore.install_staged_databases(datadir, disk)
         was_interrupted = resets.finish_interrupted_reset(datadir, disk)
         if config.reset.restore_path:
             token, security = _stored_token(datadir), load_server_tls(config, datadir, disk)
@@ -218,13 +218,13 @@ async def _first_start(
     )
     state = await _cancel_on_stop(stop, first.obtain_initial_state(mode))
     if staged is not None and state.manifest.index:
-        state = restore.with_staged_databases(state, staged)
+        state = restore.initial_state_with_databases(state, staged)
     elif staged is not None:
         log.warning("snapshot not used: the cluster is there and lets this server back in")
         disk.rmtree(staged.directory)
     store_datadir_kind(datadir, witness=config.join.witness)
     initial_state.store_initial_state(datadir, disk, state)
-    restore.install_staged(datadir, disk)
+    restore.install_staged_databases(datadir, disk)
     if staged is not None and state.manifest.index:
         audit.log_event("cluster.restore", cluster=f"{state.identity.cluster_id:x}")
     _log_first_start(state)
@@ -239,9 +239,9 @@ async def _stage_snapshot(config: ServerConfig, datadir: DataDir, disk: Disk) ->
     join = config.join
     if not join.restore:
         return None
-    from dqlite_py.server.restore_source import resolve_backup
+    from dqlite_py.server.restore_source import build_restore_source
 
-    backup = resolve_backup(config, join.restore)
+    backup = build_restore_source(config, join.restore)
     revisions = RevisionBump(join.bump_revision, join.mark_compacted)
     staged = await run_in_backup_thread(partial(restore.stage_backup, datadir, disk, backup, revisions))
     fields = {"path": join.restore, "timeline": f"{staged.saved_cluster_id:x}"}

@@ -21,7 +21,7 @@ from dqlite_py.system.network import NetworkTls
 from dqlite_py.system.tls import expiry
 from dqlite_py.system.tls.authority import find_ca_bundle
 from dqlite_py.system.tls.contexts import (
-    HandshakeMonitor,
+    HandshakeLimiter,
     ReloadingTlsContext,
     SubjectAllowlist,
     TlsFiles,
@@ -29,7 +29,7 @@ from dqlite_py.system.tls.contexts import (
     client_context,
     server_context,
 )
-from dqlite_py.system.tls.pem import file_stamps
+from dqlite_py.system.tls.pem import stat_fingerprints
 
 if TYPE_CHECKING:
     from dqlite_py.auth.jwt_tokens import SigningKeys
@@ -60,7 +60,7 @@ class ClientCaBundle:
         If a file cannot be read, for example during a renewal, the previously loaded bundle is
         returned.
         """
-        current = file_stamps(self._files.paths())
+        current = stat_fingerprints(self._files.paths())
         if current != self._seen:
             try:
                 self._bundle = find_ca_bundle(self._files)
@@ -110,14 +110,14 @@ def load_server_tls(
         log.warning("settings without effect", extra={"reason": line})
     policy = _policy(settings)
     refusals = {
-        port: HandshakeMonitor(port, partial(on_tls_failure, port) if on_tls_failure else None)
+        port: HandshakeLimiter(port, partial(on_tls_failure, port) if on_tls_failure else None)
         for port in TLS_PORT_NAMES
     }
     sides = {"client": settings.client, "peer": settings.peer}
     pairs = _self_signed_factories(config, datadir)
     files = {port: _files(side, pairs.get(port)) for port, side in sides.items() if side.enabled}
     clients, authority, peers = None, None, None
-    enrollment = EnrollmentService.for_ca_files(*(tls_files.ca_bundle for tls_files in files.values()))
+    enrollment = EnrollmentService.create_if_ca_is_managed(*(tls_files.ca_bundle for tls_files in files.values()))
     if "client" in files:
         clients = _client_port_context(settings.client, files["client"], policy, refusals["client"], enrollment)
         authority = ClientCaBundle(files["client"])
@@ -158,7 +158,7 @@ def _periodic_work(
     if enrollment is None:
         return work
     enrollment.refresh_callbacks = work
-    return [*work, enrollment.end_audit_window]
+    return [*work, enrollment.reset_audit_rate_limit_if_due]
 
 
 def _watched_files(port: str, side: TlsConfig, files: TlsFiles) -> list[expiry.WatchedTlsFile]:
@@ -178,7 +178,7 @@ def _client_port_context(
     side: TlsConfig,
     files: TlsFiles,
     policy: TlsPolicy,
-    refusals: HandshakeMonitor,
+    refusals: HandshakeLimiter,
     enrollment: EnrollmentService | None,
 ) -> ssl.SSLContext:
     return server_context(
@@ -196,7 +196,7 @@ def _peer_contexts(
     side: TlsConfig,
     files: TlsFiles,
     policy: TlsPolicy,
-    refusals: HandshakeMonitor,
+    refusals: HandshakeLimiter,
     enrollment: EnrollmentService | None,
 ) -> NetworkTls:
     listening = server_context(

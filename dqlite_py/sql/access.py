@@ -14,7 +14,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from dqlite_py.auth.cache import AuthCache
-from dqlite_py.auth.grants import RevocableGrant
+from dqlite_py.auth.grants import PermissionRevocationMonitor
 from dqlite_py.auth.refusals import PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
 from dqlite_py.pb import sql_pb2 as pb
@@ -64,15 +64,15 @@ def require_query_permission(state: AuthState, caller: Caller | None, request: p
         require_read_permission(state, caller, request.database)
 
 
-def create_write_grant(
+def monitor_write_permission(
     auth_cache: AuthCache, caller: Caller | None, database: str, on_revoked: Callable[[], None]
-) -> RevocableGrant:
+) -> PermissionRevocationMonitor:
     """Monitor a user's permissions during a write, and call ``on_revoked`` if one is revoked.
 
     The write permission on the database is always monitored. The read permission is monitored too
     if the user has it now. The write must have been authorized just before this call.
 
-    Return a ``RevocableGrant``, which must be closed to end the monitoring.
+    Return a ``PermissionRevocationMonitor``, which must be closed to end the monitoring.
     """
     reads = may_read(auth_cache.state, caller, database)
 
@@ -81,7 +81,7 @@ def create_write_grant(
         if reads:
             require_read_permission(state, current, database)
 
-    return RevocableGrant(auth_cache, caller, require, on_revoked)
+    return PermissionRevocationMonitor(auth_cache, caller, require, on_revoked)
 
 
 def unpack_caller(packed: Any) -> Caller | None:

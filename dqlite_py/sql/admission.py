@@ -38,7 +38,7 @@ def tenant_of(caller: Caller | None, database: str) -> Tenant:
     return Tenant(caller.name if caller else "", database)
 
 
-def mark_sql_connection(caller: Caller | None, database: str) -> None:
+def mark_connection_as_sql_client(caller: Caller | None, database: str) -> None:
     """Mark the current client connection as one that sends SQL, so that the server gives etcd
     clients priority over it.
     """
@@ -174,14 +174,14 @@ class SqlAdmission:
         """
         return AdmissionTicket(self.feed_quota, tenant_of(caller, database), 1)
 
-    def memory_for_write(self, tenant: Tenant) -> ResultMemory:
+    def write_result_memory_counter(self, tenant: Tenant) -> ResultMemory:
         """Return a counter that charges the result of one write to the memory quota.
 
         The caller must close it.
         """
         return ResultMemory(self.write_result_quota, self._lock, tenant)
 
-    def memory_for_rows(self, tenant: Tenant) -> ResultMemory:
+    def query_rows_memory_counter(self, tenant: Tenant) -> ResultMemory:
         """Return a counter that charges the buffered rows of one query to the memory quota.
 
         The caller must close it.

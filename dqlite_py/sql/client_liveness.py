@@ -27,7 +27,7 @@ _MEMBER_BYTES: Final = 8
 class ClientLiveness:
     """A registry of the transactions whose clients are connected to this member.
 
-    The leader queries the registries of the other members through ``find_disconnected``.
+    The leader queries the registries of the other members through ``ask_member_for_lost_clients``.
     """
 
     def __init__(self, replica: ReplicaPort, new_id: Callable[[int], bytes]) -> None:
@@ -65,7 +65,7 @@ class ClientLiveness:
         member_id = int.from_bytes(transaction_id[_RANDOM_BYTES:], "big")
         return 0 if member_id == self._replica.member_id else member_id
 
-    async def find_disconnected(self, member_id: int, transaction_ids: Sequence[bytes]) -> list[bytes]:
+    async def ask_member_for_lost_clients(self, member_id: int, transaction_ids: Sequence[bytes]) -> list[bytes]:
         """Ask another member which of these transactions have lost their clients, and return their
         IDs.
 

@@ -21,7 +21,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import values
-from dqlite_py.sql.machine import request_error
+from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sqlite.user.connection_state import BOOLEAN_PRAGMAS
 from dqlite_py.sqlite.user.statements import SQLITE_ERROR, StatementRunner
 
@@ -79,10 +79,10 @@ class LegacyLeaderGuard:
 
         ``ignored`` describes the setting, such as a pragma, for the error message.
         """
-        return request_error(SQLITE_ERROR, _IGNORED_MESSAGE.format(self._name, ignored))
+        return whole_request_error(SQLITE_ERROR, _IGNORED_MESSAGE.format(self._name, ignored))
 
 
-async def call_with_connection_state(
+async def call_leader_with_connection_state(
     replica: Replica,
     method: str,
     payload: bytes,

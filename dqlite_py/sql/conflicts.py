@@ -12,7 +12,7 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.user.table_access import NO_TABLES, TableSet, tables_overlap
 
 
-def tables_read(read: pb.Read) -> TableSet:
+def decode_tables_read(read: pb.Read) -> TableSet:
     """Return the names of the tables that a client reports having read.
 
     An empty report yields None, which stands for all tables.
@@ -47,7 +47,7 @@ class TableWriteHistory:
         ``pending`` holds the tables that earlier requests of the current batch have written.
         """
         for read in reads:
-            names, read_index = tables_read(read), read.version // 2
+            names, read_index = decode_tables_read(read), read.version // 2
             if tables_overlap(names, pending) or self._all_tables_index > read_index:
                 return False
             if names is None:

@@ -6,7 +6,7 @@ a client can resume on any member from the last position that it received. Nothi
 client: the next chunk is read only after the previous one was sent.
 
 A member that lags behind could wrongly reject a position, or wrongly report that nothing has
-changed. So it catches up with the leader (``FeedReader.catch_up``) before a feed's first read and
+changed. So it catches up with the leader (``FeedReader.wait_linearizable``) before a feed's first read and
 before each heartbeat.
 """
 
@@ -29,7 +29,7 @@ from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.user_databases import UserDatabases
 from dqlite_py.sql.access import require_read_permission
-from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission, mark_sql_connection
+from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.machine import SqlMachine
 from dqlite_py.sqlite.user import change_log
 from dqlite_py.sqlite.user.change_log import ChangeChunk
@@ -152,7 +152,7 @@ class FeedReader:
         if self._ticket is not None:
             self._ticket.close()
 
-    async def catch_up(self) -> None:
+    async def wait_linearizable(self) -> None:
         """Return once this member has applied everything that was acknowledged before the call.
 
         Raises NoLeader, RequestTimeout or TooManyRequests if it cannot confirm that.
@@ -176,9 +176,9 @@ class FeedReader:
         """
         feeds, name = self._feeds, self._database
         if not self._has_caught_up:
-            await self.catch_up()
+            await self.wait_linearizable()
         if self._ticket is None:
-            mark_sql_connection(caller, name)
+            mark_connection_as_sql_client(caller, name)
             self._ticket = feeds.admission.admit_feed(caller, name)
         tenant = self._ticket.tenant
         while True:
@@ -208,7 +208,7 @@ class FeedReader:
         """Wait up to ``timeout_s`` for a change, and return whether there may be more to read."""
         if not self._may_have_changes():
             machine = _machine(self._feeds.replica.databases, self._database)
-            await asyncio.wait([machine.next_change()], timeout=timeout_s)
+            await asyncio.wait([machine.next_apply_future()], timeout=timeout_s)
         return self._may_have_changes()
 
     def _may_have_changes(self) -> bool:
@@ -225,7 +225,7 @@ class FeedReader:
         self._seen_index = databases.last_write_index(self._database)
 
         def query(session: SqlConnection) -> tuple[tuple[int, int] | None, list[FeedEvent], _FeedPosition | None]:
-            ends = change_log.position_range(session)
+            ends = change_log.retained_position_range(session)
             if ends is None or place is None or not ends[0] - 1 <= place.number < ends[1]:
                 return ends, [], place
             # Decode here, on the reader thread, to keep the event loop free.

@@ -44,7 +44,7 @@ class ResponseEvicted(KeyForgotten):
     """A request has run under the idempotency key, but its response is no longer stored."""
 
 
-def record_owner(state: AuthState, caller: Caller | None) -> str:
+def owner_name_for_records(state: AuthState, caller: Caller | None) -> str:
     """Return the user name that owns a caller's idempotency records; empty if auth is off."""
     return caller.name if state.enabled and caller is not None else ""
 
@@ -69,7 +69,7 @@ def find_record(
     if not colon or not version.isdecimal() or len(version) > MAX_VERSION_DIGITS:
         raise InvalidKey
     sequenced = _SEQUENCED.fullmatch(key) is not None
-    if not sequenced and idempotency_table.is_sequenced(key):
+    if not sequenced and idempotency_table.key_has_sequence_number(key):
         raise InvalidKey
     rows = _lookup(session, key, sequenced=sequenced)
     if rows is None:
@@ -89,7 +89,7 @@ def find_record(
         if stored != expected_fingerprint:
             raise InvalidKey
         return entry, response
-    if int(version) // 2 < _load_table(session).min_valid_index_for(sequenced, user):
+    if int(version) // 2 < _load_table(session).eviction_horizon_index(sequenced, user):
         raise KeyForgotten
     return None
 
@@ -154,7 +154,7 @@ def prepare_table_for_copy(session: SqliteConnection) -> None:
         _load_table(session).schedule_cleanup()
 
 
-def stored_bytes(session: SqliteConnection) -> int:
+def idempotency_table_bytes(session: SqliteConnection) -> int:
     """Return the bytes that the idempotency table occupies in the database file.
 
     They do not count against the database's quota.

@@ -66,7 +66,7 @@ _PAGES: Final = """SELECT sum(pageno) FROM dbstat WHERE aggregate = TRUE
     AND name IN ('_dqlite_requests', '_dqlite_requests_by_entry')"""
 
 
-def is_sequenced(key: str) -> bool:
+def key_has_sequence_number(key: str) -> bool:
     """Return whether an idempotency key has the form with a client ID and a sequence number."""
     return _SEQUENCED.match(key) is not None
 
@@ -117,7 +117,7 @@ class IdempotencyRecord(NamedTuple):
         """
         if not self.fingerprint_bytes and len(self.key) <= _MAX_COMMIT_KEY_CHARACTERS:
             return {}
-        sequenced = is_sequenced(self.key)
+        sequenced = key_has_sequence_number(self.key)
         # The index has a second copy of the key.
         size_bytes = 2 * len(self.key.encode()) + len(self.owner.encode()) + _RECORD_OVERHEAD_BYTES
         records = EvictionPoolId("records", sequenced, self.owner)
@@ -221,7 +221,7 @@ class IdempotencyTable:
         packed = msgpack.packb(
             (self.min_valid_index, self.size_bytes, self.freed_pages, self.next_expiry_index, pools, self.page_bytes)
         )
-        values = self.min_valid_index_for(None, ""), packed
+        values = self.eviction_horizon_index(None, ""), packed
         self.session.execute(
             "INSERT INTO _dqlite_requests VALUES('state', 1 << 62, ?1, ?2, '') "
             "ON CONFLICT DO UPDATE SET sha256 = ?1, response = ?2, owner = ''",
@@ -233,7 +233,7 @@ class IdempotencyTable:
         replace = "REPLACE INTO _dqlite_requests VALUES('floor', ?, x'', x'', '')"
         self.session.execute(replace, (self.min_valid_index,))
 
-    def min_valid_index_for(self, sequenced: bool | None, user: str) -> int:
+    def eviction_horizon_index(self, sequenced: bool | None, user: str) -> int:
         """Return the log index below which idempotency records may already have expired or been
         evicted.
 
@@ -257,7 +257,7 @@ class IdempotencyTable:
         If a size limit is exceeded, about as many bytes are evicted as the new record adds.
         """
         pages_before = self._used_pages()
-        if is_sequenced(key):
+        if key_has_sequence_number(key):
             newest = _RECORDS + "AND key > ? AND key < ? ORDER BY key DESC LIMIT 1"
             for row in self.session.execute(newest, client_key_range(key)).fetchall():
                 self._delete(IdempotencyRecord(*row))

@@ -96,7 +96,7 @@ class InlineQueryRunner:
         self._used_s = self._accounted_at_s = 0.0  # recent loop time used by try_run_now
         self._pack: Callable[[Any], bytes] = msgpack.Packer().pack
 
-    def record_short_run(self, request: pb.QueryRequest) -> None:
+    def record_query_as_fast(self, request: pb.QueryRequest) -> None:
         """Record that a query has finished quickly on a reader thread.
 
         After enough such runs it may run on the event loop.
@@ -305,6 +305,6 @@ def _encoded_header(columns: tuple[tuple[str, str | None, *tuple[None, ...]], ..
     The result is cached, because serializing it takes longer than looking up a row.
     """
     described = [(name, declared or "") for name, declared, *_ in columns]
-    response = pb.QueryResponse(columns=values.encode_columns(described), tables=values.encode_tables(reads))
+    response = pb.QueryResponse(columns=values.encode_columns(described), tables=values.encode_tables_read(reads))
     encoded: bytes = response.SerializeToString()
     return encoded

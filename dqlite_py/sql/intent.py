@@ -9,7 +9,7 @@ from typing import Final
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql import idempotency
 from dqlite_py.sqlite.user import change_log
-from dqlite_py.sqlite.user.authorizer import schema_token
+from dqlite_py.sqlite.user.authorizer import schema_hash
 from dqlite_py.sqlite.user.statements import StatementRunner
 from dqlite_py.sqltext import SPACES_AND_COMMENTS, statement_pattern
 
@@ -74,7 +74,7 @@ class SqlWriteIntent:
         """
         self._has_added |= self._may_add
         if self.has_quota and self._statements is None:
-            self._stored_bytes = idempotency.stored_bytes(session)
+            self._stored_bytes = idempotency.idempotency_table_bytes(session)
         self._statements = statements
         deletes = not self._has_added and _DELETES.match(sql) is not None
         if deletes or self.has_quota:
@@ -89,7 +89,7 @@ class SqlWriteIntent:
         self._may_add &= writes
 
     def _read_schema(self, session: SqlConnection) -> None:
-        token = schema_token(session)
+        token = schema_hash(session)
         if token != self._schema:
             ((has_trigger,),) = session.execute(_HAS_DELETE_TRIGGER)
             ((kept_bytes,),) = session.execute(change_log.RETENTION_QUERY)

@@ -18,7 +18,7 @@ from dqlite_py.errors import Compacted, FutureRevision, ReadInterrupted
 from dqlite_py.kv import indexes, leases, store
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.kv.committed_reader import CommittedReader
-from dqlite_py.kv.indexes import ExpressionIndex, compile_index_expression, stored_value_sql
+from dqlite_py.kv.indexes import ExpressionIndex, compile_index_expression, sql_to_normalize_indexed_value
 from dqlite_py.kv.machine import EtcdStateMachine
 from dqlite_py.kv.store import MAIN_REVISION_SHIFT, TOMBSTONE_BIT, RevisionView
 from dqlite_py.loop.tenants import Tenant, charged_to
@@ -76,7 +76,7 @@ class KeyspaceTables:
             return True
 
         def run(view: RevisionView) -> tuple[T, int]:
-            allowed = None if state.is_root(caller) else may_read
+            allowed = None if state.is_root_or_auth_disabled(caller) else may_read
             present = indexes.load_indexes(view.session)
             members = list(_member_rows(self._replica))  # the same for every scan of the query
             tables: dict[str, VirtualTableSource] = {
@@ -156,7 +156,9 @@ class _KeysTable:
                 fields.append("entry.value")
             else:
                 needed = index in wanted.columns
-                fields.append(stored_value_sql(compile_index_expression(expression, "row")) if needed else "NULL")
+                fields.append(
+                    sql_to_normalize_indexed_value(compile_index_expression(expression, "row")) if needed else "NULL"
+                )
         listed = ", ".join(fields)
         if wanted.index_name:
             # The index stores text as bytes, so a comparison with a blob is left to SQLite.
@@ -185,7 +187,7 @@ class _KeysAtTable(_KeysTable):
             raise FutureRevision
         if revision < self._view.compact_revision:
             raise Compacted
-        return self._scan(wanted, store.row_id_bound(revision))
+        return self._scan(wanted, store.first_row_id_after_revision(revision))
 
 
 class _HistoryTable(_KeysTable):

@@ -18,7 +18,7 @@ from dqlite_py.system.time_slices import wait_for_slice
 
 
 @dataclass(frozen=True, slots=True)
-class SqlLimits:
+class SqlTimeLimits:
     """The time limits for users' statements, in seconds. A client may request lower limits."""
 
     write_cpu_s: float = 300.0
@@ -110,7 +110,7 @@ class CpuDeadline:
         """(on the watchdog thread) Return the number of page faults of the thread that runs the statements."""
         return page_faults(self._thread[1])
 
-    def client_error(self, error: StatementError) -> StatementError:
+    def reword_error_if_cancelled(self, error: StatementError) -> StatementError:
         """Return the error to send to the client for a failed statement.
 
         If the statement was cancelled on request, rather than by a limit, its message is replaced

@@ -19,11 +19,11 @@ from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.admission import ResultMemory
 from dqlite_py.sql.conflicts import TableWriteHistory
 from dqlite_py.sql.intent import SqlWriteIntent
-from dqlite_py.sql.limits import CpuDeadline, SqlLimits
-from dqlite_py.sql.writer_shares import WriterClaim
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
+from dqlite_py.sql.writer_shares import WriterTimeMeter
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.user import change_log
-from dqlite_py.sqlite.user.authorizer import schema_token
+from dqlite_py.sqlite.user.authorizer import schema_hash
 from dqlite_py.sqlite.user.reindex import has_current_version_stamp, rebuild_stale_indexes, write_version_stamp
 from dqlite_py.sqlite.user.statements import (
     SQLITE_BUSY_SNAPSHOT,
@@ -74,12 +74,12 @@ class SqlCommand:
     """A client's write request, with the context that the writer thread needs to execute it."""
 
     request: pb.ExecuteRequest
-    cpu_deadline: CpuDeadline = field(default_factory=lambda: CpuDeadline(0, SqlLimits().write_cpu_s))
+    cpu_deadline: CpuDeadline = field(default_factory=lambda: CpuDeadline(0, SqlTimeLimits().write_cpu_s))
     may_read: bool = True  # whether the client may receive rows
     change_log_bytes: int | None = None  # set only for PRAGMA change_log: the size to retain
     user: str = ""  # owns the idempotency record; empty if authentication is off
     memory: ResultMemory | None = None  # the account that the result is charged to
-    writer_claim: WriterClaim | None = None  # for fairness among users; None without auth
+    writer_claim: WriterTimeMeter | None = None  # for fairness among users; None without auth
 
 
 @dataclass(slots=True)
@@ -144,22 +144,22 @@ class SqlMachine:
         if not newest:
             change_log.reset_log(session)
         idempotency.migrate_table(session)
-        self._stamped_schema = schema_token(session)
+        self._stamped_schema = schema_hash(session)
 
-    def stamp_schema_if_changed(self, session: SqlConnection) -> None:
+    def stamp_sqlite_version_after_ddl(self, session: SqlConnection) -> None:
         """If the schema has changed, record in the database which SQLite version changed it.
 
         The content of a new SQL index may depend on the SQLite version. The record lets a later
         leader with a different version know that it must rebuild the index.
         """
-        if schema_token(session) != self._stamped_schema:
+        if schema_hash(session) != self._stamped_schema:
             write_version_stamp(session)
-            self._stamped_schema = schema_token(session)
+            self._stamped_schema = schema_hash(session)
 
     def execute(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
         """Run the statements of a request and return the outcome.
 
-        Raises StatementError (also for a bug, see ``report_bug``), InvalidKey or KeyForgotten.
+        Raises StatementError (also for a bug, see ``log_bug_as_internal_error``), InvalidKey or KeyForgotten.
         Raises TooManyRequests if no memory is free for the result, or if another user must go
         first.
         """
@@ -167,9 +167,9 @@ class SqlMachine:
             with command.writer_claim or _NO_CLAIM:
                 outcome = self._execute_once(session, command)
         except StatementError as error:
-            raise command.cpu_deadline.client_error(error) from error
+            raise command.cpu_deadline.reword_error_if_cancelled(error) from error
         except BUG_EXCEPTIONS as error:
-            raise report_bug(error) from error
+            raise log_bug_as_internal_error(error) from error
         if command.memory is not None:
             command.memory.reserve_or_raise(outcome.response.ByteSize())
         return outcome
@@ -192,7 +192,7 @@ class SqlMachine:
         if fingerprint:
             response_bytes = outcome.response.SerializeToString()
             if len(response_bytes) > idempotency.MAX_STORED_RESPONSE_BYTES:
-                raise request_error(SQLITE_TOOBIG, "the result is too large to be kept under a key")
+                raise whole_request_error(SQLITE_TOOBIG, "the result is too large to be kept under a key")
             record = (request.idempotency_key, self._last_index, fingerprint, response_bytes, command.user)
             idempotency.store_record(session, *record, run_cleanup=not self._written[0])
             outcome.may_have_written = True
@@ -218,12 +218,12 @@ class SqlMachine:
             version = command.expected_version
             holds = not version or (version == 2 * self._last_index and not written)
         if not holds:
-            raise request_error(SQLITE_BUSY_SNAPSHOT, "the database has changed since it was read")
+            raise whole_request_error(SQLITE_BUSY_SNAPSHOT, "the database has changed since it was read")
 
     def _run(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
         request, cpu_deadline = command.request, command.cpu_deadline
         if cpu_deadline.stopped:  # interrupted, abandoned or revoked while queued
-            raise request_error(SQLITE_INTERRUPT, "interrupted")
+            raise whole_request_error(SQLITE_INTERRUPT, "interrupted")
         cpu_deadline.start_lazily()
         statements = StatementRunner(
             session,
@@ -244,7 +244,7 @@ class SqlMachine:
                 try:
                     result = statements.run(statement.sql, values.decode_parameters(statement))
                 except StatementError as error:
-                    may_go_on = request.each and statements.can_continue
+                    may_go_on = request.each and statements.can_continue_after_error
                     if not may_go_on or error.code in _REQUEST_LEVEL_CODES:
                         raise
                     response.refused.append(values.encode_error(error))
@@ -255,7 +255,7 @@ class SqlMachine:
                 writes |= result.may_have_written
                 tables = union_tables(tables, result.written_tables)
             if tables is None:
-                self.stamp_schema_if_changed(session)
+                self.stamp_sqlite_version_after_ddl(session)
             written = statements.end()
             if written and response.results:
                 response.results[-1].total_changes += written
@@ -266,15 +266,15 @@ class SqlMachine:
             enforce_quota(session, self._quota_bytes, before_bytes, feed_bytes, deletes=deletes)
         return SqlOutcome(response, writes, tables)
 
-    def save_counters(self) -> tuple[bool, TableSet]:
+    def capture_savepoint_state(self) -> tuple[bool, TableSet]:
         """Return a snapshot of which tables the current batch of requests has written.
 
-        ``restore_counters`` returns to this snapshot if the next request is rolled back.
+        ``restore_savepoint_state`` returns to this snapshot if the next request is rolled back.
         """
         return self._written
 
-    def restore_counters(self, mark: tuple[bool, TableSet]) -> None:
-        """Restore a snapshot from ``save_counters``, to forget the writes of a request that was
+    def restore_savepoint_state(self, mark: tuple[bool, TableSet]) -> None:
+        """Restore a snapshot from ``capture_savepoint_state``, to forget the writes of a request that was
         rolled back.
         """
         self._written = mark
@@ -314,14 +314,14 @@ class SqlMachine:
         """Wake the change feeds that wait for this database."""
         self.notify_change()
 
-    def next_change(self) -> asyncio.Future[None]:
+    def next_apply_future(self) -> asyncio.Future[None]:
         """Return a future, shared by all waiters, that completes when the next entry is applied."""
         if self._next_change is None:
             self._next_change = asyncio.get_running_loop().create_future()
         return self._next_change
 
     def notify_change(self) -> None:
-        """Wake everything that waits on ``next_change``."""
+        """Wake everything that waits on ``next_apply_future``."""
         changed, self._next_change = self._next_change, None
         if changed is not None:
             changed.set_result(None)
@@ -344,17 +344,17 @@ def _stored_outcome(entry: int, stored: bytes, *, may_read: bool) -> SqlOutcome:
     return SqlOutcome(response, may_have_written=False, original_index=entry)
 
 
-def report_bug(error: Exception) -> StatementError:
+def log_bug_as_internal_error(error: Exception) -> StatementError:
     """Log an exception caused by a bug, and return the SQLITE_INTERNAL error for the request.
 
     If the exception propagated, it would stop the leader, and a client that retries would stop one
     member after another.
     """
     log.error("a request of SQL met a defect; it is refused", exc_info=error)
-    return request_error(SQLITE_INTERNAL, "the server can not execute this")
+    return whole_request_error(SQLITE_INTERNAL, "the server can not execute this")
 
 
-def catch_bugs(job: Callable[..., T], *arguments: object) -> T:
+def call_with_bugs_as_sql_errors(job: Callable[..., T], *arguments: object) -> T:
     """Call ``job``, which processes a client's SQL or uploaded file, and return its result.
 
     An exception that indicates a bug is logged and turned into a StatementError, so that only the
@@ -363,7 +363,7 @@ def catch_bugs(job: Callable[..., T], *arguments: object) -> T:
     try:
         return job(*arguments)
     except BUG_EXCEPTIONS as error:
-        raise report_bug(error) from error
+        raise log_bug_as_internal_error(error) from error
 
 
 def database_size_bytes(session: SqlConnection) -> int:
@@ -386,16 +386,16 @@ def enforce_quota(
     """
     if not quota_bytes or (after_bytes := database_size_bytes(session)) <= max(quota_bytes, before_bytes):
         return
-    excess_bytes = after_bytes - idempotency.stored_bytes(session) - quota_bytes
+    excess_bytes = after_bytes - idempotency.idempotency_table_bytes(session) - quota_bytes
     if excess_bytes <= 0:
         return
     limit = f"the database may have {quota_bytes} bytes"
     if after_bytes > before_bytes + feed_growth_bytes:
-        raise request_error(SQLITE_FULL, limit)
+        raise whole_request_error(SQLITE_FULL, limit)
     if excess_bytes > FEED_ALLOWANCE_BYTES and not deletes:
-        raise request_error(SQLITE_FULL, f"{limit}; its change feed is too large (PRAGMA change_log)")
+        raise whole_request_error(SQLITE_FULL, f"{limit}; its change feed is too large (PRAGMA change_log)")
 
 
-def request_error(code: int, message: str) -> StatementError:
+def whole_request_error(code: int, message: str) -> StatementError:
     """Return an SQLite error for a request as a whole, without a position in any statement."""
     return StatementError(code=code, message=message, statement=0, offset=-1)

@@ -33,7 +33,7 @@ _MISTAKES: Final = re.compile(
 _MAX_MESSAGE_CHARS: Final = 1000  # bounds the time that matching takes
 
 
-def redact(errors: Iterable[pb.StatementError], statements: Iterable[pb.Statement]) -> None:
+def redact_error_messages(errors: Iterable[pb.StatementError], statements: Iterable[pb.Statement]) -> None:
     """Replace, in place, every error message that might quote data from the database.
 
     Result codes stay as they are.

@@ -32,8 +32,8 @@ from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.access import require_write_permission, unpack_caller, wait_for_own_write
 from dqlite_py.sql.admission import tenant_of
 from dqlite_py.sql.client_liveness import PollWhileWaiting
-from dqlite_py.sql.limits import CpuDeadline, SqlLimits
-from dqlite_py.sql.machine import SqlOutcome, catch_bugs
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
+from dqlite_py.sql.machine import SqlOutcome, call_with_bugs_as_sql_errors
 from dqlite_py.sqlite.replacement import ReplacementSource
 from dqlite_py.sqlite.user.restore import SQLITE_BUSY, UPLOAD_FILE, RestoreImage, as_restore_errors, restore_error
 from dqlite_py.sqlite.user.statements import (
@@ -98,7 +98,7 @@ class RestoreService:
         self,
         replica: Replica,
         auth_cache: AuthCache,
-        limits: SqlLimits,
+        limits: SqlTimeLimits,
         waiting: PollWhileWaiting,
         *,
         new_id: Callable[[int], bytes],
@@ -151,7 +151,7 @@ class RestoreService:
         require_write_permission(await self._auth_cache.committed_state(), caller, begin.database)
         page_size, _ = await databases.read(begin.database, _page_size)
         # Unless it has many free pages, the file is rebuilt at about its size.
-        await self._replica.require_space(begin.size_bytes)
+        await self._replica.require_space_on_voters(begin.size_bytes)
         tenant, free = tenant_of(caller, begin.database), MAX_UPLOADS - len(self._uploads)
         of_user = sum(one.tenant.user == tenant.user for one in self._uploads.values())
         if free <= 0 or (tenant.user and of_user >= free):  # leave slots for other users
@@ -182,7 +182,7 @@ class RestoreService:
         upload.expiry.cancel()
         try:
             upload.verify(request.commit)
-            version = await self._commit(upload, idempotency.record_owner(state, caller))
+            version = await self._commit(upload, idempotency.owner_name_for_records(state, caller))
         finally:
             self._discard(upload_id)
         return pb.RestoreResponse(version=version, received_bytes=upload.size_bytes)
@@ -213,14 +213,14 @@ class RestoreService:
 
         def prepare() -> int:
             cpu_deadline.start()
-            return catch_bugs(image.prepare, upload.page_size)
+            return call_with_bugs_as_sql_errors(image.prepare, upload.page_size)
 
         size_bytes = await upload.scratch.run(prepare)
-        await self._replica.require_space(size_bytes)
+        await self._replica.require_space_on_voters(size_bytes)
         transaction = await self._acquire_writer(upload.begin.database)
         last = partial(_replacement, upload, user, image, transaction, cpu_deadline)
         try:
-            outcome = await transaction.commit_replacement(partial(catch_bugs, last))
+            outcome = await transaction.replace_contents_and_commit(partial(call_with_bugs_as_sql_errors, last))
         except errors.TransactionEnded:
             raise errors.NotLeader from None
         except errors.RequestTooLarge:
@@ -280,16 +280,16 @@ def _replacement(
         raise restore_error(SQLITE_ERROR, "the restore was cancelled, or the database was created again")
     idempotency.prepare_table_for_copy(session)
     size_bytes = image.copy_server_tables(session)
-    own_bytes = size_bytes - idempotency.stored_bytes(session)
+    own_bytes = size_bytes - idempotency.idempotency_table_bytes(session)
     if 0 < database.quota_bytes < own_bytes and size_bytes > database.size_bytes:
         sizes = f"it needs {own_bytes} bytes, and the database may have {database.quota_bytes}"
         raise restore_error(SQLITE_FULL, f"{sizes}; raise the quota first")
-    if size_bytes > transaction.max_replacement_bytes:
-        limit = _mib(transaction.max_replacement_bytes)
+    if size_bytes > transaction.max_replacement_file_bytes:
+        limit = _mib(transaction.max_replacement_file_bytes)
         sizes = f"it needs {_mib(size_bytes)}, and the limit is {limit}"
         remedy = "Run `dqlite-py status --cluster`, then start, upgrade or remove that server"
         raise restore_error(SQLITE_TOOBIG, f"{sizes} while a server is missing or older", remedy)
-    transaction.reserve_space(size_bytes)
+    transaction.reserve_replacement_space(size_bytes)
     return SqlOutcome(pb.ExecuteResponse(), may_have_written=True, tables=None), image.read_chunks
 
 

@@ -30,7 +30,7 @@ from dqlite_py.replica.user_databases import StreamingQuery
 from dqlite_py.sql import values
 from dqlite_py.sql.admission import AdmissionTicket, SqlAdmission
 from dqlite_py.sql.limits import CpuDeadline
-from dqlite_py.sql.machine import request_error
+from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT, SQLITE_TOOBIG, Row, StatementError, StatementRunner
 from dqlite_py.sqlite.user.table_access import TableSet
 from dqlite_py.system import time_slices
@@ -47,10 +47,10 @@ FIRST_PAUSE_S: Final = 0.0005  # short, so that a fast client does not wait for 
 MAX_PAUSE_S: Final = 0.004  # longer, so that a slow client is not polled constantly
 MAX_TOTAL_PAUSE_S: Final = 2.0  # per query
 MAX_SPOOL_BYTES = 4 << 30  # how far a query may run ahead of its client
-QUERY_STARVED_ERROR: Final = request_error(
+QUERY_STARVED_ERROR: Final = whole_request_error(
     SQLITE_INTERRUPT, "interrupted: too much is written for a query that takes so long; ask for less at once"
 )
-STREAM_ABORTED_ERROR: Final = request_error(
+STREAM_ABORTED_ERROR: Final = whole_request_error(
     SQLITE_INTERRUPT,
     "interrupted: the rows broke off, read again; the server needed the room for writes, or has "
     "followed another leader",
@@ -91,7 +91,7 @@ class ResultStream:
         """
         self.tenant = tenant = ticket.tenant
         self._ticket = ticket
-        self._memory = admission.memory_for_rows(tenant)
+        self._memory = admission.query_rows_memory_counter(tenant)
         self._streams = admission.stream_time_share
         self._unspooled = admission.unspooled_row_quota
         self._unspooled_bytes = 0  # charged to that quota for the chunk being sent
@@ -250,10 +250,10 @@ class ResultStream:
                 return
             self._max_chunk_bytes = self._chunk_bytes = FIRST_CHUNK_BYTES
         if self._put_files == self._taken_files:
-            self._spool.restart()
+            self._spool.discard_chunks()
             self._file_bytes = 0
         if self._file_bytes > MAX_SPOOL_BYTES:
-            raise request_error(
+            raise whole_request_error(
                 SQLITE_TOOBIG, "the result is too large for a client that takes it so slowly: ask for fewer rows"
             )
         self._spool.append(data)
@@ -312,7 +312,7 @@ class ResultStream:
         """Use the leader's response to the forwarded query as the result of this stream."""
         self._leader_response = response
 
-    async def start_ignoring_version(self, query: Coroutine[Any, Any, int]) -> None:
+    async def start_ignoring_sqlite_version(self, query: Coroutine[Any, Any, int]) -> None:
         """Start ``query`` on this member, whichever SQLite version has built its SQL indexes.
 
         A query that uses an index from a different SQLite version is normally forwarded to the
@@ -336,7 +336,7 @@ class ResultStream:
         message = pb.QueryResponse(
             version=self.version,
             columns=values.encode_columns(self._columns),
-            tables=values.encode_tables(self._tables),
+            tables=values.encode_tables_read(self._tables),
         )
         is_first, size_bytes = True, 0
         async for packed in self._chunks():
@@ -344,14 +344,14 @@ class ResultStream:
                 message.packed_rows = packed
                 del packed  # the message has a copy, and the client may be slow
                 yield message
-                await self._streams.next_iteration(self.tenant.name, _PACKED_MESSAGE_S)
+                await self._streams.wait_for_later_iteration(self.tenant.name, _PACKED_MESSAGE_S)
                 message, is_first = pb.QueryResponse(), False
                 continue
             for row in msgpack.unpackb(packed):
                 size_bytes += values.encode_row_into(message.rows.add(), row)
                 if size_bytes > MAX_MESSAGE_BYTES or len(message.rows) == MAX_MESSAGE_ROWS:
                     yield message
-                    await self._streams.next_iteration(self.tenant.name, _ROWS_MESSAGE_S)
+                    await self._streams.wait_for_later_iteration(self.tenant.name, _ROWS_MESSAGE_S)
                     message, is_first, size_bytes = pb.QueryResponse(), False, 0
             if message.rows:
                 yield message

@@ -25,23 +25,23 @@ from dqlite_py.sql import idempotency, unary_query, values
 from dqlite_py.sql.access import (
     APPLIED_INDEX_BYTES,
     ReadFreshness,
-    create_write_grant,
     encode_write_reply,
     may_read,
+    monitor_write_permission,
     require_query_permission,
     require_read_permission,
     require_write_permission,
     unpack_caller,
     wait_for_own_write,
 )
-from dqlite_py.sql.admission import SqlAdmission, mark_sql_connection, tenant_of
+from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client, tenant_of
 from dqlite_py.sql.client_liveness import ClientLiveness
-from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX, call_with_connection_state
+from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX, call_leader_with_connection_state
 from dqlite_py.sql.feed import ChangeFeeds
 from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE, KeyspaceTables
-from dqlite_py.sql.limits import CpuDeadline, SqlLimits
-from dqlite_py.sql.machine import TRANSACTION_TOO_LARGE_MESSAGE, SqlCommand, SqlOutcome, request_error
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
+from dqlite_py.sql.machine import TRANSACTION_TOO_LARGE_MESSAGE, SqlCommand, SqlOutcome, whole_request_error
 from dqlite_py.sql.restore import RestoreService
 from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sql.transaction_proxy import TransactionProxy
@@ -78,7 +78,7 @@ class SqlService:
         new_id: Callable[[int], bytes],
         request_timeout_s: float,
         keyspace: KeyspaceTables,
-        limits: SqlLimits | None = None,
+        limits: SqlTimeLimits | None = None,
         pause: Callable[[float], None] = time.sleep,
     ) -> None:
         """Create the service, and register its handlers for calls from other members.
@@ -92,7 +92,7 @@ class SqlService:
         self._now_s = now_s
         self._liveness = ClientLiveness(replica, new_id)
         self._timeout_s = request_timeout_s
-        self._limits = limits or SqlLimits()
+        self._limits = limits or SqlTimeLimits()
         # The leader's writes in flight, by database and idempotency key. A retry is queued behind
         # the original request.
         self._running: dict[tuple[str, str], dict[CpuDeadline, None]] = {}
@@ -130,7 +130,7 @@ class SqlService:
         AuthRefusal, TooManyRequests or OutcomeUnknown. After OutcomeUnknown, only a request with an
         idempotency key may be retried.
         """
-        mark_sql_connection(caller, request.database)
+        mark_connection_as_sql_client(caller, request.database)
         size_bytes = request.ByteSize()
         with self.admission.admit(caller, request.database, size_bytes):
             return await self._execute(request, caller, size_bytes)
@@ -148,7 +148,9 @@ class SqlService:
             timeout_s = self._timeout_s + self._limits.write_cpu_s
             if request.HasField("connection"):
                 context = request.database, request.connection, (s.sql for s in request.statements)
-                reply, _ = await call_with_connection_state(self._replica, EXECUTE_CALL, payload, timeout_s, *context)
+                reply, _ = await call_leader_with_connection_state(
+                    self._replica, EXECUTE_CALL, payload, timeout_s, *context
+                )
             else:  # the client uses an older driver
                 reply = await self._replica.call_leader(EXECUTE_CALL, payload, timeout_s)
         except asyncio.CancelledError:
@@ -158,7 +160,7 @@ class SqlService:
         except StatementError as error:
             return pb.ExecuteResponse(error=values.encode_error(error))
         except errors.RequestTooLarge:
-            refused = request_error(SQLITE_TOOBIG, f"the request is refused: {TRANSACTION_TOO_LARGE_MESSAGE}")
+            refused = whole_request_error(SQLITE_TOOBIG, f"the request is refused: {TRANSACTION_TOO_LARGE_MESSAGE}")
             return pb.ExecuteResponse(error=values.encode_error(refused))
         index = int.from_bytes(reply[:APPLIED_INDEX_BYTES], "big")
         await wait_for_own_write(self._replica, index, self._timeout_s)
@@ -166,7 +168,7 @@ class SqlService:
 
     async def _change_keyspace(self, statements: Sequence[pb.Statement], caller: Caller | None) -> pb.ExecuteResponse:
         if len(statements) != 1:
-            raise request_error(SQLITE_MISUSE, "one statement at a time changes etcd's keyspace")
+            raise whole_request_error(SQLITE_MISUSE, "one statement at a time changes etcd's keyspace")
         revision = await self._keyspace.execute_index_statement(statements[0].sql, caller)
         return pb.ExecuteResponse(results=[pb.Result()], version=revision)
 
@@ -186,16 +188,18 @@ class SqlService:
         if not self._auth_cache.is_auth_disabled:
             state = await self._auth_cache.committed_state()
             require_write_permission(state, caller, database)
-            sees_rows, user = (may_read(state, caller, database), idempotency.record_owner(state, caller))
+            sees_rows, user = (may_read(state, caller, database), idempotency.owner_name_for_records(state, caller))
         tenant = tenant_of(caller, database)
         cpu_deadline = CpuDeadline(request.timeout_ms, self._limits.write_cpu_s, tenant=tenant.name)
         command = SqlCommand(
             request, cpu_deadline, sees_rows, self._requested_change_log_bytes(request.statements), user=user
         )
-        command.memory = memory = self.admission.memory_for_write(tenant)
+        command.memory = memory = self.admission.write_result_memory_counter(tenant)
         named = database, request.idempotency_key
         self._running.setdefault(named, {})[cpu_deadline] = None
-        grant = create_write_grant(self._auth_cache, caller, database, partial(setattr, cpu_deadline, "stopped", True))
+        grant = monitor_write_permission(
+            self._auth_cache, caller, database, partial(setattr, cpu_deadline, "stopped", True)
+        )
         submit: SubmitCommand = partial(self._replica.databases.submit, database, size_bytes=size_bytes)
         if tenant.user:
             submit = partial(self._submit_fairly, tenant, size_bytes=size_bytes)
@@ -226,7 +230,7 @@ class SqlService:
         For fairness, the thread may reject the write so that another user can go first. The write
         is then submitted again.
         """
-        with self._shares.claim_writer(tenant) as command.writer_claim:
+        with self._shares.register_write_request(tenant) as command.writer_claim:
             while True:
                 with suppress(Postponed):
                     outcome: SqlOutcome = await self._replica.databases.submit(tenant.database, command, size_bytes)
@@ -243,9 +247,9 @@ class SqlService:
         try:
             kept_bytes = change_log.parse_retention_pragma(statements[0].sql)
         except ValueError as error:
-            raise request_error(SQLITE_MISUSE, str(error)) from None
+            raise whole_request_error(SQLITE_MISUSE, str(error)) from None
         if kept_bytes and self._replica.common_protocol_version() < FeatureVersion.CHANGE_LOG:
-            raise request_error(SQLITE_ERROR, "PRAGMA change_log waits for a server that is missing or older")
+            raise whole_request_error(SQLITE_ERROR, "PRAGMA change_log waits for a server that is missing or older")
         return kept_bytes
 
     async def interrupt(self, name: str, key: str, caller: Caller | None) -> None:
@@ -291,8 +295,8 @@ class SqlService:
         DatabaseNotFound, an AuthRefusal, CopyRefused if the disk has no free space for unsent rows,
         or the errors of the read barrier.
         """
-        mark_sql_connection(caller, request.database)
-        spool, limit_s = self._replica.databases.new_spool(), self._limits.query_cpu_s
+        mark_connection_as_sql_client(caller, request.database)
+        spool, limit_s = self._replica.databases.new_result_spool(), self._limits.query_cpu_s
         ticket = self.admission.admit(caller, request.database, request.ByteSize())
         stream = ResultStream(request, spool, self._now_s, self._pause, limit_s, self.admission, ticket)
         try:
@@ -308,7 +312,7 @@ class SqlService:
         If the query is too slow or its result too large, the response is marked ``unfinished`` and
         the client must use ``query``.
         """
-        mark_sql_connection(caller, request.database)
+        mark_connection_as_sql_client(caller, request.database)
         level = request.consistency
         if level == pb.BOUNDED or not (self._auth_cache.is_auth_disabled and self._inline.is_eligible(request)):
             return self._read(request, caller, partial(self._wait_for_consistency, request))
@@ -330,7 +334,7 @@ class SqlService:
         if request.consistency == pb.LOCAL:
             encoded = self._inline.try_run_now(request)
             if encoded is not None:
-                mark_sql_connection(None, request.database)
+                mark_connection_as_sql_client(None, request.database)
                 return encoded
         return self.query_unary(request, None)
 
@@ -364,7 +368,7 @@ class SqlService:
             require_query_permission(await auth_cache.committed_state(), caller, request)
         response.version = 2 * newest
         if is_short:
-            self._inline.record_short_run(request)
+            self._inline.record_query_as_fast(request)
         return response
 
     def _version(self, name: str) -> int:
@@ -410,7 +414,7 @@ class SqlService:
             reply = await self._replica.call_leader(READ_CALL, payload, timeout_s)
         except errors.PeerFailed:  # the leader is older and does not know this call
             databases = self._replica.databases
-            await stream.start_ignoring_version(databases.stream(request.database, stream.run_query))
+            await stream.start_ignoring_sqlite_version(databases.stream(request.database, stream.run_query))
         else:
             stream.set_leader_response(pb.QueryResponse.FromString(reply))
 
@@ -467,9 +471,9 @@ class SqlService:
             await self._freshness.wait_linearizable()
         state = await self._auth_cache.committed_state()
         require_read_permission(state, caller, name)
-        if state.enabled and state.is_root(caller):
+        if state.enabled and state.is_root_or_auth_disabled(caller):
             return await self._replica.databases.copy(name)
-        mark_sql_connection(caller, name)
+        mark_connection_as_sql_client(caller, name)
         with charged_to(tenant_of(caller, name)):
             return await self._replica.databases.copy(name)
 

@@ -17,11 +17,11 @@ from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.replica import Replica
 from dqlite_py.sql import values
 from dqlite_py.sql.access import APPLIED_INDEX_BYTES, wait_for_own_write
-from dqlite_py.sql.admission import SqlAdmission, mark_sql_connection
+from dqlite_py.sql.admission import SqlAdmission, mark_connection_as_sql_client
 from dqlite_py.sql.client_liveness import ClientLiveness
-from dqlite_py.sql.compat import LegacyLeaderGuard, call_with_connection_state
+from dqlite_py.sql.compat import LegacyLeaderGuard, call_leader_with_connection_state
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
-from dqlite_py.sql.machine import request_error
+from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sql.transactions import TRANSACTION_BEGIN_CALL, TRANSACTION_STEP_CALL, rolled_back_response
 from dqlite_py.sqlite.user.statements import SQLITE_MISUSE, StatementError
 
@@ -70,14 +70,14 @@ class TransactionProxy:
         Raises DatabaseNotFound, InvalidKey, KeyForgotten, an AuthRefusal or OutcomeUnknown.
         """
         if not request.HasField("begin"):
-            error = request_error(SQLITE_MISUSE, "a transaction starts with begin")
+            error = whole_request_error(SQLITE_MISUSE, "a transaction starts with begin")
             return pb.TransactResponse(error=values.encode_error(error))
         if request.begin.database == KEYSPACE_DATABASE:
-            error = request_error(SQLITE_MISUSE, "etcd's keyspace has no transactions of SQL: use autocommit")
+            error = whole_request_error(SQLITE_MISUSE, "etcd's keyspace has no transactions of SQL: use autocommit")
             return pb.TransactResponse(error=values.encode_error(error))
         payload = msgpack.packb([caller, self._transaction_id, request.begin.SerializeToString()])
         response = pb.TransactResponse()
-        mark_sql_connection(caller, request.begin.database)
+        mark_connection_as_sql_client(caller, request.begin.database)
         self._liveness.set_connected(self._transaction_id, True)
         try:
             with self._admission.admit(caller, request.begin.database, len(payload)):
@@ -99,7 +99,7 @@ class TransactionProxy:
         if not begin.HasField("connection"):  # the client uses an older driver
             return await self._replica.call_leader(TRANSACTION_BEGIN_CALL, payload, self._timeout_s)
         context = begin.database, begin.connection
-        reply, self._legacy_guard = await call_with_connection_state(
+        reply, self._legacy_guard = await call_leader_with_connection_state(
             self._replica, TRANSACTION_BEGIN_CALL, payload, self._timeout_s, *context
         )
         return reply

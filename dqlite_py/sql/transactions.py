@@ -15,7 +15,7 @@ from typing import Final
 import msgpack
 
 from dqlite_py.auth.cache import AuthCache
-from dqlite_py.auth.grants import RevocableGrant
+from dqlite_py.auth.grants import PermissionRevocationMonitor
 from dqlite_py.errors import NotLeader, RequestTooLarge, TransactionEnded
 from dqlite_py.loop.tenants import Tenant
 from dqlite_py.pb import sql_pb2 as pb
@@ -24,24 +24,24 @@ from dqlite_py.replica.replica import Replica
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
 from dqlite_py.sql import idempotency, values
 from dqlite_py.sql.access import (
-    create_write_grant,
     encode_write_reply,
     may_read,
+    monitor_write_permission,
     require_write_permission,
     unpack_caller,
 )
 from dqlite_py.sql.admission import tenant_of
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
 from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
-from dqlite_py.sql.limits import CpuDeadline, SqlLimits
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
 from dqlite_py.sql.machine import (
     MAX_RESULT_BYTES,
     TRANSACTION_TOO_LARGE_MESSAGE,
     SqlMachine,
     SqlOutcome,
-    catch_bugs,
+    call_with_bugs_as_sql_errors,
     enforce_quota,
-    request_error,
+    whole_request_error,
 )
 from dqlite_py.sql.writer_shares import WriterFairness
 from dqlite_py.sqlite.user.connection_state import ConnectionState
@@ -67,7 +67,7 @@ class _OpenTransaction:
     """The leader's state for one open transaction, whose client may be connected to any member."""
 
     writer: InteractiveTransaction
-    grant: RevocableGrant  # closed when the transaction is forgotten
+    grant: PermissionRevocationMonitor  # closed when the transaction is forgotten
     database: str
     idempotency_key: str
     state: ConnectionState | None  # passed to the first statement, then None
@@ -98,7 +98,7 @@ class _OpenTransaction:
         self.tables = union_tables(self.tables, tables)
 
 
-class ReplayPriority:
+class TransactionReplayGate:
     """A gatekeeper that briefly delays new transactions after a leader change.
 
     A leader change aborts the open transaction of each database, and the client's driver then runs
@@ -156,7 +156,7 @@ class LeaderTransactions:
         replica: Replica,
         auth_cache: AuthCache,
         liveness: ClientLiveness,
-        limits: SqlLimits,
+        limits: SqlTimeLimits,
         shares: WriterFairness,
     ) -> None:
         self._shares = shares
@@ -167,7 +167,7 @@ class LeaderTransactions:
         self._open: dict[bytes, _OpenTransaction] = {}
         self._queued: set[bytes] = set()  # transactions that wait to begin and still have a client
         self._polled_members: set[int] = set()  # members with a liveness poll in flight
-        self._replay_priority = ReplayPriority()
+        self._replay_priority = TransactionReplayGate()
         # While a writer waits for a database, this ends the transactions of disconnected clients.
         self.liveness_poller = PollWhileWaiting(self._end_abandoned)
         replica.add_leadership_listener(self._replay_priority)
@@ -185,7 +185,7 @@ class LeaderTransactions:
                 continue  # one poll serves all waiters
             self._polled_members.add(member_id)
             try:
-                left = await self._liveness.find_disconnected(member_id, numbers)
+                left = await self._liveness.ask_member_for_lost_clients(member_id, numbers)
             finally:
                 self._polled_members.discard(member_id)
             for transaction_id in left:
@@ -216,11 +216,11 @@ class LeaderTransactions:
             require_write_permission(state, identity, begin.database)
             for gone in [key for key, other in self._open.items() if other.writer.has_ended]:
                 self._forget(gone)
-            grant = create_write_grant(
+            grant = monitor_write_permission(
                 self._auth_cache, identity, begin.database, partial(self._abandon, transaction_id)
             )
             sees_rows, tenant = (may_read(state, identity, begin.database), tenant_of(identity, begin.database))
-            user = idempotency.record_owner(state, identity)
+            user = idempotency.owner_name_for_records(state, identity)
             response = await self._open_transaction(transaction_id, begin, sees_rows, grant, tenant, user)
         finally:
             self._queued.discard(transaction_id)
@@ -248,7 +248,7 @@ class LeaderTransactions:
         transaction_id: bytes,
         begin: pb.TransactRequest.Begin,
         sees_rows: bool,
-        grant: RevocableGrant,
+        grant: PermissionRevocationMonitor,
         tenant: Tenant,
         user: str,
     ) -> pb.TransactResponse:
@@ -329,12 +329,14 @@ class LeaderTransactions:
             return None
 
         try:
-            return pb.TransactResponse(result=await writer.run(partial(catch_bugs, job)), results=batch, open=True)
+            return pb.TransactResponse(
+                result=await writer.run(partial(call_with_bugs_as_sql_errors, job)), results=batch, open=True
+            )
         except StatementError as error:
             # After an internal error, the effects of the statement are unknown.
             if error.code == SQLITE_INTERNAL or transaction.is_tentative:
                 writer.roll_back()
-            message = values.encode_error(cpu_deadline.client_error(error))
+            message = values.encode_error(cpu_deadline.reword_error_if_cancelled(error))
             return pb.TransactResponse(error=message, results=batch, open=not writer.has_ended)
         except TransactionEnded:
             return rolled_back_response()
@@ -359,7 +361,7 @@ class LeaderTransactions:
                 sizes = (database.quota_bytes, database.size_bytes, statements.change_log_growth_bytes)
                 enforce_quota(session, *sizes, deletes=machine.write_intent.only_deletes)
             if transaction.tables is None:
-                machine.stamp_schema_if_changed(session)
+                machine.stamp_sqlite_version_after_ddl(session)
             if transaction.idempotency_key:
                 idempotency.store_record(
                     session, transaction.idempotency_key, database.last_write_index, b"", b"", transaction.user
@@ -369,7 +371,7 @@ class LeaderTransactions:
             )
 
         try:
-            outcome = await transaction.writer.commit(partial(catch_bugs, last))
+            outcome = await transaction.writer.commit(partial(call_with_bugs_as_sql_errors, last))
         except StatementError as error:
             return pb.TransactResponse(error=values.encode_error(error))
         except (TransactionEnded, NotLeader):
@@ -400,7 +402,7 @@ def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.
         statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
         return pb.Result(rows_affected=1)
     if not request.HasField("execute"):
-        raise request_error(SQLITE_MISUSE, "a transaction begins once, and a request says what it wants")
+        raise whole_request_error(SQLITE_MISUSE, "a transaction begins once, and a request says what it wants")
     try:
         result = statements.run(request.execute.sql, values.decode_parameters(request.execute))
     except StatementError:
@@ -444,5 +446,5 @@ def rolled_back_response(
     The default SQLite result ``code``, SQLITE_ABORT_ROLLBACK, tells the client that a retry of the
     transaction may succeed.
     """
-    error = request_error(code, f"the transaction was rolled back: {reason}")
+    error = whole_request_error(code, f"the transaction was rolled back: {reason}")
     return pb.TransactResponse(error=values.encode_error(error))

@@ -9,7 +9,7 @@ import msgpack
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql import values
 from dqlite_py.sql.limits import CpuDeadline
-from dqlite_py.sql.machine import request_error
+from dqlite_py.sql.machine import whole_request_error
 from dqlite_py.sqlite.user.statements import (
     SQLITE_INTERRUPT,
     SQLITE_MISUSE,
@@ -21,7 +21,7 @@ from dqlite_py.sqlite.user.statements import (
 MAX_SHORT_RESULT_BYTES: Final = 64 << 10
 MAX_SHORT_CPU_S: Final = 0.01
 MAX_BATCH_RESULT_BYTES: Final = 4 << 20  # total for the queries of one request
-NEEDS_LEADER_ERROR: Final = request_error(
+NEEDS_LEADER_ERROR: Final = whole_request_error(
     SQLITE_MISUSE, "another server has filled an index with another SQLite: ask this query alone"
 )
 
@@ -94,7 +94,7 @@ def run_buffered_query(
         return None
     rows = result.rows[: request.max_rows or None]
     response = pb.QueryResponse(
-        columns=values.encode_columns(result.columns), tables=values.encode_tables(touched.read_tables)
+        columns=values.encode_columns(result.columns), tables=values.encode_tables_read(touched.read_tables)
     )
     if request.packs_rows:
         response.packed_rows = msgpack.packb(rows)

@@ -18,7 +18,7 @@ from dqlite_py.sqlite.user.statements import (
     Value,
 )
 from dqlite_py.sqlite.user.table_access import TableSet
-from dqlite_py.system.time_slices import renew_slice
+from dqlite_py.system.time_slices import wait_if_slice_expired
 
 _VALUES_PER_SLICE: Final = 1000
 ROWS_PER_PACKED_CHUNK: Final = 1000  # packing holds the GIL, which blocks all other threads
@@ -49,7 +49,7 @@ def _named_values(run: pb.Parameters) -> dict[str, Value]:
     for count, (name, value) in enumerate(run.named.items(), 1):
         named[name] = _value(value)
         if not count % _VALUES_PER_SLICE:
-            renew_slice()
+            wait_if_slice_expired()
     return named
 
 
@@ -92,7 +92,7 @@ def decode_write_connection_state(
     return ConnectionState(data_version=version, is_legacy_client=True)
 
 
-def encode_tables(read: TableSet) -> pb.Tables | None:
+def encode_tables_read(read: TableSet) -> pb.Tables | None:
     """Encode the tables that a query has read. None stands for all tables."""
     return None if read is None else pb.Tables(names=sorted(read))
 

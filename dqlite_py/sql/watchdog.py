@@ -69,7 +69,7 @@ class StatementWatchdog:
 
     def _check_time(self, running: list[SupervisedStatement]) -> None:
         for execution in running:
-            if STATEMENT_SUPERVISOR.is_preempting:
+            if STATEMENT_SUPERVISOR.is_stopping_all_statements:
                 execution.stop(StopReason.MEMORY)
             elif execution.stop_reason or (execution.deadline and execution.deadline.is_overdue()):
                 execution.stop(StopReason.TIME)  # an earlier reason stays
@@ -80,7 +80,7 @@ class StatementWatchdog:
         SQLite does not attribute memory to statements. Page faults serve as an estimate, because
         the thread that allocates new memory takes the faults for it.
         """
-        STATEMENT_SUPERVISOR.apply_hard_limit()
+        STATEMENT_SUPERVISOR.apply_hard_heap_limit()
         if not any(map(STATEMENT_SUPERVISOR.has_heap_grown, running)):
             self._faults_before, self._victim = {}, None
             return
@@ -91,7 +91,7 @@ class StatementWatchdog:
         self._victim_periods += 1
         if self._victim in faults and self._victim_periods < _VICTIM_PERIODS:
             return
-        suspects = [e for e in running if e.stop_reason is None and STATEMENT_SUPERVISOR.exceeds_budget(e)]
+        suspects = [e for e in running if e.stop_reason is None and STATEMENT_SUPERVISOR.exceeds_memory_budget(e)]
         if suspects:
             self._victim = max(suspects, key=lambda execution: faults[execution] - before[execution])
             self._victim_periods = 0

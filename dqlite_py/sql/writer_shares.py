@@ -33,10 +33,10 @@ class _Account:
 
     used_s: float  # changed by the writer's thread only
     outstanding_count: int = 0  # requests without a response
-    waiting: set[WriterClaim] = field(default_factory=set)  # open requests that have not begun
+    waiting: set[WriterTimeMeter] = field(default_factory=set)  # open requests that have not begun
 
 
-class WriterClaim:
+class WriterTimeMeter:
     """A context manager that charges the run time of one write request to its user.
 
     The writer thread runs the request inside the ``with`` block. Entering raises Postponed if
@@ -85,10 +85,10 @@ class WriterFairness:
         self._gates: dict[Tenant, tuple[asyncio.Lock, int]] = {}  # with the number of callers
 
     @contextmanager
-    def claim_writer(self, tenant: Tenant) -> Iterator[WriterClaim]:
+    def register_write_request(self, tenant: Tenant) -> Iterator[WriterTimeMeter]:
         """Register a user's write request as waiting for the writer thread.
 
-        Yield a ``WriterClaim``, which measures the request's run time and charges it to the user.
+        Yield a ``WriterTimeMeter``, which measures the request's run time and charges it to the user.
         Keep the ``with`` block open until the response is known.
         """
         accounts = self._accounts.setdefault(tenant.database, {})
@@ -96,7 +96,7 @@ class WriterFairness:
         if account is None:  # a user earns no credit while idle
             present_s = min((one.used_s for one in accounts.values()), default=0.0)
             account = accounts[tenant.user] = _Account(present_s)
-        claim = WriterClaim(account, accounts, self._now_s)
+        claim = WriterTimeMeter(account, accounts, self._now_s)
         account.outstanding_count += 1
         account.waiting.add(claim)
         try:

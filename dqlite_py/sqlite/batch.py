@@ -30,7 +30,7 @@ WriteJob = Callable[[apsw.Connection], Any]
 _DEFERRED_KEYS = apsw.SQLITE_DBSTATUS_DEFERRED_FKS
 
 
-class TransactionBudget(Protocol):
+class TransactionWriteBudget(Protocol):
     """A limit on how much a running transaction may write. It is called on the writer thread."""
 
     def begin(self) -> None:
@@ -85,7 +85,7 @@ class BatchRunner:
         self._index = index
         self._path = path
         self._max_memory_frames = max_memory_frames
-        self.budget: TransactionBudget | None = None
+        self.budget: TransactionWriteBudget | None = None
         self._refusal: RequestRefused | None = None  # the budget's error in this transaction
 
     def run(
@@ -139,7 +139,7 @@ class BatchRunner:
                 if not done:
                     self._undo(frames)
                     restore(start)
-                transaction_memory.release_frames(self._wal)
+                transaction_memory.release_wal_frame_memory(self._wal)
             if done:
                 return results
 
@@ -157,7 +157,7 @@ class BatchRunner:
             self.budget.begin()
             wal.budget_check = partial(self._spend, self.budget, frames)
 
-    def _spend(self, budget: TransactionBudget, first: int, frame: int) -> None:
+    def _spend(self, budget: TransactionWriteBudget, first: int, frame: int) -> None:
         """Abort the running transaction if it has written more pages than ``budget`` allows.
 
         ``first`` is the transaction's first WAL frame, and ``frame`` is the one just written. The
@@ -166,7 +166,7 @@ class BatchRunner:
         wal = self._wal
         # Frames can be limited in memory only if the WAL has overflow files.
         if not wal.commit_sizes[frame] and self._max_memory_frames != NO_LIMIT:
-            transaction_memory.account_frames(wal, first, frame + 1)
+            transaction_memory.charge_wal_frame_memory(wal, first, frame + 1)
         recent = slice(max(first, frame + 1 - BUDGET_CHECK_INTERVAL_FRAMES), frame + 1)
         pages = wal.commit_sizes[frame] or max(wal.page_numbers[recent])
         refusal = budget.check_usage((frame + 1 - first) * wal.page_size, pages * wal.page_size)
@@ -206,7 +206,7 @@ class BatchRunner:
         """
         done = False
         try:
-            STATEMENT_SUPERVISOR.run_with_reserve(partial(self._connection.execute, "COMMIT"))
+            STATEMENT_SUPERVISOR.run_with_raised_heap_limit(partial(self._connection.execute, "COMMIT"))
             done = True
         except apsw.Error as error:
             if self._wal.is_over_limit:
@@ -217,13 +217,13 @@ class BatchRunner:
         finally:
             if done:
                 self._wal.frame_limit = NO_LIMIT
-                transaction_memory.release_frames(self._wal)
+                transaction_memory.release_wal_frame_memory(self._wal)
             else:
                 self.rollback()
 
     def rollback(self) -> None:
         """Roll back the interactive transaction."""
-        transaction_memory.release_frames(self._wal)
+        transaction_memory.release_wal_frame_memory(self._wal)
         self._wal.frame_limit = NO_LIMIT
         roll_back_transaction(self._connection)
 

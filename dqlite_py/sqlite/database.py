@@ -19,7 +19,7 @@ from dqlite_py.errors import (
     TransactionEnded,
 )
 from dqlite_py.seams import Clock
-from dqlite_py.sqlite.batch import BatchRunner, TransactionBudget, WriteJob
+from dqlite_py.sqlite.batch import BatchRunner, TransactionWriteBudget, WriteJob
 from dqlite_py.sqlite.checkpoint import CheckpointResult, checkpoint_frames
 from dqlite_py.sqlite.connections import open_configured, open_unconfigured, translate_error, translate_open_error
 from dqlite_py.sqlite.open_connections import OpenConnections
@@ -150,7 +150,7 @@ class Database:
         self._enforces_foreign_keys = False
         self._transaction_start: WalPosition | None = None  # of the open interactive transaction
         self._pins = WalPins()
-        self.budget: TransactionBudget | None = None  # applies to transactions that begin later
+        self.budget: TransactionWriteBudget | None = None  # applies to transactions that begin later
         self._open_lock_connection()
         self._position = self._committed = self._end()
 
@@ -326,7 +326,7 @@ class Database:
         self._committed = position
 
     @property
-    def has_speculation(self) -> bool:
+    def has_uncommitted_frames(self) -> bool:
         """Whether the WAL has frames that Raft has not committed yet. Thread-safe."""
         return self._position != self._committed
 
@@ -355,7 +355,7 @@ class Database:
         return self._index.frame_and_page_count()[1] * self.page_size or self._file.xFileSize()
 
     @property
-    def checkpoint_space_bytes(self) -> int:
+    def disk_bytes_for_checkpoint(self) -> int:
         """The disk space that the next checkpoint needs, in bytes. Thread-safe.
 
         This is the growth of the database file, plus the old pages that are saved for crash
@@ -392,7 +392,7 @@ class Database:
         self.staged_batches += 1
 
     def _inject(self, batch: FrameBatch, *, is_last: bool) -> int:
-        if self.has_speculation:
+        if self.has_uncommitted_frames:
             raise InvariantBroken(detail="pages arrive on top of speculation")
         if self._wal.checkpointed_frames:
             self.restart_wal(limit_pause=True)
@@ -516,7 +516,7 @@ class Database:
 
         return encode_deltas(batch, shared)
 
-    def decode_commit(self, data: bytes) -> FrameBatch:
+    def decode_pages_from_entry(self, data: bytes) -> FrameBatch:
         """Decode the changed pages of the next commit from the data of a Raft log entry.
 
         A page may be encoded as a delta against its previous image. If this database lacks that
@@ -525,13 +525,13 @@ class Database:
         """
         return decode(data, self._page_reader_at(self._position))
 
-    def inject_encoded(self, data: bytes) -> CorruptFile | None:
+    def append_entry_pages_to_wal(self, data: bytes) -> CorruptFile | None:
         """Decode the pages of a committed Raft log entry, and append them to the WAL.
 
         Returns an error if a page could not be reconstructed from its delta, and otherwise None.
         """
         self._damage = None
-        batch = self.decode_commit(data)
+        batch = self.decode_pages_from_entry(data)
         self.inject_commit(batch)
         lost = next((number for number, image in batch.pages if not image), 0)
         if not lost:
@@ -712,7 +712,7 @@ class Database:
             partial(self._require_connections().readers.read, query, first_step, stop)
         )
 
-    def read_statement(self, query: Callable[[apsw.Connection], T]) -> T:
+    def run_single_statement_read(self, query: Callable[[apsw.Connection], T]) -> T:
         """Run a single-statement ``query`` on a pooled read connection, without BEGIN and ROLLBACK.
 
         Raises the same errors as ``read``.

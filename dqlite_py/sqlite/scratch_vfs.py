@@ -47,9 +47,9 @@ class ScratchVFS(apsw.VFS):
         files = self._files
         if name is None:
             temporary = f"temporary-{next(_serial)}"
-            return UnlockedFile(files.create(temporary), lambda: files.remove(temporary))
+            return NoLockVFSFile(files.create(temporary), lambda: files.remove(temporary))
         path = name if isinstance(name, str) else name.filename()
-        return UnlockedFile(files.open(path) if files.exists(path) else files.create(path), None)
+        return NoLockVFSFile(files.open(path) if files.exists(path) else files.create(path), None)
 
     def xFullPathname(self, name: str) -> str:  # noqa: N802
         """Return the name unchanged: all files are in one directory."""
@@ -65,7 +65,7 @@ class ScratchVFS(apsw.VFS):
             self._files.remove(filename)
 
 
-class UnlockedFile:
+class NoLockVFSFile:
     """Adapts a ``DiskFile`` to SQLite's VFS file interface, without locking or syncing."""
 
     def __init__(self, file: DiskFile, on_close: Callable[[], None] | None) -> None:

@@ -174,7 +174,7 @@ class StatementSupervisor:
         return self.owns_heap and apsw.memory_used() > self.budget_bytes // 4
 
     @property
-    def is_preempting(self) -> bool:
+    def is_stopping_all_statements(self) -> bool:
         """Whether all user statements must end because the server needs their memory."""
         return bool(self._preempting)
 
@@ -187,7 +187,7 @@ class StatementSupervisor:
             used_bytes = max(budget_bytes, execution.start_bytes)
             self._hard_limit_bytes = used_bytes + budget_bytes // 4
         self.running.add(execution)
-        self.apply_hard_limit()
+        self.apply_hard_heap_limit()
         if (wake := self.wake_watchdog) is not None:
             wake()
         return execution
@@ -196,7 +196,7 @@ class StatementSupervisor:
         """Unregister a statement. Idempotent."""
         execution.finish()
         self.running.discard(execution)
-        self.apply_hard_limit()
+        self.apply_hard_heap_limit()
 
     def is_interrupted(self, deadline: StatementDeadline) -> bool:
         """Return whether the running statement whose time limit is ``deadline`` was interrupted."""
@@ -206,7 +206,7 @@ class StatementSupervisor:
         """Return whether the heap has grown noticeably since a statement began."""
         return apsw.memory_used() - execution.start_bytes > self.budget_bytes // 16
 
-    def exceeds_budget(self, execution: SupervisedStatement) -> bool:
+    def exceeds_memory_budget(self, execution: SupervisedStatement) -> bool:
         """Return whether a running statement is to blame for exceeding SQLite's memory budget.
 
         That is so if SQLite's heap is over the budget, and has grown by more than an eighth of the
@@ -221,11 +221,11 @@ class StatementSupervisor:
 
     def must_stop(self, execution: SupervisedStatement) -> bool:
         """Return whether a statement must stop. Called by the statement's own progress handler."""
-        if not self.has_watchdog and self.exceeds_budget(execution):
+        if not self.has_watchdog and self.exceeds_memory_budget(execution):
             execution.stop_reason = StopReason.MEMORY
         return execution.stop_reason is not None
 
-    def apply_hard_limit(self) -> None:
+    def apply_hard_heap_limit(self) -> None:
         """Set SQLite's hard heap limit, which applies only while a user statement runs."""
         if not self.owns_heap:
             return
@@ -252,11 +252,11 @@ class StatementSupervisor:
             if not self.owns_heap:
                 raise
         try:
-            return self.run_with_reserve(operation)
+            return self.run_with_raised_heap_limit(operation)
         except OUT_OF_MEMORY_ERRORS:
             return self._run_in(self._preempting, operation)
 
-    def run_with_reserve(self, operation: Callable[[], T]) -> T:
+    def run_with_raised_heap_limit(self, operation: Callable[[], T]) -> T:
         """Run an internal operation with SQLite's hard heap limit temporarily raised.
 
         The extra memory is a quarter of the budget for user statements.
@@ -266,11 +266,11 @@ class StatementSupervisor:
     def _run_in(self, operations: set[object], operation: Callable[[], T]) -> T:
         operations.add(token := object())
         try:
-            self.apply_hard_limit()
+            self.apply_hard_heap_limit()
             return operation()
         finally:
             operations.discard(token)
-            self.apply_hard_limit()
+            self.apply_hard_heap_limit()
 
 
 STATEMENT_SUPERVISOR: Final = StatementSupervisor()

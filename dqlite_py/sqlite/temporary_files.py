@@ -13,8 +13,8 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.seams import Disk, DiskFile
-from dqlite_py.sqlite.scratch_vfs import UnlockedFile
-from dqlite_py.system.time_slices import renew_slice
+from dqlite_py.sqlite.scratch_vfs import NoLockVFSFile
+from dqlite_py.system.time_slices import wait_if_slice_expired
 from dqlite_py.vfs.checksums import PageChecksums
 from dqlite_py.vfs.wal import MainFileOpener, VirtualWal, VirtualWalVFS
 
@@ -54,11 +54,11 @@ class TemporaryFiles:
         self._require_space, self._require_journal_space = require_space, require_journal_space
         self._sizes: dict[int, int] = {}  # of the open files, by their serial number
 
-    def create(self, *, is_journal: bool = False) -> UnlockedFile:
+    def create(self, *, is_journal: bool = False) -> NoLockVFSFile:
         """Return a new file, which disappears when it is closed. Raises TemporaryFileFailed."""
         if is_journal:
-            return UnlockedFile(_StatementJournal(partial(self._open, self._require_journal_space)), None)
-        return UnlockedFile(self._open(self._require_space), None)
+            return NoLockVFSFile(_StatementJournal(partial(self._open, self._require_journal_space)), None)
+        return NoLockVFSFile(self._open(self._require_space), None)
 
     def _open(self, require_space: Callable[[int], None] | None) -> DiskFile:
         serial = next(_serial)
@@ -124,7 +124,7 @@ class _AccountedFile:
             raise _failure(error) from error
 
     def pwrite(self, data: bytes, offset: int) -> None:
-        renew_slice()  # a sorter can work for seconds between two progress reports
+        wait_if_slice_expired()  # a sorter can work for seconds between two progress reports
         try:
             self._owner.reserve_growth(self._serial, offset + len(data), self._require_space)
             self._file.pwrite(data, offset)

@@ -17,7 +17,7 @@ MAX_UNCOMMITTED_BYTES = 24 << 20
 _USED_BYTES: Final[dict[ref[VirtualWal], int]] = {}
 
 
-def account_frames(wal: VirtualWal, first: int, end: int) -> None:
+def charge_wal_frame_memory(wal: VirtualWal, first: int, end: int) -> None:
     """Count an open transaction's WAL frames against the process-wide memory limit.
 
     The frames are ``first`` to ``end - 1``. If the limit is exceeded, the transaction's further
@@ -28,7 +28,7 @@ def account_frames(wal: VirtualWal, first: int, end: int) -> None:
         wal.memory_frame_limit = min(wal.memory_frame_limit, end)
 
 
-def release_frames(wal: VirtualWal) -> None:
+def release_wal_frame_memory(wal: VirtualWal) -> None:
     """Stop counting a finished transaction's WAL frames against the process-wide memory limit.
 
     Writer thread only.

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.routes import CallContext, Route
 from dqlite_py.metrics.registry import MetricsRegistry
 from dqlite_py.replica.replica import Replica
@@ -27,4 +27,4 @@ class StatusDependencies:
     metrics: MetricsRegistry
     unguarded_handlers: HandlersByPath  # for this member's own report
     routes: Mapping[str, Route]  # behind the access gate, for the data browser
-    dispatcher: CallDispatcher
+    dispatcher: CallInstrumentation

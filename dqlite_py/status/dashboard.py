@@ -101,7 +101,7 @@ class ClusterDashboard:
         JSON-serializable dictionary.
         """
         server, report = self._view.report_of(member.ID), self._reports.get(member.ID)
-        unreachable = self._view.failure_of(member)
+        unreachable = self._view.why_unreachable(member)
         seen = next(iter(self._view.peer_observations(member.ID)), None)
         is_disconnected = server is None and seen is not None and not seen.connected
         version = server.version if server else seen.version if seen else ""

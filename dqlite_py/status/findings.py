@@ -66,7 +66,7 @@ class UnreachableServer:
     remedy: str = ""
 
     @property
-    def may_be_lost(self) -> bool:
+    def may_be_permanently_down(self) -> bool:
         """Whether the server may be gone for good, because nothing accepted a connection at its
         address.
 
@@ -128,7 +128,7 @@ class ClusterView:
         """
         return any(member_id in report.description.standing_learners for report in self.reports)
 
-    def failure_of(self, member: rpc_pb2.Member) -> UnreachableServer | None:
+    def why_unreachable(self, member: rpc_pb2.Member) -> UnreachableServer | None:
         """Return why a member did not respond, or None if it responded or was not queried."""
         places = client_addresses(member)
         return next((failure for failure in self.unreachable if str(failure.target) in places), None)
@@ -198,7 +198,7 @@ def member_name(view: ClusterView, member_id: int) -> str:
     return printable(next(named, "")) or f"{member_id:x}"
 
 
-def sqlite_versions(view: ClusterView) -> dict[str, list[str]]:
+def members_by_sqlite_version(view: ClusterView) -> dict[str, list[str]]:
     """Return a mapping from each SQLite version to the names of the members that run it.
 
     Members whose version is unknown are omitted.
@@ -339,7 +339,7 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
     known = next((one.status.leader for one in now.reports if one.status.leader), 0)
     lost = [one for one in now.reports if not one.status.leader and not one.is_leader]
     voters = [one for one in now.members if not one.isLearner]
-    unreachable = [one for one in voters if now.failure_of(one)]
+    unreachable = [one for one in voters if now.why_unreachable(one)]
     if lost and not known:
         reason = _explain_no_leader(now, voters, now_s)
         yield Finding(f"no leader, so nothing can be written: {reason}", is_transient=True)
@@ -383,7 +383,7 @@ def _explain_no_leader(now: ClusterView, voters: Sequence[rpc_pb2.Member], now_s
             f"though {reachable_count} of {every} voters answer: let members reach each other at their "
             "peer URLs, and see their logs"
         )
-    if any(member.clientURLs and not now.failure_of(member) for member in missing):
+    if any(member.clientURLs and not now.why_unreachable(member) for member in missing):
         return f"{needed} of {every} voters are needed; --cluster says which do not answer"
     remedy = _regain_quorum(now, missing, now_s)
     return f"{reachable_count} of {every} voters answer and {needed} are needed: {remedy}"
@@ -399,8 +399,8 @@ def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: f
     if any(file.port == "peer" and file.ends_s < now_s for file in files):
         return "renew the expired peer certificate, which keeps the members from connecting"
     for member in missing:
-        failure = now.failure_of(member)
-        if now.is_connected(member.ID) or not (failure is None or failure.may_be_lost):
+        failure = now.why_unreachable(member)
+        if now.is_connected(member.ID) or not (failure is None or failure.may_be_permanently_down):
             return "start more, or, if they are running, check their logs for connection and certificate errors"
     if len(now.reports) == 1 or all(report.last_log_index is not None for report in now.reports):
         best = max(now.reports, key=lambda report: report.last_log_index or 0)
@@ -449,7 +449,7 @@ def _not_started(now: ClusterView) -> Iterator[Finding]:
 
 
 def _was_queried(now: ClusterView, member: rpc_pb2.Member) -> bool:
-    return bool(now.report_of(member.ID) or now.failure_of(member))
+    return bool(now.report_of(member.ID) or now.why_unreachable(member))
 
 
 def _behind(before: ClusterView, now: ClusterView) -> Iterator[Finding]:

@@ -89,7 +89,7 @@ class StatusPageLogins:
             del self._last_used_s[next(iter(self._last_used_s))]
         return {"login": login}
 
-    def make_call(self, request: WebRequest) -> CallContext:
+    def make_call_context(self, request: WebRequest) -> CallContext:
         """Build the ``CallContext`` for a logged-in browser.
 
         Raises GrpcError without a valid session.

@@ -103,7 +103,7 @@ class StatusPages:
         params = {name: values[-1] for name, values in parse_qs(request.query).items()}
 
         async def read() -> Any:
-            return await reads[what](self._logins.make_call(request), params)
+            return await reads[what](self._logins.make_call_context(request), params)
 
         return await _json_or_error(read)
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from dqlite_py.status.pages import StatusPages
 
 
-def lazy_overview(replica: Replica) -> Callable[[bool], Awaitable[dict[str, Any]]]:
+def make_lazy_overview_collector(replica: Replica) -> Callable[[bool], Awaitable[dict[str, Any]]]:
     """Return a function that builds the cluster overview for `dqlite-py top`.
 
     The function imports the necessary modules on its first call. It takes one boolean argument:

@@ -107,11 +107,11 @@ class AuditLog:
         try:
             while True:
                 await asyncio.sleep(RATE_LIMIT_WINDOW_S)
-                self.end_window()
+                self.log_suppressed_and_reset_limits()
         finally:
-            self.end_window()
+            self.log_suppressed_and_reset_limits()
 
-    def end_window(self) -> None:
+    def log_suppressed_and_reset_limits(self) -> None:
         """Log how many events the rate limits have suppressed, and reset the limits."""
         window, self._window = self._window, {}
         for (user, outcome, _), clients in window.items():

@@ -25,7 +25,7 @@ def descriptor_limit() -> int:
     return sys.maxsize if now == resource.RLIM_INFINITY else now
 
 
-def is_near_limit() -> bool:
+def is_near_descriptor_limit() -> bool:
     """Return whether this process is close to its limit on open file descriptors.
 
     The remaining descriptors should then be kept for the Raft log and the databases, not spent on

@@ -150,7 +150,7 @@ class ThreadWorker:
         return not self._thread.is_alive()
 
     def _serve(self) -> None:
-        time_slices.enroll_thread()
+        time_slices.enable_slicing_for_thread()
         while (item := self._jobs.get()) is not None:
             future, job = item
             try:

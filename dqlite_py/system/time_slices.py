@@ -36,7 +36,7 @@ _MAX_DEBT_S: Final = 3.0
 
 
 @dataclass(eq=False, slots=True)
-class SliceJob:
+class TimeSlicedJob:
     """The time-slice scheduling state of the SQL job that one worker thread is running."""
 
     tenant: str
@@ -57,12 +57,12 @@ class TenantRoundRobin:
 
     def __init__(self, slots: int) -> None:
         self._slots = slots
-        self.running: dict[SliceJob, float] = {}  # with the start of each slice, oldest first
+        self.running: dict[TimeSlicedJob, float] = {}  # with the start of each slice, oldest first
         self.waiting = 0
         self._debts: dict[str, float] = {}  # when each tenant's pauses end; dropped once past
-        self._queues: dict[str, deque[SliceJob]] = {}  # by tenant, in round-robin order
+        self._queues: dict[str, deque[TimeSlicedJob]] = {}  # by tenant, in round-robin order
 
-    def add(self, job: SliceJob, now_s: float) -> list[SliceJob]:
+    def add(self, job: TimeSlicedJob, now_s: float) -> list[TimeSlicedJob]:
         """Queue a job for its next time slice, and return the jobs that may now start.
 
         If the job is running, its current slice ends.
@@ -73,12 +73,12 @@ class TenantRoundRobin:
         self.waiting += 1
         return self.assign_slots(now_s)
 
-    def remove(self, job: SliceJob, now_s: float) -> list[SliceJob]:
+    def remove(self, job: TimeSlicedJob, now_s: float) -> list[TimeSlicedJob]:
         """Remove a job from the running jobs, and return the waiting jobs that may now start."""
         self.running.pop(job, None)
         return self.assign_slots(now_s) if self.waiting else []
 
-    def withdraw(self, job: SliceJob) -> None:
+    def withdraw(self, job: TimeSlicedJob) -> None:
         """Remove a waiting job from its queue."""
         queue = self._queues[job.tenant]
         queue.remove(job)
@@ -86,7 +86,7 @@ class TenantRoundRobin:
         if not queue:
             del self._queues[job.tenant]
 
-    def assign_slots(self, now_s: float) -> list[SliceJob]:
+    def assign_slots(self, now_s: float) -> list[TimeSlicedJob]:
         """Start waiting jobs while the concurrency limit allows, and return the started jobs.
 
         A job that has held its slot for ``SLOT_LEASE_S`` is assumed to be blocked on I/O, and loses
@@ -113,7 +113,7 @@ class TenantRoundRobin:
             started.append(job)
         return started
 
-    def charge(self, job: SliceJob, cpu_s: float, now_s: float) -> None:
+    def charge(self, job: TimeSlicedJob, cpu_s: float, now_s: float) -> None:
         """Convert the CPU time of an SQL job into a pause that its user or database must take.
 
         This is how SQL is slowed down while the event loop lags. ``cpu_s`` is the CPU time of one
@@ -144,7 +144,7 @@ class TimeSliceScheduler:
         self._short = TenantRoundRobin(short_slots)
         self._long = TenantRoundRobin(long_slots)
 
-    def wait_for_slot(self, job: SliceJob) -> None:
+    def wait_for_slot(self, job: TimeSlicedJob) -> None:
         """Block the calling thread until its job gets a new time slice, or is cancelled.
 
         A job that needs a second slice counts as long-running from then on, and queues with the
@@ -164,10 +164,10 @@ class TimeSliceScheduler:
             wakeup = job.wakeup
         if wakeup is not None:
             self._sleep_in_queue(job, slots, wakeup)
-        if TENANT_THROTTLE.record_activity() and job.slice_started_s is not None:
+        if TENANT_THROTTLE.mark_active_and_check_throttled() and job.slice_started_s is not None:
             job.slice_start_cpu_s = thread_time()
 
-    def _sleep_in_queue(self, job: SliceJob, slots: TenantRoundRobin, wakeup: threading.Lock) -> None:
+    def _sleep_in_queue(self, job: TimeSlicedJob, slots: TenantRoundRobin, wakeup: threading.Lock) -> None:
         # The sleeping threads check for expired leases and paid debts, together about once per
         # lease.
         while not wakeup.acquire(timeout=min(SLOT_LEASE_S * max(1, slots.waiting), _MAX_POLL_S)):
@@ -179,7 +179,7 @@ class TimeSliceScheduler:
                     job.wakeup = None
                     return
 
-    def _charge(self, job: SliceJob, now_s: float) -> None:
+    def _charge(self, job: TimeSlicedJob, now_s: float) -> None:
         """Account for the CPU time that an SQL job used in the time slice that just ended.
 
         While the event loop lags, the job's user or database must pause in proportion to its CPU
@@ -191,7 +191,7 @@ class TimeSliceScheduler:
             slots.charge(job, thread_time() - job.slice_start_cpu_s, now_s)
         job.slice_start_cpu_s, job.prepaid_pause_s = None, 0.0
 
-    def release(self, job: SliceJob) -> None:
+    def release(self, job: TimeSlicedJob) -> None:
         """End the job's time slice, and wake the next waiting job."""
         with self._lock:
             now_s = monotonic()
@@ -199,7 +199,7 @@ class TimeSliceScheduler:
             _wake((self._long if job.is_long else self._short).remove(job, now_s))
 
 
-def _wake(jobs: list[SliceJob]) -> None:
+def _wake(jobs: list[TimeSlicedJob]) -> None:
     for job in jobs:
         wakeup, job.wakeup = job.wakeup, None
         if wakeup is not None:
@@ -212,14 +212,14 @@ def _cpu_count() -> int:
 
 class _ThreadState(threading.local):
     may_sleep = False
-    job: SliceJob | None = None
+    job: TimeSlicedJob | None = None
 
 
 _SCHEDULER: Final = TimeSliceScheduler(min(max(1, _cpu_count() - 1), _MAX_LONG_JOBS))
 _THREAD: Final = _ThreadState()
 
 
-def enroll_thread() -> None:
+def enable_slicing_for_thread() -> None:
     """Subject the calling thread to time slicing, so that ``wait_for_slice`` may put it to sleep.
 
     The thread must then call ``release_slice`` at the end of each job.
@@ -232,13 +232,13 @@ def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) 
 
     The sleep ends early when ``is_cancelled`` returns True. If that argument is omitted, the
     function last passed for the same job is used. Does nothing on a thread that has not called
-    ``enroll_thread``, such as the event loop's.
+    ``enable_slicing_for_thread``, such as the event loop's.
     """
     job = _THREAD.job
     if job is None:
         if not _THREAD.may_sleep:
             return
-        job = _THREAD.job = SliceJob(tenant)
+        job = _THREAD.job = TimeSlicedJob(tenant)
     elif job.slice_started_s is not None and monotonic() - job.slice_started_s < SLICE_S:
         return
     job.tenant = tenant  # a batch of writes has requests of several tenants
@@ -246,7 +246,7 @@ def wait_for_slice(tenant: str, is_cancelled: Callable[[], bool] | None = None) 
     _SCHEDULER.wait_for_slot(job)
 
 
-def renew_slice() -> None:
+def wait_if_slice_expired() -> None:
     """If this thread's time slice has run out, sleep until it gets the next one.
 
     The slice is charged to the same tenant (user or database) as before. Does nothing if the

@@ -25,7 +25,13 @@ from dqlite_py.kv import leases, store
 from dqlite_py.pb import kv_pb2, lease_pb2
 from dqlite_py.transfer import etcd_auth, keyspace
 from dqlite_py.transfer.bolt import BoltReader, BoltWriter, DamagedBolt, is_bolt
-from dqlite_py.transfer.keyspace import KeyChange, ProgressCallback, TransferRefused, WarningCallback, change_from
+from dqlite_py.transfer.keyspace import (
+    KeyChange,
+    ProgressCallback,
+    TransferRefused,
+    WarningCallback,
+    change_from_key_value,
+)
 
 _REVISION: Final = struct.Struct(">QcQ")
 _TOMBSTONE: Final = b"t"
@@ -192,7 +198,7 @@ def _changes(bolt: BoltReader) -> Iterator[KeyChange]:
         if main >= keyspace.REVISION_LIMIT or sub >= store.SUB_REVISION_LIMIT:
             raise DamagedBolt(f"revision {main}.{sub} can not be")
         is_deletion = name[_REVISION.size :] == _TOMBSTONE
-        yield change_from(kv_pb2.KeyValue.FromString(packed), main, sub, is_deletion=is_deletion)
+        yield change_from_key_value(kv_pb2.KeyValue.FromString(packed), main, sub, is_deletion=is_deletion)
 
 
 # --- export ---------------------------------------------------------------------------------------
@@ -206,12 +212,12 @@ def export_keyspace(
     _preserve_revision(session, warn)
     unfinished = os.path.join(directory, "snapshot.db")
     with open(unfinished, "w+b") as file:
-        _write(session, file, keyspace.with_periodic_sync(unfinished, on_progress))
+        _write(session, file, keyspace.progress_callback_with_fsync(unfinished, on_progress))
         file.seek(0)
         file.write(file_digest(file, sha256).digest())
     with open_snapshot(unfinished) as bolt:
         keyspace.verify_changes(session, _changes(bolt), on_progress)
-    keyspace.publish_file(unfinished, path)
+    keyspace.fsync_and_rename_output(unfinished, path)
     if unusual := [lease for lease, _ in leases.load_leases(session) if lease not in ETCD_3_5_LEASE_IDS]:
         warn(
             f"older releases of etcd, such as 3.5.1, do not load lease {unusual[0]} or any other "

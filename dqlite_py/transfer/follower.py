@@ -12,7 +12,7 @@ from dqlite_py.transfer import keyspace
 from dqlite_py.transfer.keyspace import KeyChange
 
 
-class WatchFollower:
+class EtcdWatchImporter:
     """Keeps an imported copy of etcd's keys up to date with the running etcd.
 
     The caller watches that etcd and passes the events to this class. The events are stored with
@@ -54,5 +54,5 @@ class WatchFollower:
             sub = sub + 1 if pair.mod_revision == main else 0
             main = pair.mod_revision
             is_deletion = event.type == kv_pb2.Event.DELETE
-            changes.append(keyspace.change_from(pair, main, sub, is_deletion=is_deletion))
+            changes.append(keyspace.change_from_key_value(pair, main, sub, is_deletion=is_deletion))
         keyspace.append_changes(self._session, changes)

@@ -52,7 +52,7 @@ class KeyChange(NamedTuple):
     value: bytes | None
 
 
-def change_from(pair: kv_pb2.KeyValue, main: int, sub: int, *, is_deletion: bool) -> KeyChange:
+def change_from_key_value(pair: kv_pb2.KeyValue, main: int, sub: int, *, is_deletion: bool) -> KeyChange:
     """Convert an etcd KeyValue message to a row of the ``revisions`` table.
 
     ``main`` and ``sub`` are the revision and the sub-revision of the change.
@@ -76,7 +76,7 @@ class KeyspaceSummary(NamedTuple):
 
 
 @contextmanager
-def work_directory(path: str) -> Iterator[str]:
+def temp_directory_for_output(path: str) -> Iterator[str]:
     """Yield a temporary directory on the same disk as the output file ``path``.
 
     Raises TransferRefused if ``path`` exists, because a transfer never overwrites a file. Also
@@ -175,7 +175,7 @@ def finish_import(session: apsw.Connection, revision: int, compact_revision: int
 
 def compact(session: apsw.Connection, revision: int) -> None:
     """Compact etcd's key history at ``revision``, with the same code that a server uses."""
-    done, pace = revision <= 0, compaction.CompactionStepSize()
+    done, pace = revision <= 0, compaction.CompactionStepSizer()
     while not done:
         with session:
             done = compaction.run_compaction_step(session, revision, pace)
@@ -211,7 +211,9 @@ def save_snapshot(directory: str, path: str) -> None:
 
 # --- export ---------------------------------------------------------------------------------------
 @contextmanager
-def open_from_snapshot(snapshot: str, directory: str, identity_files: Sequence[str] = ()) -> Iterator[apsw.Connection]:
+def open_keyspace_from_snapshot(
+    snapshot: str, directory: str, identity_files: Sequence[str] = ()
+) -> Iterator[apsw.Connection]:
     """Extract the database of etcd's keys from a dqlite-py snapshot, and yield a connection.
 
     The file is written to ``directory``. A compaction that was in progress when the snapshot was
@@ -243,7 +245,7 @@ def count_changes(session: apsw.Connection) -> int:
     return int(session.execute("SELECT COUNT(*) FROM revisions").get)
 
 
-def with_periodic_sync(path: str, on_progress: ProgressCallback) -> ProgressCallback:
+def progress_callback_with_fsync(path: str, on_progress: ProgressCallback) -> ProgressCallback:
     """Wrap a progress callback so that it also fsyncs the output file ``path`` periodically.
 
     Otherwise one large fsync would be needed at the end. That could stall the Raft log writes of a
@@ -262,7 +264,7 @@ def with_periodic_sync(path: str, on_progress: ProgressCallback) -> ProgressCall
     return sync_and_report
 
 
-def publish_file(unfinished: str, path: str) -> None:
+def fsync_and_rename_output(unfinished: str, path: str) -> None:
     """Durably rename the completed output file to ``path``.
 
     The file is made readable by its owner only, because it contains secrets.

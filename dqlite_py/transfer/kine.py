@@ -129,7 +129,9 @@ class _RowConverter:
         if row.created:
             created, version = row.id, 1
         else:
-            before = self._newest.get(row.name) or store.find_key(self._session, key, change_id, with_value=False)
+            before = self._newest.get(row.name) or store.find_latest_key_row(
+                self._session, key, change_id, with_value=False
+            )
             created = row.create_revision or (before.create_revision if before else row.id)
             version = before.version + 1 if before else 2
         if row.name == APISERVER_COMPACT_KEY:
@@ -184,7 +186,7 @@ class ExportedRow(NamedTuple):
     old_value: bytes | None
 
 
-def split_revisions(session: apsw.Connection) -> int:
+def split_multi_key_revisions(session: apsw.Connection) -> int:
     """Rewrite etcd's key history so that each revision changes only one key, as kine requires.
 
     Return the resulting compact revision. There are two cases:
@@ -194,7 +196,7 @@ def split_revisions(session: apsw.Connection) -> int:
     - A revision put several keys, which Kubernetes never does. All history is compacted. One put
       keeps its revision, and each of the others gets a new revision after the current one.
     """
-    if store.find_key(session, APISERVER_COMPACT_KEY, store.UNBOUNDED_ID, with_value=False) is not None:
+    if store.find_latest_key_row(session, APISERVER_COMPACT_KEY, store.UNBOUNDED_ID, with_value=False) is not None:
         raise TransferRefused(reason=f"kine keeps {APISERVER_COMPACT_KEY.decode()} for itself: delete that key")
     compact_revision = max(0, store.get_meta(session, store.META_COMPACT_REVISION, 0))
     compact_revision = max(compact_revision, _first(session, _TOGETHER))
@@ -221,14 +223,16 @@ def _first(session: apsw.Connection, query: str) -> int:
 def _compact(session: apsw.Connection, compact_revision: int) -> None:
     keyspace.compact(session, compact_revision)
     with session:  # kine keeps no deletion at the compact revision either
-        session.execute("DELETE FROM revisions WHERE id<? AND id&1", (store.row_id_bound(compact_revision),))
+        session.execute(
+            "DELETE FROM revisions WHERE id<? AND id&1", (store.first_row_id_after_revision(compact_revision),)
+        )
 
 
 def export_rows(session: apsw.Connection, compact_revision: int) -> Iterator[ExportedRow]:
     """Yield the rows of a kine table that holds the etcd keys in ``session``.
 
     The first row is kine's ``compact_rev_key``, which records the compact revision. One row per key
-    change follows. ``split_revisions`` must have run before, so that each revision has only one
+    change follows. ``split_multi_key_revisions`` must have run before, so that each revision has only one
     change.
     """
     newest = _first(session, _FREE)

@@ -152,12 +152,12 @@ def export_keyspace(session: apsw.Connection, directory: str, path: str, on_prog
 
     The file is verified by reading it back. Return the number of rows in its table.
     """
-    compact_revision = kine.split_revisions(session)
+    compact_revision = kine.split_multi_key_revisions(session)
     unfinished = os.path.join(directory, "state.db")
     with closing(apsw.Connection(unfinished)) as connection:
-        on_progress = keyspace.with_periodic_sync(unfinished, on_progress)
+        on_progress = keyspace.progress_callback_with_fsync(unfinished, on_progress)
         count = _write(connection, lambda: kine.export_rows(session, compact_revision), on_progress)
-    keyspace.publish_file(unfinished, path)
+    keyspace.fsync_and_rename_output(unfinished, path)
     return count
 
 

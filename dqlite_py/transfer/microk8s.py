@@ -29,7 +29,7 @@ _WAL_HEADER: Final = struct.Struct(">8xI20x")  # the page size
 _FRAME_HEADER_BYTES: Final = 24
 
 
-class DqliteCluster(NamedTuple):
+class DqliteConnectionSettings(NamedTuple):
     """The addresses of some dqlite servers, and the certificate that they all share, if any."""
 
     addresses: Sequence[str]
@@ -37,7 +37,7 @@ class DqliteCluster(NamedTuple):
     key: str = ""
 
 
-def read_cluster(directory: str) -> DqliteCluster:
+def read_connection_settings(directory: str) -> DqliteConnectionSettings:
     """Read the server addresses and certificate paths from a data directory of Canonical's dqlite.
 
     Raises TransferRefused.
@@ -58,11 +58,15 @@ def read_cluster(directory: str) -> DqliteCluster:
             reason=f"{path} is not a list of dqlite servers. Name a server instead, as HOST:PORT with --cert and --key"
         )
     cert, key = (os.path.join(directory, name) for name in ("cluster.crt", "cluster.key"))
-    return DqliteCluster(addresses, cert, key) if os.path.exists(cert) else DqliteCluster(addresses)
+    return (
+        DqliteConnectionSettings(addresses, cert, key) if os.path.exists(cert) else DqliteConnectionSettings(addresses)
+    )
 
 
 @contextmanager
-def download_table(cluster: DqliteCluster, directory: str, warn: WarningCallback) -> Iterator[SqliteKineTable]:
+def download_table(
+    cluster: DqliteConnectionSettings, directory: str, warn: WarningCallback
+) -> Iterator[SqliteKineTable]:
     """Download MicroK8s's database from the dqlite leader, and yield a reader for its kine table.
 
     The database is saved in ``directory``. After the ``with`` block, ``warn`` is called if the
@@ -139,7 +143,7 @@ def _count_frames(path: str) -> int | None:
     return None if rest else int(frames)
 
 
-def _tls_context(cluster: DqliteCluster) -> ssl.SSLContext:
+def _tls_context(cluster: DqliteConnectionSettings) -> ssl.SSLContext:
     """Return a TLS context for connecting to the servers of Canonical's dqlite.
 
     All servers of such a cluster share one certificate. The context presents that certificate, and

@@ -318,7 +318,7 @@ def fragment_response(prefix: bytes, events: Sequence[bytes], max_bytes: int) ->
     return [response + _FRAGMENT for response in responses[:-1]] + responses[-1:]
 
 
-class WatchHubPort(Protocol):
+class WatchHubInterface(Protocol):
     """The interface that a watch stream needs from ``WatchHub``, the distributor of watch events.
 
     The methods are documented in full on ``WatchHub``.
@@ -367,7 +367,7 @@ class WatchStream:
     has capacity.
     """
 
-    def __init__(self, hub: WatchHubPort, authorize: AuthorizeWatch) -> None:
+    def __init__(self, hub: WatchHubInterface, authorize: AuthorizeWatch) -> None:
         self._hub = hub
         self._authorize = authorize
         self.outbox = WatchOutbox(hub.outbox_limit)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.gateway import JsonGateway
 from dqlite_py.api.http_auth import HttpAuthenticator
@@ -36,7 +36,7 @@ class FakeGateway:
             make_route("/etcdserverpb.Watch/Watch", self.watch, Access.PUBLIC),
             make_route("/etcdserverpb.Maintenance/Snapshot", self.snapshot, Access.ROOT_LOCAL),
         ]
-        self.dispatcher = CallDispatcher(routes, lambda path, error: self.failures.append((path, repr(error))))
+        self.dispatcher = CallInstrumentation(routes, lambda path, error: self.failures.append((path, repr(error))))
         users: Any = DisabledAuth()
         callers = HttpAuthenticator(users, origins)
         self.gateway = JsonGateway(

@@ -12,7 +12,7 @@ from dqlite_py.api.dispatch import (
     DEFRAGMENT_PATH,
     MAX_SLOW_CALL_LOGS_PER_S,
     SNAPSHOT_PATH,
-    CallDispatcher,
+    CallInstrumentation,
 )
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.routes import Access, Route, make_route
@@ -37,19 +37,19 @@ ROUTES = [
 ]
 
 
-def make_dispatcher(observing: ObservabilityConfig = DEFAULT_OBSERVING) -> CallDispatcher:
+def make_dispatcher(observing: ObservabilityConfig = DEFAULT_OBSERVING) -> CallInstrumentation:
     def failed(path: str, error: BaseException) -> None:
         raise AssertionError(path) from error
 
-    return CallDispatcher(ROUTES, failed, observing)
+    return CallInstrumentation(ROUTES, failed, observing)
 
 
-def call(dispatcher: CallDispatcher, path: str, code: Code = Code.OK, taken_s: float = 0.0) -> None:
+def call(dispatcher: CallInstrumentation, path: str, code: Code = Code.OK, taken_s: float = 0.0) -> None:
     dispatcher.calls_started[path] += 1
     dispatcher.on_call_finished(path, code, taken_s, "198.51.100.1")
 
 
-def scrape_metrics(dispatcher: CallDispatcher) -> Scrape:
+def scrape_metrics(dispatcher: CallInstrumentation) -> Scrape:
     return read("".join(dispatcher.metric_lines()))
 
 
@@ -140,7 +140,7 @@ def test_defragment_is_counted_in_flight_and_timed_with_any_status(code: Code) -
 
 def test_only_internal_errors_are_reported() -> None:
     failures: list[str] = []
-    dispatcher = CallDispatcher(ROUTES, lambda path, error: failures.append(f"{path} {error}"))
+    dispatcher = CallInstrumentation(ROUTES, lambda path, error: failures.append(f"{path} {error}"))
     refusal = GrpcError(Code.INTERNAL, "meant so")
     assert dispatcher.to_grpc_error(READ, refusal) is refusal
     known = dispatcher.to_grpc_error(READ, KeyNotFound())

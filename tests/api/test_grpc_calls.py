@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 
 from dqlite_py.api import cluster, health, kv, lease, maintenance
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.error_codes import STATUS_BY_ERROR, Code
 from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.listeners import ClientPortServer
@@ -120,7 +120,7 @@ class RunningServer:
         self.services = FakeServices()
         self.replica = FakeReplica()
         self.failures: list[tuple[str, str]] = []
-        self.calls: CallDispatcher
+        self.calls: CallInstrumentation
         self.cancelled = asyncio.Event()
         self.channel: grpc.aio.Channel
 
@@ -168,7 +168,7 @@ def run_with_server(scenario: Callable[[RunningServer], Awaitable[None]]) -> Non
     async def main() -> None:
         world = RunningServer()
         routes = routes_by_path(gate_without_auth(world.replica, 0.005).guard_routes(world.routes()))
-        calls = CallDispatcher(routes.values(), lambda path, error: world.failures.append((path, repr(error))))
+        calls = CallInstrumentation(routes.values(), lambda path, error: world.failures.append((path, repr(error))))
         world.calls = calls
         server = ClientPortServer(routes, no_pages, calls, lambda reason: None, max_request_bytes=1_572_864)
         [port] = await server.start([ANY_PORT], None, SETTING)
@@ -363,7 +363,7 @@ def test_health_is_serving() -> None:
 
 def test_a_second_server_on_the_same_port_is_refused_in_one_line() -> None:
     async def main() -> None:
-        calls = CallDispatcher([], lambda *_: None)
+        calls = CallInstrumentation([], lambda *_: None)
         first, second = (
             ClientPortServer({}, no_pages, calls, lambda reason: None, max_request_bytes=1) for _ in range(2)
         )

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.health_pages import HealthPages
 from dqlite_py.api.listeners import HttpServer
 from dqlite_py.api.routes import Access, make_route
@@ -197,7 +197,7 @@ def test_the_metrics_page_shows_bound_series_and_call_counts() -> None:
         site.metrics.register(etcd_mvcc_db_total_size_in_bytes=unknown)
         site.metrics.register(etcd_disk_wal_fsync_duration_seconds=lambda: fsyncs)
         read = make_route("/etcdserverpb.KV/Range", Mock(), Access.SERVICE_AUTHORIZES)
-        calls = CallDispatcher([read], Mock())
+        calls = CallInstrumentation([read], Mock())
         site.metrics.rpc_metric_lines = calls.metric_lines
         for _ in range(3):
             calls.on_call_finished(read.path, Code.NOT_FOUND, 0.0, "")

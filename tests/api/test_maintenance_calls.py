@@ -118,7 +118,7 @@ def test_a_snapshot_is_the_file_in_chunks_followed_by_its_digest() -> None:
     async def scenario(world: RunningServer) -> None:
         image = bytes(range(256)) * 16 * 41  # 41 pages: not a multiple of the chunk size
         copies = FakeCopies(image, 64 * 1024)
-        world.replica.copy_primary = copies.copy  # type: ignore[attr-defined]
+        world.replica.copy_primary_database = copies.copy  # type: ignore[attr-defined]
         chunks = [chunk async for chunk in snapshot(world)]
         *blobs, digest = (chunk.blob for chunk in chunks)
         assert b"".join(blobs) == image
@@ -136,7 +136,7 @@ def test_a_snapshot_is_the_file_in_chunks_followed_by_its_digest() -> None:
 def test_a_disconnect_during_a_snapshot_releases_the_copy() -> None:
     async def scenario(world: RunningServer) -> None:
         copies = FakeCopies(bytes(8 << 20), 1 << 20)
-        world.replica.copy_primary = copies.copy  # type: ignore[attr-defined]
+        world.replica.copy_primary_database = copies.copy  # type: ignore[attr-defined]
         chunks = snapshot(world)
         await anext(chunks)
         assert copies.open == 1
@@ -151,7 +151,7 @@ def test_a_disconnect_during_a_snapshot_releases_the_copy() -> None:
 def test_a_stalled_snapshot_is_aborted_and_releases_the_copy() -> None:
     async def main() -> None:
         replica, copies = FakeReplica(), FakeCopies(bytes(1 << 20), 1 << 20)
-        replica.copy_primary = copies.copy  # type: ignore[attr-defined]
+        replica.copy_primary_database = copies.copy  # type: ignore[attr-defined]
         headers = HeaderFiller(replica)  # type: ignore[arg-type]
         services: Any = None
         listed = maintenance.MaintenanceHandlers(

@@ -105,17 +105,17 @@ def test_equal_changes_make_equal_versions_everywhere(tmp_path: Path) -> None:
 
 def test_a_refused_request_leaves_no_auth_version_in_the_metadata(member: AuthMember) -> None:
     member.add_user_batch("alice")
-    mark = member.machine.save_counters()
+    mark = member.machine.capture_savepoint_state()
     with pytest.raises(refusals.UserAlreadyExists):
         member.machine.execute(member.session, KvCommand(KvCommandKind.USER_ADD, add_user("alice")))
-    member.machine.restore_counters(mark)
+    member.machine.restore_savepoint_state(mark)
     assert decode_kv_metadata(member.machine.entry_metadata()).auth_version is None
 
 
 def test_rolling_back_a_savepoint_undoes_its_user_changes(member: AuthMember) -> None:
-    mark = member.machine.save_counters()
+    mark = member.machine.capture_savepoint_state()
     member.machine.execute(member.session, KvCommand(KvCommandKind.USER_ADD, add_user("alice")))
-    member.machine.restore_counters(mark)
+    member.machine.restore_savepoint_state(mark)
     assert list(member.auth_cache.writer_state.users) == []
     assert decode_kv_metadata(member.machine.entry_metadata()).auth_version is None
 

@@ -211,7 +211,7 @@ def test_attached_keys_lists_the_keys_of_all_leases(etcd: SingleAuth) -> None:
     with etcd.replica.session as session:
         for lease in (-5, 3, 1 << 62):
             for number in range(900):
-                leases.reattach_key(session, b"k%04d" % number, 0, lease)
+                leases.move_key_between_leases(session, b"k%04d" % number, 0, lease)
     assert len(list(leases.all_attached_keys(etcd.replica.session))) == 2702
 
 

@@ -1,4 +1,4 @@
-"""``KeySet`` compared with a key-by-key model of ranges."""
+"""``KeyRangeSet`` compared with a key-by-key model of ranges."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from dqlite_py.auth.state import KeySet, is_valid_range
+from dqlite_py.auth.state import KeyRangeSet, is_valid_range
 
 ALPHABET = (b"a", b"b", b"c", b"d")
 KEYS = [b"".join(letters) for size in (1, 2) for letters in product(ALPHABET, repeat=size)]
@@ -46,8 +46,8 @@ def held(key: bytes, start: bytes, end: bytes) -> bool:
     ],
 )
 def test_an_interval_is_covered(granted: list[tuple[bytes, bytes]], key: bytes, end: bytes, covered: bool) -> None:
-    assert KeySet(granted).covers(key, end) is covered
-    assert KeySet(reversed(granted)).covers(key, end) is covered
+    assert KeyRangeSet(granted).covers(key, end) is covered
+    assert KeyRangeSet(reversed(granted)).covers(key, end) is covered
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -56,7 +56,7 @@ def test_coverage_matches_that_of_the_individual_keys(seed: int) -> None:
     for _ in range(50):
         granted = [(random.choice(KEYS), random.choice([*KEYS, b"", NO_END])) for _ in range(random.randint(0, 4))]
         granted = [pair for pair in granted if is_valid_range(*pair)]
-        united = KeySet(granted)
+        united = KeyRangeSet(granted)
         key, end = random.choice(KEYS), random.choice([*KEYS, b"", NO_END])
         if not is_valid_range(key, end):
             continue

@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals, tables
-from dqlite_py.auth.cache import store_token_request
+from dqlite_py.auth.cache import build_store_token_request
 from dqlite_py.auth.state import Caller
 from dqlite_py.kv.commands import ExpireTokensRequest, KvCommand, KvCommandKind, encode_command
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -158,9 +158,9 @@ def test_a_token_from_an_outdated_login_is_not_stored(etcd: SingleAuth) -> None:
     before = etcd.alice
     etcd.change(add_user("bob", "x"), etcd.root)
     with pytest.raises(refusals.AuthOldRevision):
-        etcd.run(etcd.commands.store(before, b"h" * 32))
+        etcd.run(etcd.commands.store_token_hash(before, b"h" * 32))
     with pytest.raises(refusals.AuthOldRevision):
-        request = store_token_request("alice", b"h" * 32)
+        request = build_store_token_request("alice", b"h" * 32)
         etcd.run(etcd.replica.write(KvCommand(KvCommandKind.AUTHENTICATE, request)))
     assert tables.token_hashes(etcd.replica.session) == []
 

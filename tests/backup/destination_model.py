@@ -55,7 +55,7 @@ class DestinationModel:
             name = self._random.choice(NAMES)
             origin = replace(ORIGIN, index=1000 + step, stale=step % 2 == 0, parent_cluster_id=step)
             self._change(name, None if self._random.random() < 0.3 else origin)
-        storage.remove_unfinished(self._place, NAMES.__contains__)
+        storage.remove_unfinished_writes(self._place, NAMES.__contains__)
         present = {name for name, origin in self._stored.items() if origin}
         sidecars = {f"{name}.json" for name in present if name.endswith(".age")}
         assert {name for name, _ in storage.list_files(self._place)} == {*present, *sidecars, *FOREIGN_FILES}

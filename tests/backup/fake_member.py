@@ -56,7 +56,7 @@ class FakeBackupMember:
     async def read_barrier(self) -> None:
         """The member is always up to date."""
 
-    async def confirm_up_to_date(self) -> bool:
+    async def try_read_barrier(self) -> bool:
         return True
 
     def members(self) -> list[Any]:

@@ -215,7 +215,7 @@ class HistoryModel:
         for entry in self.log[builder.last_index :]:
             builder.add(entry)
         if sample is not None:
-            builder.extend_period(sample)
+            builder.record_idle_until(sample)
         builder.finish_batch()
         source, now_s = (str(self.place), member.name, self.cluster_id), self.now_ms / 1000
         for batch in builder.finished_batches:
@@ -254,7 +254,10 @@ class HistoryModel:
         index = self._rng.randint(1, len(self.log)) if stale else len(self.log)
         position = index, self.log[index - 1].term, self.now_ms / 1000
         origin = SnapshotOrigin("", self.cluster_id, *position, stale=stale, trigger=trigger)
-        series, unix_s = (snapshot_names.series_prefix(name, self._rng.choice(self._members).name), origin.unix_time_s)
+        series, unix_s = (
+            snapshot_names.member_file_name_prefix(name, self._rng.choice(self._members).name),
+            origin.unix_time_s,
+        )
         while (path := self.place / snapshot_names.format_file_name(series, unix_s)).exists():
             unix_s += 1
         with tempfile.NamedTemporaryFile() as file:

@@ -45,7 +45,7 @@ def test_a_time_that_was_repeated_after_an_idle_period_is_refused(tmp_path: Path
     for unix_s in range(2000, 2051):
         sample(samples, BASE + 1, unix_s)
     builder.add(write(BASE + 2, 2020, is_stepped=True))  # the clocks went back by 30 s
-    builder.extend_period(sample(samples, BASE + 2, 2060, steps=1))
+    builder.record_idle_until(sample(samples, BASE + 2, 2060, steps=1))
     place = archived(tmp_path, builder)
     with pytest.raises(SnapshotRefused, match="--revision"):
         rewind_to(place, out, RecoveryTarget(2030.0))
@@ -57,11 +57,11 @@ def test_a_slow_commit_is_not_taken_for_a_step_of_the_clock(tmp_path: Path) -> N
     samples, out = CommitSamples(), tmp_path / "out.zip"
     builder = SegmentBuilder(samples, BASE, 1, None)
     builder.add(write(BASE + 1, 1990))
-    builder.extend_period(sample(samples, BASE + 1, 2003))
+    builder.record_idle_until(sample(samples, BASE + 1, 2003))
     builder.finish_batch()
     last = sample(samples, BASE + 2, 2010)
     builder.add(write(BASE + 2, 2000))  # proposed at 2000 s, committed at 2004 s
-    builder.extend_period(last)
+    builder.record_idle_until(last)
     place = archived(tmp_path, builder)
     assert rewind_to(place, out, RecoveryTarget(2001.0)).origin.index == BASE + 1
     assert rewind_to(place, out, RecoveryTarget(2005.0)).origin.index == BASE + 2

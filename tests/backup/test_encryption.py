@@ -184,7 +184,7 @@ def test_a_stream_that_was_accepted_can_be_restored(tmp_path: Path, seed: int) -
         size = generator.choice([1, 7, 500, len(intact)])
         chunks = [data[start : start + size] for start in range(0, len(data), size)]
         try:
-            manifest = snapshot_file.store_chunks(path, chunks, recipients=RECIPIENTS)
+            manifest = snapshot_file.store_snapshot_stream(path, chunks, recipients=RECIPIENTS)
         except SnapshotRefused:
             assert data != intact
             refusals += 1

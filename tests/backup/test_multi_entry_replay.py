@@ -34,7 +34,7 @@ def encoded(page_count: int, *pages: tuple[int, int]) -> bytes:
 
 def part(number: int, total: int, page: int, byte: int) -> bytes:
     content = FramesEntry(APP, 1, 0, b"", encoded(4, (page, byte)))
-    return entries.encode_part(content, number, total)
+    return entries.encode_transaction_part(content, number, total)
 
 
 def other_database_entry() -> bytes:
@@ -80,7 +80,7 @@ def header() -> bytes:
     page = bytearray(snapshot_file.empty_database_image(PAGE))
     page[28:32] = (4).to_bytes(4, "big")
     batch = FrameBatch(PAGE, 4, ((1, bytes(page)),))
-    return entries.encode_part(FramesEntry(APP, 1, 0, b"", frames.encode(batch)), 3, 4)
+    return entries.encode_transaction_part(FramesEntry(APP, 1, 0, b"", frames.encode(batch)), 3, 4)
 
 
 PARTS = (

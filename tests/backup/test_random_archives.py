@@ -138,7 +138,9 @@ def served_by(timeline: Timeline, before: dict[int, SnapshotManifest], kept: set
 
     def serves(base: ListedSnapshot, unix_ms: int, index: int) -> bool:
         is_earlier = base.origin.index <= index and to_ms(base.origin.unix_time_s) <= unix_ms
-        return is_earlier and any(c.can_replay_on(base) and c.last_index >= index for c in timeline.segment_chains())
+        return is_earlier and any(
+            c.continues_snapshot(base) and c.last_index >= index for c in timeline.segment_chains()
+        )
 
     bases = [snapshot for snapshot in timeline.snapshots if snapshot.file.name in kept]
     # A time that no segment covers is recoverable only from the snapshot of that very moment.

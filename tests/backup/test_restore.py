@@ -18,10 +18,10 @@ from dqlite_py.backup.restore import (
     UNFINISHED_SUFFIX,
     RestoreSource,
     RevisionBump,
-    install_staged,
+    initial_state_with_databases,
+    install_staged_databases,
     restore_data_dir,
     stage_backup,
-    with_staged_databases,
 )
 from dqlite_py.backup.snapshot_file import SnapshotOrigin, SnapshotRefused
 from dqlite_py.cluster import initial_state as beginnings
@@ -165,13 +165,13 @@ def test_a_server_killed_during_a_restore_leaves_a_complete_member_or_none(snaps
             disk = CrashingDisk(left)
             datadir = DataDir.open(disk, str(folder))
             staged = stage_backup(datadir, disk, RestoreSource(snapshot))
-            beginnings.store_initial_state(datadir, disk, with_staged_databases(beginning(), staged))
-            install_staged(datadir, disk)
+            beginnings.store_initial_state(datadir, disk, initial_state_with_databases(beginning(), staged))
+            install_staged_databases(datadir, disk)
 
         code = run_in_child(begin)
         assert code in (0, KILLED)
         datadir = DataDir.open(OsDisk(), str(folder))  # refuses a half-finished directory
-        install_staged(datadir, OsDisk())
+        install_staged_databases(datadir, OsDisk())
         assert not (folder / RESTORE_DIRECTORY).exists()
         is_member = datadir.identity is not None
         datadir.close()

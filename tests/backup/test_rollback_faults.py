@@ -57,21 +57,21 @@ def saved(directory: Path, rows: int) -> str:
 def roll_back(data: Path, disk: OsDisk, path: str, new: InitialState) -> None:
     with (
         closing(DataDir.open(disk, str(data))) as datadir,
-        rollback.rollback_workspace(datadir, disk),
+        rollback.in_place_restore_workspace(datadir, disk),
         SnapshotFileReader(path) as snapshot,
     ):
-        rollback.prepare_rollback(datadir, disk, snapshot, new, NO_REVISION_BUMP)
-        rollback.commit_rollback(
-            datadir, rollback.RollbackRecord(new.identity.cluster_id, OLD_DATA_DIRECTORY, "request", ())
+        rollback.prepare_in_place_restore(datadir, disk, snapshot, new, NO_REVISION_BUMP)
+        rollback.record_restore_decision(
+            datadir, rollback.InPlaceRestoreRecord(new.identity.cluster_id, OLD_DATA_DIRECTORY, "request", ())
         )
 
 
 def state_of(data: Path) -> tuple[int, int, int, int]:
     """Recover as a start does; return the cluster id, its lineage and the number of rows."""
     with closing(DataDir.open(OsDisk(), str(data))) as datadir:
-        rollback.finish_rollback(datadir, OsDisk())
+        rollback.finish_in_place_restore(datadir, OsDisk())
         catalog = catalogs.decode(reset.load_manifest(datadir, OsDisk()).payload)
-        assert reset.inspect_survivor(datadir, OsDisk()).identity.cluster_id == catalog.cluster_id
+        assert reset.read_surviving_member_state(datadir, OsDisk()).identity.cluster_id == catalog.cluster_id
         with snapshot_file.open_immutable(datadir.database_path(1, catalog.databases[1].file_name)) as app:
             ((rows,),) = app.execute("SELECT count(*) FROM t")
     assert not (data / ROLLBACK_DIRECTORY).exists()

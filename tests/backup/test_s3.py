@@ -176,7 +176,7 @@ def test_a_failed_multipart_upload_is_aborted(
 def test_only_own_abandoned_uploads_are_aborted(place: str) -> None:
     for name in ("own.zip", "own.zip", "foreign.zip", "deeper/own.zip"):
         s3.start_upload(f"{place}/{name}")
-    assert storage.remove_unfinished(place, lambda name: "own" in name) == ["own.zip"]
+    assert storage.remove_unfinished_writes(place, lambda name: "own" in name) == ["own.zip"]
     assert [name for name, _ in s3.unfinished_uploads(place)] == ["foreign.zip"]
     assert len(s3.unfinished_uploads(f"{place}/deeper")) == 1
 

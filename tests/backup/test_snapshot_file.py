@@ -190,7 +190,7 @@ def test_an_older_file_stays_until_the_new_one_is_complete(saved: Path) -> None:
     before = saved.read_bytes()
 
     with pytest.raises(SnapshotRefused):
-        snapshot_file.store_chunks(str(saved), [before[:-100]])
+        snapshot_file.store_snapshot_stream(str(saved), [before[:-100]])
     assert saved.read_bytes() == before
     assert not saved.with_name("saved.zip.part").exists()
 
@@ -286,7 +286,7 @@ def test_writers_of_one_file_exclude_each_other(saved: Path) -> None:
         assert saved.read_bytes() == old
         yield old[100:]
 
-    snapshot_file.store_chunks(str(saved), others())
+    snapshot_file.store_snapshot_stream(str(saved), others())
     assert saved.read_bytes() == old
     assert [path.name for path in saved.parent.iterdir() if path.suffix == ".part"] == []
 

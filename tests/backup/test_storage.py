@@ -33,7 +33,7 @@ OPERATIONS: tuple[Callable[[str], object], ...] = (
     storage.unlink,
     storage.read_bytes,
     lambda place: storage.store_bytes(place, [b"data"]),
-    lambda place: storage.remove_unfinished(place, lambda _: True),
+    lambda place: storage.remove_unfinished_writes(place, lambda _: True),
     snapshot_file.read_summary,
     snapshot_file.delete_snapshot,
     SnapshotFileReader,
@@ -70,7 +70,7 @@ def test_an_unusual_directory_name_is_accepted(tmp_path: Path, monkeypatch: pyte
 
 def test_a_missing_directory_is_empty_and_a_missing_file_is_reported(tmp_path: Path) -> None:
     assert storage.list_files(f"{tmp_path}/absent") == []
-    assert storage.remove_unfinished(f"{tmp_path}/absent", lambda _: True) == []
+    assert storage.remove_unfinished_writes(f"{tmp_path}/absent", lambda _: True) == []
     storage.unlink(f"{tmp_path}/absent")
     for operation in (storage.read_bytes, storage.probe_destination, SnapshotFileReader):
         with pytest.raises(FileMissing):
@@ -107,7 +107,7 @@ def test_only_own_abandoned_files_are_removed(tmp_path: Path) -> None:
     own = {"a.zip", "b.zip.age", "c.zip.age", "d.zip", "e.zip.age", "running.zip"}
     with storage.open_atomic_writer(f"{tmp_path}/running.zip") as write:
         write(b"data")
-        removed = storage.remove_unfinished(str(tmp_path), own.__contains__)
+        removed = storage.remove_unfinished_writes(str(tmp_path), own.__contains__)
     assert removed == ["a.zip", "b.zip.age", "c.zip.age.json", "d.zip"]
     assert sorted(os.listdir(tmp_path)) == sorted([*retained, "running.zip"])
 

@@ -27,7 +27,7 @@ class LoggingWriter:
         self.connection = apsw.Connection(":memory:")
         self.connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
         set_retention(self.connection, kept_bytes, newest=7)
-        found = change_log.position_range(self.connection)
+        found = change_log.retained_position_range(self.connection)
         assert found is not None
         self.at = found[1]
         self.state: ConnectionState | None = None
@@ -197,27 +197,27 @@ def test_retention_is_limited_and_positions_keep_increasing() -> None:
         writer.request("CREATE TABLE t(a)")
         for _ in range(30):
             writer.request("INSERT INTO t VALUES (zeroblob(100000))")
-        found = change_log.position_range(writer.connection)
+        found = change_log.retained_position_range(writer.connection)
         assert found is not None
         first, last = found
         assert last == writer.at + 31
         assert 9 <= last - first <= 11
         set_retention(writer.connection, 0, newest=100)
-        assert change_log.position_range(writer.connection) is None
+        assert change_log.retained_position_range(writer.connection) is None
         set_retention(writer.connection, MIN_RETENTION_BYTES, newest=101)
-        again = change_log.position_range(writer.connection)
+        again = change_log.retained_position_range(writer.connection)
         assert again is not None
         assert again[0] == again[1] > last + 1
 
 
 def test_the_log_is_reset_after_a_leader_that_recorded_no_changes(writer: LoggingWriter) -> None:
     writer.request("CREATE TABLE t(a)")
-    before = change_log.position_range(writer.connection)
+    before = change_log.retained_position_range(writer.connection)
     machine = SqlMachine(0)
     # Older leaders write no entry metadata.
     for note, begins_anew in ((b"3.51.0", False), (b"", True)):
         machine.open(writer.connection, note)
-        after = change_log.position_range(writer.connection)
+        after = change_log.retained_position_range(writer.connection)
         assert before is not None
         assert after is not None
         assert (after[0] - 1 > before[1]) is begins_anew
@@ -231,7 +231,7 @@ def test_a_statement_compiled_before_the_log_was_enabled_records_its_rows(writer
         writer.request("INSERT INTO t VALUES (1), (2)")
         writer.request("DELETE FROM t")
     set_retention(writer.connection, MIN_RETENTION_BYTES, newest=9)
-    (writer.at,) = set(change_log.position_range(writer.connection) or ())
+    (writer.at,) = set(change_log.retained_position_range(writer.connection) or ())
     writer.request("INSERT INTO t VALUES (1), (2)")
     writer.request("DELETE FROM t")
     assert [len(changes) for changes in writer.transactions()] == [2, 2]

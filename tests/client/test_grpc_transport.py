@@ -266,14 +266,16 @@ def test_the_fast_path_sends_the_same_bytes_as_the_general_path() -> None:
         one.data_to_send()
     served.start_call("/a", ())
     served.send(b"second", last=True)
-    assert exchange.encode_repeated_call("/a", (), b"second") == served.data_to_send()
-    assert exchange.decode_repeated_response(response_frames(3, frame_message(response, gzip=False))) == response
-    assert not exchange.encode_repeated_call("/b", (), b"")
-    assert not exchange.encode_repeated_call("/a", (("token", "t"),), b"")
-    assert not exchange.encode_repeated_call("/a", (), b"x" * frames.DEFAULT_FRAME_BYTES), "it needs two frames"
-    assert exchange.encode_repeated_call("/a", (), b"third")
+    assert exchange.encode_call_with_cached_headers("/a", (), b"second") == served.data_to_send()
+    assert exchange.decode_fast_path_response(response_frames(3, frame_message(response, gzip=False))) == response
+    assert not exchange.encode_call_with_cached_headers("/b", (), b"")
+    assert not exchange.encode_call_with_cached_headers("/a", (("token", "t"),), b"")
+    assert not exchange.encode_call_with_cached_headers("/a", (), b"x" * frames.DEFAULT_FRAME_BYTES), (
+        "it needs two frames"
+    )
+    assert exchange.encode_call_with_cached_headers("/a", (), b"third")
     whole = response_frames(5, frame_message(response, gzip=False))
-    assert exchange.decode_repeated_response(whole[:20]) is None
+    assert exchange.decode_fast_path_response(whole[:20]) is None
     for chunk in (whole[:20], whole[20:]):
         exchange.feed(chunk)
     exchange.raise_for_status()
@@ -314,9 +316,9 @@ def test_a_fast_path_call_fails_if_the_server_ignores_pings() -> None:
     transport, request = GrpcTransport("server", dial, secure=False), sql_pb2.QueryRequest()
     assert run_blocking(transport.call_unary(READ_RPC, request, (), 5.0)).version == 7
     with pytest.raises(CallFailed, match="no sign of life") as caught:
-        run_blocking(transport.repeat_unary(READ_RPC, request.SerializeToString(), ()))
+        run_blocking(transport.try_fast_path_unary(READ_RPC, request.SerializeToString(), ()))
     assert caught.value.code == "UNAVAILABLE"
-    assert run_blocking(transport.repeat_unary(READ_RPC, request.SerializeToString(), ())) is None, (
+    assert run_blocking(transport.try_fast_path_unary(READ_RPC, request.SerializeToString(), ())) is None, (
         "it has no connection"
     )
 

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from dqlite_py.cluster.admission import (
     AddMember,
+    ReadmitUnstartedMember,
     RejectJoin,
     ReplaceMember,
-    ResumeMember,
     decide_admission,
     witness_rejection_reason,
 )
@@ -27,14 +27,14 @@ def test_a_new_server_is_admitted() -> None:
 
 
 def test_a_joiner_that_crashed_before_storing_its_id_resumes() -> None:
-    assert decide_admission([member()], REQUEST) == ResumeMember(member())
+    assert decide_admission([member()], REQUEST) == ReadmitUnstartedMember(member())
     reversed_urls = member(peer_urls=URLS[::-1])
-    assert decide_admission([reversed_urls], REQUEST) == ResumeMember(reversed_urls)
+    assert decide_admission([reversed_urls], REQUEST) == ReadmitUnstartedMember(reversed_urls)
 
 
 def test_an_unnamed_member_is_claimed_by_the_server_with_its_peer_urls() -> None:
     unnamed = member(name="")
-    assert decide_admission([unnamed], REQUEST) == ResumeMember(unnamed)
+    assert decide_admission([unnamed], REQUEST) == ReadmitUnstartedMember(unnamed)
 
 
 def test_a_member_that_has_served_cannot_return_without_its_data() -> None:
@@ -80,5 +80,5 @@ def test_a_witness_that_was_a_voter_cannot_return_without_its_data() -> None:
     request = JoinRequest("n2", URLS, ())
     assert request.is_witness
     witness = replace(member(), is_witness=True)
-    assert decide_admission([witness], request) == ResumeMember(witness)
+    assert decide_admission([witness], request) == ReadmitUnstartedMember(witness)
     assert isinstance(decide_admission([replace(witness, is_learner=False)], request), RejectJoin)

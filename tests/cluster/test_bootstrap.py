@@ -21,7 +21,7 @@ from dqlite_py.cluster.bootstrap import (
     ClusterBootstrap,
 )
 from dqlite_py.cluster.initial_state import ClusterOrigin
-from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeRejected, probe_key_of, send_probe, serve_probe
+from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeRejected, derive_probe_key, send_probe, serve_probe
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import StartRefused
 from dqlite_py.peers.frames import read_frame_body
@@ -71,7 +71,7 @@ class ScriptedNetwork:
         async def accept(stream: SimStream) -> None:
             try:
                 first = await read_frame_body(stream, 4096)
-                await serve_probe(stream, first, [probe_key_of(TOKEN)], self.random.randbytes, answered)
+                await serve_probe(stream, first, [derive_probe_key(TOKEN)], self.random.randbytes, answered)
             except ConnectionError:
                 return
             finally:
@@ -87,7 +87,7 @@ class ScriptedNetwork:
     async def probe(self, prober: str, name: str) -> list[Any]:
         request = [DESCRIBE_REQUEST, candidate(prober).to_list()]
         node = self.network.node(prober)
-        return await send_probe(node, f"http://{name}:2380", probe_key_of(TOKEN), request, random.randbytes)
+        return await send_probe(node, f"http://{name}:2380", derive_probe_key(TOKEN), request, random.randbytes)
 
 
 async def reply_with(answer: Any) -> Any:
@@ -271,12 +271,12 @@ def test_probes_without_the_token_are_rejected() -> None:
         node, url = site.network.node("n2"), "http://n1:2380"
         request = [DESCRIBE_REQUEST, candidate("n2").to_list()]
         for key, expected in (
-            (probe_key_of(ClusterToken.parse("another")), "--token"),
+            (derive_probe_key(ClusterToken.parse("another")), "--token"),
             (CERTIFICATE_PROBE_KEY, "--token"),
         ):
             with pytest.raises(ProbeRejected, match=expected):
                 await send_probe(node, url, key, request, random.randbytes)
-        pretended = replace(probe_key_of(ClusterToken.parse("another")), token_id=TOKEN.id)
+        pretended = replace(derive_probe_key(ClusterToken.parse("another")), token_id=TOKEN.id)
         with pytest.raises(ProbeRejected, match="token"):
             await send_probe(node, url, pretended, request, random.randbytes)
         assert asked == []

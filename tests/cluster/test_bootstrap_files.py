@@ -25,7 +25,7 @@ MISSED = MemberWithoutData(2**64 - 1, 5, (("http://a:1", "http://a:2"), ("http:/
 READERS: dict[str, Callable[[DataDir], object]] = {
     DISK_ID_FILE: lambda datadir: origins.ensure_disk_id(datadir, Random(2).randbytes),
     CLUSTER_ORIGIN_FILE: origins.load_origin,
-    MISSING_MEMBER_FILE: origins.load_missing_member,
+    MISSING_MEMBER_FILE: origins.load_lost_data_marker,
 }
 
 
@@ -38,17 +38,17 @@ def written() -> tuple[SimulatedDisk, DataDir]:
     disk, datadir = directory()
     origins.ensure_disk_id(datadir, Random(1).randbytes)
     origins.store_origin(datadir, ORIGIN)
-    origins.store_missing_member(datadir, MISSED)
+    origins.store_lost_data_marker(datadir, MISSED)
     return disk, datadir
 
 
 def test_the_files_round_trip() -> None:
     _, datadir = written()
     assert origins.load_origin(datadir) == ORIGIN
-    assert origins.load_missing_member(datadir) == MISSED
+    assert origins.load_lost_data_marker(datadir) == MISSED
     assert origins.ensure_disk_id(datadir, Random(2).randbytes) == Random(1).randbytes(16)
-    assert ORIGIN.member_with_disk(b"b" * 16) == MEMBERS[1]
-    assert ORIGIN.member_with_disk(b"c" * 16) is None
+    assert ORIGIN.founder_with_disk_id(b"b" * 16) == MEMBERS[1]
+    assert ORIGIN.founder_with_disk_id(b"c" * 16) is None
 
 
 def test_a_new_member_removes_its_bootstrap_files_but_keeps_the_origin() -> None:

@@ -12,7 +12,7 @@ from dqlite_py.cluster.join_protocol import (
     PendingChallenges,
     canonical_encode,
     join_request_error,
-    make_prover,
+    make_join_prover,
 )
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.errors import AuthenticationFailed
@@ -23,37 +23,45 @@ REQUEST = JoinRequest("n2", ("http://127.0.0.1:2",), ("http://127.0.0.1:3",))
 MEMBER = Member(7, "n1", ("http://127.0.0.1:1",), ("http://127.0.0.1:4",), False)
 RESPONSE = JoinResponse(99, 8, (MEMBER,))
 TOKEN = ClusterToken.parse("open-sesame")
-PROOFS = make_prover(TOKEN, 99, 7)
+PROOFS = make_join_prover(TOKEN, 99, 7)
 
 
 def test_the_three_proofs_are_accepted_by_the_other_side() -> None:
-    PROOFS.check_challenge(NONCES, PROOFS.challenge_proof(NONCES))
-    PROOFS.check_redeem(NONCES, REQUEST, PROOFS.redeem_proof(NONCES, REQUEST))
-    PROOFS.check_response(NONCES, REQUEST, RESPONSE, PROOFS.response_proof(NONCES, REQUEST, RESPONSE))
+    PROOFS.verify_member_challenge_proof(NONCES, PROOFS.member_challenge_proof(NONCES))
+    PROOFS.verify_joiner_request_proof(NONCES, REQUEST, PROOFS.joiner_request_proof(NONCES, REQUEST))
+    PROOFS.verify_member_response_proof(
+        NONCES, REQUEST, RESPONSE, PROOFS.member_response_proof(NONCES, REQUEST, RESPONSE)
+    )
 
 
 @pytest.mark.parametrize(
     "other",
-    [make_prover(ClusterToken.parse("another-token"), 99, 7), make_prover(TOKEN, 98, 7), make_prover(TOKEN, 99, 6)],
+    [
+        make_join_prover(ClusterToken.parse("another-token"), 99, 7),
+        make_join_prover(TOKEN, 98, 7),
+        make_join_prover(TOKEN, 99, 6),
+    ],
     ids=["token", "cluster", "member"],
 )
 def test_proofs_of_another_token_cluster_or_member_are_refused(other: JoinProver) -> None:
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_challenge(NONCES, other.challenge_proof(NONCES))
+        PROOFS.verify_member_challenge_proof(NONCES, other.member_challenge_proof(NONCES))
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_redeem(NONCES, REQUEST, other.redeem_proof(NONCES, REQUEST))
+        PROOFS.verify_joiner_request_proof(NONCES, REQUEST, other.joiner_request_proof(NONCES, REQUEST))
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_response(NONCES, REQUEST, RESPONSE, other.response_proof(NONCES, REQUEST, RESPONSE))
+        PROOFS.verify_member_response_proof(
+            NONCES, REQUEST, RESPONSE, other.member_response_proof(NONCES, REQUEST, RESPONSE)
+        )
 
 
 def test_a_proof_cannot_be_reflected_or_substituted_for_another() -> None:
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_redeem(NONCES, REQUEST, PROOFS.challenge_proof(NONCES))
+        PROOFS.verify_joiner_request_proof(NONCES, REQUEST, PROOFS.member_challenge_proof(NONCES))
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_challenge(NONCES, PROOFS.redeem_proof(NONCES, REQUEST))
+        PROOFS.verify_member_challenge_proof(NONCES, PROOFS.joiner_request_proof(NONCES, REQUEST))
     swapped = JoinNonces(NONCES.server, NONCES.client)
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_challenge(swapped, PROOFS.challenge_proof(NONCES))
+        PROOFS.verify_member_challenge_proof(swapped, PROOFS.member_challenge_proof(NONCES))
 
 
 @pytest.mark.parametrize(
@@ -67,7 +75,7 @@ def test_a_proof_cannot_be_reflected_or_substituted_for_another() -> None:
 )
 def test_no_field_of_the_request_can_be_modified_in_transit(changed: JoinRequest) -> None:
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_redeem(NONCES, changed, PROOFS.redeem_proof(NONCES, REQUEST))
+        PROOFS.verify_joiner_request_proof(NONCES, changed, PROOFS.joiner_request_proof(NONCES, REQUEST))
 
 
 @pytest.mark.parametrize(
@@ -84,7 +92,9 @@ def test_no_field_of_the_request_can_be_modified_in_transit(changed: JoinRequest
 )
 def test_no_field_of_the_response_can_be_modified_in_transit(changed: JoinResponse) -> None:
     with pytest.raises(AuthenticationFailed):
-        PROOFS.check_response(NONCES, REQUEST, changed, PROOFS.response_proof(NONCES, REQUEST, RESPONSE))
+        PROOFS.verify_member_response_proof(
+            NONCES, REQUEST, changed, PROOFS.member_response_proof(NONCES, REQUEST, RESPONSE)
+        )
 
 
 def test_the_canonical_encoding_distinguishes_different_values() -> None:

@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.cluster.admission import JoinService, PeerProbeService
 from dqlite_py.cluster.bootstrap import ADMISSION_REQUEST, DESCRIBE_REQUEST, BootstrapCandidate
 from dqlite_py.cluster.initial_state import ClusterOrigin
-from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, ProbeRejected, probe_key_of, send_probe
+from dqlite_py.cluster.peer_probe import CERTIFICATE_PROBE_KEY, ProbeKey, ProbeRejected, derive_probe_key, send_probe
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.peers.frames import encode_frame, read_frame_body
 from dqlite_py.peers.handshake import PEER_PROBE_MAGIC
@@ -76,7 +76,7 @@ def test_the_token_is_sent_only_to_a_founding_member_with_a_certificate() -> Non
     async def main() -> None:
         replica, network = await start_member()
         replica.records.append(LATE)
-        by_token = await probe(network, probe_key_of(TOKEN), DESCRIBE_REQUEST, LATE_FOUNDER)
+        by_token = await probe(network, derive_probe_key(TOKEN), DESCRIBE_REQUEST, LATE_FOUNDER)
         by_certificate = await probe(network, CERTIFICATE_PROBE_KEY, DESCRIBE_REQUEST, LATE_FOUNDER)
         assert by_token[:-1] == by_certificate[:-1]
         assert (by_token[-1], by_certificate[-1]) == ("", TOKEN.text)
@@ -89,11 +89,11 @@ def test_the_token_is_sent_only_to_a_founding_member_with_a_certificate() -> Non
 def test_a_new_server_is_admitted_through_a_peer_probe() -> None:
     async def main() -> None:
         replica, network = await start_member()
-        entered = await probe(network, probe_key_of(TOKEN), ADMISSION_REQUEST, NEW_SERVER)
+        entered = await probe(network, derive_probe_key(TOKEN), ADMISSION_REQUEST, NEW_SERVER)
         assert entered[:3] == ["entered", 99, 2]
         assert replica.records[-1].name == "n3"
         namesake = BootstrapCandidate("n1", NEW_SERVER.peer_urls, NEW_SERVER.client_urls, DISK_ID, b"list")
-        assert (await probe(network, probe_key_of(TOKEN), ADMISSION_REQUEST, namesake))[0] == "refused"
+        assert (await probe(network, derive_probe_key(TOKEN), ADMISSION_REQUEST, namesake))[0] == "refused"
 
     run_virtual(main)
 
@@ -125,7 +125,7 @@ def test_random_probes_never_stop_the_replica(seed: int) -> None:
             request = rng.choice([random_value(rng), [rng.choice([DESCRIBE_REQUEST, ADMISSION_REQUEST]), own]])
             content = request if isinstance(request, list) and request else [request]
             try:
-                key = rng.choice([CERTIFICATE_PROBE_KEY, probe_key_of(TOKEN)])
+                key = rng.choice([CERTIFICATE_PROBE_KEY, derive_probe_key(TOKEN)])
                 await send_probe(node, "http://n1:2380", key, content, rng.randbytes)
             except OSError:
                 pass

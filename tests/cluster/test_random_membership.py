@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.cluster.admission import LearnerPromoter, has_served
+from dqlite_py.cluster.admission import LearnerPromoter, has_ever_served_clients
 from dqlite_py.errors import DqliteError, ServerStopped
 from dqlite_py.replica.contract import Member
 from tests.kit.sim_cluster import SimCluster, SimReplica
@@ -49,7 +49,7 @@ class PublishingReplica(SimReplica):
         while True:
             try:
                 await self.replica.read_barrier()
-                if any(m.id == self.number and has_served(m) for m in self.replica.members()):
+                if any(m.id == self.number and has_ever_served_clients(m) for m in self.replica.members()):
                     return
                 urls = (f"http://{self.name}:2379",)
                 await self.replica.update_member(self.number, name=self.name, client_urls=urls)

@@ -79,7 +79,7 @@ def check_and_is_reset(disk: SimulatedDisk) -> bool:
     datadir = DataDir.open(disk, "data")
     reset.finish_interrupted_reset(datadir, disk)
     assert not reset.finish_interrupted_reset(datadir, disk)
-    found = reset.inspect_survivor(datadir, disk)
+    found = reset.read_surviving_member_state(datadir, disk)
     origin, manifest = load_origin(datadir), manifests.load(disk, "data")
     assert origin is not None
     assert manifest is not None
@@ -134,9 +134,9 @@ def removal(member_id: int) -> ConfChange:
 def test_an_uncommitted_removal_is_discarded(removed: tuple[int, ...]) -> None:
     disk = SimulatedDisk(Random(1))
     datadir = DataDir.open(disk, survivor(disk, doubtful=map(removal, removed)))
-    assert reset.inspect_survivor(datadir, disk).other_members == (*MEMBERS[1:], LATER)
+    assert reset.read_surviving_member_state(datadir, disk).other_members == (*MEMBERS[1:], LATER)
     reset.reset_to_single_member(datadir, disk, Random(1).randbytes)
-    after = reset.inspect_survivor(datadir, disk)
+    after = reset.read_surviving_member_state(datadir, disk)
     assert after.members == MEMBERS[:1]
     assert after.committed_index == after.last_index
     manifest = manifests.load(disk, "data")
@@ -151,10 +151,10 @@ def test_an_uncommitted_removal_is_discarded(removed: tuple[int, ...]) -> None:
 def test_a_surviving_learner_becomes_the_voter() -> None:
     disk = SimulatedDisk(Random(1))
     datadir = DataDir.open(disk, survivor(disk, LATER))
-    before = reset.inspect_survivor(datadir, disk)
+    before = reset.read_surviving_member_state(datadir, disk)
     assert before.own_member == LATER
     reset.reset_to_single_member(datadir, disk, Random(1).randbytes)
-    after = reset.inspect_survivor(datadir, disk)
+    after = reset.read_surviving_member_state(datadir, disk)
     assert after.members == (replace(LATER, is_learner=False),)
 
 
@@ -163,7 +163,7 @@ def test_a_member_that_was_removed_or_never_had_data_is_refused() -> None:
     removal = ConfChange(ConfChangeKind.REMOVE_NODE, 1, encode_change_context(MemberChangeContext(b"", None, "")))
     datadir = DataDir.open(disk, survivor(disk, more=[removal]))
     with pytest.raises(StartRefused, match="was removed"):
-        reset.inspect_survivor(datadir, disk)
+        reset.read_surviving_member_state(datadir, disk)
     datadir.close()
 
     disk = SimulatedDisk(Random(1))
@@ -171,4 +171,4 @@ def test_a_member_that_was_removed_or_never_had_data_is_refused() -> None:
     identity = reset.MemberIdentity(OLD, 4, "n4")
     store_initial_state(datadir, disk, initial_state.joiner_state(identity, MEMBERS, ClusterToken.parse("secret")))
     with pytest.raises(StartRefused, match="never got"):
-        reset.inspect_survivor(datadir, disk)
+        reset.read_surviving_member_state(datadir, disk)

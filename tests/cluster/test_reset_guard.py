@@ -11,7 +11,7 @@ import pytest
 from dqlite_py.cluster.reset import SurvivingMember
 from dqlite_py.cluster.tokens import ClusterToken
 from dqlite_py.journal.datadir import MemberIdentity
-from dqlite_py.replica.consensus.log_extent import LogExtent
+from dqlite_py.replica.consensus.log_extent import LogIndexRange
 from dqlite_py.replica.contract import Member
 from dqlite_py.server import reset_safety
 from dqlite_py.server.reset_safety import MemberProber, MemberProbeResult, ProbeOutcome, reset_refusal_reason
@@ -26,7 +26,7 @@ WITH_WITNESS = [*SERVERS[:2], WITNESS]
 
 
 def running(member: Member, last: int, term: int = 2, start: int = 1) -> MemberProbeResult:
-    return MemberProbeResult(member, "url", ProbeOutcome.RUNNING, log_extent=LogExtent(start, 2, last, term))
+    return MemberProbeResult(member, "url", ProbeOutcome.RUNNING, log_extent=LogIndexRange(start, 2, last, term))
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from dqlite_py.http.grpc.call import (
     MAX_RESPONSE_BYTES,
     MESSAGE_OVERHEAD_BYTES,
 )
-from dqlite_py.http.grpc.messages import ChunkedMessage, LazyMessage
+from dqlite_py.http.grpc.messages import ChunkedMessage, LazilyEncodedMessage
 from dqlite_py.http.grpc.service import CallContext, Code, GrpcError, GrpcLimits, GrpcMethod, MethodKind
 from dqlite_py.http.h2.settings import H2Limits
 from tests.http.grpc_harness import LIMITS, WIDE_WINDOWS, Echo, H2Peer, PortHarness, serving
@@ -159,7 +159,7 @@ def test_a_large_response_does_not_delay_small_ones() -> None:
 
 
 class LazyMethod:
-    """A unary method that returns a ``LazyMessage``, whose announced size may be wrong."""
+    """A unary method that returns a ``LazilyEncodedMessage``, whose announced size may be wrong."""
 
     def __init__(self, count: int, size: int, said_bytes: int | None = None) -> None:
         self.count, self.size, self.made, self.closed = count, size, 0, False
@@ -167,9 +167,9 @@ class LazyMethod:
         self.fails_after = count
         self.method = GrpcMethod("/t.T/Brook", MethodKind.UNARY, bytes, self._answer)
 
-    async def _answer(self, _request: bytes, call: CallContext) -> LazyMessage:
+    async def _answer(self, _request: bytes, call: CallContext) -> LazilyEncodedMessage:
         assert call.accepts_lazy_message
-        return LazyMessage(self.said_bytes, self._parts())
+        return LazilyEncodedMessage(self.said_bytes, self._parts())
 
     async def _parts(self) -> AsyncGenerator[ChunkedMessage, None]:
         try:
@@ -253,8 +253,8 @@ def test_a_part_produced_after_the_client_has_gone_is_not_sent() -> None:
             made.append(bytes(1_000))
             yield ChunkedMessage([made[-1]])
 
-    async def answer(_request: bytes, _call: CallContext) -> LazyMessage:
-        return LazyMessage(5_010, parts())
+    async def answer(_request: bytes, _call: CallContext) -> LazilyEncodedMessage:
+        return LazilyEncodedMessage(5_010, parts())
 
     async def scene(site: PortHarness) -> None:
         peer = await site.connect(SHUT)

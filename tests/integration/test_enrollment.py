@@ -149,7 +149,7 @@ def test_a_short_token_does_not_release_the_key(founder: Machine) -> None:
 
 def test_the_key_of_an_operators_ca_is_never_served(tmp_path: Path) -> None:
     shutil.copy(Authority(tmp_path, "own").path, tmp_path / "ca.crt")
-    assert EnrollmentService.for_ca_files(str(tmp_path / "ca.crt")) is None
+    assert EnrollmentService.create_if_ca_is_managed(str(tmp_path / "ca.crt")) is None
 
 
 def test_a_joiner_that_is_installed_first_fetches_the_ca_later(founder: Machine, tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ def scene() -> ModeledLog:
     for index in range(8, 16):
         log.append(index, 2, [random.randbytes(20 * index), b""])
         log.append(index + 1, 2, [bytes(260)])
-    log.store_commit()
+    log.store_commit_index()
     log.vote(3, 2)
     return log
 
@@ -44,7 +44,7 @@ def after_install() -> ModeledLog:
     log.install(40, 2)
     log.append(41, 2, [b"new" * 100, bytes(300)])
     log.commit(41)
-    log.store_commit()
+    log.store_commit_index()
     return log
 
 

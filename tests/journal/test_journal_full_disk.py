@@ -86,7 +86,7 @@ def test_the_commit_index_of_a_failed_write_is_not_stored_without_its_entries() 
     large = Entry(1, 2, EntryKind.NORMAL, Random(1).randbytes(9000))
     with pytest.raises(DiskFull):
         log.storage.write([AppendBatch([large], HardState(1, 1, 2))])
-    assert log.storage.store_commit(1).hard_state == HardState(1, 1, 1)
+    assert log.storage.store_commit_index(1).hard_state == HardState(1, 1, 1)
 
 
 def test_an_io_error_while_a_failed_write_is_erased_stops_the_log() -> None:

@@ -10,7 +10,7 @@ import pytest
 from dqlite_py.errors import DiskFailed, InvariantBroken
 from dqlite_py.journal import AppendBatch, LogManifest, RaftStorage
 from dqlite_py.journal.raft_storage import EntryCache
-from dqlite_py.journal.segment import EntryLocation, LogIndex
+from dqlite_py.journal.segment import EntryLocation, EntryLocationTable
 from dqlite_py.raft import NO_LIMIT, ConfState, Entry, EntryKind, EntryUnavailable, HardState, LogCompacted
 from dqlite_py.raft.messages import ENTRY_OVERHEAD_BYTES
 from tests.kit.disk import SimulatedDisk
@@ -179,9 +179,9 @@ def test_term_vote_and_commit_never_go_back(storage: RaftStorage) -> None:
 
 def test_a_stored_commit_index_is_durable(disk: SimulatedDisk, storage: RaftStorage) -> None:
     append(storage, *entries(1, 9), state=HardState(1, 1, 0))
-    storage.publish(storage.store_commit(6))
+    storage.publish(storage.store_commit_index(6))
     disk.trace.clear()
-    storage.publish(storage.store_commit(6))
+    storage.publish(storage.store_commit_index(6))
     assert disk.trace == []
     disk.crash()
     assert RaftStorage.open(disk, LOG, START, SMALL).initial_state()[0] == HardState(1, 1, 6)
@@ -206,7 +206,7 @@ def test_after_a_failed_sync_nothing_is_written_any_more(disk: SimulatedDisk, st
     disk.fault = None
     for change in (
         lambda: append(storage, entry(1)),
-        lambda: storage.store_commit(0),
+        lambda: storage.store_commit_index(0),
         lambda: storage.compact(START),
         lambda: storage.install(LogManifest(1, 5, 1, ConfState((1,)))),
     ):
@@ -266,10 +266,10 @@ def test_a_prepared_segment_is_used_and_a_leftover_is_reused(disk: SimulatedDisk
 def test_the_tail_is_bounded_by_entries_and_by_bytes(storage: RaftStorage) -> None:
     for index in range(1, 11):
         append(storage, entry(index, 1, bytes(100)))
-    assert storage.retained_tail_start(10, 4, 1 << 20) == 6
-    assert storage.retained_tail_start(10, 100, 1 << 20) == 0
-    assert 7 <= storage.retained_tail_start(10, 100, 350) <= 8
-    assert storage.retained_tail_start(10, 100, 0) == 10
+    assert storage.last_index_to_compact(10, 4, 1 << 20) == 6
+    assert storage.last_index_to_compact(10, 100, 1 << 20) == 0
+    assert 7 <= storage.last_index_to_compact(10, 100, 350) <= 8
+    assert storage.last_index_to_compact(10, 100, 0) == 10
 
 
 def test_the_memory_of_recent_entries_is_bounded() -> None:
@@ -288,7 +288,7 @@ def test_the_memory_of_recent_entries_is_bounded() -> None:
 
 
 def test_many_entries_cost_little_memory() -> None:
-    index, count = LogIndex(0, 0), 50_000
+    index, count = EntryLocationTable(0, 0), 50_000
     tracemalloc.start()
     try:
         for number in range(1, count + 1):

@@ -84,9 +84,9 @@ class ModeledLog:
         batch = AppendBatch((), after.hard_state(), must_sync=False)
         self._do(after, lambda: self.storage.publish(self.storage.write((batch,))))
 
-    def store_commit(self) -> None:
+    def store_commit_index(self) -> None:
         after = replace(self.before, durable_commit=self.before.commit)
-        action = lambda: self.storage.publish(self.storage.store_commit(after.commit))  # noqa: E731
+        action = lambda: self.storage.publish(self.storage.store_commit_index(after.commit))  # noqa: E731
         self._do(after, action)
 
     def vote(self, term: int, vote: int) -> None:
@@ -212,4 +212,4 @@ def random_step(log: ModeledLog, random: Random) -> None:
     elif random.random() < 0.2:
         log.close_and_reopen()
     else:
-        log.store_commit()
+        log.store_commit_index()

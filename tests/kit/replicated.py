@@ -71,7 +71,7 @@ def replicate(leader: Database, followers: Sequence[Database], *jobs: Job) -> Ba
         deltas = leader.encode_deltas(outcome.batch)
         leader.set_committed(outcome.position)
         for follower in followers:
-            assert not follower.inject_encoded(deltas)
+            assert not follower.append_entry_pages_to_wal(deltas)
     return outcome
 
 

@@ -96,13 +96,13 @@ class SingleReplica:
         with self.session:
             for command in batch:
                 self.written.append(command)
-                mark = machine.save_counters()
+                mark = machine.capture_savepoint_state()
                 try:
                     with self.session:
                         result = machine.execute(self.session, command)
                     results.append(machine.decode_result(machine.encode_result(result)))
                 except errors.RequestRefused as refusal:
-                    machine.restore_counters(mark)
+                    machine.restore_savepoint_state(mark)
                     if len(batch) == 1:
                         raise
                     results.append(refusal)

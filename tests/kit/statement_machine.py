@@ -23,10 +23,10 @@ class StatementMachine:
     def execute(self, session: SqlConnection, command: str) -> list[tuple[Any, ...]]:
         return list(session.execute(command))
 
-    def save_counters(self) -> None:
+    def capture_savepoint_state(self) -> None:
         return None
 
-    def restore_counters(self, mark: None) -> None:
+    def restore_savepoint_state(self, mark: None) -> None:
         pass
 
     def entry_metadata(self) -> bytes:

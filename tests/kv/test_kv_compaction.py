@@ -24,7 +24,7 @@ from dqlite_py.kv.compactor import (
     RevisionCompactionPolicy,
 )
 from dqlite_py.kv.machine import EtcdStateMachine
-from dqlite_py.kv.range_pins import PIN_TTL_S, RangePin
+from dqlite_py.kv.range_pins import PIN_TTL_S, RevisionPin
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.loop import run_virtual
 from tests.kit.single_etcd import ALL, SingleEtcd, op_delete, op_put
@@ -91,7 +91,7 @@ def test_the_revision_does_not_depend_on_rows_that_compaction_may_delete(rows_le
     etcd.replica.session.execute(f"DELETE FROM revisions WHERE NOT ({rows_left})")
     restarted = EtcdStateMachine()
     restarted.open(etcd.replica.session)
-    assert restarted.save_counters()[0] == 4
+    assert restarted.capture_savepoint_state()[0] == 4
     restarted.reload_state(etcd.replica.session)
     assert (restarted.revision, restarted.compact_revision, restarted.finished_compact_revision) == (4, 4, 4)
 
@@ -352,7 +352,7 @@ def test_a_pin_delays_deletion_for_a_limited_time(etcd: SingleEtcd, silent: bool
     async def main() -> None:
         loop = asyncio.get_running_loop()
         before, began_s = etcd.stored_revisions(), loop.time()
-        running, other = RangePin(etcd.replica), RangePin(etcd.replica)
+        running, other = RevisionPin(etcd.replica), RevisionPin(etcd.replica)
         await other.renew(5)
         await running.renew(5)
         await other.release()
@@ -376,7 +376,7 @@ def test_a_pin_delays_deletion_for_a_limited_time(etcd: SingleEtcd, silent: bool
 
 def test_a_pin_of_a_retained_revision_does_not_delay_compaction(etcd: SingleEtcd) -> None:
     async def main() -> None:
-        await RangePin(etcd.replica).renew(6)
+        await RevisionPin(etcd.replica).renew(6)
         await etcd.kv.compact(rpc.CompactionRequest(revision=6))
         async with asyncio.TaskGroup() as group:
             compacting = group.create_task(Compactor(etcd.replica, etcd.machine).run())
@@ -394,7 +394,7 @@ def test_a_pin_does_not_wait_for_a_leader() -> None:
     without: Any = SimpleNamespace(leader_id=0, member_id=1, call_leader=call_leader)
 
     async def main() -> None:
-        running = RangePin(without)
+        running = RevisionPin(without)
         await running.renew(5)
         await running.release()
         without.leader_id = 2

@@ -49,7 +49,9 @@ def test_sqlite_encodes_as_protobuf_does() -> None:
         insert = "INSERT INTO revisions(key, id, create_revision, version, lease, value)"
         list(session.execute(f"{insert} VALUES(?, ?, ?, ?, ?, ?)", row))
         expected.kvs.append(store.to_key_value(row))
-    found = bulk_encoding.encode_range(session, b"0", b"\0", store.UNBOUNDED_ID, limit=1000, max_bytes=1 << 20)
+    found = bulk_encoding.read_range_as_protobuf(
+        session, b"0", b"\0", store.UNBOUNDED_ID, limit=1000, max_bytes=1 << 20
+    )
     assert found == (len(expected.kvs), expected.kvs[-1].key, expected.SerializeToString())
 
 
@@ -61,7 +63,7 @@ def test_an_unusual_row_is_left_to_python(put: dict[str, Any]) -> None:
     etcd.put(b"b", **put)
     limits = {"limit": 2, "max_bytes": 1 << 20}
     arguments = (etcd.replica.session, b"a", b"c", store.UNBOUNDED_ID)
-    assert bulk_encoding.encode_range(*arguments, **limits) is None
+    assert bulk_encoding.read_range_as_protobuf(*arguments, **limits) is None
     assert etcd.keys(b"a", b"c") == [b"a", b"b"]
 
 

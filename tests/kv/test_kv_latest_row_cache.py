@@ -8,7 +8,7 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.kv import store
-from dqlite_py.kv.commands import KvCommand, KvCommandKind, is_quick_command
+from dqlite_py.kv.commands import KvCommand, KvCommandKind, touches_few_rows
 from dqlite_py.kv.store import UNBOUNDED_ID, KeyRow, LatestRowCache
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import SingleEtcd
@@ -41,7 +41,7 @@ def test_the_cache_matches_the_tables_after_writes_refusals_and_rollbacks(seed: 
     machine, session = etcd.machine, etcd.replica.session
     known = 0
     for _ in range(120):
-        before = machine.save_counters()
+        before = machine.capture_savepoint_state()
         session.execute("SAVEPOINT one")
         try:
             machine.execute(session, random_command(rng))
@@ -50,12 +50,12 @@ def test_the_cache_matches_the_tables_after_writes_refusals_and_rollbacks(seed: 
             undo = True
         if undo:
             session.execute("ROLLBACK TO one")
-            machine.restore_counters(before)
-            assert machine.save_counters() == before
+            machine.restore_savepoint_state(before)
+            assert machine.capture_savepoint_state() == before
         session.execute("RELEASE one")
         for key in KEYS:
             remembered = machine._keys.latest_rows.get(key)
-            row = store.find_key(session, key, UNBOUNDED_ID, with_value=False)
+            row = store.find_latest_key_row(session, key, UNBOUNDED_ID, with_value=False)
             if remembered is not None:
                 known += 1
                 assert row is not None
@@ -87,11 +87,11 @@ def test_kubernetes_writes_are_quick_and_unbounded_commands_are_not() -> None:
     def txn(**fields: list[rpc.RequestOp] | list[rpc.Compare]) -> KvCommand:
         return KvCommand(KvCommandKind.TXN, rpc.TxnRequest(**fields))  # type: ignore[arg-type]
 
-    assert is_quick_command(KvCommand(KvCommandKind.PUT, rpc.PutRequest()))
-    assert is_quick_command(txn(compare=[compare], success=[put], failure=[get]))
-    assert not is_quick_command(txn(compare=[interval], success=[put]))
+    assert touches_few_rows(KvCommand(KvCommandKind.PUT, rpc.PutRequest()))
+    assert touches_few_rows(txn(compare=[compare], success=[put], failure=[get]))
+    assert not touches_few_rows(txn(compare=[interval], success=[put]))
     for operation in (listing, deleting, nested):
-        assert not is_quick_command(txn(success=[operation]))
-        assert not is_quick_command(txn(failure=[operation]))
-    assert not is_quick_command(txn(success=[put] * 17))
-    assert not is_quick_command(KvCommand(KvCommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k")))
+        assert not touches_few_rows(txn(success=[operation]))
+        assert not touches_few_rows(txn(failure=[operation]))
+    assert not touches_few_rows(txn(success=[put] * 17))
+    assert not touches_few_rows(KvCommand(KvCommandKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k")))

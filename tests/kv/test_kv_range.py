@@ -561,7 +561,7 @@ def test_an_adjusted_cached_count_equals_a_fresh_count(monkeypatch: pytest.Monke
             asked = Range(key=b"1", range_end=rng.choice([b"3", b"\0"]), revision=revision)
             asked.count_only = True
             session = etcd.replica.session
-            bound = store.row_id_bound(revision or etcd.kv.revision)
+            bound = store.first_row_id_after_revision(revision or etcd.kv.revision)
             counted = store.count_keys(session, asked.key, asked.range_end, bound)
             assert consume_response(etcd, asked).count == counted
 

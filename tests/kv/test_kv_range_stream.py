@@ -11,8 +11,8 @@ import pytest
 from dqlite_py.http.grpc.messages import ChunkedMessage
 from dqlite_py.kv import ranges
 from dqlite_py.kv.range_encoding import LazyRangeResponse
-from dqlite_py.kv.range_pins import RangePin
-from dqlite_py.kv.ranges import EncodedRangeRows, RangeCursor, RangeMeasurement
+from dqlite_py.kv.range_pins import RevisionPin
+from dqlite_py.kv.ranges import EncodedRangeRows, RangeBatchSize, RangeCursor
 from dqlite_py.kv.store import RevisionView
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.single_etcd import ALL, SingleEtcd
@@ -41,13 +41,13 @@ async def parts_of(etcd: SingleEtcd, fields: dict[str, Any]) -> AsyncGenerator[C
 
 def test_the_pin_is_renewed_before_each_part(etcd: SingleEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
     told = []
-    goes_on = RangePin.renew
+    goes_on = RevisionPin.renew
 
-    async def telling(running: RangePin, revision: int) -> None:
+    async def telling(running: RevisionPin, revision: int) -> None:
         told.append(revision)
         await goes_on(running, revision)
 
-    monkeypatch.setattr(RangePin, "renew", telling)
+    monkeypatch.setattr(RevisionPin, "renew", telling)
 
     async def take() -> None:
         told_before = []
@@ -86,7 +86,7 @@ def test_no_measurement_of_a_key_is_wasted(etcd: SingleEtcd, monkeypatch: pytest
     keys = []
     measure = ranges.measure_next_rows
 
-    def counted(request: rpc.RangeRequest, place: RangeCursor, view: RevisionView) -> RangeMeasurement:
+    def counted(request: rpc.RangeRequest, place: RangeCursor, view: RevisionView) -> RangeBatchSize:
         found = measure(request, place, view)
         keys.append(found.keys_sent - place.keys_sent)
         return found

@@ -36,8 +36,8 @@ def test_ids_order_by_main_then_sub() -> None:
         for tombstone in (0, 1)
     ]
     assert ids == sorted(set(ids))
-    assert store.row_id_bound(1) > ids[5]
-    assert store.row_id_bound(1) <= ids[6]
+    assert store.first_row_id_after_revision(1) > ids[5]
+    assert store.first_row_id_after_revision(1) <= ids[6]
 
 
 def test_a_fresh_store_is_at_revision_one_and_never_compacted() -> None:

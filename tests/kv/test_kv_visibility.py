@@ -121,7 +121,7 @@ def test_a_refused_command_leaves_the_counters_alone(etcd: SingleEtcd) -> None:
 def test_restoring_a_mark_undoes_every_counter(etcd: SingleEtcd) -> None:
     session, machine = etcd.replica.session, etcd.machine
     raised = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=2**64 - 1, alarm=rpc.CORRUPT)
-    before = machine.save_counters()
+    before = machine.capture_savepoint_state()
     with pytest.raises(RuntimeError), session:
         for command in (
             put(b"x"),
@@ -131,8 +131,8 @@ def test_restoring_a_mark_undoes_every_counter(etcd: SingleEtcd) -> None:
         ):
             machine.execute(session, command)
         raise RuntimeError
-    machine.restore_counters(before)
-    assert machine.save_counters() == before
+    machine.restore_savepoint_state(before)
+    assert machine.capture_savepoint_state() == before
     assert commands.decode_kv_metadata(machine.entry_metadata()) == commands.KvEntryMetadata(2, -1, -1)
 
 

@@ -56,7 +56,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="users-survive-their-savepoint",
-        within="EtcdStateMachine.restore_counters",
+        within="EtcdStateMachine.restore_savepoint_state",
         old="self.auth.writer_state = mark[7]",
         new="",
         slip="a field is added to the mark but not to restore",
@@ -76,7 +76,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="one-key-covers-all-behind-it",
-        within="KeySet.covers",
+        within="KeyRangeSet.covers",
         old="end is not None and end <= last and (start < last)",
         new="(end is None or end <= last) and start < last",
         slip="an open-ended range is not compared at all",
@@ -136,7 +136,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="grant-outlives-the-password",
-        within="RevocableGrant._observe",
+        within="PermissionRevocationMonitor._observe",
         old="before is None or self._same_password(before, state)",
         new="True",
         slip="a password is not a permission",

@@ -29,7 +29,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="backup-sidecar-after-the-snapshot",
-        within="store_chunks",
+        within="store_snapshot_stream",
         old="bool(recipients) and not storage.exists(path)",
         new="False",
         slip="one order seems enough for new and replaced files",

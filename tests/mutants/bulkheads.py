@@ -69,7 +69,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-writer-serves-in-order-of-arrival",
-        within="WriterClaim.__enter__",
+        within="WriterTimeMeter.__enter__",
         old="len(self._accounts) > 1",
         new="False",
         slip="a queue is taken to be fair",
@@ -89,7 +89,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="bulkhead-open-transactions-keep-their-pages",
-        within="transaction_memory.account_frames",
+        within="transaction_memory.charge_wal_frame_memory",
         old="sum(_USED_BYTES.copy().values()) > MAX_UNCOMMITTED_BYTES",
         new="False",
         slip="the limit of one transaction is taken to be enough",

@@ -29,9 +29,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="last-stamp-is-trimmed-away",
-        within="CommitStamper.with_stamp_state",
-        old="StampState(self._committed_us, self.all_members_read_stamps)",
-        new="StampState(0, self.all_members_read_stamps)",
+        within="CommitStamper.catalog_with_last_stamp",
+        old="StampState(self._committed_us, self.all_members_support_stamps)",
+        new="StampState(0, self.all_members_support_stamps)",
         slip="the log is expected to contain the last stamp",
         breaks=('invariant "monotonic commit time": a new leader continues from the last committed stamp'),
         chosen_from="design",

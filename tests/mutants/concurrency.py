@@ -32,8 +32,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="waiter-leaves-with-whatever-key-has-its-name",
-        within="delete_if_created_at",
-        old="rpc.TxnRequest(compare=[compare_create_revision(key, revision)], success=[delete])",
+        within="build_delete_if_create_rev_txn",
+        old="rpc.TxnRequest(compare=[build_create_revision_compare(key, revision)], success=[delete])",
         new="rpc.TxnRequest(success=[delete])",
         slip="the key's name contains the lease, so it seems to be the caller's (as in etcd)",
         breaks="a cancelled contender deletes only the key that it created",

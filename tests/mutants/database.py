@@ -161,7 +161,7 @@ MUTANTS: Final = (
         name="injection-on-top-of-speculation",
         within="Database._inject",
         old="""
-            if self.has_speculation:
+            if self.has_uncommitted_frames:
                 raise InvariantBroken(detail="pages arrive on top of speculation")
         """,
         new="""

@@ -77,7 +77,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="crowd-waited-for-again-and-again",
-        within="BatchDelay._end",
+        within="GroupCommitDelay._end",
         old="self._has_elapsed = True",
         new="",
         slip="a repeated decision is assumed to give the same result",
@@ -87,7 +87,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="crowd-that-went-is-waited-for-till-someone-comes",
-        within="BatchDelay._end",
+        within="GroupCommitDelay._end",
         old="self._on_elapsed()",
         new="",
         slip="the next command will start the batch",
@@ -137,7 +137,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="newest-rows-survive-what-is-undone",
-        within="EtcdStateMachine.restore_counters",
+        within="EtcdStateMachine.restore_savepoint_state",
         old="keys.latest_rows.rollback_to(mark[8])",
         new="",
         slip="counters are restored, but the row cache is assumed to be still valid",

@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="interrupted-statement-leaves-its-transaction-open",
-        within="DriverSession.abort_if_interrupted",
+        within="DriverSession.await_aborting_on_interrupt",
         old="self._transaction.abort()",
         new="pass",
         slip="the stream is cancelled anyway, so the next statement seems certain to fail",
@@ -39,7 +39,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="interrupted-write-is-not-fenced",
-        within="IdempotencyKeyGenerator.track_in_flight",
+        within="IdempotencyKeyGenerator.remember_key_if_outcome_unknown",
         old="self.abandoned_key = key",
         new="pass",
         slip="closing the connection seems to withdraw the request",

@@ -70,7 +70,7 @@ MUTANTS: Final = (
     Mutant(
         name="records-count-against-the-quota",
         within="enforce_quota",
-        old="idempotency.stored_bytes(session)",
+        old="idempotency.idempotency_table_bytes(session)",
         new="0",
         slip="the size of the file seems to be the user's",
         breaks="idempotency records are outside the quota",

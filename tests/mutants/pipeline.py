@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="executes-before-own-no-op-is-applied",
-        within="Leadership.check_role",
+        within="Leadership.react_to_role_change",
         old="""
             if leads and (not self.term) and (self._env.applied.index >= raft.term_start_index):
                 self._start_term()
@@ -69,7 +69,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="frames-applied-on-any-prefix",
-        within="HostedDatabase.verify_log_prefix",
+        within="HostedDatabase.verify_entry_follows_state",
         old="entry.term != entry_term or entry.previous_index != previous",
         new="entry.term != entry_term and entry.previous_index != previous",
         slip="`and` is written instead of `or`",
@@ -79,7 +79,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="sql-before-replay-is-done",
-        within="StateChanges.finish_replay_if_done",
+        within="CatalogChangeApplier.finish_replay_if_done",
         old="self.has_replayed or self._env.applied.index < self._replay_target",
         new="self.has_replayed",
         slip="the file exists, so it seems ready to open",
@@ -90,7 +90,7 @@ MUTANTS: Final = (
     Mutant(
         name="checkpoint-before-commit-is-durable",
         within="Checkpointer.checkpoint",
-        old="await self._driver.store_commit(index)",
+        old="await self._driver.persist_commit_index(index)",
         new="",
         slip="a quorum has it, so it cannot be lost",
         breaks=(
@@ -101,7 +101,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="starts-with-a-base-beyond-its-log",
-        within="require_base_committed",
+        within="require_base_index_committed",
         old="commit < base",
         new="commit < base - 1",
         slip="off by one",
@@ -141,11 +141,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="segments-dropped-before-the-manifest",
-        within="StateChanges.trim_log",
-        old="await self.store_manifest(manifest)",
+        within="CatalogChangeApplier.trim_log",
+        old="await self.write_log_manifest(manifest)",
         new="""
             self._env.log_worker.run(lambda: self._storage.compact(manifest))
-            await self.store_manifest(manifest)
+            await self.write_log_manifest(manifest)
         """,
         slip="two steps in the wrong order",
         breaks=('invariant "manifest before trim": the manifest is durable before the log is trimmed'),
@@ -156,12 +156,12 @@ MUTANTS: Final = (
         name="log-restarted-before-the-manifest",
         within="SnapshotInstaller._install",
         old="""
-            await retry_while_disk_full(partial(self._changes.store_manifest, manifest))
-            await self._changes.restart_log(manifest)
+            await retry_while_disk_full(partial(self._changes.write_log_manifest, manifest))
+            await self._changes.restart_log_at_snapshot(manifest)
         """,
         new="""
-            await self._changes.restart_log(manifest)
-            await retry_while_disk_full(partial(self._changes.store_manifest, manifest))
+            await self._changes.restart_log_at_snapshot(manifest)
+            await retry_while_disk_full(partial(self._changes.write_log_manifest, manifest))
         """,
         slip="two steps in the wrong order",
         breaks=('invariant "atomic snapshot": one manifest rename switches, and only then is the old log removed'),

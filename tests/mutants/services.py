@@ -10,8 +10,8 @@ MUTANTS: Final = (
     Mutant(
         name="compaction-deletes-the-newest-kept-row",
         within="run_compaction_step",
-        old="store.row_id_bound(target)",
-        new="store.row_id_bound(target + 1)",
+        old="store.first_row_id_after_revision(target)",
+        new="store.first_row_id_after_revision(target + 1)",
         slip="off by one",
         breaks=('invariant "respond after commit": rows are deleted only below the committed compact revision'),
         chosen_from="design",
@@ -30,7 +30,7 @@ MUTANTS: Final = (
     Mutant(
         name="reads-see-speculation",
         within="CommittedReader.open_view",
-        old="store.row_id_bound(revision)",
+        old="store.first_row_id_after_revision(revision)",
         new="store.UNBOUNDED_ID",
         slip="the snapshot is taken to be the state",
         breaks='invariant "respond after commit": reads select at the last committed revision',
@@ -69,7 +69,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="feed-confirms-only-when-it-opens",
-        within="FeedReader.catch_up",
+        within="FeedReader.wait_linearizable",
         old="await replica.read_barrier()",
         new="await (asyncio.sleep(0.01) if self._has_caught_up else replica.read_barrier())",
         slip="a member that has caught up once is taken to stay current",
@@ -79,7 +79,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="feed-validates-against-a-stale-copy",
-        within="FeedReader.catch_up",
+        within="FeedReader.wait_linearizable",
         old="await replica.read_barrier()",
         new="await (replica.read_barrier() if self._has_caught_up else asyncio.sleep(0))",
         slip="the first read is served from the member's own copy",

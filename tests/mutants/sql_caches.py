@@ -11,7 +11,7 @@ _PROGRAMS: Final = "test_a_random_program_matches_sqlite3"
 MUTANTS: Final = (
     Mutant(
         name="schema-version-is-the-cache-key",
-        within="SchemaIdentity.token",
+        within="SchemaHasher.current_hash",
         old="hash(tuple(self._connection.execute(_DEFINITIONS)))",
         new='self._connection.pragma("schema_version")',
         slip="SQLite already numbers its schemas",
@@ -31,7 +31,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="own-commits-change-data-version",
-        within="SessionState.record_commit",
+        within="SessionState.record_own_version_advance",
         old="max(0, version - previous_version)",
         new="0",
         slip="the database's version seems to be enough",

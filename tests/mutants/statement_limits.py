@@ -9,7 +9,7 @@ from tests.mutants.mutant import Mutant
 MUTANTS: Final = (
     Mutant(
         name="no-hard-heap-limit",
-        within="StatementSupervisor.apply_hard_limit",
+        within="StatementSupervisor.apply_hard_heap_limit",
         old="apsw.hard_heap_limit(wanted_bytes)",
         new="",
         slip="the watchdog already stops statements that exceed the budget",
@@ -21,7 +21,7 @@ MUTANTS: Final = (
         name="the-reserve-is-the-last-retry",
         within="StatementSupervisor.retry_on_oom",
         old="self._run_in(self._preempting, operation)",
-        new="self.run_with_reserve(operation)",
+        new="self.run_with_raised_heap_limit(operation)",
         slip="the reserve seems large enough for anything that the server does",
         breaks="etcd's database never fails for memory that user SQL has taken",
         chosen_from="design",

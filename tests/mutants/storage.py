@@ -49,7 +49,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="vote-lost-when-a-snapshot-restarts-the-log",
-        within="LogWriter.restart_at",
+        within="LogWriter.start_empty_log_after",
         old="HardState(current.term, current.vote, max(current.commit, index))",
         new="HardState(current.term, 0, max(current.commit, index))",
         slip="a fresh log starts with a fresh hard state",

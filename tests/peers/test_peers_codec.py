@@ -16,7 +16,7 @@ from dqlite_py.peers.frames import (
     decode_error,
     decode_frame_body,
     decode_message,
-    encode_failure,
+    encode_call_failure_frame,
     encode_frame,
     encode_message,
 )
@@ -94,7 +94,7 @@ def _example(cls: type[errors.DqliteError]) -> errors.DqliteError:
 @pytest.mark.parametrize("cls", list(errors.DqliteError.registry.values()))
 def test_an_error_survives_the_wire_unless_it_is_the_other_members_fatal_one(cls: type[errors.DqliteError]) -> None:
     sent = _example(cls)
-    kind, call_id, wire = body(encode_failure(7, sent))
+    kind, call_id, wire = body(encode_call_failure_frame(7, sent))
     assert (kind, call_id) == (3, 7)
     received = decode_error(wire)
     expected = errors.PeerFailed if issubclass(cls, errors.Fatal) else cls
@@ -103,7 +103,7 @@ def test_an_error_survives_the_wire_unless_it_is_the_other_members_fatal_one(cls
 
 
 def test_an_error_whose_data_msgpack_cannot_carry_still_has_its_name() -> None:
-    _, _, wire = body(encode_failure(7, errors.PeerFailed(detail=object())))
+    _, _, wire = body(encode_call_failure_frame(7, errors.PeerFailed(detail=object())))
     assert str(decode_error(wire)) == "PeerFailed(detail='PeerFailed')"
 
 

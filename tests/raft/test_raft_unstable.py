@@ -10,9 +10,9 @@ from tests.kit.raft_cluster import storage_with
 def test_a_report_counts_only_for_the_entry_it_names() -> None:
     log = RaftLog(storage_with(ConfState((1,)), start=4))
     log.append([Entry(2, 5), Entry(2, 6)])
-    log.begin_write()
+    log.take_unstable_for_write()
     log.append([Entry(3, 5)])
-    log.begin_write()
+    log.take_unstable_for_write()
     log.stable_to(6, 2)
     log.stable_to(5, 2)
     assert log.unstable == [Entry(3, 5)]

@@ -127,10 +127,10 @@ def test_only_a_follower_that_expects_more_entries_delays_applying(
         applied: list[Message] = []
         limits = ReplicaLimits()
         around: Any = SimpleNamespace(
-            fail=pytest.fail, flush=lambda: None, check_role=lambda: None, submit=applied.append
+            fail=pytest.fail, flush=lambda: None, react_to_role_change=lambda: None, submit=applied.append
         )
         driver = RaftDriver(partial_env(limits=limits, tasks=around), core, storage)
-        driver.connect(*[around] * 6)
+        driver.set_components(*[around] * 6)
         for _ in range(2):
             driver.schedule_outputs()
             driver.process_outputs()

@@ -44,11 +44,11 @@ WITHOUT_TAIL = replace(SMALL_LIMITS, catch_up_entries=0)
 CONTENTS = (
     entries.encode_frames(7, 2, 5, b"note", b"frames"),
     entries.encode_frames(7, 2, 5, b"", b"frames", deltas=True),
-    entries.encode_part(FramesEntry(7, 2, 5, b"note", b"frames"), 1, 2),
+    entries.encode_transaction_part(FramesEntry(7, 2, 5, b"note", b"frames"), 1, 2),
     entries.encode_transaction_abort(7, 2),
-    entries.encode_create("shop", 512, bytes(512), 99),
-    entries.encode_create("shop", 512, bytes(512)),
-    entries.encode_drop(7),
+    entries.encode_create_database("shop", 512, bytes(512), 99),
+    entries.encode_create_database("shop", 512, bytes(512)),
+    entries.encode_drop_database(7),
     entries.encode_quota(7, 99),
 )
 
@@ -64,7 +64,7 @@ async def write(cluster: SimCluster) -> CommitStamp | None:
     """Put a key through the leader, and return the stamp of that entry."""
     leader = await cluster.wait_for(lambda: cluster.leader, "a leader")
     await put(leader, b"key", str(true_s()).encode())
-    await leader.replica.flush_applied()
+    await leader.replica.wait_applied_and_durable()
     (entry,) = leader.replica.applied_entries_after(leader.replica.applied_index - 1, 1)
     return entries.stamp_of(entry.data)
 
@@ -118,7 +118,7 @@ def test_a_stamp_changes_neither_the_content_nor_the_database(data: bytes) -> No
 
 
 def test_a_truncated_stamp_and_a_newer_one_are_refused() -> None:
-    stamped = entries.with_stamp(entries.encode_drop(7), 1, True, False)
+    stamped = entries.with_stamp(entries.encode_drop_database(7), 1, True, False)
     for length in range(1, len(stamped)):
         with pytest.raises(InvariantBroken):
             entries.decode(stamped[:length])
@@ -353,7 +353,7 @@ def test_a_flush_waits_for_an_acknowledged_write_that_the_local_disk_lacks(tmp_p
         slow_down(leader, "raft-log", 0.5)
         await put(leader, b"key")
         assert not leader.replica.applied_entries_after(before, 1 << 20)
-        await leader.replica.flush_applied()
+        await leader.replica.wait_applied_and_durable()
         assert [entry.index for entry in leader.replica.applied_entries_after(before, 1)] == [before + 1]
 
     run_scenario(tmp_path, scene)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.replica.write.write_queue import BatchDelay
+from dqlite_py.replica.write.write_queue import GroupCommitDelay
 from tests.kit.loop import run_virtual
 
 LIMITS = ReplicaLimits(min_pipelined_batch_commands=40, batch_delay_s=0.003)
 
 
 def test_a_few_clients_wait_only_for_an_uncommitted_batch() -> None:
-    gathering = BatchDelay(LIMITS, lambda: None)
+    gathering = GroupCommitDelay(LIMITS, lambda: None)
     gathering.record_commit(resolved=4, queued=1)
     assert not gathering.should_wait(1, on_top=False)
     assert gathering.should_wait(39, on_top=True)
@@ -20,7 +20,7 @@ def test_a_few_clients_wait_only_for_an_uncommitted_batch() -> None:
 
 
 def test_large_commands_are_pipelined_unless_they_would_fill_memory() -> None:
-    gathering = BatchDelay(LIMITS, lambda: None)
+    gathering = GroupCommitDelay(LIMITS, lambda: None)
     least, most = LIMITS.pipelined_batch_bytes_range
     assert gathering.should_wait(3, least - 1, on_top=True)
     assert not gathering.should_wait(3, least, on_top=True)
@@ -30,7 +30,7 @@ def test_large_commands_are_pipelined_unless_they_would_fill_memory() -> None:
 def test_a_batch_waits_for_most_expected_commands_or_until_the_delay_ends() -> None:
     async def scene() -> None:
         pumped = []
-        gathering = BatchDelay(LIMITS, lambda: pumped.append(asyncio.get_running_loop().time()))
+        gathering = GroupCommitDelay(LIMITS, lambda: pumped.append(asyncio.get_running_loop().time()))
         gathering.record_commit(resolved=20, queued=10)
         assert not gathering.should_wait(27, on_top=False)
         assert gathering.should_wait(5, on_top=False)
@@ -46,7 +46,7 @@ def test_a_batch_waits_for_most_expected_commands_or_until_the_delay_ends() -> N
 def test_a_batch_that_starts_early_cancels_its_delay() -> None:
     async def scene() -> None:
         pumped: list[None] = []
-        gathering = BatchDelay(LIMITS, lambda: pumped.append(None))
+        gathering = GroupCommitDelay(LIMITS, lambda: pumped.append(None))
         gathering.record_commit(resolved=64, queued=0)
         assert gathering.should_wait(1, on_top=False)
         assert not gathering.should_wait(64, on_top=False), "the crowd is there before the moment ends"
@@ -61,7 +61,7 @@ def moments_waited(batches: list[int]) -> int:
     """Run batches of these sizes after one of 64 commands; return how many waited in vain."""
 
     async def scene() -> int:
-        gathering = BatchDelay(LIMITS, lambda: None)
+        gathering = GroupCommitDelay(LIMITS, lambda: None)
         gathering.record_commit(resolved=64, queued=0)
         waited = 0
         for size in batches:
@@ -82,7 +82,7 @@ def test_a_drop_in_load_costs_one_delay() -> None:
 
 def test_commands_queued_during_a_batch_count_as_expected() -> None:
     async def scene() -> None:
-        gathering = BatchDelay(LIMITS, lambda: None)
+        gathering = GroupCommitDelay(LIMITS, lambda: None)
         for _ in range(20):
             gathering.record_commit(resolved=20, queued=44)  # 44 commands queued while 20 ran
             assert gathering.should_wait(30, on_top=False)

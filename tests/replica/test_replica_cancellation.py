@@ -86,7 +86,7 @@ def test_a_cancelled_commit_write_may_start_a_new_segment(tmp_path: Path, monkey
         for number in range(300):
             await put(member, b"k%d" % number, b"x" * (number % 50))
             index = member.replica.applied_index
-            making = asyncio.ensure_future(member.driver.make_commit_durable(index))
+            making = asyncio.ensure_future(member.driver.persist_commit_index_retrying(index))
             await asyncio.sleep(0)
             making.cancel()
         storage = member.log

@@ -139,7 +139,7 @@ def test_an_unreadable_copy_raises_disk_failed(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k")
-        copy = await leader.replica.copy_primary()
+        copy = await leader.replica.copy_primary_database()
         leader.disk.fault = lambda operation, path: (
             OSError(5, "I/O") if operation == "pread" and EXPORT_DIRECTORY in path else None
         )

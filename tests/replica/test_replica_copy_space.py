@@ -62,7 +62,7 @@ def test_a_copy_does_not_use_the_space_reserved_for_the_log(tmp_path: Path) -> N
         leader = leader_of(cluster)
         await put_many(leader, "k", 30)
         leader.disk.free = SMALLEST_FLOORS.temporary_bytes + 1000
-        assert isinstance(await outcome_of(leader.replica.copy_primary()), CopyRefused)
+        assert isinstance(await outcome_of(leader.replica.copy_primary_database()), CopyRefused)
         leader.want_snapshot()
         await asyncio.sleep(20.0)
         assert leader.snapshots._stage is None
@@ -70,7 +70,7 @@ def test_a_copy_does_not_use_the_space_reserved_for_the_log(tmp_path: Path) -> N
         await asyncio.sleep(20.0)
         leader.want_snapshot()  # the Raft core repeats its request
         await cluster.wait_for(lambda: leader.snapshots._stage, "a stage")
-        (await leader.replica.copy_primary()).close()
+        (await leader.replica.copy_primary_database()).close()
 
     run_scenario(tmp_path, scene)
 

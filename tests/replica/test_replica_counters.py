@@ -59,11 +59,11 @@ def test_slow_applies_are_counted_and_logged() -> None:
 
         around: Any = SimpleNamespace(
             apply_conf_change=lambda _entry: None,
-            make_commit_durable=slowly,
+            persist_commit_index_retrying=slowly,
             finish_replay_if_done=nothing,
             has_replayed=False,
             stamper=SimpleNamespace(observe_committed=lambda _entries: None),
-            check_role=lambda: None,
+            react_to_role_change=lambda: None,
             schedule_outputs=lambda: None,
             wal_capacity=asyncio.Event(),
             lacks_space=False,
@@ -72,7 +72,7 @@ def test_slow_applies_are_counted_and_logged() -> None:
         clock, limits = SimClock(asyncio.get_running_loop()), ReplicaLimits(slow_apply_s=0.2)
         env = partial_env(applied=applied, clock=clock, counters=counters, limits=limits, log_warning=report)
         applier = EntryApplier(env, around, around, around, around)
-        applier.connect(around, around, around)
+        applier.set_components(around, around, around)
         running = asyncio.ensure_future(applier.run())
         entry = Entry(term=1, index=5, kind=EntryKind.CONF_CHANGE, data=b"")
         applier.submit(Message(MessageKind.STORAGE_APPLY, entries=(entry,)))

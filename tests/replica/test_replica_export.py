@@ -47,7 +47,7 @@ def test_a_copy_under_writes_is_what_was_committed_at_its_index(tmp_path: Path, 
         member = leader if leads else others_than(cluster, leader)[0]
         await put_many(leader, "before", 20)
         writing = asyncio.ensure_future(put_many(leader, "meanwhile", 60))
-        copy = await member.replica.copy_primary()
+        copy = await member.replica.copy_primary_database()
         assert copy.index <= member.replica.applied_index
         await writing  # none of these writes reaches the copy
         image = await content(copy)
@@ -72,7 +72,7 @@ def test_a_stalled_client_blocks_neither_writes_nor_checkpoints(tmp_path: Path) 
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         await put(leader, b"k")
-        copy = await leader.replica.copy_primary()
+        copy = await leader.replica.copy_primary_database()
         chunks = copy.chunks()
         await anext(chunks)
         await put_many(leader, "more", 200)
@@ -86,12 +86,12 @@ def test_a_stalled_client_blocks_neither_writes_nor_checkpoints(tmp_path: Path) 
 def test_the_number_of_open_copies_is_limited(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         replica = leader_of(cluster).replica
-        copies = [await replica.copy_primary() for _ in range(MAX_OPEN_COPIES)]
+        copies = [await replica.copy_primary_database() for _ in range(MAX_OPEN_COPIES)]
         with pytest.raises(TooManyRequests):
-            await replica.copy_primary()
+            await replica.copy_primary_database()
         copies[0].close()
         await gone_but(leader_of(cluster), MAX_OPEN_COPIES - 1)
-        again = await replica.copy_primary()
+        again = await replica.copy_primary_database()
         for copy in (*copies[1:], again):
             copy.close()
         await gone(leader_of(cluster))
@@ -108,14 +108,14 @@ def test_a_cancelled_copy_leaves_no_file(tmp_path: Path) -> None:
         leader = leader_of(cluster)
         await put_many(leader, "k", 20)
         for delay_s in (0.0, 0.0005, 0.002, 0.01):
-            copying = asyncio.ensure_future(leader.replica.copy_primary())
+            copying = asyncio.ensure_future(leader.replica.copy_primary_database())
             await asyncio.sleep(delay_s)
             if not copying.cancel():
                 copying.result().close()
             await asyncio.wait([copying])
         await asyncio.sleep(1.0)
         assert copies_of(leader) == []
-        for copy in [await leader.replica.copy_primary() for _ in range(MAX_OPEN_COPIES)]:
+        for copy in [await leader.replica.copy_primary_database() for _ in range(MAX_OPEN_COPIES)]:
             copy.close()
 
     run_scenario(tmp_path, scene)
@@ -124,7 +124,7 @@ def test_a_cancelled_copy_leaves_no_file(tmp_path: Path) -> None:
 def test_copies_left_by_a_crash_are_deleted_at_the_next_start(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         member = others_than(cluster, leader_of(cluster))[0]
-        copy = await member.replica.copy_primary()
+        copy = await member.replica.copy_primary_database()
         assert copy.size_bytes
         member.disk.sync_dir(f"{member.path}/{EXPORT_DIRECTORY}")
         await member.crash()
@@ -151,11 +151,11 @@ def test_a_full_disk_refuses_the_copy_without_stopping_the_member(
 
         monkeypatch.setattr(leader.disk, "enter", full)
         with pytest.raises(CopyRefused):
-            await leader.replica.copy_primary()
+            await leader.replica.copy_primary_database()
         await gone(leader)
         await put(leader, b"k")
         assert leader.stopped_by is None
         monkeypatch.undo()
-        (await leader.replica.copy_primary()).close()
+        (await leader.replica.copy_primary_database()).close()
 
     run_scenario(tmp_path, scene)

@@ -76,7 +76,7 @@ def test_a_snapshot_that_overtakes_the_replay_ends_the_replay(tmp_path: Path) ->
         behind = others_than(cluster, leader)[0]
         await put_many(leader, "k", 60)
         await cluster.settle()
-        await behind.driver.make_commit_durable(behind.replica.applied_index)
+        await behind.driver.persist_commit_index_retrying(behind.replica.applied_index)
         await behind.crash()
         await put_many(leader, "later", 20)
         await leader.replica.checkpoint()

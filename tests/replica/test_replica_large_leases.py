@@ -115,7 +115,7 @@ def test_a_large_lease_expires_with_authentication_enabled(tmp_path: Path) -> No
             await fill(leader, service)
             users = AuthCommandWriter(leader.replica, leader.machine)
             for request in SETUP_REQUESTS:
-                await users.change(request, None)
+                await users.change_users_or_roles(request, None)
             assert await leader.replica.read_committed(partial(leases.lease_has_keys, lease=LEASE))
             await asyncio.sleep(2 * TTL_S)
             assert not await leader.replica.read_committed(leases.load_leases)

@@ -242,7 +242,7 @@ def test_a_member_that_restarts_between_parts_replays_them(tmp_path: Path) -> No
     async def scene(cluster: SimCluster) -> None:
         leader = await fill_database(cluster)
         writing, follower = await update_begun(cluster, leader)
-        await follower.driver.make_commit_durable(follower.replica.applied_index)
+        await follower.driver.persist_commit_index_retrying(follower.replica.applied_index)
         await follower.crash()
         await writing
         await follower.start()

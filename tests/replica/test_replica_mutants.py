@@ -20,7 +20,7 @@ from dqlite_py.raft import Message, MessageKind
 from dqlite_py.raft.election import TRANSFER_CONTEXT
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.core.read_index import ReadBarrier
-from dqlite_py.replica.storage.database_set import require_base_committed
+from dqlite_py.replica.storage.database_set import require_base_index_committed
 from dqlite_py.replica.storage.hosted_database import SpeculativeBatch
 from dqlite_py.sqlite.database import CheckpointResult
 from tests.kit.disk import SimulatedDisk
@@ -53,9 +53,9 @@ async def leave_behind(cluster: SimCluster) -> SimReplica:
 
 def test_a_commit_index_one_below_the_base_is_refused() -> None:
     datadir = DataDir.open(SimulatedDisk(random.Random(1)), "/d")
-    require_base_committed(datadir, "etcd", 8, 8)
+    require_base_index_committed(datadir, "etcd", 8, 8)
     with pytest.raises(CorruptFile, match=r"commit index 7 .*base 8 .*etcd"):
-        require_base_committed(datadir, "etcd", 8, 7)
+        require_base_index_committed(datadir, "etcd", 8, 7)
 
 
 def test_injection_is_skipped_only_for_the_exact_term_and_index(tmp_path: Path) -> None:
@@ -295,14 +295,14 @@ def test_a_snapshot_that_cannot_be_installed_is_never_acknowledged(tmp_path: Pat
 def test_the_primary_database_is_created_once_despite_reentrant_role_checks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    progressed = EntryApplier.after_apply
+    progressed = EntryApplier.request_checkpoint_and_throttle
 
     async def after_a_tick(applier: EntryApplier) -> None:
         if applier._databases.primary is None:
             applier._driver.tick()  # the next processing of outputs checks the role
         await progressed(applier)
 
-    monkeypatch.setattr(EntryApplier, "after_apply", after_a_tick)
+    monkeypatch.setattr(EntryApplier, "request_checkpoint_and_throttle", after_a_tick)
 
     async def scene(cluster: SimCluster) -> None:
         await put(leader_of(cluster), b"k")

@@ -57,10 +57,10 @@ class PipelineHarness:
             speculation=deque(), is_rolling_back=False, visible_write_index=0, batch_number=0,
             db=self.database, partial_indexes=None, damage=FileDamage(), last_metadata=b"",
             writer=self.writer, record=SimpleNamespace(creation_index=1),
-            finish_batches_up_to=lambda _: None,
+            mark_batches_finished_up_to=lambda _: None,
         )  # fmt: skip
         hosted.machine = SimpleNamespace(
-            save_counters=None, restore_counters=None, open=lambda _, newest: None,
+            capture_savepoint_state=None, restore_savepoint_state=None, open=lambda _, newest: None,
             validates_before_writing=True, has_derived_state=True, on_results=None,
             write_intent=None, can_run_inline=lambda command: False,
             execute=lambda session, command: command,

@@ -255,7 +255,7 @@ def test_a_copy_that_meets_damage_waits_for_the_repair(tmp_path: Any, of: str) -
         victim = others_than(cluster, await fill_database(cluster))[0]
         damage(victim, "app" if of == "app" else "etcd")
         makes: dict[str, Callable[[], Awaitable[Any]]] = {
-            "etcd": victim.replica.copy_primary,
+            "etcd": victim.replica.copy_primary_database,
             "all": victim.replica.copy_all,
             "app": partial(victim.replica.databases.copy, "app"),
         }
@@ -274,7 +274,7 @@ def test_a_copy_reports_the_damage_if_no_repair_happens(tmp_path: Any) -> None:
         for member in [*others, leader_of(cluster)]:
             member.disk.free = 0  # so that they refuse to make a copy
         with pytest.raises(DamagedPage) as caught:
-            await victim.replica.copy_primary()
+            await victim.replica.copy_primary_database()
         assert caught.value.page == page
         assert victim.stopped_by is None
 

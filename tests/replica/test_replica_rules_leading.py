@@ -124,7 +124,7 @@ def test_a_dropped_proposal_is_rolled_back_and_its_write_is_retried_once(tmp_pat
         hosted = leader.primary
         assert hosted is not None
         await cluster.wait_for(lambda: hosted.rollback_count, "the rollback")
-        assert not hosted.db.has_speculation
+        assert not hosted.db.has_uncommitted_frames
         assert not leader.replica.is_leader
         assert rows_seen_by_sqlite(leader, b"k") == 0
         await writing

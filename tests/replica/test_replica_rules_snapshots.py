@@ -88,7 +88,7 @@ def test_no_snapshot_is_taken_before_the_log_has_been_replayed(tmp_path: Path) -
         (member,) = cluster.members
         await put_many(member, "k", 30)
         committed = member.replica.applied_index
-        await member.driver.make_commit_durable(committed)
+        await member.driver.persist_commit_index_retrying(committed)
         await member.crash()
         await member.start()
         slow_down(member, "-writer", 0.2)
@@ -105,7 +105,7 @@ def test_the_databases_are_open_when_the_wait_for_the_replay_ends(tmp_path: Path
     async def scene(cluster: SimCluster) -> None:
         (member,) = cluster.members
         await put_many(member, "k", 30)
-        await member.driver.make_commit_durable(member.replica.applied_index)
+        await member.driver.persist_commit_index_retrying(member.replica.applied_index)
         await member.crash()
         await member.start()
         slow_down(member, "-writer", 0.2)

@@ -37,7 +37,7 @@ def test_a_snapshot_is_installed_while_a_task_waits_for_the_replay(tmp_path: Pat
         await behind.replica.checkpoint()  # the manifest now lists the database
         await put_many(leader, "l", 60)
         await cluster.settle()
-        await behind.driver.make_commit_durable(behind.replica.applied_index)
+        await behind.driver.persist_commit_index_retrying(behind.replica.applied_index)
         await behind.crash()
         await put_many(leader, "later", 20)
         await leader.replica.checkpoint()
@@ -129,7 +129,7 @@ def test_the_integrity_check_waits_for_the_replay(tmp_path: Path) -> None:
         await behind.replica.checkpoint()
         await put_many(leader, "l", 30)
         await cluster.settle()
-        await behind.driver.make_commit_durable(behind.replica.applied_index)
+        await behind.driver.persist_commit_index_retrying(behind.replica.applied_index)
         await behind.crash()
         await behind.start()
         slow_down(behind, "-writer", 0.2)

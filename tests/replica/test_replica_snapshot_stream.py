@@ -72,7 +72,7 @@ def new_sink(disk: SimulatedDisk) -> SnapshotReceiver:
         generation=1,
         generation_directory=paths.generation_path,
         file_path=lambda generation, record: paths.database_path(generation, record.name),
-        base_file_path=lambda generation, record: paths.base_index_path(generation, record.name),
+        base_index_file_path=lambda generation, record: paths.base_index_path(generation, record.name),
         checksum_file=lambda generation, record: ChecksumFile(disk, paths.checksums_path(generation, record.name)),
     )
     worker: Any = InlineWorker()
@@ -188,10 +188,10 @@ def test_a_newer_catalog_is_refused() -> None:
 
 
 FRAMES = entries.encode_frames(3, 2, 9, b"note", b"compressed pages")
-CREATE = entries.encode_create("etcd", 512, b"page")
-LIMITED = entries.encode_create("app", 4, b"page", 1 << 30)
-DROP = entries.encode_drop(3)
-PART = entries.encode_part(entries.FramesEntry(3, 2, 9, b"note", b"compressed pages"), 6, 7)
+CREATE = entries.encode_create_database("etcd", 512, b"page")
+LIMITED = entries.encode_create_database("app", 4, b"page", 1 << 30)
+DROP = entries.encode_drop_database(3)
+PART = entries.encode_transaction_part(entries.FramesEntry(3, 2, 9, b"note", b"compressed pages"), 6, 7)
 
 
 @pytest.mark.parametrize("whole", [FRAMES, CREATE, LIMITED, DROP])

@@ -68,10 +68,10 @@ def test_entries_beyond_the_count_limit_are_trimmed_although_needed() -> None:
 def test_entries_beyond_the_size_limit_are_trimmed_although_needed() -> None:
     tail = WitnessRetention(LIMITS)
     tail.update_match_indexes({1: 40, 2: 5})
-    assert tail.record_growth(0, 0)
-    assert not tail.record_growth(1, 99)
+    assert tail.record_size_and_check_trim_due(0, 0)
+    assert not tail.record_size_and_check_trim_due(1, 99)
     for index in range(1, 41):
-        assert tail.record_growth(index, index * 100)
+        assert tail.record_size_and_check_trim_due(index, index * 100)
     assert tail.trim_index(40) == 8  # 3,200 bytes follow this index
 
 

@@ -48,7 +48,7 @@ def drive(core: Any, around: Any, log_worker: Any = None) -> RaftDriver:
         publish=lambda _result: None,
     )
     driver = RaftDriver(partial_env(log_worker=log_worker, tasks=around), core, storage)
-    driver.connect(*[around] * 6)
+    driver.set_components(*[around] * 6)
     return driver
 
 
@@ -60,7 +60,7 @@ def test_outputs_are_deferred_after_responses_unless_the_log_needs_a_write(unwri
         around: Any = SimpleNamespace(
             fail=pytest.fail,
             flush=lambda: None,
-            check_role=lambda: None,
+            react_to_role_change=lambda: None,
             apply_own_proposals=lambda _term, _index: bool(given and given.pop()),
         )
         driver = drive(core, around)
@@ -90,7 +90,7 @@ def test_queued_entries_are_written_as_soon_as_the_previous_write_ends() -> None
         around: Any = SimpleNamespace(
             fail=pytest.fail,
             flush=lambda: None,
-            check_role=lambda: None,
+            react_to_role_change=lambda: None,
             apply_own_proposals=lambda _term, _index: len(writes) == 1 and writes[0].done(),
         )
         driver = drive(FakeCore(0, first, second), around, SimpleNamespace(run=run))

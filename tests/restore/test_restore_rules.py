@@ -110,7 +110,7 @@ def test_a_feed_reports_reread_after_a_restore_and_continues(tmp_path: Path) -> 
             assert create["sql"].startswith("CREATE TABLE t(")
             assert reread == {"op": "reread", "table": "t"}
             await execute(leader, "INSERT INTO t VALUES (2)")
-            await follower.catch_up()
+            await follower.wait_linearizable()
             (event,) = await follower.read(None)
             assert [change["new"]["a"] for change in event.changes] == [2]
         await execute(leader, "PRAGMA change_log=OFF")

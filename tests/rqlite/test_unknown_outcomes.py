@@ -33,7 +33,7 @@ def test_each_statement_has_a_result_when_the_outcome_is_unknown() -> None:
         try:
             await HttpStatementRunner(run, options, results, BoundedExecutor(1)).write_each(statements)
         except GrpcError as refused:
-            await results.end_with_refusal(refused, len(statements))
+            await results.end_with_grpc_error(refused, len(statements))
         return recorded.json()["results"]
 
     first, second, *others = asyncio.run(answer())

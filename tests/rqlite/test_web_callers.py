@@ -22,7 +22,7 @@ def basic(credentials: str) -> WebRequest:
 
 
 def token(site: SingleAuth, callers: HttpAuthenticator, web_request: WebRequest) -> str:
-    return str(site.run(callers.make_call(web_request)).metadata.get("authorization", ""))
+    return str(site.run(callers.make_call_context(web_request)).metadata.get("authorization", ""))
 
 
 @pytest.fixture
@@ -36,15 +36,15 @@ def test_a_password_is_verified_only_once(site: SingleAuth) -> None:
     callers, alice = HttpAuthenticator(site.auth, ()), basic("alice:wonder")
 
     async def many() -> set[object]:
-        calls = await asyncio.gather(*(callers.make_call(alice) for _ in range(5)))
+        calls = await asyncio.gather(*(callers.make_call_context(alice) for _ in range(5)))
         return {call.metadata["authorization"] for call in calls}
 
     (first,) = site.run(many())
     assert site.caller_of(str(first)).name == "alice"
     assert token(site, callers, alice) == first
     assert token(site, callers, basic("root:secret")) != first
-    assert callers.invalidate_login(alice)
-    assert not callers.invalidate_login(alice)
+    assert callers.drop_cached_token(alice)
+    assert not callers.drop_cached_token(alice)
     assert token(site, callers, alice) != first
 
 

@@ -199,11 +199,11 @@ class BootstrapServer(SimReplica):
     async def _found_alone(self, datadir: DataDir, network: SimNode, life: random.Random) -> InitialState:
         """Start like a server whose initial member list contains only itself."""
         url = peer_url_of(self.name)
-        missed = origins.load_missing_member(datadir)
+        missed = origins.load_lost_data_marker(datadir)
         if missed is None:
             missed = await detect_existing_cluster(network, [url], REMOTE_DIAL_WAIT_S, BootstrapCredential(TOKEN), life)
             if missed is not None:
-                origins.store_missing_member(datadir, missed)
+                origins.store_lost_data_marker(datadir, missed)
         if missed is not None:
             self.cluster.count("sole founders refused")
             return await self._gather(datadir, network, life, rejoin_roster(missed, self.name, (url,)))

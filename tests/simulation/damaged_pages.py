@@ -207,7 +207,7 @@ class DamagedPages:
 
     # --- copies ----------------------------------------------------------------------------------
     async def _snapshot(self, member: SimReplica) -> None:
-        await self._compare("etcd", await _download(await member.replica.copy_primary()))
+        await self._compare("etcd", await _download(await member.replica.copy_primary_database()))
 
     async def _backup(self, member: SimReplica) -> None:
         await self._compare(NAME, await _download(await member.replica.databases.copy(NAME)))
@@ -225,7 +225,7 @@ class DamagedPages:
         """Require that ``image`` equals the file of an intact member, and matches the model."""
         sound = self._sound[0].replica
         await sound.read_barrier()
-        copy = await (sound.copy_primary() if name == "etcd" else sound.databases.copy(name))
+        copy = await (sound.copy_primary_database() if name == "etcd" else sound.databases.copy(name))
         assert image == await _download(copy), f"the copy of {name} is damaged"
         if name == NAME:
             with closing(apsw.Connection(":memory:")) as connection:

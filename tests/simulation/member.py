@@ -301,7 +301,7 @@ class SimServer(SqlReplica):
         """Wrap this member's components, so that the checkers see what it sends and applies."""
         cluster, parts = self.cluster, self.parts
         transport, leadership = parts.transport, parts.leadership
-        check, pass_on = leadership.check_role, transport.send
+        check, pass_on = leadership.react_to_role_change, transport.send
         submit, install = parts.applier.submit, parts.installer.install
 
         def checked() -> None:
@@ -331,7 +331,7 @@ class SimServer(SqlReplica):
             cluster.coverage.hit("database files replaced")
 
         parts.repairer._replace = replaced  # type: ignore[method-assign]
-        leadership.check_role = checked  # type: ignore[method-assign]
+        leadership.react_to_role_change = checked  # type: ignore[method-assign]
         transport.send = send  # type: ignore[method-assign]
         parts.applier.submit = apply  # type: ignore[method-assign]
         parts.installer.install = installed  # type: ignore[method-assign]

@@ -190,14 +190,14 @@ def test_a_removal_that_took_effect_is_known_after_a_crash(tmp_path: Path) -> No
 
 def _lose_power_at_the_next_commit_index(member: SimReplica) -> None:
     driver = member.driver
-    make_durable = driver.make_commit_durable
+    make_durable = driver.persist_commit_index_retrying
 
     async def lose_power(index: int) -> None:
         await asyncio.sleep(0.5)  # long enough for the others to learn of the commit, if it is sent
         member.disk.cut_power_at = member.disk.changes
         await make_durable(index)
 
-    driver.make_commit_durable = lose_power  # type: ignore[method-assign]
+    driver.persist_commit_index_retrying = lose_power  # type: ignore[method-assign]
 
 
 @pytest.mark.parametrize("crashes", [1, 2])

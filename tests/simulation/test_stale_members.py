@@ -19,7 +19,13 @@ import pytest
 
 from dqlite_py import errors
 from dqlite_py.auth import refusals
-from dqlite_py.cluster.join_protocol import JOIN_PROTOCOL_VERSION, NONCE_BYTES, JoinNonces, JoinRequest, make_prover
+from dqlite_py.cluster.join_protocol import (
+    JOIN_PROTOCOL_VERSION,
+    NONCE_BYTES,
+    JoinNonces,
+    JoinRequest,
+    make_join_prover,
+)
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import join_pb2, lock_pb2
@@ -210,7 +216,7 @@ async def redeem(member: ServedReplica, name: str) -> join_pb2.RedeemRequest:
         name=name,
         peer_urls=joiner.peer_urls,
         client_urls=joiner.client_urls,
-        proof=make_prover(token, CLUSTER_ID, member.number).redeem_proof(nonces, joiner),
+        proof=make_join_prover(token, CLUSTER_ID, member.number).joiner_request_proof(nonces, joiner),
     )
 
 

@@ -30,7 +30,7 @@ class CheckedWitness(SimWitness):
         log = witness.storage
         state, last = log.initial_state()[0], log.last_index()
         cluster.consensus.on_restart(self.number, state, log.term(last), last)
-        check, submit, pass_on = witness.check_role, witness.submit, witness.transport.send
+        check, submit, pass_on = witness.react_to_role_change, witness.submit, witness.transport.send
 
         def checked() -> None:
             check()
@@ -45,7 +45,7 @@ class CheckedWitness(SimWitness):
             cluster.guarded(lambda: cluster.consensus.on_apply(self.number, message.entries))
             submit(message)
 
-        witness.check_role = checked  # type: ignore[method-assign]
+        witness.react_to_role_change = checked  # type: ignore[method-assign]
         witness.submit = apply  # type: ignore[method-assign]
         witness.transport.send = send  # type: ignore[method-assign]
 

@@ -82,7 +82,7 @@ def test_unread_backups_leave_slots_for_snapshots_members_and_tenants(tmp_path: 
         with pytest.raises(TooManyRequests):
             await leader.sql.backup(NAME, None)
         copies.append(await leader.sql.backup("other", None))
-        copies += [await leader.replica.copy_all(), await leader.replica.copy_primary()]
+        copies += [await leader.replica.copy_all(), await leader.replica.copy_primary_database()]
         parts = leader.parts
         copies.append(await parts.exporter.copy(lambda: parts.databases.primary, for_member=True))
         for copy in copies:

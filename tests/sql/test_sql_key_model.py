@@ -209,7 +209,7 @@ def test_a_client_has_one_record_however_much_it_writes(session: Any, released: 
         leader.deliver(sequenced(1, number, response=bytes(number * 37 % 700)))
         leader.end_entry()
     assert session.execute("SELECT count(*) FROM _dqlite_requests WHERE key GLOB '2:*'").get == 1
-    assert idempotency.stored_bytes(session) < 4 * 4096
+    assert idempotency.idempotency_table_bytes(session) < 4 * 4096
 
 
 @pytest.mark.parametrize("response_bytes", [2, 1_000, 30_000])
@@ -253,7 +253,7 @@ def test_the_table_of_a_release_shrinks_in_steps(session: Any, released: Any) ->
     leader.end_entry()
     leader.is_older = False
     idempotency.migrate_table(session)
-    assert idempotency.stored_bytes(session) > 10_000_000
+    assert idempotency.idempotency_table_bytes(session) > 10_000_000
     pages = [session.pragma("page_count")]
     for number in range(1, 15):
         leader.deliver(sequenced(1, number))

@@ -16,7 +16,7 @@ import pytest
 
 from dqlite_py.api.sql_http.load import UploadedBody
 from dqlite_py.backup import database_file
-from dqlite_py.client.dump import open_file
+from dqlite_py.client.dump import open_database_read_only
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.sql.watchdog import run_watchdog
@@ -39,7 +39,7 @@ def small_budget() -> Iterator[None]:
     "analyze",
     [
         CostlyCalls,
-        lambda sql: fts_snippets.add_match_checks(sql, ()),
+        lambda sql: fts_snippets.add_match_count_checks(sql, ()),
         lambda sql: PositionalStatement.rewrite_if_needed(sql, bool),
     ],
     ids=["costs", "excerpts", "parameters"],
@@ -100,7 +100,7 @@ def test_dumping_a_copy_stays_within_the_budget(tmp_path: Path) -> None:
         for n in range(6):
             connection.execute(f"CREATE VIEW v{n + 1} AS SELECT a.x FROM v{n} a, v{n} b, v{n} c")
     apsw.memory_high_water(True)
-    with closing(database_file.SupervisedConnection(lambda: open_file(path), bool)) as file:
+    with closing(database_file.SupervisedConnection(lambda: open_database_read_only(path), bool)) as file:
         with pytest.raises(StatementError, match="time or memory"):
             file.run(lambda: list(file.query("SELECT * FROM v6", ())))
         assert file.run(lambda: list(file.query("SELECT * FROM v0", ()))) == [(900,)]
@@ -112,15 +112,15 @@ def test_long_statements_of_all_uploads_share_a_limit() -> None:
     sql = f"SELECT '{'a' * 7_000_000}';"
     first, second = UploadedBody(BytesIO(sql.encode())), UploadedBody(BytesIO(sql.encode()))
     try:
-        assert list(first.statements()) == [sql]
+        assert list(first.iter_dump_statements()) == [sql]
         with pytest.raises(GrpcError) as refused:
-            list(second.statements())
+            list(second.iter_dump_statements())
         assert "other loads" in refused.value.text
-        first.release_memory()
-        assert list(second.statements()) == [sql]
+        first.release_memory_reservation()
+        assert list(second.iter_dump_statements()) == [sql]
     finally:
-        first.release_memory()
-        second.release_memory()
+        first.release_memory_reservation()
+        second.release_memory_reservation()
 
 
 def test_a_failed_statement_is_freed_without_the_garbage_collector() -> None:

@@ -173,7 +173,7 @@ def test_a_request_above_the_entry_limit_is_refused_before_commit(tmp_path: Path
     with pytest.raises(BatchTooLarge):
         execute(leader, insert(1), large, max_frames_bytes=200_000)
     assert leader.wal_bytes == follower.wal_bytes
-    assert not leader.has_speculation
+    assert not leader.has_uncommitted_frames
     replicate(leader, [follower], insert(1), large)
     assert_equal(leader, follower)
     leader.close()
@@ -188,7 +188,7 @@ def test_the_entry_limit_counts_from_a_restarted_wal(database: Database) -> None
     for _ in range(2):
         outcome = execute(database, large, max_frames_bytes=200_000)
         assert [type(result) for result in outcome.results] == [RequestTooLarge]
-        assert not database.has_speculation
+        assert not database.has_uncommitted_frames
     assert execute(database, large, max_frames_bytes=400_000).batch is not None
 
 

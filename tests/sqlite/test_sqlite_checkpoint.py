@@ -114,7 +114,7 @@ def test_speculation_never_reaches_the_file(kept: RecordedDatabase) -> None:
     committed = image(database)
     rewritten = execute(database, statement("UPDATE t SET b = randomblob(9000)"), INSERT)
     assert database.checkpoint().complete
-    assert database.has_speculation
+    assert database.has_uncommitted_frames
     assert not database.restart_wal()
     chunks: list[bytes] = []
     database.copy_file(chunks.append, 1 << 20)
@@ -227,7 +227,7 @@ def test_restarting_the_wal_frees_its_memory(tmp_path: Path) -> None:
     before = image(database)
     assert database.restart_wal()
     assert database.wal_bytes == 0
-    assert not database.has_speculation
+    assert not database.has_uncommitted_frames
     assert image(database) == before
     execute(database, INSERT)
     assert database.rollback_to_committed().max_frame == 0

@@ -33,8 +33,8 @@ def test_an_endless_query_falls_back_to_the_member_which_refuses_it(
     database = Database(str(path), page_size=4096, clock=RealClock())
     database.open_sql(readers=1)
     with pytest.raises(ReadInterrupted):
-        database.read_statement(partial(run_direct_query, sql=ENDLESS, parameters=()))
-    found = database.read_statement(partial(run_direct_query, sql="SELECT 1", parameters=()))
+        database.run_single_statement_read(partial(run_direct_query, sql=ENDLESS, parameters=()))
+    found = database.run_single_statement_read(partial(run_direct_query, sql="SELECT 1", parameters=()))
     assert found is not None
     assert found.rows == [(1,)]
     database.close()

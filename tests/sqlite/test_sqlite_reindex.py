@@ -10,7 +10,7 @@ import pytest
 
 from dqlite_py.sqlite.connections import SQLITE_VERSION
 from dqlite_py.sqlite.user import reindex
-from dqlite_py.sqlite.user.authorizer import schema_token
+from dqlite_py.sqlite.user.authorizer import schema_hash
 from tests.kit.older_sqlite import require_older_sqlite, run_on_older
 
 TABLE = """CREATE TABLE t(id INTEGER PRIMARY KEY, r REAL, name TEXT, state TEXT, gone DATE, length,
@@ -129,7 +129,7 @@ def test_a_query_needs_the_leader_if_it_uses_an_index_of_another_version() -> No
     session = apsw.Connection(":memory:")
     session.execute(TABLE)
     session.execute("CREATE INDEX i ON t(r || '')")
-    schema = reindex.SchemaCache(partial(schema_token, session))
+    schema = reindex.SchemaCache(partial(schema_hash, session))
     uses, spares = "SELECT id FROM t WHERE r || '' = ?", "SELECT id FROM t WHERE r = ?"
     schema.refresh(session)
     assert schema.uses_other_version_index(session, uses, ("0.3",))

@@ -32,10 +32,10 @@ def test_rollback_restores_the_committed_bytes(pair: tuple[Database, Database]) 
     before = image(leader)
     for _ in range(5):
         execute(leader, INSERT, statement("CREATE INDEX IF NOT EXISTS i ON t(b)"))
-    assert leader.has_speculation
+    assert leader.has_uncommitted_frames
     assert image(leader) != before
     assert leader.rollback_to_committed() == leader.position()
-    assert not leader.has_speculation
+    assert not leader.has_uncommitted_frames
     assert image(leader) == before
     assert_equal(leader, follower)
 
@@ -94,7 +94,7 @@ def test_a_reader_that_cannot_be_interrupted_blocks_the_rollback(pair: tuple[Dat
         with pytest.raises(ReadInterrupted):  # new reads must not see the state being rolled back
             leader.read(statement("SELECT 1"))
     reader.end()
-    assert leader.has_speculation
+    assert leader.has_uncommitted_frames
     leader.rollback_to_committed()
     assert leader.read(statement("SELECT count(*) FROM t")) == [(1,)]
     assert_equal(leader, follower)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from dqlite_py.api import gateway
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.listeners import ClientPortServer
 from dqlite_py.api.routes import CallContext, Route
 from dqlite_py.api.sql_http import response as rqlite_answer
@@ -148,7 +148,7 @@ def _recording_route(recorder: Recorder, route: Route) -> Route:
 
 
 def _listen_to_gateway(recorder: Recorder) -> None:
-    calls: Any = CallDispatcher
+    calls: Any = CallInstrumentation
     answer: Any = gateway._GatewayResponder
     run, to_json, fail = calls.run, gateway._to_json, answer.send_error
 

@@ -51,7 +51,7 @@ def test_a_flood_is_summarized_and_suppresses_no_other_event(seed, caplog):
     happened["login", "denied", "ann"] += 1
     assert caplog.records[-1].user == "ann"
     assert [r.target_user for r in caplog.records if r.user == "root"] == [*range(0, 20_000, 100)]
-    log.end_window()
+    log.log_suppressed_and_reset_limits()
     logged = Counter()
     for record in caplog.records:
         logged[record.event, record.outcome, record.user] += getattr(record, "suppressed", 1)
@@ -64,6 +64,6 @@ def test_a_new_window_renews_the_allowance(caplog):
     for _ in range(2):
         for _ in range(audit.MAX_ROUTINE_LINES + 5):
             log.record("login", user="ann", client="10.0.0.1")
-        log.end_window()
+        log.log_suppressed_and_reset_limits()
     window = [1] * audit.MAX_ROUTINE_LINES + [5]
     assert [getattr(record, "suppressed", 1) for record in caplog.records] == window * 2

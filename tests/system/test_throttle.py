@@ -18,7 +18,7 @@ from dqlite_py.loop import throttle
 from dqlite_py.loop.share import LoopShare
 from dqlite_py.loop.throttle import TENANT_THROTTLE
 from dqlite_py.system import time_slices
-from dqlite_py.system.time_slices import SliceJob, TenantRoundRobin, TimeSliceScheduler
+from dqlite_py.system.time_slices import TenantRoundRobin, TimeSlicedJob, TimeSliceScheduler
 from tests.kit.loop import run_virtual
 
 MIN_SHARE = 0.05
@@ -41,11 +41,11 @@ def test_the_share_follows_loop_lag_and_recovers(
         step_s = [2 * throttle.LATE_THRESHOLD_S if is_late else 0.0]
         monkeypatch.setattr(throttle, "monotonic", lambda: loop.time() + next(lateness) * step_s[0])
         requests = count(step=int(has_priority_work))
-        regulating = asyncio.ensure_future(TENANT_THROTTLE.regulate(MIN_SHARE, requests.__next__))
+        regulating = asyncio.ensure_future(TENANT_THROTTLE.monitor_loop_lag(MIN_SHARE, requests.__next__))
 
         async def work(seconds: int) -> None:
             for _ in range(20 * seconds):
-                TENANT_THROTTLE.record_activity()
+                TENANT_THROTTLE.mark_active_and_check_throttled()
                 await asyncio.sleep(0.05)
 
         await work(1)
@@ -77,7 +77,7 @@ def test_work_on_the_loop_pauses_in_proportion_to_its_cost(share: float, paused_
 def test_busy_tenants_share_the_throttled_time_and_a_light_one_does_not_wait() -> None:
     TENANT_THROTTLE.share, places, now_s = 0.1, TenantRoundRobin(4), 0.0
     used_s = dict.fromkeys(("a", "b"), 0.0)
-    running = [job for name in "a" * 20 + "b" for job in places.add(SliceJob(name), now_s)]
+    running = [job for name in "a" * 20 + "b" for job in places.add(TimeSlicedJob(name), now_s)]
     for step in range(5000):
         now_s += time_slices.SLICE_S
         finished, running = running, places.assign_slots(now_s)
@@ -86,7 +86,7 @@ def test_busy_tenants_share_the_throttled_time_and_a_light_one_does_not_wait() -
             job.prepaid_pause_s = 0.0
             running += places.add(job, now_s)
         if step % 25 == 24:
-            light = SliceJob("light")
+            light = TimeSlicedJob("light")
             started = places.add(light, now_s)
             assert light in started
             places.charge(light, 0.0002, now_s)
@@ -98,7 +98,12 @@ def test_busy_tenants_share_the_throttled_time_and_a_light_one_does_not_wait() -
 def test_a_cancelled_job_does_not_wait_for_its_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time_slices, "SLOT_LEASE_S", 3600.0)
     monkeypatch.setattr(time_slices, "_MAX_POLL_S", 0.001)
-    scheduler, holder, cancelled, later = (TimeSliceScheduler(1, 1), SliceJob("a"), SliceJob("a"), SliceJob("a"))
+    scheduler, holder, cancelled, later = (
+        TimeSliceScheduler(1, 1),
+        TimeSlicedJob("a"),
+        TimeSlicedJob("a"),
+        TimeSlicedJob("a"),
+    )
     scheduler.wait_for_slot(holder)
     cancelled.is_cancelled = lambda: True
     waiting = threading.Thread(target=scheduler.wait_for_slot, args=(cancelled,), daemon=True)

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from dqlite_py.system import time_slices
-from dqlite_py.system.time_slices import SLOT_LEASE_S, SliceJob, TenantRoundRobin, TimeSliceScheduler
+from dqlite_py.system.time_slices import SLOT_LEASE_S, TenantRoundRobin, TimeSlicedJob, TimeSliceScheduler
 
 
 class Model:
@@ -17,15 +17,15 @@ class Model:
 
     def __init__(self, places: int) -> None:
         self.places = places
-        self.running: list[tuple[SliceJob, float]] = []
-        self.waiting: list[SliceJob] = []
+        self.running: list[tuple[TimeSlicedJob, float]] = []
+        self.waiting: list[TimeSlicedJob] = []
         self.waits_since: dict[str, int] = {}
         self.step = 0
 
-    def remove(self, job: SliceJob) -> None:
+    def remove(self, job: TimeSlicedJob) -> None:
         self.running = [one for one in self.running if one[0] is not job]
 
-    def add(self, job: SliceJob) -> None:
+    def add(self, job: TimeSlicedJob) -> None:
         self.remove(job)
         if all(one.tenant != job.tenant for one in self.waiting):
             self.stamp(job.tenant)
@@ -35,7 +35,7 @@ class Model:
         self.step += 1
         self.waits_since[tenant] = self.step
 
-    def assign(self, now_s: float) -> list[SliceJob]:
+    def assign(self, now_s: float) -> list[TimeSlicedJob]:
         started = []
         while self.waiting:
             if len(self.running) == self.places:
@@ -55,12 +55,12 @@ def test_slots_are_assigned_as_in_the_model(seed: int) -> None:
     rng = random.Random(seed)
     places = rng.randint(1, 4)
     real, model, now_s = TenantRoundRobin(places), Model(places), 0.0
-    started: list[SliceJob] = []  # including those whose lease has expired
+    started: list[TimeSlicedJob] = []  # including those whose lease has expired
     for _ in range(1000):
         now_s += rng.choice((0.0, 0.001, 0.004, 0.004, SLOT_LEASE_S))
         action = rng.choice(("start", "yield", "yield", "end", "poll"))
         if action == "start":
-            job = SliceJob(rng.choice("aaaaabbc"))
+            job = TimeSlicedJob(rng.choice("aaaaabbc"))
             model.add(job)
             granted = real.add(job, now_s)
         elif action == "poll" or not started:
@@ -77,7 +77,7 @@ def test_slots_are_assigned_as_in_the_model(seed: int) -> None:
 
 def test_many_jobs_give_a_tenant_no_more_slices() -> None:
     places, slices = TenantRoundRobin(1), Counter[str]()
-    running = [job for name in "a" * 50 + "bc" for job in places.add(SliceJob(name), 0.0)]
+    running = [job for name in "a" * 50 + "bc" for job in places.add(TimeSlicedJob(name), 0.0)]
     for _ in range(300):
         (job,) = running
         slices[job.tenant] += 1
@@ -92,7 +92,7 @@ def test_threads_run_one_at_a_time_and_all_finish(monkeypatch: pytest.MonkeyPatc
     inside, overlaps = threading.Lock(), []
 
     def work(tenant: str) -> None:
-        time_slices.enroll_thread()
+        time_slices.enable_slicing_for_thread()
         time_slices.wait_for_slice(tenant)  # the first slice is among the short jobs
         for _ in range(20):
             time_slices.wait_for_slice(tenant)
@@ -112,14 +112,14 @@ def test_threads_run_one_at_a_time_and_all_finish(monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_job_that_stops_reporting_loses_its_slot() -> None:
-    scheduler, stuck, other = (TimeSliceScheduler(long_slots=1, short_slots=1), SliceJob("a"), SliceJob("b"))
+    scheduler, stuck, other = (TimeSliceScheduler(long_slots=1, short_slots=1), TimeSlicedJob("a"), TimeSlicedJob("b"))
     scheduler.wait_for_slot(stuck)
     scheduler.wait_for_slot(other)
     assert other.slice_started_s is not None
 
 
 def test_the_event_loop_never_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[SliceJob] = []
+    asked: list[TimeSlicedJob] = []
     monkeypatch.setattr(TimeSliceScheduler, "wait_for_slot", lambda _, job: asked.append(job))
     time_slices.wait_for_slice("a")
     assert asked == []

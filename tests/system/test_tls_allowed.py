@@ -12,7 +12,7 @@ import pytest
 from dqlite_py.system.tls.contexts import (
     ALLOW_ALL_SUBJECTS,
     NOT_ALLOWED_MESSAGE,
-    HandshakeMonitor,
+    HandshakeLimiter,
     SubjectAllowlist,
     TlsFiles,
     client_context,
@@ -59,7 +59,7 @@ def test_one_name_of_the_certificate_must_be_allowed(allowed: SubjectAllowlist, 
 def test_handshakes_with_other_subjects_fail_on_either_side(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     server, friend = authority.issue("server"), authority.issue("friend", hosts=["friend.example"])
-    refusals = HandshakeMonitor("client")
+    refusals = HandshakeLimiter("client")
 
     def dialling(allowed: SubjectAllowlist) -> ssl.SSLContext:
         files = TlsFiles(str(friend.certificate), str(friend.key), str(authority.path))

@@ -17,7 +17,7 @@ import pytest
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls.contexts import (
     SLOW_HANDSHAKE_S,
-    HandshakeMonitor,
+    HandshakeLimiter,
     TlsFiles,
     TlsPolicy,
     client_context,
@@ -79,7 +79,7 @@ def test_a_client_without_a_good_certificate_is_refused(
     }
     told: list[str] = []
 
-    class Told(HandshakeMonitor):
+    class Told(HandshakeLimiter):
         def record_failure(self, reason: str) -> None:
             told.append(reason)
 
@@ -196,7 +196,7 @@ def test_sessions_are_not_resumed(run, ca: Authority) -> None:
 
 
 def test_plaintext_is_rejected_with_one_log_line(run, ca: Authority, caplog) -> None:
-    refusals = HandshakeMonitor("client", now_s=lambda: 0.0)
+    refusals = HandshakeLimiter("client", now_s=lambda: 0.0)
     server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
 
     async def main() -> None:
@@ -265,7 +265,7 @@ def test_a_policy_bounds_versions_and_ciphers(run, ca: Authority) -> None:
 
 
 def test_concurrent_handshakes_are_limited_and_free_their_slots(run, ca: Authority) -> None:
-    refusals = HandshakeMonitor("client", now_s=lambda: 0.0, handshakes_max=2)
+    refusals = HandshakeLimiter("client", now_s=lambda: 0.0, handshakes_max=2)
     server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
     client = client_context(files(None, ca))
 
@@ -296,7 +296,7 @@ def test_concurrent_handshakes_are_limited_and_free_their_slots(run, ca: Authori
 
 
 def test_failed_handshakes_free_their_slots_without_garbage_collection(run, ca: Authority) -> None:
-    refusals = HandshakeMonitor("client", handshakes_max=2)
+    refusals = HandshakeLimiter("client", handshakes_max=2)
     server = server_context(files(ca.issue("server"), ca), verify_clients=False, monitor=refusals)
 
     async def main() -> None:
@@ -320,7 +320,7 @@ def test_failed_handshakes_free_their_slots_without_garbage_collection(run, ca: 
 
 def test_slow_and_dropped_handshakes_stop_counting_against_the_limit() -> None:
     now_s = 0.0
-    refusals = HandshakeMonitor("client", now_s=lambda: now_s, handshakes_max=1)
+    refusals = HandshakeLimiter("client", now_s=lambda: now_s, handshakes_max=1)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     silent, fresh = (context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True) for _ in range(2))
     assert refusals.admit(silent)

@@ -17,7 +17,7 @@ from dqlite_py.peers.outbound import peer_url_to_address
 from dqlite_py.peers.transport import PeerTransport
 from dqlite_py.system.clock import SystemClock
 from dqlite_py.system.network import NetworkTls, TcpNetwork, TcpStream
-from dqlite_py.system.tls.contexts import HandshakeMonitor, TlsFiles, client_context, server_context
+from dqlite_py.system.tls.contexts import HandshakeLimiter, TlsFiles, client_context, server_context
 from tests.kit.members import RecordingHandler, heartbeat, until
 from tests.kit.pki import Authority, KeyPair
 from tests.kit.ports import free_ports
@@ -45,7 +45,7 @@ def ca(tmp_path: Path) -> Authority:
     return Authority(tmp_path / "pki")
 
 
-def peer_tls(ca: Authority, pair: KeyPair, refusals: HandshakeMonitor | None = None) -> NetworkTls:
+def peer_tls(ca: Authority, pair: KeyPair, refusals: HandshakeLimiter | None = None) -> NetworkTls:
     own = TlsFiles(str(pair.certificate), str(pair.key), str(ca.path))
     return NetworkTls(server_context(own, verify_clients=True, monitor=refusals), client_context(own))
 
@@ -103,7 +103,7 @@ def test_members_talk_under_mutual_tls(run, ca: Authority) -> None:
 def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_path) -> None:
     told: list[str] = []
 
-    class Told(HandshakeMonitor):
+    class Told(HandshakeLimiter):
         def record_failure(self, reason: str) -> None:
             told.append(reason)
 
@@ -138,7 +138,7 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
 
 
 def test_tls_and_plaintext_members_cannot_connect(run, ca: Authority) -> None:
-    refusals = HandshakeMonitor("peer")
+    refusals = HandshakeLimiter("peer")
 
     async def main() -> None:
         ports = free_ports()

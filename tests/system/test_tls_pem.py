@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, pkcs12
 
 from dqlite_py.errors import StartRefused
-from dqlite_py.system.tls.authority import find_ca_bundle, read_pem
+from dqlite_py.system.tls.authority import find_ca_bundle, read_ca_key_and_cert_pem
 from dqlite_py.system.tls.contexts import TlsFiles, client_context, server_context
 from tests.kit.pki import Authority, KeyPair, encrypt_key
 from tests.kit.tls_servers import echo_line, echo_server, subject
@@ -86,13 +86,13 @@ def speaks(server: TlsFiles, client: TlsFiles) -> str:
 @pytest.mark.parametrize("saved", SAVED.values(), ids=SAVED)
 def test_every_form_is_read_the_same(ca: Authority, saved: Saved) -> None:
     server, client = ca.issue("server"), ca.issue("client")
-    plain = read_pem(files(client, ca))
+    plain = read_ca_key_and_cert_pem(files(client, ca))
     bundle = ca.path.read_bytes()
     for path in (server.certificate, server.key, client.certificate, client.key, ca.path):
         path.write_bytes(saved(path.read_bytes()))
     assert speaks(files(server, ca), files(client, ca)) == "server"
     # Libraries that read only standard PEM get that, with the same certificates.
-    authorities, key, certificate = read_pem(files(client, ca))
+    authorities, key, certificate = read_ca_key_and_cert_pem(files(client, ca))
     assert authorities is not None
     assert certificate is not None
     for got, expected in ((authorities, bundle), (certificate, plain[2])):
@@ -165,7 +165,7 @@ def test_an_unreadable_file_is_refused_with_its_name_and_cause(
     for read in (
         lambda: server_context(files(pair, ca), verify_clients=True),
         lambda: client_context(files(pair, ca)),
-        lambda: read_pem(files(pair, ca)),
+        lambda: read_ca_key_and_cert_pem(files(pair, ca)),
     ):
         with pytest.raises(StartRefused, match=line) as refused:
             read()

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from dqlite_py.errors import StartRefused
 from dqlite_py.system.tls.contexts import (
     REVOKED_MESSAGE,
-    HandshakeMonitor,
+    HandshakeLimiter,
     ReloadingTlsContext,
     TlsFiles,
     client_context,
@@ -29,7 +29,7 @@ def ca(tmp_path: Path) -> Authority:
 
 
 def serving(
-    ca: Authority, revoked: Path, authorities: Path | None = None, refusals: HandshakeMonitor | None = None
+    ca: Authority, revoked: Path, authorities: Path | None = None, refusals: HandshakeLimiter | None = None
 ) -> ReloadingTlsContext:
     pair = ca.issue("server")
     paths = (pair.certificate, pair.key, authorities or ca.path, revoked)
@@ -59,7 +59,7 @@ def test_a_listed_certificate_is_refused_whatever_the_lists_format_and_date(
     ca: Authority, days: float, encoding: Encoding
 ) -> None:
     good, bad = ca.issue("good"), ca.issue("bad")
-    refusals = HandshakeMonitor("client")
+    refusals = HandshakeLimiter("client")
     server = serving(ca, ca.revoke(bad, days=days, encoding=encoding), refusals=refusals)
     assert admitted(server, ca, good, bad, good) == [True, False, True]
     assert refusals.failure_count == 1
@@ -115,7 +115,7 @@ def test_the_list_follows_its_file_and_the_last_good_one_stays(ca: Authority, ca
 
 def test_the_reason_is_logged(ca: Authority, caplog) -> None:
     bad = ca.issue("bad")
-    server = serving(ca, ca.revoke(bad), refusals=HandshakeMonitor("client"))
+    server = serving(ca, ca.revoke(bad), refusals=HandshakeLimiter("client"))
     assert admitted(server, ca, bad) == [False]
     assert [one.reason for one in caplog.records if hasattr(one, "reason")] == [REVOKED_MESSAGE]
 

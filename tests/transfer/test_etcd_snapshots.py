@@ -66,7 +66,9 @@ def test_an_imported_snapshot_matches_etcds_responses(etcd, saved, tmp_path) -> 
         revision = etcd.client.revision()
         assert store.current_revision(session) == revision
         for asked in (300, 350, revision - 2, revision):
-            rows = store.select_range(session, b"\0", store.OPEN_RANGE_END, store.row_id_bound(asked), with_value=True)
+            rows = store.select_range(
+                session, b"\0", store.OPEN_RANGE_END, store.first_row_id_after_revision(asked), with_value=True
+            )
             expected = etcd.client.range(b"\0", b"\0", revision=asked).kvs
             assert list(map(store.to_key_value, rows)) == list(expected), asked
         assert leases.load_leases(session) == [(LEASE, 600)]

@@ -214,7 +214,7 @@ def test_writes_after_the_dump_are_reported(tmp_path: Path, capsys) -> None:
         assert "k8s" in refusal(["import", "dqlite", node.address, f"{tmp_path}/out.zip"], capsys)
         fill(node, tmp_path, seed=2, rows=20)
         warnings: list[str] = []
-        with microk8s.download_table(microk8s.DqliteCluster([node.address]), str(tmp_path), warnings.append):
+        with microk8s.download_table(microk8s.DqliteConnectionSettings([node.address]), str(tmp_path), warnings.append):
             node.shell("INSERT INTO kine VALUES(21, '/late', 1, 0, 0, 0, 0, '', NULL)")
     (warning,) = warnings
     assert "revision 21" in warning

@@ -89,7 +89,7 @@ def test_a_real_kine_database_round_trips(program: Path, tmp_path: Path) -> None
         assert store.get_meta(session, store.META_COMPACT_REVISION, 0) == compacted - 40
         assert [ttl for _, ttl in leases.load_leases(session)] == [3600]
         for revision, answer in zip((compacted - 40, compacted, newest), expected, strict=True):
-            rows = store.select_range(session, *ALL, store.row_id_bound(revision), with_value=True)
+            rows = store.select_range(session, *ALL, store.first_row_id_after_revision(revision), with_value=True)
             assert pairs(map(store.to_key_value, rows)) == answer, revision
 
     assert main(["export", "kine", str(there), str(back)]) == 0

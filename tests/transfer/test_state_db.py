@@ -40,7 +40,7 @@ def played(tmp_path: Path) -> KineWriter:
 def list_keyspace(session: apsw.Connection, revision: int) -> list[tuple]:
     """Return what the keyspace lists at a revision, as ``listed`` does."""
     ttls = dict(leases.load_leases(session))
-    bound = store.row_id_bound(revision)
+    bound = store.first_row_id_after_revision(revision)
     rows = store.select_range(session, b"\0", store.OPEN_RANGE_END, bound, with_value=True)
     return [
         (row.key.decode(), row.mod_revision, row.create_revision, ttls.get(row.lease, 0), row.value) for row in rows
@@ -84,8 +84,8 @@ def test_versions_are_counted_and_keys_are_attached_to_leases(played, tmp_path) 
     query = "SELECT value FROM kine WHERE name='compact_rev_key_apiserver' ORDER BY id DESC"
     version, _, value = played.connection.execute(query).fetchone()[0].partition(b"|")
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
-        mine = store.find_key(session, b"/registry/pods/mine", store.UNBOUNDED_ID, with_value=True)
-        marker = store.find_key(session, b"compact_rev_key", store.UNBOUNDED_ID, with_value=True)
+        mine = store.find_latest_key_row(session, b"/registry/pods/mine", store.UNBOUNDED_ID, with_value=True)
+        marker = store.find_latest_key_row(session, b"compact_rev_key", store.UNBOUNDED_ID, with_value=True)
         assert mine is not None
         assert marker is not None
         assert (mine.version, mine.create_revision, mine.mod_revision) == (3, ROWS + 1, ROWS + 3)
@@ -101,7 +101,7 @@ def test_a_manually_written_row_is_read_as_kine_would_read_it(played, tmp_path) 
     played.connection.execute("INSERT INTO kine(name, created, value) VALUES('/mine', 1, 'text')")
     assert main(["import", "kine", str(tmp_path / "state.db"), str(tmp_path / "out.zip")]) == 0
     with closing(keyspace(tmp_path / "out.zip", tmp_path)) as session:
-        mine = store.find_key(session, b"/mine", store.UNBOUNDED_ID, with_value=True)
+        mine = store.find_latest_key_row(session, b"/mine", store.UNBOUNDED_ID, with_value=True)
     assert mine is not None
     assert (mine.value, mine.lease, mine.create_revision) == (b"text", 0, ROWS + 1)
 
@@ -172,13 +172,13 @@ def test_keys_that_changed_together_get_revisions_of_their_own(tmp_path) -> None
         changes.begin_request()
         changes.revoke_lease(session, 7)
         put(b"d")
-        assert kine.split_revisions(session) == 5
+        assert kine.split_multi_key_revisions(session) == 5
         rows = [written.row for written in kine.export_rows(session, 5)]
         assert [(row.id, row.name) for row in rows] == [(1, kine.COMPACT_MARKER_KEY), (4, b"c"), (6, b"d")]
 
         put(b"e", b"f")
         put(b"c")
-        assert kine.split_revisions(session) == 8
+        assert kine.split_multi_key_revisions(session) == 8
         rows = [written.row for written in kine.export_rows(session, 8)]
         found = {row.name: (row.id, row.create_revision or row.id) for row in rows[1:]}
         assert found == {b"c": (8, 4), b"d": (6, 6), b"e": (7, 7), b"f": (9, 7)}
@@ -196,7 +196,7 @@ def test_the_current_revision_survives_the_removal_of_its_changes(tmp_path) -> N
         leases.mark_expired(session, 8)
         changes.begin_request()
         changes.revoke_lease(session, 7)
-        written = [one.row for one in kine.export_rows(session, kine.split_revisions(session))]
+        written = [one.row for one in kine.export_rows(session, kine.split_multi_key_revisions(session))]
         found = [(row.id, row.name, row.deleted, row.lease) for row in written]
         assert found == [(1, kine.COMPACT_MARKER_KEY, 0, 0), (4, b"c", 0, 1), (5, b"gap-5", 1, 0)]
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import BufferedResponse
-from dqlite_py.api.sql_http.statements import SQL_GRPC_PREFIX, RouteCaller
+from dqlite_py.api.sql_http.statements import SQL_GRPC_PREFIX, InProcessRpcCaller
 from dqlite_py.api.sql_http.temp_files import CHUNK_BYTES, RequestTempFiles
 from dqlite_py.backup.database_file import SupervisedConnection, vacuum_into
 from dqlite_py.client import dump
@@ -28,7 +28,7 @@ _TABLES: Final = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view')
 
 
 async def send_backup(
-    run: RouteCaller, options: UrlOptions, http_response: BufferedResponse, scratch: RequestTempFiles
+    run: InProcessRpcCaller, options: UrlOptions, http_response: BufferedResponse, scratch: RequestTempFiles
 ) -> None:
     """Send a database to the HTTP client, as a SQLite file or as a SQL dump according to the URL
     options.
@@ -47,15 +47,17 @@ async def send_backup(
     request = pb.BackupRequest(database=options.database, local=local)
     output = _BackupBody(http_response, scratch, compress=options.is_enabled("compress"), no_wal=form == "delete")
     if form == "sql":
-        await _send_dump(await download_database(run, request, scratch), tables, output, scratch)
+        await _send_dump(await copy_database_to_temp_file(run, request, scratch), tables, output, scratch)
     elif options.is_enabled("vacuum"):
-        await _send_vacuumed(await download_database(run, request, scratch), output, scratch)
+        await _send_vacuumed(await copy_database_to_temp_file(run, request, scratch), output, scratch)
     else:
         await run(SQL_GRPC_PREFIX + "Backup", request, lambda response: output.write(response.data))
     await output.end()
 
 
-async def download_database(run: RouteCaller, request: pb.BackupRequest, scratch: RequestTempFiles) -> str:
+async def copy_database_to_temp_file(
+    run: InProcessRpcCaller, request: pb.BackupRequest, scratch: RequestTempFiles
+) -> str:
     """Copy a database into a temporary file, and return the file's path."""
     path = await scratch.run(scratch.new_path)
     file = await scratch.run(scratch.open, path, "wb")
@@ -106,7 +108,7 @@ async def _send_vacuumed(path: str, output: _BackupBody, scratch: RequestTempFil
     await scratch.run(lambda: scratch.require_space(Path(path).stat().st_size))
     target = await scratch.run(scratch.new_path)
     try:
-        await scratch.run_long(vacuum_into, path, target, lambda: scratch.is_closed)
+        await scratch.run_slow_job_in_thread(vacuum_into, path, target, lambda: scratch.is_closed)
     except StatementError as error:
         code = Code.RESOURCE_EXHAUSTED if error.code == SQLITE_FULL else Code.FAILED_PRECONDITION
         raise GrpcError(code, f"cannot vacuum the backup: {error.message}") from error
@@ -115,7 +117,7 @@ async def _send_vacuumed(path: str, output: _BackupBody, scratch: RequestTempFil
 
 
 async def _send_dump(path: str, tables: list[str], output: _BackupBody, scratch: RequestTempFiles) -> None:
-    file = SupervisedConnection(partial(dump.open_file, path), lambda: scratch.is_closed)
+    file = SupervisedConnection(partial(dump.open_database_read_only, path), lambda: scratch.is_closed)
     lines = _dump_lines(file.query, tables)
     scratch.on_close(file.close)
     scratch.on_close(lines.close)

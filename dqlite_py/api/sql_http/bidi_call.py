@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from dqlite_py.api.sql_http.statements import RouteCaller
+from dqlite_py.api.sql_http.statements import InProcessRpcCaller
 from dqlite_py.errors import TransactionEnded
 from dqlite_py.http.grpc.service import Code, GrpcError
 
@@ -34,7 +34,7 @@ class InProcessBidiCall:
         self._is_waiting = False
         return response
 
-    async def run_handler(self, run: RouteCaller, path: str) -> None:
+    async def run_handler(self, run: InProcessRpcCaller, path: str) -> None:
         """Run the call's handler until it returns."""
 
         async def requests() -> AsyncIterator[Any]:
@@ -59,7 +59,7 @@ class InProcessBidiCall:
 
 
 @asynccontextmanager
-async def open_bidi_call(run: RouteCaller, path: str) -> AsyncIterator[InProcessBidiCall]:
+async def open_bidi_call(run: InProcessRpcCaller, path: str) -> AsyncIterator[InProcessBidiCall]:
     """Start an in-process call of the bidirectional gRPC method at ``path``.
 
     The call ends when the ``async with`` block exits.

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs
 
 import msgpack
 
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.routes import CallContext, Route
 from dqlite_py.api.sql_http.json_codec import JsonWriter
@@ -37,7 +37,7 @@ class ChangeFeedHandler:
     """
 
     def __init__(
-        self, routes: Mapping[str, Route], dispatcher: CallDispatcher, authenticator: HttpAuthenticator
+        self, routes: Mapping[str, Route], dispatcher: CallInstrumentation, authenticator: HttpAuthenticator
     ) -> None:
         self._route = routes[CHANGES_METHOD]
         self._dispatcher = dispatcher
@@ -85,12 +85,12 @@ class ChangeFeedHandler:
         except GrpcError as refused:
             if feed_writer.has_started or not isinstance(refused.__cause__, STALE_LOGIN_ERRORS):
                 raise
-            self._authenticator.invalidate_login(request)
+            self._authenticator.drop_cached_token(request)
             await self._dispatcher.run(self._route, await self._log_in(request), changes_request, feed_writer.send)
 
     async def _log_in(self, request: WebRequest) -> CallContext:
         try:
-            return await self._authenticator.make_call(request)
+            return await self._authenticator.make_call_context(request)
         except DqliteError as error:
             raise self._dispatcher.to_grpc_error(CHANGES_METHOD, error) from error
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dqlite_py.api.error_codes import Code
-from dqlite_py.api.sql_http.statements import RouteCaller
+from dqlite_py.api.sql_http.statements import InProcessRpcCaller
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.pb import admin_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -14,7 +14,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 NodeInfo = Mapping[str, Any]
 
 
-async def list_nodes(run: RouteCaller) -> list[NodeInfo]:
+async def list_nodes(run: InProcessRpcCaller) -> list[NodeInfo]:
     """Return the cluster's members in the format of rqlite's /nodes.
 
     A node counts as ``reachable`` if it is this member, or if this member has a peer connection to
@@ -38,7 +38,7 @@ async def list_nodes(run: RouteCaller) -> list[NodeInfo]:
     ]
 
 
-async def find_leader(run: RouteCaller) -> NodeInfo:
+async def find_leader(run: InProcessRpcCaller) -> NodeInfo:
     """Return the leader in the format of rqlite's /nodes; raise GrpcError if no leader is known."""
     for node in await list_nodes(run):
         if node["leader"]:
@@ -46,7 +46,7 @@ async def find_leader(run: RouteCaller) -> NodeInfo:
     raise GrpcError(Code.UNAVAILABLE, "there is no leader at the moment")
 
 
-async def node_status(run: RouteCaller) -> NodeInfo:
+async def node_status(run: InProcessRpcCaller) -> NodeInfo:
     """Return this member's status, with those fields of rqlite's /status that clients read."""
     members = await list_nodes(run)
     response = await run("/etcdserverpb.Maintenance/Status", rpc.StatusRequest())

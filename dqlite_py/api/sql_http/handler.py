@@ -17,8 +17,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from dqlite_py.api.audit import LOAD_EVENT, AuditTrail
-from dqlite_py.api.dispatch import CallDispatcher
+from dqlite_py.api.audit import LOAD_EVENT, CallAuditor
+from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.error_codes import Code, grpc_status_of
 from dqlite_py.api.gateway import OFFLOAD_THRESHOLD_BYTES
 from dqlite_py.api.http_auth import HttpAuthenticator
@@ -32,8 +32,13 @@ from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.paths import ALLOWED_METHODS, UNIMPLEMENTED_PATH_HINTS
 from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
 from dqlite_py.api.sql_http.scripts import HttpScriptRunner, SingleStatementRunner
-from dqlite_py.api.sql_http.statements import SQL_GRPC_PREFIX, HttpStatementRunner, RouteCaller, write_one
-from dqlite_py.api.sql_http.temp_files import TempFileSpace
+from dqlite_py.api.sql_http.statements import (
+    SQL_GRPC_PREFIX,
+    HttpStatementRunner,
+    InProcessRpcCaller,
+    execute_single_write,
+)
+from dqlite_py.api.sql_http.temp_files import TempFileDirectory
 from dqlite_py.auth.grants import cancel_on_revocation
 from dqlite_py.auth.refusals import AuthOldRevision
 from dqlite_py.errors import DqliteError
@@ -59,7 +64,7 @@ class _Body(NamedTuple):
     """The parsed body of a request."""
 
     strings: Sequence[pb.Statement]
-    is_script: bool  # see ``script_parser.is_script``
+    is_script: bool  # see ``script_parser.needs_script_runner``
 
 
 class SqlHttpHandler:
@@ -68,7 +73,7 @@ class SqlHttpHandler:
     def __init__(
         self,
         routes: Mapping[str, Route],
-        dispatcher: CallDispatcher,
+        dispatcher: CallInstrumentation,
         authenticator: HttpAuthenticator,
         *,
         max_message_bytes: int,
@@ -80,7 +85,7 @@ class SqlHttpHandler:
         self._max_message_bytes = max_message_bytes
         self._executor = BoundedExecutor(1, for_tenants=True)
         self._changes = change_feed.ChangeFeedHandler(routes, dispatcher, authenticator)
-        self._scratch = TempFileSpace(scratch_directory)
+        self._scratch = TempFileDirectory(scratch_directory)
         self._dump_loads = asyncio.Semaphore(MAX_CONCURRENT_DUMP_LOADS)
         self._endpoints = {
             "/db/execute": _Endpoint(rqlite_options.STATEMENT_OPTIONS, self._execute),
@@ -128,7 +133,7 @@ class SqlHttpHandler:
         options = UrlOptions.parse(request.query, endpoint.options)
         now_s, timeout_s = asyncio.get_running_loop().time, options.timeout_s
         started_s = now_s()
-        call = await self._authenticator.make_call(request, timeout_s)
+        call = await self._authenticator.make_call_context(request, timeout_s)
 
         async def run(path: str, *arguments: Any) -> Any:
             nonlocal call
@@ -139,12 +144,12 @@ class SqlHttpHandler:
             except GrpcError as refused:
                 # Log in again if users have changed since the cached login.
                 is_stale = isinstance(refused.__cause__, AuthOldRevision)
-                if not is_stale or not self._authenticator.invalidate_login(request):
+                if not is_stale or not self._authenticator.drop_cached_token(request):
                     raise
                 # A request stream cannot be replayed.
                 if self._routes[path].kind is MethodKind.BIDI:
                     raise
-            call = await self._authenticator.make_call(request, call.time_to_deadline_s)
+            call = await self._authenticator.make_call_context(request, call.time_to_deadline_s)
             return await self._dispatcher.run(self._routes[path], call, *arguments)
 
         await endpoint.handle(_RequestContext(request, options, run, response, self._executor, call))
@@ -161,7 +166,7 @@ class SqlHttpHandler:
     async def _execute(self, context: _RequestContext) -> None:
         strings, is_script = await self._read_body(context)
         if context.options.allows_fast_path and len(strings) == 1 and not is_script:
-            run = await write_one(context.run, context.options, context.response, strings)
+            run = await execute_single_write(context.run, context.options, context.response, strings)
             if run is None:
                 return
             context = context._replace(run=run)
@@ -184,12 +189,16 @@ class SqlHttpHandler:
         together = is_atomic and len(strings) > 1
         # Only the script path detects an older leader, which would ignore qualify_columns.
         if not (is_script or (together and context.options.is_enabled("qualify_columns"))):
-            run = HttpStatementRunner.run_mixed_atomically if together else HttpStatementRunner.run_mixed
+            run = (
+                HttpStatementRunner.run_reads_and_writes_atomically
+                if together
+                else HttpStatementRunner.run_reads_and_writes
+            )
             await _respond_to_statements(context, run, strings)
         elif await self._executor.run(scripts.is_read_only_script, script_parser.split_into_steps(strings), is_atomic):
             await _respond_to_read_script(context, strings)
         else:
-            await _respond_to_script(context, HttpStatementRunner.run_mixed, strings)
+            await _respond_to_script(context, HttpStatementRunner.run_reads_and_writes, strings)
 
     async def _query(self, context: _RequestContext) -> None:
         if context.request.method == "POST":
@@ -201,7 +210,7 @@ class SqlHttpHandler:
             raise GrpcError(Code.INVALID_ARGUMENT, "a database is made by POST")
         elif query := context.options.params.get("q"):
             strings = [pb.Statement(sql=query)]
-            is_script = script_parser.is_script(strings)
+            is_script = script_parser.needs_script_runner(strings)
         else:
             raise GrpcError(Code.INVALID_ARGUMENT, "say what to read, as in /db/query?q=SELECT+1")
         await _confirm_leader(context)
@@ -234,7 +243,7 @@ class SqlHttpHandler:
     async def _audited_load(self, context: _RequestContext, options: UrlOptions, results: ResultsWriter) -> None:
         users = self._authenticator.auth_service
         caller = await self._authenticator.resolve_caller(context.call)
-        trail = AuditTrail(users.audit, users.cache, context.request.path, context.call.client_address)
+        trail = CallAuditor(users.audit, users.cache, context.request.path, context.call.client_address)
         trail.user = "" if caller is None else caller.name
         record = partial(trail.record_end, LOAD_EVENT, {"database": options.database})
         try:
@@ -254,7 +263,7 @@ class SqlHttpHandler:
                 raise GrpcError(Code.INVALID_ARGUMENT, NOT_A_FILE_MESSAGE)
             else:
                 async with self._dump_loads:
-                    await load.run_dump(upload, self._max_message_bytes)
+                    await load.execute_uploaded_dump(upload, self._max_message_bytes)
 
     async def _backup(self, context: _RequestContext) -> None:
         """Serve /db/backup.
@@ -271,7 +280,7 @@ class SqlHttpHandler:
 def _parse_body(body: bytes, options: UrlOptions) -> _Body:
     # An empty array is how rqlite's clients wait for their queued writes.
     strings = parse_statements(body, may_be_empty=options.is_enabled("queue") and options.is_enabled("wait"))
-    return _Body(strings, script_parser.is_script(strings))
+    return _Body(strings, script_parser.needs_script_runner(strings))
 
 
 def _decompress(body: bytes, max_bytes: int) -> bytes:
@@ -293,7 +302,7 @@ class _RequestContext(NamedTuple):
 
     request: WebRequest
     options: UrlOptions
-    run: RouteCaller
+    run: InProcessRpcCaller
     response: BufferedResponse
     executor: BoundedExecutor
     call: CallContext
@@ -323,7 +332,7 @@ async def _respond(context: _RequestContext, count: int, run: Callable[[ResultsW
     try:
         await run(results)
     except GrpcError as refused:
-        await results.end_with_refusal(refused, count)
+        await results.end_with_grpc_error(refused, count)
     else:
         await results.end()
 
@@ -346,7 +355,7 @@ async def _respond_to_script(
     steps = script_parser.split_into_steps(strings)
     is_atomic = context.options.is_enabled("transaction")
     if is_atomic:
-        steps = scripts.adapt_to_url_transaction(steps)
+        steps = scripts.adapt_to_transaction_option(steps)
 
     def run(results: ResultsWriter) -> Awaitable[None]:
         script = HttpScriptRunner(context.run, context.options, results, context.executor, steps)

@@ -17,7 +17,7 @@ from typing import IO, Final
 
 from dqlite_py import inserts, sqltext
 from dqlite_py.api.sql_http import bidi_call
-from dqlite_py.api.sql_http.backup import download_database
+from dqlite_py.api.sql_http.backup import copy_database_to_temp_file
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import (
     OUTCOME_UNKNOWN_MESSAGE,
@@ -36,9 +36,9 @@ from dqlite_py.api.sql_http.statements import (
     EXECUTE_PATH,
     READ_PATH,
     SQL_GRPC_PREFIX,
-    RouteCaller,
+    InProcessRpcCaller,
     create_database,
-    require_creatable_database,
+    reraise_unless_can_create_database,
 )
 from dqlite_py.api.sql_http.temp_files import CHUNK_BYTES, RequestTempFiles
 from dqlite_py.backup.database_file import MAX_DUMP_STATEMENT_BYTES, WRITABLE_SCHEMA_PRAGMA, apply_dump
@@ -107,7 +107,7 @@ class UploadedBody:
         self._reader.seek(0)
         return data
 
-    def statements(self) -> Iterator[str]:
+    def iter_dump_statements(self) -> Iterator[str]:
         """Yield the statements of a dump, from its start. Raises GrpcError."""
         self._reader.seek(0)
         decoder, text, at_end = codecs.getincrementaldecoder("utf-8")(), "", False
@@ -140,7 +140,7 @@ class UploadedBody:
         """Reserve ``size_bytes`` of memory for a long SQL statement in the uploaded dump.
 
         All uploads share one memory limit. Raises GrpcError if the reservation would exceed it. The
-        reservation lasts until ``release_memory`` is called.
+        reservation lasts until ``release_memory_reservation`` is called.
         """
         if size_bytes <= _longest_bytes.get(self, _UNCOUNTED_BYTES):
             return
@@ -149,10 +149,10 @@ class UploadedBody:
             raise GrpcError(Code.INVALID_ARGUMENT, MEMORY_LIMIT_MESSAGE)
         _longest_bytes[self] = size_bytes
         if sum(_longest_bytes.copy().values()) > bytes_max:
-            self.release_memory()
+            self.release_memory_reservation()
             raise GrpcError(Code.RESOURCE_EXHAUSTED, TOO_MANY_LOADS_MESSAGE)
 
-    def release_memory(self) -> None:
+    def release_memory_reservation(self) -> None:
         """Release this upload's share of the memory limit for long SQL statements. Idempotent."""
         _longest_bytes.pop(self, None)
 
@@ -165,7 +165,7 @@ class DatabaseLoader:
     """Executes one request to /db/load or /boot. Every method may raise GrpcError."""
 
     def __init__(
-        self, run: RouteCaller, options: UrlOptions, results: ResultsWriter, scratch: RequestTempFiles
+        self, run: InProcessRpcCaller, options: UrlOptions, results: ResultsWriter, scratch: RequestTempFiles
     ) -> None:
         self._run = run
         self._options = options
@@ -178,7 +178,7 @@ class DatabaseLoader:
         try:
             await self._run(EXECUTE_PATH, pb.ExecuteRequest(database=self._options.database))
         except GrpcError as refused:
-            require_creatable_database(refused, self._options)
+            reraise_unless_can_create_database(refused, self._options)
             self._exists = False
         scratch = self._scratch
         file = await scratch.run(scratch.new_file)
@@ -190,7 +190,7 @@ class DatabaseLoader:
                 pending.clear()
         await scratch.run(scratch.append, file, bytes(pending))
         upload = await scratch.run(UploadedBody, file)
-        scratch.on_close(upload.release_memory)
+        scratch.on_close(upload.release_memory_reservation)
         return upload
 
     async def is_sqlite_file(self, upload: UploadedBody) -> bool:
@@ -224,7 +224,7 @@ class DatabaseLoader:
         _require_accepted(response)
         self._results.observe_version(response.version)
 
-    async def run_dump(self, upload: UploadedBody, itemized_bytes_max: int) -> None:
+    async def execute_uploaded_dump(self, upload: UploadedBody, itemized_bytes_max: int) -> None:
         """Run the statements of an uploaded SQL dump on the database, atomically.
 
         If the dump is at most ``itemized_bytes_max`` bytes long, the response has one result for
@@ -255,7 +255,7 @@ class DatabaseLoader:
         scratch, database = self._scratch, self._options.database
         query = pb.QueryRequest(database=database, statement=pb.Statement(sql="SELECT 1"))
         version = (await self._run(READ_PATH, query)).version
-        path = await download_database(self._run, pb.BackupRequest(database=database), scratch)
+        path = await copy_database_to_temp_file(self._run, pb.BackupRequest(database=database), scratch)
         # Half is for the journal.
         growth_bytes_max = await scratch.run(scratch.require_space, CHUNK_BYTES) // 2
         dump = map(_sql_or_error, _steps(upload, itemized=False))
@@ -265,7 +265,7 @@ class DatabaseLoader:
             return scratch.is_closed or time.monotonic() > ends_s
 
         state = values.decode_connection_state(self._options.connection)
-        await scratch.run_long(apply_dump, path, dump, state, growth_bytes_max, is_late)
+        await scratch.run_slow_job_in_thread(apply_dump, path, dump, state, growth_bytes_max, is_late)
         copy = await scratch.run(lambda: UploadedBody(scratch.open(path, "rb")))
         await self._replace(copy, version)
 
@@ -302,7 +302,7 @@ def _steps(upload: UploadedBody, *, itemized: bool) -> Iterator[ScriptStep]:
     The dump's own transactions become savepoints.
     """
     nesting, is_empty = TransactionNesting(), True
-    for sql in upload.statements() if itemized else inserts.merge_inserts(upload.statements()):
+    for sql in upload.iter_dump_statements() if itemized else inserts.merge_inserts(upload.iter_dump_statements()):
         is_empty = False
         control, was_open = parse_transaction_control(sql), nesting.is_open
         if control is None:

@@ -10,7 +10,7 @@ from typing import Final
 from urllib.parse import parse_qsl
 
 from dqlite_py.config import nearest
-from dqlite_py.config.parsing import unsigned_duration_s
+from dqlite_py.config.parsing import parse_unsigned_duration_s
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
@@ -140,7 +140,7 @@ def _check_values(params: Mapping[str, str]) -> None:
 
 def _duration_ms(params: Mapping[str, str], name: str) -> int:
     """Return an option's Go duration, such as 1m30s, in milliseconds; 0 if the option is absent."""
-    seconds = unsigned_duration_s(params.get(name, "0"))
+    seconds = parse_unsigned_duration_s(params.get(name, "0"))
     if seconds is None:
         raise GrpcError(Code.INVALID_ARGUMENT, f"{name} is a duration, such as 500ms or 1m30s")
     return max(1, round(min(seconds * 1000, _MAX_DURATION_MS))) if seconds else 0

@@ -65,7 +65,7 @@ class BufferedResponse:
             await self._response.start(200, [("content-type", self._content_type)])
         await self._write_buffered()
 
-    async def send_complete(self, body: bytes) -> None:
+    async def send_whole_json_body(self, body: bytes) -> None:
         """Send ``body`` as the complete JSON response. Nothing may have been sent before."""
         self.has_started = True
         await self._response.start(200, JSON_HEADERS, body_bytes=len(body))
@@ -217,7 +217,7 @@ class ResultsWriter:
         self._response.buffer(f"{text}{write.line_break(0)}}}\n".encode())
         await self._response.end()
 
-    async def end_with_refusal(self, refused: GrpcError, count: int) -> None:
+    async def end_with_grpc_error(self, refused: GrpcError, count: int) -> None:
         """Finish the HTTP response of a request that the gRPC error ``refused`` has stopped.
 
         There are two cases:

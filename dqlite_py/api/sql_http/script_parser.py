@@ -69,7 +69,7 @@ def parse_placeholders(sql: str) -> tuple[int, dict[int, str]]:
     return count, {position: text[1:] for text, position in positions.items()}
 
 
-def is_script(strings: Iterable[pb.Statement]) -> bool:
+def needs_script_runner(strings: Iterable[pb.Statement]) -> bool:
     """Return whether a request must run as a script, rather than as independent single statements.
 
     That is the case if one of its SQL strings holds transaction control or several statements. It

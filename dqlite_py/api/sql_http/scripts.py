@@ -24,10 +24,10 @@ from dqlite_py.api.sql_http.statements import (
     READ_ONLY_KEYWORDS,
     SQL_GRPC_PREFIX,
     HttpStatementRunner,
-    RouteCaller,
+    InProcessRpcCaller,
     create_database,
-    dry_run_request,
-    require_creatable_database,
+    reraise_unless_can_create_database,
+    try_request_on_empty_database,
 )
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
@@ -79,7 +79,7 @@ class StepQueue:
             self.parsed.extend(await self._executor.run(self._parse_batch))
         return self.parsed[0] if self.parsed else None
 
-    def leading_plain_steps(self) -> Iterator[ScriptStep]:
+    def peek_until_transaction_control(self) -> Iterator[ScriptStep]:
         """Yield the ordinary SQL statements at the head of the queue, without removing them.
 
         Stops before the first statement that is transaction control or is already known to be
@@ -87,14 +87,15 @@ class StepQueue:
         """
         return takewhile(lambda step: step.control is None and step.error is None, self.parsed)
 
-    def leading_steps_before_pragma(self) -> Iterator[ScriptStep]:
+    def peek_until_foreign_keys_pragma(self) -> Iterator[ScriptStep]:
         """Yield the ordinary SQL statements at the head of the queue, without removing them.
 
         Stops before the first statement that sets PRAGMA foreign_keys, is transaction control, or
         is already known to be invalid.
         """
         return takewhile(
-            lambda step: not script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql), self.leading_plain_steps()
+            lambda step: not script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql),
+            self.peek_until_transaction_control(),
         )
 
     def pop_statements(self, steps: Iterable[ScriptStep]) -> list[pb.Statement]:
@@ -103,7 +104,7 @@ class StepQueue:
         """
         return [self.parsed.popleft().to_statement() for _ in list(steps)]
 
-    async def skip_rest_of_string(self) -> None:
+    async def skip_rest_of_sql_string(self) -> None:
         """Discard the remaining statements of the current SQL string, which is one item of the
         request's array.
         """
@@ -140,12 +141,12 @@ class HttpScriptRunner:
     one SQL string.
 
     Every method may raise GrpcError. The caller reports it to the client with
-    ``ResultsWriter.end_with_refusal``.
+    ``ResultsWriter.end_with_grpc_error``.
     """
 
     def __init__(
         self,
-        run: RouteCaller,
+        run: InProcessRpcCaller,
         options: UrlOptions,
         results: ResultsWriter,
         executor: BoundedExecutor,
@@ -177,7 +178,7 @@ class HttpScriptRunner:
             if step.control is not None:
                 error = nesting.apply(step.control)
             if error is not None:
-                await self._steps.skip_rest_of_string()
+                await self._steps.skip_rest_of_sql_string()
                 await self._results.add_error(error, self._timing())
                 # The statements after a failed BEGIN were not meant to be committed on their own.
                 if script_parser.BEGIN_PATTERN.match(step.sql):
@@ -186,17 +187,17 @@ class HttpScriptRunner:
                 await self._explicit_transaction()
             elif script_parser.FOREIGN_KEYS_PRAGMA_PATTERN.match(step.sql):
                 _, value = sqltext.parse_pragma(step.sql)
-                self._statements.connection.foreign_keys = sqltext.is_pragma_on(value or "")
+                self._statements.connection.foreign_keys = sqltext.is_true_pragma_value(value or "")
                 self._buffer_result(pb.Result())
                 await self._flush_buffered()
             elif step.ends_string:
-                singles = takewhile(lambda step: step.ends_string, self._steps.leading_steps_before_pragma())
+                singles = takewhile(lambda step: step.ends_string, self._steps.peek_until_foreign_keys_pragma())
                 await run_singles(self._statements, self._steps.pop_statements(singles))
             else:
-                leading = takewhile(lambda step: not step.ends_string, self._steps.leading_steps_before_pragma())
+                leading = takewhile(lambda step: not step.ends_string, self._steps.peek_until_foreign_keys_pragma())
                 error = await self._statements.write_without_results(self._steps.pop_statements(leading))
                 if error is not None:
-                    await self._steps.skip_rest_of_string()
+                    await self._steps.skip_rest_of_sql_string()
                     await self._results.add_error(error, self._timing())
 
     async def _explicit_transaction(self) -> None:
@@ -208,7 +209,7 @@ class HttpScriptRunner:
         except _Aborted as aborted:
             self._fail_buffered(ROLLED_BACK_MESSAGE.format(aborted.error.message))
             await self._flush_buffered()
-            await self._steps.skip_rest_of_string()
+            await self._steps.skip_rest_of_sql_string()
             await self._results.add_error(aborted.error, self._timing())
             await self._fail_the_rest()
         else:
@@ -217,7 +218,7 @@ class HttpScriptRunner:
     async def _fail_the_rest(self) -> None:
         not_run = script_parser.statement_error(f"{NOT_RUN_MESSAGE}: an earlier transaction failed", SQLITE_ABORT)
         while await self._steps.peek() is not None:
-            await self._steps.skip_rest_of_string()
+            await self._steps.skip_rest_of_sql_string()
             await self._results.add_error(not_run)
 
     async def _until_transaction_ends(self, stream: bidi_call.InProcessBidiCall) -> None:
@@ -227,7 +228,7 @@ class HttpScriptRunner:
             if control is not None:
                 error = nesting.apply(control)
             if control is None and error is None:
-                error, is_open = await self._execute(stream, self._steps.leading_plain_steps())
+                error, is_open = await self._execute(stream, self._steps.peek_until_transaction_control())
                 if error is not None and not is_open:  # by OR ROLLBACK or RAISE(ROLLBACK)
                     self._void_buffered()
                     await self._buffer_error(error)
@@ -251,7 +252,7 @@ class HttpScriptRunner:
         """Run all statements of the script in one transaction, stopping at the first error.
 
         That error is the last result in the response or, with ``error_alone``, the only one. The
-        script must not begin or end transactions itself; ``adapt_to_url_transaction`` ensures that.
+        script must not begin or end transactions itself; ``adapt_to_transaction_option`` ensures that.
         """
         try:
             await self._in_transaction(self._run_until_error)
@@ -266,7 +267,7 @@ class HttpScriptRunner:
 
     async def _run_until_error(self, stream: bidi_call.InProcessBidiCall) -> None:
         while (step := await self._steps.peek()) is not None:
-            error = step.error or (await self._execute(stream, self._steps.leading_plain_steps()))[0]
+            error = step.error or (await self._execute(stream, self._steps.peek_until_transaction_control()))[0]
             if error is not None:
                 raise _Aborted(error)
         await self._commit(stream, len(self._buffered))
@@ -284,7 +285,7 @@ class HttpScriptRunner:
                 except GrpcError as refused:
                     if not may_create:
                         raise
-                    require_creatable_database(refused, self._options)
+                    reraise_unless_can_create_database(refused, self._options)
                 else:
                     _require_success(response)
                     await body(stream)
@@ -299,12 +300,12 @@ class HttpScriptRunner:
         """
         await self._steps.peek()
         request = pb.ExecuteRequest()
-        for step in self._steps.leading_plain_steps():
+        for step in self._steps.peek_until_transaction_control():
             control = parse_transaction_control(step.sql)
             if control is not None and control.verb == "ROLLBACK TO":
                 break
             request.statements.append(step.to_statement() if control is None else pb.Statement())
-        refusal = await self._executor.run(dry_run_request, request)
+        refusal = await self._executor.run(try_request_on_empty_database, request)
         if refusal is not None:
             for _ in range(refusal.error.statement):
                 self._buffer_result(pb.Result())
@@ -331,7 +332,7 @@ class HttpScriptRunner:
         is_complete = len(response.results) == len(statements)
         self._batch_steps = min(2 * self._batch_steps, MAX_BATCH_STEPS) if is_complete else 1
         for statement, result in zip(statements, response.results, strict=False):
-            self._statements.update_counters(statement, result)
+            self._statements.track_rowid_and_changes(statement, result)
             self._buffer_result(result)
         if not response.HasField("error"):
             return None, True
@@ -407,7 +408,7 @@ class HttpScriptRunner:
         self._steps.parsed.popleft()
 
     async def _buffer_error(self, error: pb.StatementError) -> None:
-        await self._steps.skip_rest_of_string()
+        await self._steps.skip_rest_of_sql_string()
         self._string_changes = 0
         self._buffered.append(_BufferedResult(error, self._timing()))
 
@@ -452,7 +453,7 @@ def _require_success(response: pb.TransactResponse) -> None:
         raise _Aborted(response.error)
 
 
-def adapt_to_url_transaction(steps: Iterable[ScriptStep]) -> Iterator[ScriptStep]:
+def adapt_to_transaction_option(steps: Iterable[ScriptStep]) -> Iterator[ScriptStep]:
     """Adapt a script's statements to the URL option `transaction`, which wraps the whole request in
     one transaction.
 
@@ -488,7 +489,7 @@ async def run_read_only_script(
     """
     started_s, nesting = time.perf_counter(), TransactionNesting()
     queries = (step.to_statement() for step in steps if step.control is None)
-    responses = iter(await statements.query_snapshot(queries))
+    responses = iter(await statements.query_on_one_snapshot(queries))
     failure: pb.StatementError | None = None  # of the current string
     for number, step in enumerate(steps, 1):
         response = next(responses) if step.control is None else None

@@ -41,14 +41,14 @@ MAYBE_READ_KEYWORDS: Final = READ_ONLY_KEYWORDS | {"WITH", "PRAGMA"}
 ROWS_PER_TIME_SLICE: Final = 1000  # then the encoder yields to the event loop
 STATEMENTS_PER_TIME_SLICE: Final = 1000
 SMALL_BATCH_SIZE: Final = 64
-DRY_RUN_TIMEOUT_S: Final = 0.3  # see ``dry_run_request``
+DRY_RUN_TIMEOUT_S: Final = 0.3  # see ``try_request_on_empty_database``
 NO_TRANSACTION_MESSAGE: Final = "queries of this database have no transaction: ask without it"
 READ_ONLY_ENDPOINT_MESSAGE: Final = "this writes, and /db/query only reads: send it to /db/execute"
 NO_DATABASE_MESSAGE: Final = "there is no such database; with `create` in the URL it is made"
 CREATE_DENIED_MESSAGE: Final = "there is no database {0}, and only root makes one: `dqlite-py sql {0} --create`"
 
 
-class RouteCaller(Protocol):
+class InProcessRpcCaller(Protocol):
     """A function that calls one of this server's gRPC methods in process, with the credentials of
     the HTTP client.
     """
@@ -60,9 +60,9 @@ class RouteCaller(Protocol):
         """
 
 
-async def write_one(
-    run: RouteCaller, options: UrlOptions, answer: BufferedResponse, statements: Sequence[pb.Statement]
-) -> RouteCaller | None:
+async def execute_single_write(
+    run: InProcessRpcCaller, options: UrlOptions, answer: BufferedResponse, statements: Sequence[pb.Statement]
+) -> InProcessRpcCaller | None:
     """The fast path for the most common HTTP request: a single write statement.
 
     Executes the statement through the function ``run``. If the write succeeds and returns no rows,
@@ -86,7 +86,7 @@ async def write_one(
             changed = f'"last_insert_id":{rowid}' if rowid else ""
             if rows:
                 changed += f'{"," if rowid else ""}"rows_affected":{rows}'
-            await answer.send_complete(b'{"results":[{%b}]}\n' % changed.encode())
+            await answer.send_whole_json_body(b'{"results":[{%b}]}\n' % changed.encode())
             return None
     known = [outcome]
 
@@ -121,7 +121,7 @@ class HttpStatementRunner:
     """
 
     def __init__(
-        self, run: RouteCaller, options: UrlOptions, results: ResultsWriter, executor: BoundedExecutor
+        self, run: InProcessRpcCaller, options: UrlOptions, results: ResultsWriter, executor: BoundedExecutor
     ) -> None:
         self._run = run
         self._executor = executor
@@ -131,7 +131,7 @@ class HttpStatementRunner:
         self.connection = pb.Connection()
         self.connection.CopyFrom(options.connection)
 
-    def update_counters(self, statement: pb.Statement, result: pb.Result) -> None:
+    def track_rowid_and_changes(self, statement: pb.Statement, result: pb.Result) -> None:
         """Record a statement's effect on SQLite's last_insert_rowid(), changes() and
         total_changes(), so that later statements of the request see it.
         """
@@ -226,7 +226,7 @@ class HttpStatementRunner:
         refused = {error.statement for error in response.refused}
         for number, result in enumerate(response.results):
             if number not in refused:
-                self.update_counters(statements[number], result)
+                self.track_rowid_and_changes(statements[number], result)
         return response
 
     async def _add_write_results(self, response: pb.ExecuteResponse, started_s: float) -> None:
@@ -257,7 +257,7 @@ class HttpStatementRunner:
                 fields["rows_affected"] = result.rows_affected
             await self._results.add_result({**fields, **timing})
 
-    async def run_mixed_atomically(self, statements: Sequence[pb.Statement]) -> None:
+    async def run_reads_and_writes_atomically(self, statements: Sequence[pb.Statement]) -> None:
         """Run a mix of reads and writes in one transaction."""
         # A user without write permission may run these.
         if all(sqltext.first_word(statement.sql) in READ_ONLY_KEYWORDS for statement in statements):
@@ -265,7 +265,7 @@ class HttpStatementRunner:
         else:
             await self.write_atomically(statements)
 
-    async def run_mixed(self, statements: Sequence[pb.Statement]) -> None:
+    async def run_reads_and_writes(self, statements: Sequence[pb.Statement]) -> None:
         """Run statements in order: reads on this member, and writes batched on the leader."""
         writes: list[pb.Statement] = []
         for at, statement in enumerate(statements):
@@ -325,10 +325,10 @@ class HttpStatementRunner:
     async def read_atomically(self, statements: Sequence[pb.Statement]) -> None:
         """Run read-only statements on one snapshot of the database, and add their results."""
         started_s = time.perf_counter()
-        for response in await self.query_snapshot(statements):
+        for response in await self.query_on_one_snapshot(statements):
             await self.add_read_result(response, started_s)
 
-    async def query_snapshot(self, statements: Iterable[pb.Statement]) -> list[pb.QueryResponse]:
+    async def query_on_one_snapshot(self, statements: Iterable[pb.Statement]) -> list[pb.QueryResponse]:
         """Run queries on one snapshot of the database, and return their responses."""
         if self._options.database == KEYSPACE_DATABASE:  # each query sees its own revision
             raise GrpcError(Code.INVALID_ARGUMENT, NO_TRANSACTION_MESSAGE)
@@ -379,14 +379,14 @@ class HttpStatementRunner:
         try:
             return await self._run(path, request)
         except GrpcError as refused:
-            require_creatable_database(refused, self._options)
-        if (answer := await self._executor.run(dry_run_request, request)) is not None:
+            reraise_unless_can_create_database(refused, self._options)
+        if (answer := await self._executor.run(try_request_on_empty_database, request)) is not None:
             return answer
         await create_database(self._run, self._options.database)
         return await self._run(path, request)
 
 
-def require_creatable_database(refused: GrpcError, options: UrlOptions) -> None:
+def reraise_unless_can_create_database(refused: GrpcError, options: UrlOptions) -> None:
     """Raise GrpcError unless a failed request may be retried after creating its database.
 
     That requires two things: the error ``refused`` says that the database does not exist, and the
@@ -398,7 +398,7 @@ def require_creatable_database(refused: GrpcError, options: UrlOptions) -> None:
         raise GrpcError(refused.code, NO_DATABASE_MESSAGE) from refused.__cause__
 
 
-async def create_database(run: RouteCaller, name: str) -> bool:
+async def create_database(run: InProcessRpcCaller, name: str) -> bool:
     """Create a database unless it exists; return whether this call created it. Raises GrpcError."""
     try:
         await run(SQL_GRPC_PREFIX + "CreateDatabase", pb.CreateDatabaseRequest(name=name))
@@ -420,7 +420,9 @@ def _leading_batch(statements: Sequence[pb.Statement]) -> Sequence[pb.Statement]
     return statements[: max(1, next(alone, len(statements)))]
 
 
-def dry_run_request(request: pb.ExecuteRequest | pb.QueryRequest) -> pb.ExecuteResponse | pb.QueryResponse | None:
+def try_request_on_empty_database(
+    request: pb.ExecuteRequest | pb.QueryRequest,
+) -> pb.ExecuteResponse | pb.QueryResponse | None:
     """Try ``request`` on an empty scratch database.
 
     Return the error response if it fails there, and otherwise None.

@@ -48,7 +48,7 @@ class RequestTempFiles:
                 raise GrpcError(Code.RESOURCE_EXHAUSTED, NO_SPACE_MESSAGE) from error
             raise
 
-    async def run_long(self, job: Callable[..., T], *arguments: Any) -> T:
+    async def run_slow_job_in_thread(self, job: Callable[..., T], *arguments: Any) -> T:
         """Run a slow job, such as vacuuming a copy of a database, in a worker thread.
 
         Only a few such jobs run at once on a server.
@@ -106,7 +106,7 @@ class RequestTempFiles:
         await self.executor.run(self._cleanup.close)
 
 
-class TempFileSpace:
+class TempFileDirectory:
     """Hands out temporary files in a directory that the server empties when it starts."""
 
     def __init__(self, directory: str) -> None:

@@ -21,7 +21,7 @@ import click
 import grpc
 from google.protobuf.message import Message
 
-from dqlite_py.cli.rpc import bind_method
+from dqlite_py.cli.rpc import grpc_stub_for_request
 from dqlite_py.pb import kv_pb2, rpc_pb2
 
 # --- the client -----------------------------------------------------------------------------------
@@ -47,7 +47,7 @@ class DemoClient:
 
     def call(self, request: Message, timeout_s: float = CALL_TIMEOUT_S) -> Any:
         """Send ``request`` to the unary gRPC method for its message type, and return the response."""
-        return bind_method(self._channel.unary_unary, request)(request, timeout=timeout_s)
+        return grpc_stub_for_request(self._channel.unary_unary, request)(request, timeout=timeout_s)
 
     def put(self, key: str, value: str, lease: int = 0, timeout_s: float = CALL_TIMEOUT_S) -> rpc_pb2.PutResponse:
         """Put one key."""
@@ -98,7 +98,7 @@ class DemoClient:
 
     def watch(self, prefix: str) -> DemoWatch:
         """Watch all keys under ``prefix``. Returns once the server has created the watch."""
-        return DemoWatch(bind_method(self._channel.stream_stream, rpc_pb2.WatchRequest()), prefix)
+        return DemoWatch(grpc_stub_for_request(self._channel.stream_stream, rpc_pb2.WatchRequest()), prefix)
 
 
 class DemoWatch:

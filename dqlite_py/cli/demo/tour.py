@@ -115,9 +115,9 @@ class DemoTour:
         dead, outcome = self.kill_the_leader_while_writing()
         self.verify_on_survivors(outcome)
         self.restart_killed_server(dead, outcome)
-        self.compare_histories()
+        self.verify_kv_hashes_match()
         if self._checks_files:
-            self.compare_files()
+            self.verify_database_files_match()
 
     def start_servers(self) -> None:
         """Start all servers and wait until all are voters."""
@@ -260,7 +260,7 @@ class DemoTour:
             )
             self._verify(dead, outcome, local=True)
 
-    def compare_histories(self) -> None:
+    def verify_kv_hashes_match(self) -> None:
         """Check that all servers return the same HashKV, etcd's hash of all keys and their history."""
         with self._step_section("The hash over all keys and their history must be equal"):
             revision = self._cluster.processes[0].client.put("demo/end", "now").header.revision
@@ -272,7 +272,7 @@ class DemoTour:
                 self._print(f"{process.name}: hash {response.hash:08x} at revision {revision}")
             expect(len(hashes) == 1, "the hashes differ")
 
-    def compare_files(self) -> None:
+    def verify_database_files_match(self) -> None:
         """Check that the SQLite database files are intact and identical on all servers.
 
         Each server checkpoints its files first.

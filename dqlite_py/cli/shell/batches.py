@@ -31,7 +31,7 @@ class WriteBatch:
         self.statements: list[str] = []
         self._started: list[str] = []
 
-    def run_first(self, run: Callable[[str], None]) -> None:
+    def run_and_remove_first_statement(self, run: Callable[[str], None]) -> None:
         """Pass the batch's first statement to the callback ``run``, and remove it from the batch."""
         self._started = self.statements[:1]
         run(self.statements[0])

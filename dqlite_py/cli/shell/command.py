@@ -16,7 +16,7 @@ from dqlite_py.cli.shell.dot_commands import DOT_COMMANDS, run_dot_command
 from dqlite_py.cli.shell.formats import OUTPUT_MODES, SQLITE3_MODES, OutputStyle
 from dqlite_py.cli.shell.splitter import split_input
 from dqlite_py.cli.shell.state import ScriptAborted, ShellQuit, SqlShell
-from dqlite_py.cli.shell.stdin import read_lines
+from dqlite_py.cli.shell.stdin import read_lines_with_pause_markers
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.client import Error, admin
 from dqlite_py.client.exceptions import is_no_such_database
@@ -94,7 +94,7 @@ def command(
         elif commands:
             run_script(shell, enumerate(commands, 1))
         else:
-            run_script(shell, batch_writes(split_input(read_lines(sys.stdin))))
+            run_script(shell, batch_writes(split_input(read_lines_with_pause_markers(sys.stdin))))
         shell.create_pending_database()
         if shell.database and shell.connection.in_transaction:
             click.echo("dqlite-py: the last transaction is undone: no COMMIT ended it", err=True)
@@ -149,9 +149,9 @@ def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -
 
 def run_interactive(shell: SqlShell) -> None:
     """Run the interactive prompt until the user quits."""
-    from dqlite_py.cli.shell.prompt import SqlCompleter, add_missing_dot, open_prompt
+    from dqlite_py.cli.shell.prompt import SqlCompleter, add_missing_dot, create_prompt_session
 
-    prompt = open_prompt(SqlCompleter(DOT_COMMANDS, lambda: _names(shell)))
+    prompt = create_prompt_session(SqlCompleter(DOT_COMMANDS, lambda: _names(shell)))
     click.echo(".help lists commands, .quit leaves. A statement ends with a semicolon.")
     while True:
         try:
@@ -183,9 +183,9 @@ def _names(shell: SqlShell) -> list[str]:
     names of the databases.
     """
     try:
-        with shell.monitor_servers():
+        with shell.abort_on_connection_loss():
             if not shell.database:
-                return [one.name for one in run_blocking(admin.list_databases(shell.servers))]
+                return [one.name for one in run_blocking(admin.list_databases(shell.failover_client))]
             return [name for (name,) in shell.connection.execute(COMPLETION_NAMES_QUERY, consistency="local")]
     except (Error, click.ClickException):
         return []

@@ -78,7 +78,7 @@ class CsvFile:
                 yield cells
 
     @property
-    def remarks(self) -> list[str]:
+    def unusual_format_notes(self) -> list[str]:
         """Notes for the user about anything unusual in the file's format."""
         remarks = [] if self.separator == "," else [f"separated by {SEPARATORS[self.separator]}"]
         if not self.encoding.startswith("utf-8"):
@@ -100,7 +100,7 @@ def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
         prefix = file.read(len(SQLITE_MAGIC))
     if prefix.startswith(WORKBOOK_MAGICS):
         raise click.ClickException(f"{path}: a workbook: let the spreadsheet save it as CSV")
-    require_text(path, prefix)
+    reject_sqlite_database_file(path, prefix)
     encoding = detect_file_encoding(path)
     separator = max(SEPARATORS, key=lambda one: _separator_score(path, encoding, one))
     first = next(_lines(path, encoding, separator), None)
@@ -124,7 +124,7 @@ def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
     return sheet
 
 
-def require_text(path: str, prefix: bytes) -> None:
+def reject_sqlite_database_file(path: str, prefix: bytes) -> None:
     """Raise ClickException if a file that should contain text is a SQLite database.
 
     ``prefix`` holds the file's first bytes.
@@ -163,7 +163,7 @@ def detect_file_encoding(path: str) -> str:
     """Return the text encoding of a file: UTF-16, UTF-8, or else Windows-1252."""
     with open(path, "rb") as file:
         prefix = file.read(1 << 10)
-        if (encoding := detect_encoding(prefix)) != UTF_8:
+        if (encoding := detect_encoding_from_prefix(prefix)) != UTF_8:
             return encoding
         decode = getincrementaldecoder("utf-8")().decode
         try:
@@ -176,7 +176,7 @@ def detect_file_encoding(path: str) -> str:
     return UTF_8
 
 
-def detect_encoding(prefix: bytes) -> str:
+def detect_encoding_from_prefix(prefix: bytes) -> str:
     """Return the text encoding that a file's first bytes indicate: UTF-16, or else UTF-8."""
     if prefix.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return "utf-16"

@@ -112,13 +112,14 @@ def format_query_plan(connection: Connection, sql: str) -> Iterator[str]:
 
 def _databases(shell: SqlShell) -> None:
     rows = [
-        (one.name, one.size_bytes, one.quota_bytes or None) for one in run_blocking(admin.list_databases(shell.servers))
+        (one.name, one.size_bytes, one.quota_bytes or None)
+        for one in run_blocking(admin.list_databases(shell.failover_client))
     ]
     shell.print_result(["name", "size_bytes", "quota_bytes"], iter(rows))
 
 
 def _create(shell: SqlShell, name: str) -> None:
-    run_blocking(admin.create_database(shell.servers, name))
+    run_blocking(admin.create_database(shell.failover_client, name))
     shell.open(name)
 
 
@@ -127,7 +128,7 @@ def _drop(shell: SqlShell, name: str) -> None:
         raise click.UsageError("etcd's keyspace is always there: `etcdctl del` deletes keys")
     if shell.interactive:
         click.confirm(f"Drop {name} with all that is in it?", abort=True, err=True)
-    run_blocking(admin.drop_database(shell.servers, name))
+    run_blocking(admin.drop_database(shell.failover_client, name))
     if shell.database == name:
         shell.close()
 
@@ -137,7 +138,7 @@ def _quota(shell: SqlShell, name: str, size: str) -> None:
         raise click.UsageError("the size is a number of bytes, 0 for no limit")
     if name == KEYSPACE_DATABASE:
         raise click.UsageError("the servers' --quota-backend-bytes limits etcd's keyspace")
-    run_blocking(admin.set_quota(shell.servers, name, int(size)))
+    run_blocking(admin.set_quota(shell.failover_client, name, int(size)))
 
 
 def _help(shell: SqlShell) -> None:

@@ -12,7 +12,13 @@ import click
 
 from dqlite_py.backup import scratch
 from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_location
-from dqlite_py.cli.shell.csv_import import SQLITE_MAGIC, coerce_rows, detect_file_encoding, inspect_csv, require_text
+from dqlite_py.cli.shell.csv_import import (
+    SQLITE_MAGIC,
+    coerce_rows,
+    detect_file_encoding,
+    inspect_csv,
+    reject_sqlite_database_file,
+)
 from dqlite_py.cli.shell.splitter import TRANSACTION_VERBS, leading_statements, split_input
 from dqlite_py.cli.shell.state import KEYSPACE_DATABASE, SqlShell
 from dqlite_py.client import Connection, Error, admin, backup
@@ -39,7 +45,7 @@ def _progress(shell: SqlShell, length: int, label: str) -> Any:
 
 def _size_bytes(shell: SqlShell) -> int:
     """Return the size of the open database."""
-    listed = run_blocking(admin.list_databases(shell.servers))
+    listed = run_blocking(admin.list_databases(shell.failover_client))
     return next((one.size_bytes for one in listed if one.name == shell.database), 0)
 
 
@@ -53,7 +59,7 @@ def back_up_database(shell: SqlShell, path: str) -> None:
                 file.write(chunk)
                 bar.update(len(chunk))
 
-            run_blocking(backup.download_database(shell.servers, name, write))
+            run_blocking(backup.download_database(shell.failover_client, name, write))
             file.flush()
             backup.drop_internal_tables(partial)
     except OSError as error:
@@ -95,7 +101,7 @@ def restore_database(shell: SqlShell, path: str) -> None:
     except BaseException:
         if is_new:
             with suppress(Error):  # report the original error instead
-                run_blocking(admin.drop_database(shell.servers, shell.database))
+                run_blocking(admin.drop_database(shell.failover_client, shell.database))
         raise
 
 
@@ -105,12 +111,12 @@ def run_sql_file(shell: SqlShell, path: str) -> None:
     If the file contains BEGIN, COMMIT or SAVEPOINT, the shell adds no transaction of its own.
     """
     with open(path, "rb") as raw:
-        require_text(path, raw.read(len(SQLITE_MAGIC)))
+        reject_sqlite_database_file(path, raw.read(len(SQLITE_MAGIC)))
     encoding = detect_file_encoding(path)
     with open(path, encoding=encoding) as file:
         begins = leading_statements(split_input(file), MAX_SINGLE_REQUEST_BYTES) if shell.has_pending_database else ""
     try:
-        shell.dry_run_if_pending(begins)
+        shell.dry_run_before_creating_database(begins)
     except Error as error:
         raise click.ClickException(f"{path}: {error}") from None
     connection = shell.connection
@@ -182,5 +188,5 @@ def import_csv(shell: SqlShell, path: str, table: str) -> None:
         except Exception:
             click.echo(f"{done} lines were imported before this error:", err=True)
             raise
-    remarks = csv_file.remarks if known else [*csv_file.remarks, f"new table with {made}"]
+    remarks = csv_file.unusual_format_notes if known else [*csv_file.unusual_format_notes, f"new table with {made}"]
     click.echo(escape_controls("; ".join([f"{done} lines imported", *remarks])), err=True)

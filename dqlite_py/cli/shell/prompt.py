@@ -86,7 +86,7 @@ class OptionalHistory(FileHistory):
             run_in_terminal(lambda: click.echo(warning, err=True))
 
 
-def open_prompt(completer: Completer) -> PromptSession[str]:
+def create_prompt_session(completer: Completer) -> PromptSession[str]:
     """Return the line editor. Enter submits a complete statement, and otherwise adds a line."""
     keys = KeyBindings()
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from dqlite_py import sqltext
 from dqlite_py.client.session_state import CONNECTION_PRAGMAS
-from dqlite_py.sqltext import is_pragma_on, parse_pragma
+from dqlite_py.sqltext import is_true_pragma_value, parse_pragma
 
 TRANSACTION_VERBS: Final = {"BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT", "RELEASE"}
 
@@ -22,7 +22,7 @@ def first_transaction(text: str) -> list[str]:
     """
     parts = [part for part in sqltext.split_statements(text) if sqltext.statement_verb(part)]
     pragmas = [parse_pragma(part) for part in parts if sqltext.statement_verb(part) == "PRAGMA"]
-    if any(name in CONNECTION_PRAGMAS and is_pragma_on(value or "") for name, value in pragmas):
+    if any(name in CONNECTION_PRAGMAS and is_true_pragma_value(value or "") for name, value in pragmas):
         return []
     parts = [part for part in parts if sqltext.statement_verb(part) != "PRAGMA"]
     verbs = [sqltext.statement_verb(part) for part in parts]

@@ -13,7 +13,7 @@ from typing import Any, Final
 import click
 
 from dqlite_py import sqltext
-from dqlite_py.cli.connection_monitor import monitor_connection_loss, monitor_first_connection
+from dqlite_py.cli.connection_monitor import abort_if_cannot_connect, abort_if_servers_stay_down
 from dqlite_py.cli.endpoints import ServerTarget
 from dqlite_py.cli.shell.batches import WriteBatch
 from dqlite_py.cli.shell.formats import OutputStyle, ResultRow
@@ -114,7 +114,7 @@ class SqlShell:
         return self._connection
 
     @property
-    def servers(self) -> FailoverClient:
+    def failover_client(self) -> FailoverClient:
         """The SQL driver's client for the cluster, which fails over between the servers.
 
         It is available even if no database is open.
@@ -124,7 +124,7 @@ class SqlShell:
             return self._connection.session.servers
         if self._servers is None:
             servers = open_session(self._settings, self._dial).servers
-            with monitor_first_connection(self._targets, servers.interrupt):
+            with abort_if_cannot_connect(self._targets, servers.interrupt):
                 run_blocking(admin.list_databases(servers))
             self._servers = servers
         return self._servers
@@ -141,7 +141,7 @@ class SqlShell:
             except Error as error:
                 raise ScriptAborted(str(error)) from None
 
-    def dry_run_if_pending(self, text: str) -> None:
+    def dry_run_before_creating_database(self, text: str) -> None:
         """Test SQL on an empty local database before ``--create`` creates the real database.
 
         This avoids creating a database for statements that then fail. Only the first transaction of
@@ -164,7 +164,7 @@ class SqlShell:
         settings = self._settings.with_changes(database=database, autocommit=True, create=create)
         first = Connection(open_session(settings, self._dial))
         try:
-            with monitor_first_connection(self._targets, first.session.servers.interrupt):
+            with abort_if_cannot_connect(self._targets, first.session.servers.interrupt):
                 first.run(first.session.connect())
         finally:
             first.close()
@@ -188,7 +188,7 @@ class SqlShell:
     def run_statement(self, sql: str) -> None:
         """Run one statement and print its result. Raises the driver's errors."""
         began_s = time.monotonic()
-        self.dry_run_if_pending(sql)
+        self.dry_run_before_creating_database(sql)
         with self.connection.execute(sql, consistency=self.consistency) as cursor:
             if cursor.description is not None:
                 self.print_result([column[0] for column in cursor.description], iter(cursor))
@@ -216,21 +216,21 @@ class SqlShell:
         os.environ.setdefault("LESS", "-FRSX")
         click.echo_via_pager(f"{line}\n" for line in lines)
 
-    def monitor_servers(self) -> AbstractContextManager[None]:
+    def abort_on_connection_loss(self) -> AbstractContextManager[None]:
         """Return a context manager that aborts the shell's request if all servers stay unreachable.
 
-        It prints a notice while it waits. See ``monitor_connection_loss``.
+        It prints a notice while it waits. See ``abort_if_servers_stay_down``.
         """
 
         def current_servers() -> FailoverClient | None:
             connection = self._connection
             return self._servers if connection is None else connection.session.servers
 
-        return monitor_connection_loss(self._targets, current_servers)
+        return abort_if_servers_stay_down(self._targets, current_servers)
 
     def run_input(self, text: str | WriteBatch, command: Callable[[SqlShell, str], Any]) -> None:
         """Run one input item: a dot command, SQL text, or a batch of write statements."""
-        with self.monitor_servers():
+        with self.abort_on_connection_loss():
             if isinstance(text, WriteBatch):
                 self._run_batch(text)
             else:
@@ -239,7 +239,7 @@ class SqlShell:
     def _run_batch(self, batch: WriteBatch) -> None:
         began_s = time.monotonic()
         if self.has_pending_database:  # the first statement decides whether the database is created
-            batch.run_first(self.run_statement)
+            batch.run_and_remove_first_statement(self.run_statement)
         batch.run(self.connection)
         if self.shows_timing:
             click.echo(f"{time.monotonic() - began_s:.3f} s", err=True)

@@ -8,13 +8,13 @@ from codecs import getincrementaldecoder
 from collections.abc import Iterator
 from typing import Final, TextIO
 
-from dqlite_py.cli.shell.csv_import import detect_encoding
+from dqlite_py.cli.shell.csv_import import detect_encoding_from_prefix
 from dqlite_py.cli.shell.splitter import INPUT_PAUSE
 
 READ_BYTES: Final = 64 << 10
 
 
-def read_lines(source: TextIO) -> Iterator[str]:
+def read_lines_with_pause_markers(source: TextIO) -> Iterator[str]:
     """Yield the lines of ``source``, and the marker INPUT_PAUSE whenever the next read would block.
 
     The marker lets the shell run the statements that it has buffered. UTF-16, a byte order mark and
@@ -24,7 +24,7 @@ def read_lines(source: TextIO) -> Iterator[str]:
     if not isinstance(raw, io.BufferedReader):
         yield from source
         return
-    characters = getincrementaldecoder(detect_encoding(raw.peek(4)))()
+    characters = getincrementaldecoder(detect_encoding_from_prefix(raw.peek(4)))()
     decoder = io.IncrementalNewlineDecoder(characters, translate=True)
     unfinished: list[str] = []
     while chunk := raw.read1(READ_BYTES):

@@ -21,7 +21,7 @@ from dqlite_py.http.grpc import timeout
 from dqlite_py.http.grpc.messages import (
     MESSAGE_PREFIX,
     ChunkedMessage,
-    LazyMessage,
+    LazilyEncodedMessage,
     MessageAssembler,
     frame_message,
     percent_encode,
@@ -592,12 +592,12 @@ class UnaryCall(SingleRequestCall):
         Despite its name, ``request`` is the awaitable that the handler returned.
         """
         response = await request
-        if type(response) is LazyMessage:
+        if type(response) is LazilyEncodedMessage:
             await self._send_lazy_message(response)
         else:
             self._send_response(response)
 
-    async def _send_lazy_message(self, message: LazyMessage) -> None:
+    async def _send_lazy_message(self, message: LazilyEncodedMessage) -> None:
         """Send a large unary gRPC response, generating each part only when it is needed.
 
         The next part is generated once the client has received most of the earlier ones. The
@@ -614,7 +614,7 @@ class UnaryCall(SingleRequestCall):
                 if self.ended:  # the paced cancellation of this task is still pending
                     raise asyncio.CancelledError
                 left_bytes -= sum(map(len, part))
-                self._host.connection.send_body_part(self._stream, part)
+                self._host.connection.send_large_response_part(self._stream, part)
                 self._host.schedule_flush()
                 await self._wait_until_drained()
         if left_bytes:

@@ -50,7 +50,7 @@ _HEAD = frames.FRAME_HEADER.format
 _PREFIX = MESSAGE_PREFIX.format[1:]
 
 
-class ResponseTemplate(NamedTuple):
+class CachedResponseHeaders(NamedTuple):
     """The encoded headers and trailers of the last successful gRPC response.
 
     The client compares the next response with these bytes, and skips HTTP/2 parsing if they match.
@@ -102,7 +102,7 @@ class GrpcClientConnection:
         self._failure: tuple[Code, str] | None = None
         self._consumed_bytes = 0
         self._blocks: list[bytes] = []  # header blocks of the current response
-        self._template: ResponseTemplate | None = None  # from the last successful response
+        self._template: CachedResponseHeaders | None = None  # from the last successful response
 
     # --- methods for the caller -------------------------------------------------------------------
     def start_call(self, path: str, metadata: Metadata) -> None:
@@ -160,14 +160,14 @@ class GrpcClientConnection:
         else:
             self._send_chunk(data)
 
-    def encode_repeated_call(self, path: str, metadata: Metadata, message: bytes) -> bytes:
+    def encode_call_with_cached_headers(self, path: str, metadata: Metadata, message: bytes) -> bytes:
         """Fast path: encode a complete unary call that has the same headers as the last call.
 
         Returns empty bytes if the fast path does not apply, for example because the headers differ
         or the request exceeds one frame or a flow-control window.
 
         The caller writes the bytes to the socket, and passes the reply to
-        ``decode_repeated_response``. If that method returns None, the caller passes the reply to
+        ``decode_fast_path_response``. If that method returns None, the caller passes the reply to
         ``feed``.
         """
         block, opening, flow_bytes = (self._block, self._prefix_struct, len(message) + MESSAGE_PREFIX.size)
@@ -190,8 +190,8 @@ class GrpcClientConnection:
         )  # fmt: skip
         return head + message
 
-    def decode_repeated_response(self, data: bytes) -> bytes | None:
-        """Fast path: return the response message of a call that ``encode_repeated_call`` encoded.
+    def decode_fast_path_response(self, data: bytes) -> bytes | None:
+        """Fast path: return the response message of a call that ``encode_call_with_cached_headers`` encoded.
 
         Returns None unless ``data`` is exactly one complete response with the same headers and
         trailers as the last successful one. The caller must then pass ``data`` to ``feed``.
@@ -233,7 +233,7 @@ class GrpcClientConnection:
         except (H2ConnectionError, HeaderBlockError, HeaderListTooLarge) as error:
             self._fail(Code.UNAVAILABLE, f"{NOT_GRPC_MESSAGE}: {error}")
 
-    def _match_template(self, data: bytes, template: ResponseTemplate) -> bytes | None:
+    def _match_template(self, data: bytes, template: CachedResponseHeaders) -> bytes | None:
         """Extract the gRPC message from ``data`` without parsing frames; None if impossible.
 
         ``data`` must be one complete response with the same header and trailer bytes as
@@ -280,7 +280,7 @@ class GrpcClientConnection:
         if len(self._blocks) == 2:
             headers, trailers = self._blocks
             ending = Struct(f"{_HEAD}{len(trailers)}s")
-            self._template = ResponseTemplate(headers, trailers, _prefix_struct(headers), ending)
+            self._template = CachedResponseHeaders(headers, trailers, _prefix_struct(headers), ending)
 
     # --- frames from the server (``FrameReceiver``) -----------------------------------------------
     def on_data(self, stream_id: int, data: bytes, *, flow_bytes: int, ended: bool) -> None:

@@ -26,7 +26,7 @@ class ChunkedMessage(list[bytes]):
     __slots__ = ()
 
 
-class LazyMessage(NamedTuple):
+class LazilyEncodedMessage(NamedTuple):
     """An encoded message too large for memory: its size and a generator of its parts.
 
     The next part is requested when the client has received most of the previous ones.

@@ -17,7 +17,7 @@ from dqlite_py.http.h2.frames import ErrorCode, H2ConnectionError, H2StreamError
 from dqlite_py.http.h2.hpack import HeaderBlockError, HeaderDecoder, HeaderEncoder, HeaderListTooLarge
 from dqlite_py.http.h2.request_head import HeaderFields, MalformedHeaders, RequestHead, RequestHeadParser
 from dqlite_py.http.h2.sender import FrameSender, H2Stream
-from dqlite_py.http.h2.settings import SMALL_HEAD_BYTES, FrameRateLimiter, H2Limits, LargeHeadBudget, PingPolicy
+from dqlite_py.http.h2.settings import SMALL_HEAD_BYTES, FrameRateLimiter, H2Limits, LargeHeadersBudget, PingPolicy
 
 MAX_GOAWAY_REASON_BYTES = 200
 HEADER_BOMB_FACTOR = 4  # a header list this many times over the limit is treated as an attack
@@ -75,7 +75,7 @@ class H2Connection:
         self._decoder = HeaderDecoder(max_list_bytes=limits.max_header_list_bytes)
         self.encoder = HeaderEncoder()
         self._heads = RequestHeadParser()
-        self._large_heads = LargeHeadBudget(limits.max_large_heads_bytes)
+        self._large_heads = LargeHeadersBudget(limits.max_large_heads_bytes)
         # A subset of the limiters below; see ``is_throttled``.
         self.depleted_limiters: set[FrameRateLimiter] = set()
         shared = (self.depleted_limiters, now_s)
@@ -122,7 +122,7 @@ class H2Connection:
 
     def is_throttled(self, now_s: float) -> bool:
         """Return whether the peer is slowed down because it is near a rate limit on frames."""
-        self.depleted_limiters -= {one for one in self.depleted_limiters if not one.is_depleted(now_s)}
+        self.depleted_limiters -= {one for one in self.depleted_limiters if not one.is_low_on_tokens(now_s)}
         return bool(self.depleted_limiters)
 
     @property
@@ -152,13 +152,13 @@ class H2Connection:
         if end:
             self._end_locally(stream)
 
-    def send_body_part(self, stream: H2Stream, chunks: Sequence[bytes]) -> None:
+    def send_large_response_part(self, stream: H2Stream, chunks: Sequence[bytes]) -> None:
         """Send one part of a large unary gRPC response that is generated incrementally.
 
         Bytes that cannot be sent immediately are queued. If too many are queued, the server pauses
         the client's read requests.
         """
-        self.sender.send_body_part(stream, chunks)
+        self.sender.send_large_response_part(stream, chunks)
 
     def send_response(self, stream: H2Stream, head: bytes, payload: bytes, trailers: bytes) -> None:
         """Send a complete response: headers, body and trailers.
@@ -299,7 +299,7 @@ class H2Connection:
         updates the flow-control windows. The response body must be one DATA frame. Returns False,
         and does not record the request, if the response cannot be sent immediately.
         """
-        fits = not self.encoder.is_size_update_due and self.sender.reserve_single_frame(response_bytes)
+        fits = not self.encoder.is_size_update_due and self.sender.reserve_window_for_frame(response_bytes)
         if fits:
             self._account_fast_path_request(stream_id, flow_bytes, now_s)
         return fits

@@ -197,7 +197,7 @@ class FrameSender:
             return
         self.send_chunked_response(stream, head, (payload,), trailers)
 
-    def reserve_single_frame(self, length: int) -> bool:
+    def reserve_window_for_frame(self, length: int) -> bool:
         """Take ``length`` bytes of send window for a DATA frame that the caller writes itself.
 
         Returns False, and takes nothing, if the data exceeds a flow-control window or the frame
@@ -227,7 +227,7 @@ class FrameSender:
             self._unary_backlog[stream] = length
             self.unary_backlog_bytes += length
 
-    def send_body_part(self, stream: H2Stream, chunks: Iterable[bytes]) -> None:
+    def send_large_response_part(self, stream: H2Stream, chunks: Iterable[bytes]) -> None:
         """Send one part of a large unary gRPC response that is generated incrementally.
 
         Bytes that cannot be sent immediately are queued, and counted in ``unary_backlog_bytes``.

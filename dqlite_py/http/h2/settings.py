@@ -115,12 +115,12 @@ class FrameRateLimiter:
         If tokens are still low, the limiter is marked as depleted, which slows the peer down. If
         none are left, raises H2ConnectionError (ENHANCE_YOUR_CALM).
         """
-        if self.is_depleted(now_s):
+        if self.is_low_on_tokens(now_s):
             self._depleted.add(self)
             if self.tokens < 0.0:
                 raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"too many {self._description}")
 
-    def is_depleted(self, now_s: float) -> bool:
+    def is_low_on_tokens(self, now_s: float) -> bool:
         """Refill the token bucket; return whether it is still low enough to throttle the peer."""
         if self.tokens < self.depleted_below:
             earned = max(0.0, now_s - self._since_s) * self._rate.per_s
@@ -161,7 +161,7 @@ class PingPolicy:
             raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
 
 
-class LargeHeadBudget:
+class LargeHeadersBudget:
     """Limits the total size of unusually large request headers on a connection's open streams.
 
     The headers of closed streams are subtracted lazily, when the limit is reached.

@@ -20,7 +20,7 @@ from dqlite_py.journal.base_index import BaseIndex
 from dqlite_py.journal.raft_storage import RaftStorage
 from dqlite_py.raft import Entry, EntryKind, Message, RawNode, Role
 from dqlite_py.replica.apply.checkpoints import Checkpointer
-from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core import entries as codec
 from dqlite_py.replica.core.entries import (
@@ -34,7 +34,7 @@ from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import SPACE_RETRY_S
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.replica.storage.partial_transactions import read_part
+from dqlite_py.replica.storage.partial_transactions import read_transaction_part
 from dqlite_py.replica.write.leadership import Leadership
 from dqlite_py.vfs.frames import decode_cost_bytes, has_deltas
 
@@ -45,7 +45,12 @@ class EntryApplier:
     """Applies the entries that the Raft core reports as committed. Event loop only."""
 
     def __init__(
-        self, env: ReplicaEnv, databases: DatabaseSet, changes: StateChanges, raft: RawNode, storage: RaftStorage
+        self,
+        env: ReplicaEnv,
+        databases: DatabaseSet,
+        changes: CatalogChangeApplier,
+        raft: RawNode,
+        storage: RaftStorage,
     ) -> None:
         self._databases = databases
         self._applied = env.applied
@@ -66,7 +71,7 @@ class EntryApplier:
         self._idle = asyncio.Event()
         self._idle.set()
 
-    def connect(self, driver: RaftDriver, leadership: Leadership, checkpointer: Checkpointer) -> None:
+    def set_components(self, driver: RaftDriver, leadership: Leadership, checkpointer: Checkpointer) -> None:
         """Set the components that are notified after entries have been applied."""
         self._driver = driver
         self._leadership = leadership
@@ -126,7 +131,7 @@ class EntryApplier:
             if self._changes.has_replayed:  # pragma: no branch - defensive
                 self._checkpointer.request_if_due()
             if self._leadership.stopped_pipelines:
-                self._leadership.check_role()
+                self._leadership.react_to_role_change()
             return
         self._queue.append(message)
         self._idle.clear()
@@ -157,7 +162,7 @@ class EntryApplier:
             self._busy = False
             self._idle.set()
 
-    async def after_apply(self) -> None:
+    async def request_checkpoint_and_throttle(self) -> None:
         """After applying entries, request a checkpoint if one is due, and apply backpressure.
 
         A follower waits here while the in-memory WALs are at their size limit. The method also ends
@@ -166,7 +171,7 @@ class EntryApplier:
         await self._changes.finish_replay_if_done()
         if self._changes.has_replayed:
             self._checkpointer.request_if_due()
-        self._leadership.check_role()
+        self._leadership.react_to_role_change()
         if not self._databases.wal_capacity.is_set() and self._raft.role is not Role.LEADER:
             # A leader must not wait here, because a snapshot's checkpoint waits for entries to be
             # applied. Its pipelines hold back new batches instead.
@@ -181,13 +186,13 @@ class EntryApplier:
                 began_s, first = self._clock.now_s(), position
                 position = await self._apply_run(entries, position)
                 self._record_duration(self._clock.now_s() - began_s, entries[first].index, position - first)
-            await self.after_apply()
+            await self.request_checkpoint_and_throttle()
 
     async def _wait_for_memory(self, entry: Entry) -> None:
         """On a follower with a full disk, wait until the pages of ``entry`` fit within the WALs' memory limit."""
         content = codec.decode(entry.data) if entry.kind is EntryKind.NORMAL else None
         while isinstance(content, FramesEntry) and self._raft.role is not Role.LEADER:
-            if self._checkpointer.has_memory_for(self._databases.find_by_creation_index(content.database_id)):
+            if self._checkpointer.has_wal_capacity_for(self._databases.find_by_creation_index(content.database_id)):
                 return
             await asyncio.sleep(SPACE_RETRY_S)
 
@@ -209,7 +214,7 @@ class EntryApplier:
         if entry.kind is not EntryKind.NORMAL:
             # The commit must be durable before the change takes effect. Otherwise this member could
             # restart without knowing of it, and depend on members that have been removed.
-            await self._driver.make_commit_durable(entry.index)
+            await self._driver.persist_commit_index_retrying(entry.index)
             self._changes.apply_conf_change(entry)
             self._applied.advance(entry.index)
             return position + 1
@@ -308,7 +313,7 @@ class EntryApplier:
         if unfinished is not None:  # otherwise the first part is trimmed, and the file has them all
             unfinished.append(index)
             # Skip pages that this member executed itself or is about to roll back.
-            if index > hosted.base_index and not (hosted.db.has_speculation or hosted.is_rolling_back):
+            if index > hosted.base_index and not (hosted.db.has_uncommitted_frames or hosted.is_rolling_back):
                 await self._inject_parts(hosted, unfinished)
         self._advance(index)
 
@@ -329,11 +334,11 @@ class EntryApplier:
         of the parts so far. Usually the WAL lacks only the newest part.
         """
         while (number := hosted.db.staged_batches) < len(unfinished):
-            await self._databases.wait_for_overflow_space()
-            data = read_part(unfinished[number], hosted.snapshot_parts, self._storage)
+            await self._databases.wait_for_wal_spill_space()
+            data = read_transaction_part(unfinished[number], hosted.snapshot_parts, self._storage)
             part = codec.decode(data)
             assert isinstance(part, TransactionPartEntry)
-            await hosted.inject_part(part.content.frames)
+            await hosted.inject_transaction_part(part.content.frames)
 
     async def _inject(self, entries: Sequence[Entry], position: int, first: FramesEntry) -> int:
         hosted = self._databases.find_by_creation_index(first.database_id)
@@ -341,7 +346,7 @@ class EntryApplier:
             raise InvariantBroken(
                 detail=f"entry {entries[position].index} is for database {first.database_id}, which does not exist here"
             )
-        self._leadership.stop_speculation(hosted)
+        self._leadership.roll_back_before_foreign_entries(hosted)
         self.own_proposals.clear()  # these are from an earlier term and keep databases in memory
         if hosted.is_rolling_back:
             await hosted.wait_for_rollback()
@@ -392,7 +397,7 @@ class EntryApplier:
                         detail=f"it ends with entry {previous}, and the log goes on from "
                         f"{content.previous_index}: they are copies of different times",
                     )
-                hosted.verify_log_prefix(entry.index, content, entry.term, previous)
+                hosted.verify_entry_follows_state(entry.index, content, entry.term, previous)
                 previous = entry.index
             run.append((entry, content))
             held_bytes += decode_cost_bytes(content.frames)

@@ -25,7 +25,7 @@ from functools import partial
 
 from dqlite_py.errors import CopyRefused, CorruptFile, DiskFull, ReadersBusy
 from dqlite_py.journal.base_index import BaseIndex
-from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
 from dqlite_py.replica.consensus.driver import RaftDriver
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import SPACE_RETRY_S, retry_while_disk_full
@@ -46,7 +46,12 @@ class Checkpointer:
     """Decides when checkpoints are due, and runs them one at a time. Event loop only."""
 
     def __init__(
-        self, env: ReplicaEnv, databases: DatabaseSet, changes: StateChanges, leadership: Leadership, driver: RaftDriver
+        self,
+        env: ReplicaEnv,
+        databases: DatabaseSet,
+        changes: CatalogChangeApplier,
+        leadership: Leadership,
+        driver: RaftDriver,
     ) -> None:
         self._databases = databases
         self._applied = env.applied
@@ -135,14 +140,14 @@ class Checkpointer:
         """Wait until the in-memory WALs are below their size limit, or checkpoints fail on a full disk.
 
         On a full disk a follower must keep applying entries, so that it reaches those that free
-        space, such as the drop of a database. ``has_memory_for`` limits its memory use in that
+        space, such as the drop of a database. ``has_wal_capacity_for`` limits its memory use in that
         case.
         """
         while not (self._databases.primary_wal_capacity.is_set() or self.lacks_space):
             self._may_apply.clear()
             await self._may_apply.wait()
 
-    def has_memory_for(self, hosted: HostedDatabase | None) -> bool:
+    def has_wal_capacity_for(self, hosted: HostedDatabase | None) -> bool:
         """Return whether a follower may add more pages to the in-memory WAL of the database ``hosted``.
 
         The result is always True unless checkpoints are failing for lack of disk space. In that
@@ -299,11 +304,11 @@ class Checkpointer:
         index, runs = await (self._drained_sample if drained else self._sample)(databases)
         self._copied_bytes = self._databases.wal_bytes
         # This covers every frame that will be written (invariant "replay before SQL").
-        await self._driver.store_commit(index)
+        await self._driver.persist_commit_index(index)
         for run in runs:
             await run.hosted.open_connections()
         for run in runs:
-            run.start(self._clock, self._databases.write_pending_base)
+            run.start(self._clock, self._databases.write_pending_base_index)
         complete = await self._finish_all(runs)
         if complete:
             await self._free_wals(runs)
@@ -348,7 +353,7 @@ class Checkpointer:
         restart the wait, because it might then never end.
         """
         while True:
-            with self._leadership.pause_new_databases() as gates:
+            with self._leadership.pause_writes_in_new_databases() as gates:
                 # The primary database has the most clients, so it is paused last.
                 for hosted in reversed(self._select(chosen)):
                     gates.callback(self._leadership.pause_batches(hosted))
@@ -389,7 +394,7 @@ class Checkpointer:
     async def _discard(self, hosted: HostedDatabase, index: int) -> None:
         async with self.lock:  # a checkpoint or a snapshot may be using the file
             await hosted.wait_for_rollback()
-            await self._driver.store_commit(index)  # a replay must not stop before the drop
+            await self._driver.persist_commit_index(index)  # a replay must not stop before the drop
             await self._databases.close_dropped(hosted, index)
 
     async def _finish_all(self, runs: list[_DatabaseCheckpoint]) -> bool:
@@ -429,10 +434,10 @@ class Checkpointer:
             if self._databases.wal_bytes >= self._limits.wal_hard_limit_bytes:  # pragma: no cover
                 patience_s = 0.0
             elif self._is_urgent or self._log_has_waited_too_long():
-                run.hosted.suspend_tenant_reads()
+                run.hosted.suspend_sql_client_reads()
             run.hosted.db.interrupt_readers(patience_s)
             return False
-        await self._databases.store_base(run.hosted, run.base)
+        await self._databases.persist_base_index(run.hosted, run.base)
         return True
 
 
@@ -462,7 +467,7 @@ class _DatabaseCheckpoint:
 
         A full disk may have kept the previous checkpoint from recording its log index on disk. The
         job first calls ``confirm_base`` to record that index. See
-        ``DatabaseSet.write_pending_base``.
+        ``DatabaseSet.write_pending_base_index``.
         """
         hosted = self.hosted
 

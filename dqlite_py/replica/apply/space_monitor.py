@@ -85,7 +85,7 @@ class SpaceMonitor:
         self._measure_local()
         await asyncio.gather(*map(self._call, sorted(self._peers())))
 
-    async def serve_report(self, payload: bytes) -> bytes:
+    async def serve_space_report(self, payload: bytes) -> bytes:
         """Serve the leader's poll for free disk space, and return this member's report.
 
         The request carries the other members' reports and the NOSPACE alarms, which are stored

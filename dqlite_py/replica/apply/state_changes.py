@@ -12,7 +12,7 @@ from dqlite_py.errors import CorruptFile, DiskFull, InvariantBroken
 from dqlite_py.journal import manifest as manifests
 from dqlite_py.journal.datadir import DataDir
 from dqlite_py.journal.manifest import LogManifest
-from dqlite_py.journal.raft_storage import LogCompaction, RaftStorage
+from dqlite_py.journal.raft_storage import LogCompactionResult, RaftStorage
 from dqlite_py.raft import ConfChange, Entry, RawNode, decode_conf_change
 from dqlite_py.replica.consensus.member_changes import apply_member_change, decode_change_context
 from dqlite_py.replica.core import catalog as catalogs
@@ -22,7 +22,7 @@ from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.network.peer_events import PeerEventHandler
-from dqlite_py.replica.storage.database_set import DatabaseSet, require_base_committed
+from dqlite_py.replica.storage.database_set import DatabaseSet, require_base_index_committed
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.leadership import Leadership
 
@@ -30,7 +30,7 @@ MAX_ARCHIVER_RETENTION_BYTES: Final = 256 << 20  # of log retained for the log a
 
 
 @dataclass(eq=False, repr=False)
-class StateChanges:
+class CatalogChangeApplier:
     """Applies the entries that create, drop or limit a database, or change the members.
 
     It also ends the replay of the log at start-up, and trims the log.
@@ -55,7 +55,7 @@ class StateChanges:
         self.low_space_trim_index = 0
         self.self_removed = asyncio.Event()  # set when this member is removed from the cluster
 
-    def connect(
+    def set_components(
         self,
         leadership: Leadership,
         membership: MembershipChanger,
@@ -89,7 +89,7 @@ class StateChanges:
             raise InvariantBroken(detail=f"entry {index} creates {entry.name} a second time")
         hosted = await self._databases.create(index, entry)
         if not self.has_replayed:
-            require_base_committed(self._datadir, entry.name, hosted.base_index, self._replay_target)
+            require_base_index_committed(self._datadir, entry.name, hosted.base_index, self._replay_target)
         catalog = self._env.history.latest.catalog.with_database(hosted.record)
         self._env.history.push(index, conf_state=None, catalog=catalog)
         if self.has_replayed:
@@ -197,14 +197,14 @@ class StateChanges:
         """
         await self._discard_snapshot(self._env.applied.index)
         limits = self._env.limits
-        index = self._storage.retained_tail_start(base, limits.catch_up_entries, limits.catch_up_bytes)
+        index = self._storage.last_index_to_compact(base, limits.catch_up_entries, limits.catch_up_bytes)
         index = max(index, min(base, self.low_space_trim_index))
         index = min(index, self._raft.applied)  # a leader applies its own batches ahead of the core
         floor = self._snapshot_floor()
         if floor is not None:
             index = min(index, floor)
         if self.archived_index is not None:
-            oldest = self._storage.retained_tail_start(base, base, MAX_ARCHIVER_RETENTION_BYTES)
+            oldest = self._storage.last_index_to_compact(base, base, MAX_ARCHIVER_RETENTION_BYTES)
             index = min(index, max(self.archived_index, oldest))
         if index <= self._manifest_index:
             return
@@ -214,12 +214,12 @@ class StateChanges:
             index=index,
             term=self._storage.term(index),
             conf_state=version.conf_state,
-            payload=catalogs.encode(self._leadership.stamper.with_stamp_state(version.catalog)),
+            payload=catalogs.encode(self._leadership.stamper.catalog_with_last_stamp(version.catalog)),
         )
         before = self._manifest_index
         self._manifest_index = index  # set first, because the caller may be cancelled below
         try:
-            await self.store_manifest(manifest)
+            await self.write_log_manifest(manifest)
         except DiskFull:
             self._manifest_index = before
             raise
@@ -230,11 +230,11 @@ class StateChanges:
         await self._databases.remove_obsolete_files(index)
         self.trim_count += 1
 
-    def _compacted(self, done: asyncio.Future[LogCompaction]) -> None:
+    def _compacted(self, done: asyncio.Future[LogCompactionResult]) -> None:
         if not done.cancelled() and done.exception() is None:
             self._env.file_worker.run(self._storage.publish_compact(done.result()))
 
-    async def store_manifest(self, manifest: LogManifest) -> None:
+    async def write_log_manifest(self, manifest: LogManifest) -> None:
         """Durably replace the manifest, the file that records where the log starts.
 
         Raises DiskFull.
@@ -242,7 +242,7 @@ class StateChanges:
         disk = self._storage.reserve.disk
         await self._env.file_worker.run(lambda: manifests.store(disk, self._datadir.path, manifest))
 
-    async def restart_log(self, manifest: LogManifest) -> None:
+    async def restart_log_at_snapshot(self, manifest: LogManifest) -> None:
         """Durably restart the Raft log at the snapshot index in ``manifest``, waiting for disk space if necessary."""
         install = partial(self._storage.install, manifest)
         result = await retry_while_disk_full(lambda: self._env.log_worker.run(install))

@@ -168,7 +168,7 @@ class ClusterTime:
         """
         if voter.id == self._member_id:
             return ClockOffset(self._own_s, 0.0, _name_of(voter))
-        clock = self._transport.wall_clock(voter.id)
+        clock = self._transport.peer_clock_estimate(voter.id)
         if clock is None or now_s - clock.measured_at_s > _MAX_READING_AGE_S:
             return None
         error_s = (clock.max_offset_s - clock.min_offset_s) / 2

@@ -45,7 +45,7 @@ class CommitStamper:
         self.format_gate.is_format_in_use |= state is not None
 
     @property
-    def all_members_read_stamps(self) -> bool:
+    def all_members_support_stamps(self) -> bool:
         """Whether all members are known to support log entries with timestamps, even members that are unreachable.
 
         The proof is that an entry with a timestamp was committed after the last member was added.
@@ -77,12 +77,12 @@ class CommitStamper:
         the current time, its leader has already seen every jump. This member must then not flag
         those jumps again when it leads. Any other ``stamp`` has no effect.
         """
-        reading = self.read_time()
+        reading = self.read_cluster_time()
         is_current = abs(stamp.unix_s - reading.unix_s) <= CLOCK_TOLERANCE_S / 2
         if stamp.is_reliable and reading.is_reliable and is_current:
             self._committed_steps = reading.clock_steps
 
-    def read_time(self) -> ClusterTimeReading:
+    def read_cluster_time(self) -> ClusterTimeReading:
         """Return the cluster time.
 
         Every member calls this on each tick, so that it notices when that time jumps.
@@ -108,7 +108,7 @@ class CommitStamper:
         self._before = self._proposed_us, self._proposed_steps
         if not (data and self.format_gate.is_open):
             return data
-        reading = self.read_time()
+        reading = self.read_cluster_time()
         is_stepped = False
         if reading.is_reliable:
             now_us = _microseconds(reading.unix_s)
@@ -122,7 +122,7 @@ class CommitStamper:
         """Undo the last call of ``stamp``, because the entry was not appended."""
         self._proposed_us, self._proposed_steps = self._before
 
-    def with_stamp_state(self, catalog: Catalog) -> Catalog:
+    def catalog_with_last_stamp(self, catalog: Catalog) -> Catalog:
         """Return a copy of ``catalog`` that includes the last commit timestamp.
 
         The catalog is the list of members and databases at one log index. The copy is stored on
@@ -130,7 +130,7 @@ class CommitStamper:
         after the catalog's index. That is harmless, because a member applies all entries up to that
         one before it leads.
         """
-        state = StampState(self._committed_us, self.all_members_read_stamps)
+        state = StampState(self._committed_us, self.all_members_support_stamps)
         return replace(catalog, stamp_state=state if self.format_gate.is_format_in_use else None)
 
 

@@ -93,7 +93,7 @@ class RaftDriver:
         self._withheld: dict[int, Message] = {}
         self._log_advanced: asyncio.Future[None] | None = None  # done after the next log write
 
-    def connect(
+    def set_components(
         self,
         transport: PeerTransport,
         applier: ApplierPort,
@@ -143,7 +143,7 @@ class RaftDriver:
         try:
             self.raft.step(message)
         except (AcknowledgedEntriesLost, CommittedEntryConflict) as error:
-            self._fail(divergence_error(self._member_id, error))
+            self._fail(data_divergence_error(self._member_id, error))
 
     def propose(self, term: int, data: bytes, hosted: HostedDatabase | None = None) -> int | None:
         """Add a timestamp to an entry, append the entry to the log and send it to the followers; return its index.
@@ -275,7 +275,7 @@ class RaftDriver:
             self._commit_notifier.schedule_notification()
         if self._role_may_have_changed:
             self._role_may_have_changed = False
-            self._leadership.check_role()
+            self._leadership.react_to_role_change()
 
     def _handle_ready(self, ready: Ready) -> None:
         """Carry out one Ready: send its messages, write its entries and apply what is committed."""
@@ -528,23 +528,23 @@ class RaftDriver:
             self._log_advanced = self._log_advanced or asyncio.get_running_loop().create_future()
             await asyncio.shield(self._log_advanced)
 
-    async def make_commit_durable(self, index: int) -> None:
+    async def persist_commit_index_retrying(self, index: int) -> None:
         """Wait until the log entries up to ``index``, and a commit index of at least ``index``, are on disk.
 
         ``index`` must be committed. On a full disk this waits for space.
         """
-        await retry_while_disk_full(partial(self.store_commit, index))
+        await retry_while_disk_full(partial(self.persist_commit_index, index))
 
-    async def store_commit(self, index: int) -> None:
+    async def persist_commit_index(self, index: int) -> None:
         """Wait until the log entries up to ``index``, and a commit index of at least ``index``, are on disk.
 
-        ``index`` must be committed. Unlike ``make_commit_durable``, this raises DiskFull on a full
+        ``index`` must be committed. Unlike ``persist_commit_index_retrying``, this raises DiskFull on a full
         disk.
         """
         if self.durable_commit >= index:
             return
         await self.wait_durable(index, waits_for_space=False)
-        future = self._worker.run(lambda: self.storage.store_commit(index))
+        future = self._worker.run(lambda: self.storage.store_commit_index(index))
         future.add_done_callback(partial(self._commit_stored, index))
         await asyncio.shield(future)  # the write must be published even if the caller is cancelled
 
@@ -563,7 +563,7 @@ def _lacks_space(done: asyncio.Future[LogWriteResult]) -> bool:
     return not done.cancelled() and isinstance(done.exception(), DiskFull)
 
 
-def divergence_error(member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict) -> DataOutOfStep:
+def data_divergence_error(member_id: int, error: AcknowledgedEntriesLost | CommittedEntryConflict) -> DataOutOfStep:
     """Return the error that explains how this member's data diverged, and how to recover."""
     if isinstance(error, AcknowledgedEntriesLost):
         finding = (

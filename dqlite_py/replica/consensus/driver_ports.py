@@ -29,7 +29,7 @@ class ApplierPort(Protocol):
 class RoleObserver(Protocol):
     """A component that reacts to changes of the Raft role, term or leader."""
 
-    def check_role(self) -> None:
+    def react_to_role_change(self) -> None:
         """React to the current role, term and leader, which may have changed."""
 
 

@@ -17,7 +17,7 @@ LOG_EXTENT_CALL: Final = "log.extent"
 
 
 @dataclass(frozen=True, slots=True)
-class LogExtent:
+class LogIndexRange:
     """The range of entries in one member's Raft log.
 
     The log holds the entries after ``start_index``, up to and including ``last_index``.
@@ -41,9 +41,9 @@ def encode(raft: RawNode) -> bytes:
     return bytes(msgpack.packb(fields))
 
 
-def decode(response: bytes) -> LogExtent:
+def decode(response: bytes) -> LogIndexRange:
     """Parse the index range of a member's Raft log from its response to ``LOG_EXTENT_CALL``.
 
     Later releases may append fields to the response.
     """
-    return LogExtent(*msgpack.unpackb(response)[:4])
+    return LogIndexRange(*msgpack.unpackb(response)[:4])

@@ -53,7 +53,7 @@ REPAIR_WAIT_S: Final = 120.0  # long enough to replace a damaged file of a gigab
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterCopy:
+class AllDatabasesCopy:
     """Immutable copies of all database files, including etcd's, at one log index.
 
     The caller must always close this object.
@@ -123,7 +123,7 @@ class DatabaseExporter:
                 if hosted is None:  # pragma: no cover - rare corruption
                     raise
                 try:
-                    await hosted.wait_for_repair(error, REPAIR_WAIT_S)
+                    await hosted.wait_for_repair_then_raise(error, REPAIR_WAIT_S)
                 except ReadInterrupted:
                     continue
                 except RequestTimeout:
@@ -206,7 +206,7 @@ class DatabaseExporter:
                     return
             await asyncio.sleep(_RETRY_S)
 
-    async def copy_all(self) -> ClusterCopy:
+    async def copy_all(self) -> AllDatabasesCopy:
         """Return copies of all databases at one index, the current applied index or a later one.
 
         Raises the same errors as ``copy``. No checkpoint runs meanwhile, so writes wait if they
@@ -235,7 +235,7 @@ class DatabaseExporter:
             raise
         close = partial(self._close, directory, self._env.file_worker, free_slot)
         first = min(begun, default=0)
-        return ClusterCopy(index, term, first, tuple(files), lambda: self._env.tasks.spawn(close()), digests)
+        return AllDatabasesCopy(index, term, first, tuple(files), lambda: self._env.tasks.spawn(close()), digests)
 
     def new_temporary_path(self) -> str:
         """Return an unused path in the data directory. The next start deletes any leftovers."""

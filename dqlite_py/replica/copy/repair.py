@@ -296,7 +296,7 @@ class FileRepairer:
 
     def _free_space_for(self, size_bytes: int) -> None:
         """Delete retained damaged files, oldest first, until a copy of this size fits."""
-        directory = self._databases.damaged_directory
+        directory = self._databases.quarantine_directory
         kept = self._env.file_disk.listdir(directory) if self._env.file_disk.exists(directory) else []
         while True:
             try:
@@ -338,7 +338,7 @@ class FileRepairer:
         async with self._checkpointer.lock, self._env.applied.lock:
             if hosted not in self._databases.hosted:  # pragma: no cover - concurrent drop
                 return  # the database was dropped, or a snapshot has replaced it
-            await self._driver.make_commit_durable(self._env.applied.index)
+            await self._driver.persist_commit_index_retrying(self._env.applied.index)
             await self._applier.replace_database(hosted, received.path, received.base, received.checksums.checksums)
             self._repaired_s[hosted.record.creation_index] = self._env.clock.now_s()
         self._env.counters.repaired_databases += 1

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from dqlite_py.errors import CorruptFile, DiskFull, ReadInterrupted, ReadOvertaken, RequestTimeout, StatementFailed
 from dqlite_py.replica.apply.checkpoints import Checkpointer
-from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.storage.database_set import DatabaseSet
@@ -40,7 +40,7 @@ class PageScrubber:
 
     _env: ReplicaEnv
     _databases: DatabaseSet
-    _changes: StateChanges
+    _changes: CatalogChangeApplier
     _checkpointer: Checkpointer
 
     async def run(self) -> None:

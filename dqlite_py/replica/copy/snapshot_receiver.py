@@ -16,7 +16,7 @@ from dqlite_py.journal.manifest import LogManifest
 from dqlite_py.raft import Message
 from dqlite_py.replica.apply.applier import EntryApplier
 from dqlite_py.replica.apply.checkpoints import Checkpointer
-from dqlite_py.replica.apply.state_changes import StateChanges
+from dqlite_py.replica.apply.state_changes import CatalogChangeApplier
 from dqlite_py.replica.copy import page_reuse
 from dqlite_py.replica.copy.snapshot_format import (
     SnapshotHeader,
@@ -164,7 +164,7 @@ class SnapshotReceiver:
         await self._store(incoming, lambda: self._write_with_reused(incoming, position, chunk.data))
         return b""
 
-    async def serve_page_digests(self, payload: bytes) -> bytes:
+    async def serve_reuse_matching_pages(self, payload: bytes) -> bytes:
         """Compare the snapshot sender's page digests with the local database file, and reuse the matching pages.
 
         The response has one byte per page, which is 1 if the page need not be sent.
@@ -260,7 +260,7 @@ class SnapshotReceiver:
             base = BaseIndex(incoming.header.index, file.last_write_index, file.metadata)
             checksum_file = self._databases.checksum_file(incoming.generation, file.record)
             checksum_file.store(base, incoming.checksums[file.name].finish(), ())
-            path = self._databases.base_file_path(incoming.generation, file.record)
+            path = self._databases.base_index_file_path(incoming.generation, file.record)
             base_index.store(self._env.disk, path, base)
         directory = self._databases.generation_directory(incoming.generation)
         self._env.file_disk.sync_dir(directory)
@@ -271,7 +271,7 @@ class SnapshotReceiver:
             raise PeerFailed(detail="no such snapshot is being received")
         return incoming
 
-    def accepts(self, message: Message) -> bool:
+    def can_install_snapshot(self, message: Message) -> bool:
         """Return whether all files of the snapshot in a Raft message have been received."""
         snapshot, incoming = message.snapshot, self._incoming
         return (
@@ -283,7 +283,7 @@ class SnapshotReceiver:
 
     def take_for_install(self, message: Message) -> IncomingSnapshot:
         """Remove and return the completely received snapshot, so that it can be installed."""
-        assert self.accepts(message)
+        assert self.can_install_snapshot(message)
         incoming, self._incoming = self._incoming, None
         assert incoming is not None
         self._env.counters.snapshots_received[message.from_] += 1
@@ -301,7 +301,7 @@ class SnapshotInstaller:
     _databases: DatabaseSet
     _checkpointer: Checkpointer
     _applier: EntryApplier
-    _changes: StateChanges
+    _changes: CatalogChangeApplier
     _leadership: Leadership
 
     async def install(self, message: Message) -> None:
@@ -335,12 +335,12 @@ class SnapshotInstaller:
                 conf_state=header.conf_state,
                 payload=header.catalog,
             )
-            await retry_while_disk_full(partial(self._changes.store_manifest, manifest))
-            await self._changes.restart_log(manifest)
+            await retry_while_disk_full(partial(self._changes.write_log_manifest, manifest))
+            await self._changes.restart_log_at_snapshot(manifest)
             self._databases.generation = incoming.generation
             for record in catalog.databases:
                 hosted = await self._databases.open_existing(record)
-                await self._databases.load_snapshot_parts(hosted, header.index)
+                await self._databases.load_partial_transaction(hosted, header.index)
                 await hosted.open_sql()
                 self._leadership.attach_database(hosted)
             self._changes.reset_to_snapshot(CatalogVersion(header.index, header.conf_state, catalog))

@@ -49,7 +49,12 @@ from dqlite_py.replica.members.membership import MembershipChanger
 from dqlite_py.replica.storage.database_set import DatabaseSet
 from dqlite_py.replica.storage.file_copy import copy_database_file, copy_error_from
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
-from dqlite_py.replica.storage.partial_transactions import PARTS_FILE_SUFFIX, pack_part, parts_file_record, read_part
+from dqlite_py.replica.storage.partial_transactions import (
+    PARTS_FILE_SUFFIX,
+    pack_transaction_part,
+    partial_transaction_file_record,
+    read_transaction_part,
+)
 
 _NO_SPACE_BACKOFF_S = 30.0  # before a snapshot is retried after a disk was full
 _KEEP_STAGE_S = 60.0
@@ -197,7 +202,7 @@ class SnapshotSender:
             await self._membership.try_transfer_leadership(self._storage.first_index())
             await asyncio.sleep(_NO_SPACE_BACKOFF_S)
             return
-        catalog = catalogs.encode(self._driver.stamper.with_stamp_state(version.catalog))
+        catalog = catalogs.encode(self._driver.stamper.catalog_with_last_stamp(version.catalog))
         header = SnapshotHeader(index, term, version.conf_state, catalog, tuple(copies))
         self._stage = _Stage(header, directory, self._env.clock.now_s())
 
@@ -233,7 +238,7 @@ class SnapshotSender:
 
     async def _copy_parts(self, hosted: HostedDatabase, directory: str) -> SnapshotFile:
         """Copy the log entries (parts) of a large, still incomplete transaction into a file of the snapshot."""
-        record = parts_file_record(hosted.record)
+        record = partial_transaction_file_record(hosted.record)
         path, digest, size_bytes = f"{directory}/{record.name}", sha256(), 0
 
         def write(data: bytes) -> None:
@@ -243,7 +248,7 @@ class SnapshotSender:
             digest.update(data)
 
         for index in hosted.part_indexes_at_base:
-            data = pack_part(index, read_part(index, hosted.snapshot_parts, self._storage))
+            data = pack_transaction_part(index, read_transaction_part(index, hosted.snapshot_parts, self._storage))
             await self._env.file_worker.run(partial(write, data))
             size_bytes += len(data)
         return SnapshotFile(record.name, record.creation_index, record.page_size, 0, size_bytes, digest.digest())

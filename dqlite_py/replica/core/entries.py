@@ -139,7 +139,7 @@ def encode_frames(
     return b"".join((head, metadata, frames))
 
 
-def encode_part(content: FramesEntry, number: int, total: int) -> bytes:
+def encode_transaction_part(content: FramesEntry, number: int, total: int) -> bytes:
     """Serialize one part of a transaction that spans several log entries, as the data of one entry."""
     database, term, previous, metadata, frames = content
     head = _FRAMES_HEAD.pack(_FRAMES_KIND, _PART_VERSION, database, term, previous, len(metadata))
@@ -148,10 +148,10 @@ def encode_part(content: FramesEntry, number: int, total: int) -> bytes:
 
 def encode_transaction_abort(database: int, term: int) -> bytes:
     """Return the data of a log entry that aborts a transaction of which only some entries (parts) were logged."""
-    return encode_part(FramesEntry(database, term, 0, b"", b""), 0, 0)
+    return encode_transaction_part(FramesEntry(database, term, 0, b"", b""), 0, 0)
 
 
-def encode_create(name: str, page_size: int, genesis: bytes, quota_bytes: int = 0) -> bytes:
+def encode_create_database(name: str, page_size: int, genesis: bytes, quota_bytes: int = 0) -> bytes:
     """Return the entry data that creates a database."""
     encoded_name = name.encode()
     head = _CREATE_HEAD.pack(_CREATE_KIND, _VERSION, page_size, len(encoded_name))
@@ -159,7 +159,7 @@ def encode_create(name: str, page_size: int, genesis: bytes, quota_bytes: int = 
     return b"".join((head, encoded_name, genesis, quota))
 
 
-def encode_drop(database: int) -> bytes:
+def encode_drop_database(database: int) -> bytes:
     """Return the data of a log entry that drops a database.
 
     ``database`` is the log index that created it.

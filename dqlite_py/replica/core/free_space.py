@@ -115,7 +115,7 @@ def require_temporary_space(disk: Disk, directory: str, size_bytes: int) -> None
         raise OSError(errno.ENOSPC, "the remaining free space is reserved for the log")
 
 
-def require_journal_space(disk: Disk, directory: str, size_bytes: int) -> None:
+def require_statement_journal_space(disk: Disk, directory: str, size_bytes: int) -> None:
     """Raise OSError (ENOSPC) if a SQLite statement journal of this size would use space reserved for the log.
 
     Journals may fill the disk further than other temporary files, because deletions need them on a

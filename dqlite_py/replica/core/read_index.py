@@ -147,7 +147,7 @@ class ReadBarrier:
         """
         promise: Promise[None] = Promise()
         first = not (self._expects_more_readers or self._scheduled)
-        self.join(promise.resolve_if_pending)
+        self.join(promise.succeed_or_fail_if_pending)
         if first:
             self._start()
         return promise

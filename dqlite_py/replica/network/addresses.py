@@ -24,7 +24,7 @@ from dqlite_py.seams import replace_file
 KNOWN_ADDRESSES_CALL: Final = "peers.met"  # the response is [[member id, [peer URL, ...]], ...]
 
 
-class AddressLookup:
+class PeerAddressDiscovery:
     """Discovers the new addresses of unreachable members by querying the connected ones.
 
     Two members that have both moved know only each other's old address. Each connects to a third
@@ -128,7 +128,7 @@ class PeerUrlPublisher:
         if len(self._peer_view.catalog.members) == 1:  # pragma: no cover - no stored addresses
             # `snapshot restore --data-dir` leaves the default if it is given no address.
             return set(record.peer_urls) == set(DEFAULT_PEER_URLS)
-        if reached_at := transport.dialed_addresses():
+        if reached_at := transport.own_addresses_dialed_by_peers():
             return not reached_at & {"", *map(peer_url_to_address, record.peer_urls)}
         now_s = self._env.clock.now_s()
         if not transport.connected_peers():

@@ -40,7 +40,7 @@ class SnapshotReceiverPort(Protocol):
 
     is_installing: bool
 
-    def accepts(self, message: Message) -> bool:
+    def can_install_snapshot(self, message: Message) -> bool:
         """Return whether a snapshot's files have arrived, so that Raft may process its ``message``."""
 
 
@@ -64,7 +64,7 @@ class PeerEventHandler:
         self.on_input_drained = self._driver.process_outputs
         self._rejections = RejectionLogLimiter()
 
-    def connect(
+    def set_components(
         self,
         transport: PeerTransport,
         router: CallRouter,
@@ -76,7 +76,7 @@ class PeerEventHandler:
         self._router = router
         self._snapshot_receiver = snapshot_receiver
         self._on_removed = on_removed
-        self._unreachable_peers.connect(transport, self._raft)
+        self._unreachable_peers.set_components(transport, self._raft)
 
     def members_changed(self) -> None:
         """Update the transport's peers after a change of the member list.
@@ -100,7 +100,7 @@ class PeerEventHandler:
 
     def on_message(self, message: Message) -> None:
         """Pass a Raft message from a peer to the driver."""
-        if message.kind is MessageKind.SNAP and not self._snapshot_receiver.accepts(message):
+        if message.kind is MessageKind.SNAP and not self._snapshot_receiver.can_install_snapshot(message):
             # Not covered: repeated message. Its files are missing, so the leader sends them again.
             return  # pragma: no cover
         if message.kind is MessageKind.PROP:

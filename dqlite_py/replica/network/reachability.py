@@ -39,7 +39,7 @@ class UnreachablePeers:
         self._missing: dict[int, tuple[float, str]] = {}  # the start time and the latest reason
         self._logged: dict[int, tuple[str, str]] = {}  # the last reason and remedy logged
 
-    def connect(self, transport: PeerTransport, raft: RawNode) -> None:
+    def set_components(self, transport: PeerTransport, raft: RawNode) -> None:
         """Set the components whose state determines the advice for the operator.
 
         Call this before any other method.

@@ -28,11 +28,11 @@ from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.replica.contract import StateMachine
 from dqlite_py.replica.core.catalog import PRIMARY_DATABASE, Catalog, DatabaseRecord
 from dqlite_py.replica.core.entries import CreateDatabaseEntry
-from dqlite_py.replica.core.free_space import require_journal_space, require_temporary_space
+from dqlite_py.replica.core.free_space import require_statement_journal_space, require_temporary_space
 from dqlite_py.replica.core.full_disk import retry_while_disk_full
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.replica.storage.hosted_database import HostedDatabase, HostingContext
-from dqlite_py.replica.storage.partial_transactions import SnapshotPartsFile, parts_file_record
+from dqlite_py.replica.storage.hosted_database import HostedDatabase, SharedDatabaseResources
+from dqlite_py.replica.storage.partial_transactions import PartialTransactionFile, partial_transaction_file_record
 from dqlite_py.seams import Clock, Disk, Worker, WorkerFactory
 from dqlite_py.sqlite.checkpoint import opener_retrying_on_disk_full
 from dqlite_py.sqlite.database import Database
@@ -97,7 +97,9 @@ class DatabaseSet:
         self.primary_wal_capacity.set()
         self.hosted: list[HostedDatabase] = []
         self._nonempty_wals: dict[int, HostedDatabase] = {}  # by creation index
-        self._context = HostingContext(seams.workers, limits, self._nonempty_wals, lambda error: self.try_repair(error))
+        self._context = SharedDatabaseResources(
+            seams.workers, limits, self._nonempty_wals, lambda error: self.try_repair(error)
+        )
         self._dropped: list[HostedDatabase] = []  # dropped, but not closed yet
         self._truncated: list[tuple[int, DatabaseRecord]] = []  # each with the index of its drop
 
@@ -130,7 +132,7 @@ class DatabaseSet:
         return self._paths.generation_path(generation)
 
     @property
-    def damaged_directory(self) -> str:
+    def quarantine_directory(self) -> str:
         """The directory in which damaged files are kept after they have been replaced."""
         return f"{self._paths.path}/{DAMAGED_DIRECTORY}"
 
@@ -138,7 +140,7 @@ class DatabaseSet:
         """Return the path of a database's file."""
         return self._paths.database_path(generation, record.file_name)
 
-    def base_file_path(self, generation: int, record: DatabaseRecord) -> str:
+    def base_index_file_path(self, generation: int, record: DatabaseRecord) -> str:
         """Return the path of a database's base file, which records the log index that the database file reflects."""
         return self._paths.base_index_path(generation, record.file_name)
 
@@ -156,7 +158,7 @@ class DatabaseSet:
         finally:
             self.operations_waiting_for_space -= 1
 
-    async def wait_for_overflow_space(self) -> None:
+    async def wait_for_wal_spill_space(self) -> None:
         """Wait while the disk is full and the in-memory WALs hold twice their hard size limit.
 
         The pages of a large transaction normally spill to a file. On a full disk they stay in
@@ -188,7 +190,7 @@ class DatabaseSet:
         server has supplied a copy.
         """
         path = self.file_path(self.generation, record)
-        base_path = self.base_file_path(self.generation, record)
+        base_path = self.base_index_file_path(self.generation, record)
         disk = self._seams.file_disk
 
         def job() -> tuple[BaseIndex | None, bool]:
@@ -223,21 +225,21 @@ class DatabaseSet:
         self.hosted.append(hosted)
         return hosted
 
-    async def load_snapshot_parts(self, hosted: HostedDatabase, start: int) -> None:
+    async def load_partial_transaction(self, hosted: HostedDatabase, start: int) -> None:
         """Load the first entries (parts) of a large transaction that was incomplete in the snapshot at ``start``.
 
         Such parts arrive in a separate file of the snapshot, because they precede the local log.
         Usually there are none.
         """
-        record = parts_file_record(hosted.record)
+        record = partial_transaction_file_record(hosted.record)
         path = self.file_path(self.generation, record)
-        base_path = self.base_file_path(self.generation, record)
+        base_path = self.base_index_file_path(self.generation, record)
 
-        def job() -> SnapshotPartsFile | None:
+        def job() -> PartialTransactionFile | None:
             base = base_index.load(self._seams.disk, base_path)
             if base is not None and base.index == start:
                 checksums = self.checksum_file(self.generation, record).load(base)
-                return SnapshotPartsFile(self._seams.file_disk, path, record.page_size, checksums)
+                return PartialTransactionFile(self._seams.file_disk, path, record.page_size, checksums)
             self._remove_files([record])  # the log has been trimmed since that snapshot
             return None
 
@@ -256,7 +258,7 @@ class DatabaseSet:
         """
         record = DatabaseRecord(entry.name, index, entry.page_size, entry.quota_bytes)
         path = self.file_path(self.generation, record)
-        base_path = self.base_file_path(self.generation, record)
+        base_path = self.base_index_file_path(self.generation, record)
         directory = self.generation_directory(self.generation)
         has_begun = False  # after a failed attempt, an existing base file may not be durable
 
@@ -325,7 +327,9 @@ class DatabaseSet:
         must not fail.
         """
         disk, directory = self._overflow_disk, f"{self._paths.path}/{TEMPORARY_DIRECTORY}"
-        journals = None if record.name == PRIMARY_DATABASE else partial(require_journal_space, disk, directory)
+        journals = (
+            None if record.name == PRIMARY_DATABASE else partial(require_statement_journal_space, disk, directory)
+        )
         return TemporaryFiles(disk, directory, partial(require_temporary_space, disk, directory), journals)
 
     def _store_checksums(
@@ -383,8 +387,8 @@ class DatabaseSet:
         """
         seams = self._seams
         path = self.file_path(self.generation, record)
-        base_path = self.base_file_path(self.generation, record)
-        damaged_directory, directory = (self.damaged_directory, self.generation_directory(self.generation))
+        base_path = self.base_index_file_path(self.generation, record)
+        damaged_directory, directory = (self.quarantine_directory, self.generation_directory(self.generation))
         checksum_file = self.checksum_file(self.generation, record)
         disk = seams.file_disk
 
@@ -412,7 +416,7 @@ class DatabaseSet:
 
         return deque([make_way, swap, tidy])
 
-    async def store_base(self, hosted: HostedDatabase, base: BaseIndex) -> None:
+    async def persist_base_index(self, hosted: HostedDatabase, base: BaseIndex) -> None:
         """Durably record that the database file reflects the log up to the index in ``base``.
 
         The next checkpoint must know which index is on disk, because a crash during that checkpoint
@@ -423,15 +427,15 @@ class DatabaseSet:
 
         def job() -> None:
             self._pending_bases[hosted] = base
-            self.write_pending_base(hosted)
+            self.write_pending_base_index(hosted)
 
         await hosted.checkpoint_worker.run(job)
-        hosted.advance_base(base)
+        hosted.advance_base_index(base)
 
-    def write_pending_base(self, hosted: HostedDatabase) -> None:
+    def write_pending_base_index(self, hosted: HostedDatabase) -> None:
         """(on the checkpoint thread) Write to disk the log index that a database file reflects.
 
-        That index is called the base. ``store_base`` sets the value to write, and this method does
+        That index is called the base. ``persist_base_index`` sets the value to write, and this method does
         nothing if no value is pending. After a failed write, either the old or the new base may be
         on disk. No checkpoint may write pages until a retry succeeds. The reason is that a
         checkpoint saves old pages for crash recovery, and these are valid for only one base. Raises
@@ -439,7 +443,7 @@ class DatabaseSet:
         """
         base = self._pending_bases.get(hosted)
         if base is not None:
-            base_index.store(self._seams.disk, self.base_file_path(self.generation, hosted.record), base)
+            base_index.store(self._seams.disk, self.base_index_file_path(self.generation, hosted.record), base)
             del self._pending_bases[hosted]
             hosted.durable_base_index = base.index
             hosted.undo_file.clear()
@@ -475,7 +479,7 @@ class DatabaseSet:
         """
         if hosted not in self._dropped:  # pragma: no cover - concurrent drop
             return  # a snapshot has replaced all databases meanwhile
-        await self.store_base(hosted, BaseIndex(index, hosted.last_write_index))
+        await self.persist_base_index(hosted, BaseIndex(index, hosted.last_write_index))
         await hosted.close()
         self._dropped.remove(hosted)
         self._nonempty_wals.pop(hosted.record.creation_index, None)
@@ -497,7 +501,7 @@ class DatabaseSet:
         for hosted in self.hosted:
             if hosted.snapshot_parts is not None:
                 hosted.snapshot_parts = None
-                gone.append(parts_file_record(hosted.record))
+                gone.append(partial_transaction_file_record(hosted.record))
         if gone:
             self._truncated = [one for one in self._truncated if one[0] > start]
             await self._run_when_space_allows(lambda: self._remove_files(gone))
@@ -507,7 +511,7 @@ class DatabaseSet:
         for record in gone:
             self.checksum_file(self.generation, record).remove()
             for disk, path in (
-                (self._seams.disk, self.base_file_path(self.generation, record)),
+                (self._seams.disk, self.base_index_file_path(self.generation, record)),
                 (self._seams.disk, self._paths.undo_path(self.generation, record.file_name)),
                 (self._seams.file_disk, self.file_path(self.generation, record)),
             ):
@@ -555,7 +559,7 @@ def _resume(steps: deque[Callable[[], None]]) -> None:
         steps.popleft()
 
 
-def require_base_committed(datadir: DataDir, name: str, base: int, commit: int) -> None:
+def require_base_index_committed(datadir: DataDir, name: str, base: int, commit: int) -> None:
     """Raise CorruptFile if a database file reflects a log index (``base``) beyond the stored commit index."""
     if commit < base:
         raise CorruptFile(

@@ -30,7 +30,7 @@ from dqlite_py.replica.core.catalog import DatabaseRecord
 from dqlite_py.replica.core.entries import FramesEntry
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.owned_tasks import FailStopWorker
-from dqlite_py.replica.storage.partial_transactions import SnapshotPartsFile
+from dqlite_py.replica.storage.partial_transactions import PartialTransactionFile
 from dqlite_py.replica.storage.read_scheduler import ReadAttempts, ReadScheduler
 from dqlite_py.seams import Worker, WorkerFactory
 from dqlite_py.sqlite.database import Database, WalPosition
@@ -93,7 +93,7 @@ class FileDamage:
     is_unrepairable: bool = False  # no other member has an intact file
 
 
-class HostingContext(NamedTuple):
+class SharedDatabaseResources(NamedTuple):
     """The threads, limits and callbacks that all databases of one ``DatabaseSet`` share."""
 
     workers: WorkerFactory
@@ -109,7 +109,7 @@ class HostedDatabase:
 
     def __init__(
         self,
-        context: HostingContext,
+        context: SharedDatabaseResources,
         record: DatabaseRecord,
         database: Database,
         checksum_file: ChecksumFile,
@@ -138,7 +138,7 @@ class HostedDatabase:
         # none.
         self.partial_indexes: list[int] | None = None
         self.part_indexes_at_base: list[int] = []  # the same, when the last checkpoint began
-        self.snapshot_parts: SnapshotPartsFile | None = None  # parts that precede the log
+        self.snapshot_parts: PartialTransactionFile | None = None  # parts that precede the log
         self.speculation: deque[SpeculativeBatch] = deque()
         self.damage, self._limits = FileDamage(), limits
         self._repair_ended = asyncio.Event()  # set when a repair has succeeded or failed
@@ -187,7 +187,7 @@ class HostedDatabase:
         self.machine.set_quota(quota_bytes)
 
     # --- following the log ------------------------------------------------------------------
-    def verify_log_prefix(self, index: int, entry: FramesEntry, entry_term: int, previous: int) -> None:
+    def verify_entry_follows_state(self, index: int, entry: FramesEntry, entry_term: int, previous: int) -> None:
         """Verify that the pages in ``entry`` were produced on the database state to which they are being applied.
 
         The entry must have been made in ``entry_term``, directly after the write at log index
@@ -212,7 +212,7 @@ class HostedDatabase:
         assert not self.is_rolling_back
 
         def job() -> list[CorruptFile | None]:
-            return [self.db.inject_encoded(entry.frames) for _, entry in batches]
+            return [self.db.append_entry_pages_to_wal(entry.frames) for _, entry in batches]
 
         size_bytes = sum(frames.decode_cost_bytes(entry.frames) for _, entry in batches)
         inline = size_bytes <= self._limits.max_inline_job_bytes
@@ -250,7 +250,7 @@ class HostedDatabase:
         if self.last_write_index == self.base_write_index:
             self._first_unsaved = index
 
-    async def inject_part(self, part: bytes) -> None:
+    async def inject_transaction_part(self, part: bytes) -> None:
         """Append to the WAL one entry (part) of a transaction that spans several.
 
         Readers cannot see its pages yet.
@@ -271,7 +271,7 @@ class HostedDatabase:
         self._checksum_file.store(base, checksums.checksums, checksums.unsaved_pages)
         checksums.unsaved_pages.clear()
 
-    def advance_base(self, base: BaseIndex) -> None:
+    def advance_base_index(self, base: BaseIndex) -> None:
         """Record in memory that the database file durably reflects the log up to the index in ``base``."""
         self.base_index, self.base_write_index, self.base_metadata = (
             base.index,
@@ -408,7 +408,7 @@ class HostedDatabase:
             if not waiter.done():  # pragma: no branch - shutdown race
                 waiter.set_result(False)
 
-    async def wait_for_repair(self, error: CorruptFile, within_s: float = 0.0) -> None:
+    async def wait_for_repair_then_raise(self, error: CorruptFile, within_s: float = 0.0) -> None:
         """Wait until the damaged database file is repaired, then raise an error.
 
         This method never returns normally.
@@ -432,7 +432,7 @@ class HostedDatabase:
         self._repair_ended.set()
 
     # --- reading ----------------------------------------------------------------------------
-    def finish_batches_up_to(self, number: int) -> None:
+    def mark_batches_finished_up_to(self, number: int) -> None:
         """Record that all write batches up to sequence ``number`` have committed or changed nothing.
 
         This wakes the readers that were waiting because they may have seen those batches.
@@ -469,7 +469,7 @@ class HostedDatabase:
                 await self.open_connections()
                 return await self._run_read(job)
             except CorruptFile as error:
-                await self.wait_for_repair(error)  # pragma: no cover - rare corruption
+                await self.wait_for_repair_then_raise(error)  # pragma: no cover - rare corruption
             except ReadInterrupted:  # pragma: no cover - rare race
                 attempts.record_interruption()
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
@@ -505,7 +505,7 @@ class HostedDatabase:
                 await self.open_connections()
                 result = await self._run_read(job)
             except CorruptFile as error:
-                await self.wait_for_repair(error)
+                await self.wait_for_repair_then_raise(error)
             except ReadInterrupted:
                 attempts.record_interruption()
                 await asyncio.sleep(_ROLLBACK_RETRY_S)
@@ -542,7 +542,7 @@ class HostedDatabase:
         has_grown = wal_bytes - wal_bytes_at_start >= limits.wal_soft_limit_bytes
         return has_grown and 2 * wal_bytes >= limits.wal_hard_limit_bytes
 
-    def suspend_tenant_reads(self) -> None:
+    def suspend_sql_client_reads(self) -> None:
         """Interrupt SQL clients' queries and briefly admit none, so that a checkpoint can finish."""
         if self._tenants_suspended is not None:
             self._tenants_suspended.cancel()
@@ -575,7 +575,7 @@ class HostedDatabase:
             # Another thread may have taken the last slot. The single call cannot be interrupted
             # halfway; see ``ReaderPool.read``.
             slots.extend(map(list.pop, (self._caller_thread_slots,)))
-            result = self.db.read_statement(query)
+            result = self.db.run_single_statement_read(query)
         except (IndexError, ReadInterrupted, TooManyRequests):
             return None  # pragma: no cover - idle database
         finally:

@@ -22,7 +22,7 @@ PARTS_FILE_SUFFIX: Final = "+parts"  # database names cannot contain a plus sign
 _HEAD: Final = struct.Struct(">QI")  # the log index and length of a part
 
 
-def parts_file_record(record: DatabaseRecord) -> DatabaseRecord:
+def partial_transaction_file_record(record: DatabaseRecord) -> DatabaseRecord:
     """Return a ``DatabaseRecord`` for the snapshot file that holds an incomplete transaction.
 
     A large transaction spans several log entries (parts). If a snapshot is taken between two of
@@ -32,7 +32,7 @@ def parts_file_record(record: DatabaseRecord) -> DatabaseRecord:
     return DatabaseRecord(record.name + PARTS_FILE_SUFFIX, record.creation_index, record.page_size)
 
 
-class SnapshotPartsFile:
+class PartialTransactionFile:
     """A file with the first log entries (parts) of a large transaction that was incomplete in a received snapshot.
 
     These entries precede the snapshot's index, so they are not in the local log.
@@ -84,7 +84,7 @@ class SnapshotPartsFile:
         return data
 
 
-def read_part(index: int, received: SnapshotPartsFile | None, storage: RaftStorage) -> bytes:
+def read_transaction_part(index: int, received: PartialTransactionFile | None, storage: RaftStorage) -> bytes:
     """Return the data of the log entry at ``index``, which is one part of a large transaction.
 
     ``received`` is the file with the parts that arrived in a snapshot, or None. Parts that are not
@@ -94,6 +94,6 @@ def read_part(index: int, received: SnapshotPartsFile | None, storage: RaftStora
     return storage.entries(index, index + 1, 1)[0].data if data is None else data
 
 
-def pack_part(index: int, data: bytes) -> bytes:
-    """Serialize one log entry of an incomplete transaction, with its index, for ``SnapshotPartsFile`` to read."""
+def pack_transaction_part(index: int, data: bytes) -> bytes:
+    """Serialize one log entry of an incomplete transaction, with its index, for ``PartialTransactionFile`` to read."""
     return _HEAD.pack(index, len(data)) + data

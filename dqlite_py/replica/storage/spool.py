@@ -39,7 +39,7 @@ class ResultSpool:
         self._exists = self._closed = False
 
     # --- writing, on the reader thread ------------------------------------------------------------
-    def restart(self) -> None:
+    def discard_chunks(self) -> None:
         """(on a reader thread) Discard the chunks written so far, because the query is being retried."""
         self._size_bytes = 0
         self._checksums.clear()

@@ -71,7 +71,7 @@ class Leadership:
         # The slots whose pipeline is not running.
         self.stopped_pipelines: dict[int, _PipelineSlot] = {}
         self._listeners: list[LeadershipListener] = []
-        self._gates: ExitStack | None = None  # see ``pause_new_databases``
+        self._gates: ExitStack | None = None  # see ``pause_writes_in_new_databases``
         self.term = 0  # the term in which this member leads and has applied its no-op; else 0
         self.is_serving = False  # whether the primary database accepts writes here
         self._creation_term = 0  # the term in which this member proposed the primary database
@@ -109,7 +109,7 @@ class Leadership:
             has_older=peer_view.has_member_older_than(FeatureVersion.PAGE_DELTAS),
         )
         # Stamps matter most while a member is down, so earlier stamps count as proof of support.
-        all_support = version >= FeatureVersion.WALL_CLOCKS or self.stamper.all_members_read_stamps
+        all_support = version >= FeatureVersion.WALL_CLOCKS or self.stamper.all_members_support_stamps
         self.stamper.format_gate.update(
             now_s,
             all_support=all_support and self._env.applied.index >= self._joining_index,
@@ -149,7 +149,7 @@ class Leadership:
         return pipeline.resume_batches
 
     @contextmanager
-    def pause_new_databases(self) -> Iterator[ExitStack]:
+    def pause_writes_in_new_databases(self) -> Iterator[ExitStack]:
         """Pause writes in every database that is opened during the ``with`` block, until the block ends.
 
         Yields an ExitStack, to which the caller may add callbacks that resume other databases.
@@ -178,7 +178,7 @@ class Leadership:
             self.primary_pipeline = pipeline
             self._databases.primary = hosted
             self._databases.primary_open.set()
-        self.check_role()
+        self.react_to_role_change()
 
     def detach_all_databases(self) -> None:
         """Stop and discard all write pipelines, before a snapshot replaces the databases."""
@@ -229,7 +229,7 @@ class Leadership:
             moved.set_result(None)
 
     # --- following the Raft role ------------------------------------------------------------------
-    def check_role(self) -> None:
+    def react_to_role_change(self) -> None:
         """Start or stop the pipelines to match the current role, term and applied index."""
         raft = self._raft
         seen = (raft.term, raft.leader_id)
@@ -266,7 +266,7 @@ class Leadership:
     def _create_primary(self) -> bool:
         """Propose creating the primary (etcd) database; return whether Raft accepted the entry."""
         page_size = self._env.limits.page_size
-        data = entries.encode_create(PRIMARY_DATABASE, page_size, Database.create_empty_image(page_size))
+        data = entries.encode_create_database(PRIMARY_DATABASE, page_size, Database.create_empty_image(page_size))
         self.deltas_format_gate.is_format_in_use = self.stamper.format_gate.is_format_in_use = True
         self.update_format_gates()
         index = self._driver.propose(self.term, data)
@@ -293,12 +293,12 @@ class Leadership:
             listener.leadership_started(self.term)
 
     def stop(self) -> None:
-        """Stop all pipelines. A later ``check_role`` restarts them if this member still leads."""
+        """Stop all pipelines. A later ``react_to_role_change`` restarts them if this member still leads."""
         self.term = 0
         for slot in self._slots.values():
             self._stop_pipeline(slot)
 
-    def stop_speculation(self, hosted: HostedDatabase) -> None:
+    def roll_back_before_foreign_entries(self, hosted: HostedDatabase) -> None:
         """Roll back this member's uncommitted writes to a database, before another leader's are applied."""
         pipeline = self.pipeline_of(hosted)
         if pipeline is not None and (pipeline.term or hosted.speculation):
@@ -335,7 +335,7 @@ class Leadership:
 
     async def _roll_back(self, hosted: HostedDatabase) -> None:
         await hosted.finish_rollback()
-        self.check_role()
+        self.react_to_role_change()
 
 
 def _no_op() -> None:

@@ -24,7 +24,13 @@ from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.storage.hosted_database import HostedDatabase, SpeculativeBatch, WriteRequest
 from dqlite_py.replica.write.space_ledger import SpaceLedger
 from dqlite_py.replica.write.write_budget import write_budget_for
-from dqlite_py.replica.write.write_queue import BatchDelay, WriteQueue, WriterScheduler, fail_promise, resolve_promise
+from dqlite_py.replica.write.write_queue import (
+    GroupCommitDelay,
+    WriteLockScheduler,
+    WriteQueue,
+    fail_promise,
+    resolve_promise,
+)
 from dqlite_py.sqlite.database import BatchOutcome
 from dqlite_py.vfs import frames
 
@@ -98,10 +104,10 @@ class WritePipeline:
         self.term = 0  # the term in which batches execute; 0 while the pipeline is stopped
         self._epoch = 0
         self._opened = False
-        self._batch_delay = BatchDelay(env.limits, self.run_next_batch)
+        self._batch_delay = GroupCommitDelay(env.limits, self.run_next_batch)
         self._gates = 0
         self._max_batch_commands = env.limits.max_batch_commands
-        self.writer_scheduler = WriterScheduler(
+        self.writer_scheduler = WriteLockScheduler(
             hosted, env.limits, barrier, env.tasks, self.run_next_batch, transaction_bytes
         )
         self._drained: list[asyncio.Future[None]] = []
@@ -243,7 +249,7 @@ class WritePipeline:
         except Exception as error:
             self._tasks.fail(error)
 
-    def _run_next_batch(self, queued: int, scheduler: WriterScheduler) -> None:
+    def _run_next_batch(self, queued: int, scheduler: WriteLockScheduler) -> None:
         hosted = self._hosted
         # The opening transaction ignores the WAL limit. Until it commits, a new leader serves
         # nothing, not even a drop that would free memory.
@@ -323,8 +329,8 @@ class WritePipeline:
         batch = partial(
             self._hosted.db.execute_batch,
             jobs or [partial(machine.open, newest=self._hosted.last_metadata)],
-            mark=machine.save_counters,
-            restore=machine.restore_counters,
+            mark=machine.capture_savepoint_state,
+            restore=machine.restore_savepoint_state,
             max_frames_bytes=self._max_transaction_bytes(),
             validates_before_writing=machine.validates_before_writing and bool(batch_requests),
         )
@@ -389,7 +395,7 @@ class WritePipeline:
             part = frames.encode(changed.read_batch(at * pages, (at + 1) * pages))
             own_metadata = metadata if at + 1 == total else b""
             content = entries.FramesEntry(database, term, previous, own_metadata, part)
-            return entries.encode_part(content, at, total)
+            return entries.encode_transaction_part(content, at, total)
 
         for at in range(total):
             if len(proposed) >= self._limits.max_parts_in_flight:
@@ -540,7 +546,7 @@ class WritePipeline:
         batch that is still uncommitted is not marked, nor is any later one.
         """
         speculation = self._hosted.speculation
-        self._hosted.finish_batches_up_to(speculation[0].batch_number - 1 if speculation else number)
+        self._hosted.mark_batches_finished_up_to(speculation[0].batch_number - 1 if speculation else number)
 
     # --- responding -------------------------------------------------------------------------------
     def _on_committed(self, batch: SpeculativeBatch) -> None:

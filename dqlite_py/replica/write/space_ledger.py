@@ -190,7 +190,7 @@ class SpaceLedger:
         return account.keys_base_bytes - self._totals.keys_bytes - account.floors.keys_bytes
 
     # --- SQL ------------------------------------------------------------------------------------
-    def pace_deletion(self, cost: DiskCost) -> None:
+    def throttle_writes_after_deletion(self, cost: DiskCost) -> None:
         """Throttle SQL writes after a deletion has used the disk's reserve.
 
         The reserve is the free space that is set aside for the log and for checkpoints. Deleting

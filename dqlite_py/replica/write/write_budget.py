@@ -12,7 +12,7 @@ from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.storage.hosted_database import HostedDatabase
 from dqlite_py.replica.write.space_ledger import NO_DISK_COST, DiskCost, SpaceLedger, SpaceShortage
 from dqlite_py.sqlite.user.statements import SQLITE_FULL, StatementError
-from dqlite_py.system.time_slices import renew_slice
+from dqlite_py.system.time_slices import wait_if_slice_expired
 
 # Deletions may enlarge a database by this much while its disk is full: they write idempotency
 # records and the change feed.
@@ -26,7 +26,7 @@ _RESERVE: Final[Callable[[FreeSpaceFloors], int]] = attrgetter("reserve_bytes")
 class WriteBudget:
     """Enforces one database's size quota, and the minimum free space on each member's disk, on the leader.
 
-    It implements ``sqlite.batch.TransactionBudget``. Methods marked "on the writer thread" run on the database's
+    It implements ``sqlite.batch.TransactionWriteBudget``. Methods marked "on the writer thread" run on the database's
     writer thread, and the others on the event loop.
     """
 
@@ -63,7 +63,7 @@ class WriteBudget:
         self._ledger.charge(index, *self.cost, keys=False)
         self._growth_left_bytes -= self._growth_taken_bytes
         if self._overdraws:
-            self._ledger.pace_deletion(self.cost)
+            self._ledger.throttle_writes_after_deletion(self.cost)
         self.release()
 
     def begin(self) -> None:
@@ -80,7 +80,7 @@ class WriteBudget:
         This quota check is approximate. The state machine checks the quota exactly when a request
         ends.
         """
-        renew_slice()  # a few steps of a statement can write hundreds of megabytes
+        wait_if_slice_expired()  # a few steps of a statement can write hundreds of megabytes
         quota_bytes, intent = self._hosted.record.quota_bytes, self._intent
         if not intent.is_subject_to_budget:
             return None

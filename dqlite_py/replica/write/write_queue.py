@@ -124,7 +124,7 @@ _MIN_EXPECTED_COMMANDS = 8  # with fewer, delaying a batch does not pay off
 _ENOUGH_FRACTION = 0.9  # of the expected commands; a few are always late
 
 
-class BatchDelay:
+class GroupCommitDelay:
     """Decides whether queued write commands should wait for more, to share one log entry.
 
     Every log entry causes messages and disk writes on all members, however small it is. There are
@@ -187,7 +187,7 @@ class BatchDelay:
         self._on_elapsed()
 
 
-class WriterScheduler:
+class WriteLockScheduler:
     """Alternates a database's write lock between two kinds of writers. Event loop only.
 
     One kind is a batch of queued commands. The other is an interactive transaction, which spans
@@ -244,7 +244,7 @@ class WriterScheduler:
         return transaction
 
     @property
-    def max_replacement_bytes(self) -> float:
+    def max_replacement_file_bytes(self) -> float:
         """The size of the largest file that may replace the database's contents, as in a restore.
 
         There is no limit if all members support transactions that span several log entries.
@@ -346,7 +346,7 @@ class InteractiveTransaction:
     writer is waiting.
     """
 
-    def __init__(self, scheduler: WriterScheduler, hosted: HostedDatabase, limit_s: float) -> None:
+    def __init__(self, scheduler: WriteLockScheduler, hosted: HostedDatabase, limit_s: float) -> None:
         self._scheduler = scheduler
         self._hosted = hosted
         self._left_s = limit_s
@@ -357,7 +357,7 @@ class InteractiveTransaction:
         self.has_ended = False
         self.database = hosted.status()
         self.machine = hosted.machine
-        self.max_replacement_bytes = 0.0  # set by ``begin``
+        self.max_replacement_file_bytes = 0.0  # set by ``begin``
 
     def start_idle_timer(self, on_overdue: Callable[[], None]) -> None:
         """Start counting the client's idle time.
@@ -396,7 +396,7 @@ class InteractiveTransaction:
         if self.has_ended:
             raise TransactionEnded
         self.database = self._hosted.status()
-        self.max_replacement_bytes = self._scheduler.max_replacement_bytes
+        self.max_replacement_file_bytes = self._scheduler.max_replacement_file_bytes
         await self._hosted.writer.run(partial(self._hosted.db.begin, max_bytes))
 
     async def run(self, job: Callable[[SqlConnection], T]) -> T:
@@ -436,7 +436,7 @@ class InteractiveTransaction:
         database = self._hosted.db
         return self._finish(lambda: (database.run_in_transaction(last), database.commit()))
 
-    def reserve_space(self, size_bytes: int) -> None:
+    def reserve_replacement_space(self, size_bytes: int) -> None:
         """(on the writer thread) Reserve disk space for replacing the database's contents by a file of ``size_bytes``.
 
         Raises RequestRefused if a member lacks the space.
@@ -445,13 +445,15 @@ class InteractiveTransaction:
         if isinstance(budget, WriteBudget) and (refusal := budget.check_free_space(size_bytes, size_bytes)):
             raise refusal
 
-    def commit_replacement(self, last: Callable[[SqlConnection], tuple[T, ReplacementSource | None]]) -> Awaitable[T]:
+    def replace_contents_and_commit(
+        self, last: Callable[[SqlConnection], tuple[T, ReplacementSource | None]]
+    ) -> Awaitable[T]:
         """Replace the database's whole contents and commit, discarding this transaction's writes.
 
         The function ``last`` runs in the transaction. It returns a pair: a result for the caller,
         and the source of the new pages. The returned awaitable yields that result. If the source is
         None, nothing is committed. ``last`` must check that the new contents do not exceed
-        ``max_replacement_bytes``. The errors are those of ``commit``, but RequestTooLarge means
+        ``max_replacement_file_bytes``. The errors are those of ``commit``, but RequestTooLarge means
         that the disk is full.
         """
         database = self._hosted.db

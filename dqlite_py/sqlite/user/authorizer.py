@@ -23,7 +23,7 @@ from dqlite_py.sqlite.user.function_costs import MAX_VALUE_BYTES
 from dqlite_py.sqlite.user.inline_limits import NON_INLINE_PRAGMAS, InlineLimits
 from dqlite_py.sqlite.user.nesting import MAX_NESTED_WRITES
 from dqlite_py.sqlite.user.reindex import SchemaCache
-from dqlite_py.sqlite.user.schema_identity import SchemaIdentity
+from dqlite_py.sqlite.user.schema_identity import SchemaHasher
 from dqlite_py.sqlite.user.table_access import MAX_CACHED_STATEMENTS, TableAccess
 
 _MAX_CACHED_SQL_BYTES: Final = 16_384  # apsw does not cache longer statements
@@ -183,11 +183,11 @@ class Authorizer:
     def __init__(self, connection: apsw.Connection) -> None:
         self._internal_calls = 0  # authorizer calls for the server's statements
         # Call this only while ``enabled`` is false.
-        self.schema_token = SchemaIdentity(connection, lambda: self._internal_calls).token
+        self.schema_hash = SchemaHasher(connection, lambda: self._internal_calls).current_hash
         # By statement text, most recently used last.
         self._access_cache: dict[str, TableAccess] = {}
         self.table_access = TableAccess()  # of the running or the last statement
-        self._schema = SchemaCache(self.schema_token)
+        self._schema = SchemaCache(self.schema_hash)
         self._parameters: Any = ()
         self._writes = 0  # write operations seen while compiling the statement
         self._log: ChangeLog | None = None
@@ -214,7 +214,7 @@ class Authorizer:
     def end(self) -> None:
         """Disable authorization after a user's statement has ended."""
         self.enabled, self.should_stop = False, bool
-        self.state.clear_seeded_changes()
+        self.state.use_saved_changes_count()
 
     def final_table_access(self, connection: apsw.Connection) -> TableAccess:
         """Return the tables that the current statement reads and writes.
@@ -242,7 +242,7 @@ class Authorizer:
         finally:
             self.enabled = was_enabled
 
-    def reset_write_count(self) -> None:
+    def reset_compiled_write_count(self) -> None:
         """Reset the count of write operations that SQLite reported while compiling the statement.
 
         The count limits nested triggers and foreign key actions. Without the reset, recompiling the
@@ -250,7 +250,7 @@ class Authorizer:
         """
         self._writes = 0
 
-    def seed_changes_for_triggers(self) -> None:
+    def set_changes_counter_for_triggers(self) -> None:
         """Before a write, make SQL's changes() return the current client's count inside triggers.
 
         Clients share the connection, so SQLite's own count may come from another client's
@@ -259,7 +259,7 @@ class Authorizer:
         if self._schema.may_call_changes:
             was_enabled, self.enabled = self.enabled, False
             try:
-                self.state.seed_changes()
+                self.state.set_sqlite_changes_counter()
             finally:
                 self.enabled = was_enabled
 
@@ -294,7 +294,7 @@ class Authorizer:
         Returns the connection's ``ChangeLog``, or None if the database's change log is disabled.
         """
         if self._log is None:
-            self._log = ChangeLog(connection, self.state.internal_statements, self.schema_token)
+            self._log = ChangeLog(connection, self.state.preserve_client_counters, self.schema_hash)
         return self._log if self._log.begin() else None
 
     def __call__(
@@ -353,10 +353,10 @@ class Authorizer:
         return ""
 
 
-def schema_token(connection: object) -> int:
+def schema_hash(connection: object) -> int:
     """Return a hash of the schema that ``connection`` sees, for use as a cache key."""
     assert isinstance(connection, apsw.Connection)
-    return Authorizer.for_connection(connection).schema_token()
+    return Authorizer.for_connection(connection).schema_hash()
 
 
 def _pragma_denial(name: str, argument: str) -> str:

@@ -33,7 +33,7 @@ FUNCTION_NAMES: Final = frozenset(_ARGUMENTS)
 FUNCTION_FLAGS: Final = apsw.SQLITE_INNOCUOUS | apsw.SQLITE_DETERMINISTIC
 
 
-class BoundedFunctions:
+class LinearTimeStringFunctions:
     """Linear-time replacements for instr, replace, trim and unhex on one connection."""
 
     def __init__(self, connection: apsw.Connection, caller: FunctionContext) -> None:

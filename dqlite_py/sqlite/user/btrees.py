@@ -131,7 +131,7 @@ def _fields(connection: Connection, table: SchemaRow) -> dict[int, str]:
     return fields
 
 
-def placeholder_rows(trees: Iterable[BTree]) -> list[SchemaRow]:
+def placeholder_schema_rows(trees: Iterable[BTree]) -> list[SchemaRow]:
     """Return ``sqlite_schema`` rows that declare each b-tree as a plain placeholder table.
 
     With this schema, SQLite can read the b-trees without the original collations and functions.
@@ -149,7 +149,9 @@ def placeholder_rows(trees: Iterable[BTree]) -> list[SchemaRow]:
     ]
 
 
-def original_rows(connection: Connection, rows: Iterable[SchemaRow], trees: Iterable[BTree]) -> list[SchemaRow]:
+def schema_rows_with_new_root_pages(
+    connection: Connection, rows: Iterable[SchemaRow], trees: Iterable[BTree]
+) -> list[SchemaRow]:
     """Return the original ``sqlite_schema`` rows, with the root pages of a copied database.
 
     Copying the database has moved its b-trees to new root pages. ``connection`` is open on the
@@ -172,7 +174,7 @@ def has_bad_record(connection: Connection, tree: BTree, table: BTree) -> bool:
     """Return whether the b-tree ``tree`` has an empty record or a dangling index entry.
 
     An index entry is dangling if its rowid is missing in ``table``. The schema of ``connection``
-    must declare the b-trees as placeholder tables (see ``placeholder_rows``). Raises
+    must declare the b-trees as placeholder tables (see ``placeholder_schema_rows``). Raises
     apsw.CorruptError for a record that cannot be decoded.
     """
     first, last = f"entry.{tree.columns[0]}", f"entry.{tree.columns[-1]}"

@@ -484,12 +484,12 @@ def reset_log(session: Any) -> None:
 
     Positions skip ahead, so every consumer learns that it has missed changes.
     """
-    if bounds := position_range(session):
+    if bounds := retained_position_range(session):
         session.execute(f"DELETE FROM {_LOG}")  # noqa: S608
         session.execute(_INSERT, (bounds[1] + 2, 0, 1, msgpack.packb([])))
 
 
-def position_range(session: Any) -> tuple[int, int] | None:
+def retained_position_range(session: Any) -> tuple[int, int] | None:
     """Return the first and last retained position of the change log; None if it is disabled."""
     if not session.execute(RETENTION_QUERY).fetchall()[0][0]:
         return None

@@ -10,16 +10,16 @@ import apsw
 from dqlite_py.sqlite.connections import STATEMENT_CACHE_SIZE
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR, StatementDeadline, SupervisedStatement
 from dqlite_py.sqlite.user import fts_snippets
-from dqlite_py.sqlite.user.bounded_functions import BoundedFunctions
+from dqlite_py.sqlite.user.bounded_functions import LinearTimeStringFunctions
 from dqlite_py.sqlite.user.django_functions import FunctionContext
 from dqlite_py.sqlite.user.function_costs import (
     DEFAULT_LIMITS,
     MAX_PATTERN_BYTES,
     MAX_VALUE_BYTES,
     CostlyCalls,
-    SchemaCosts,
+    SchemaFunctionCosts,
     longest_token_bytes,
-    schema_objects,
+    possibly_costly_schema_objects,
     schema_text_bytes,
     value_size_bytes,
 )
@@ -39,9 +39,9 @@ class ConnectionLimits:
 
     def __init__(self, connection: apsw.Connection, caller: FunctionContext) -> None:
         self._connection = connection
-        self.functions = BoundedFunctions(connection, caller)
+        self.functions = LinearTimeStringFunctions(connection, caller)
         self._has_snippet_check = False
-        self._schema = SchemaCosts(())
+        self._schema = SchemaFunctionCosts(())
         self._schema_token: int | None = None  # ``_schema`` is rebuilt when it changes
         self._schema_text_bytes = 0
         self._depth = SchemaDepthAnalyzer()
@@ -58,8 +58,8 @@ class ConnectionLimits:
         that could take quadratic time, a linear-time replacement is installed.
         """
         if token != self._schema_token:
-            objects = list(schema_objects(self._connection))
-            self._schema = SchemaCosts(objects, self._schema)
+            objects = list(possibly_costly_schema_objects(self._connection))
+            self._schema = SchemaFunctionCosts(objects, self._schema)
             self.too_deep_objects = self._depth.find_too_deep(objects)
             self.functions.install(self._schema.replaced_functions)
             self._schema_text_bytes = schema_text_bytes(self._connection)
@@ -70,9 +70,9 @@ class ConnectionLimits:
 
         Both FTS5 functions take quadratic time. Call ``refresh_schema`` first.
         """
-        checked = fts_snippets.add_match_checks(sql, self._schema.fts3_fts4_tables)
+        checked = fts_snippets.add_match_count_checks(sql, self._schema.fts3_fts4_tables)
         if checked != sql and not self._has_snippet_check:
-            fts_snippets.register_match_check(self._connection)
+            fts_snippets.register_match_limit_function(self._connection)
             self._has_snippet_check = True
         return checked
 
@@ -106,7 +106,7 @@ class ConnectionLimits:
         self.supervised_statement = STATEMENT_SUPERVISOR.start(self._connection, deadline)
         return self.supervised_statement
 
-    def restrict_for_all_tables(self) -> None:
+    def lower_length_limits_for_all_tables(self) -> None:
         """Lower SQLite's length limits so that any index or generated column is quick to compute.
 
         This is for operations that may evaluate the expressions of every table, such as an

@@ -153,7 +153,7 @@ class ConnectionStateEmulator:
         self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(value))
 
     @contextmanager
-    def internal_statements(self) -> Iterator[None]:
+    def preserve_client_counters(self) -> Iterator[None]:
         """Run server statements without affecting the client's last rowid and total changes."""
         connection = self._connection
         rowid = connection.last_insert_rowid()
@@ -162,13 +162,13 @@ class ConnectionStateEmulator:
         connection.set_last_insert_rowid(rowid)
         self._changes_before -= connection.total_changes() - before
 
-    def record_changes(self, changes: int) -> None:
+    def record_changed_row_count(self, changes: int) -> None:
         """Record that the client's last INSERT, UPDATE or DELETE changed ``changes`` rows."""
         self._changes = changes
         if self._seeded_changes is not None:
             self._seeded_changes = self._connection.changes()
 
-    def seed_changes(self) -> None:
+    def set_sqlite_changes_counter(self) -> None:
         """Make SQLite's own changes() counter match the current client's before a statement runs.
 
         The server normally answers changes() from the client's state. But inside a trigger,
@@ -181,10 +181,10 @@ class ConnectionStateEmulator:
             module: Any = _Counter()  # apsw's types require methods that are never called here
             self._connection.create_module(_COUNTER, module, eponymous=True, eponymous_only=True, read_only=False)
             self._has_counter = True
-        with self.internal_statements():
+        with self.preserve_client_counters():
             self._connection.execute(_COUNT, (self._seeded_changes,))
 
-    def clear_seeded_changes(self) -> None:
+    def use_saved_changes_count(self) -> None:
         """Make changes() return the client's saved count again, instead of SQLite's own counter.
 
         Other clients share the connection, and their statements will overwrite SQLite's counter.

@@ -31,10 +31,10 @@ _M: Final = re.escape(_MARK)  # the first marker is missing at the start of a co
 _ADDED: Final = re.compile(rf"(?:{_M})?CASE{_M}WHEN {_CHECK}\(.*?\){_M}THEN | END{_M}", re.DOTALL)
 
 
-def register_match_check(connection: apsw.Connection) -> None:
+def register_match_limit_function(connection: apsw.Connection) -> None:
     """Register the FTS5 function that refuses rows with too many matches for snippet().
 
-    ``add_match_checks`` inserts calls of this function before snippet() and highlight().
+    ``add_match_count_checks`` inserts calls of this function before snippet() and highlight().
     """
     connection.register_fts5_function(_CHECK, _check)
 
@@ -50,7 +50,7 @@ def _check(api: apsw.FTS5ExtensionApi, /, *_values: object) -> int:
     return 1
 
 
-def add_match_checks(sql: str, fts3_fts4_tables: Container[str]) -> str:
+def add_match_count_checks(sql: str, fts3_fts4_tables: Container[str]) -> str:
     """Return ``sql`` with a match count check around each call of snippet() or highlight().
 
     Calls on FTS3 and FTS4 tables need no check.
@@ -97,7 +97,7 @@ def _is_rewritable(words: list[str]) -> bool:
     return bool(first) and (first[0] in _REWRITABLE or first[:2] == ["create", "table"])
 
 
-def remove_match_checks(text: str) -> str:
+def remove_match_count_checks(text: str) -> str:
     """Remove the checks that were inserted around snippet() and highlight() calls from ``text``.
 
     ``text`` is a result column name or a part of a statement.

@@ -83,7 +83,7 @@ class ConstantOperand(NamedTuple):
     parameters: tuple[int, ...]
 
 
-class StatementLimits(NamedTuple):
+class FunctionArgumentLimits(NamedTuple):
     """The limits that keep each SQL function call in one statement from running too long.
 
     They bound the sizes of values and patterns, and name the built-in functions that must be
@@ -97,11 +97,11 @@ class StatementLimits(NamedTuple):
     # Replaces ``max_value_bytes`` if the statement uses an FTS5 table.
     max_full_text_value_bytes: int = MAX_VALUE_BYTES
 
-    def merge(self, other: StatementLimits) -> StatementLimits:
+    def merge(self, other: FunctionArgumentLimits) -> FunctionArgumentLimits:
         """Return the limits for a statement that needs both these limits and ``other``."""
         if other is DEFAULT_LIMITS:
             return self
-        return StatementLimits(
+        return FunctionArgumentLimits(
             min(self.max_value_bytes, other.max_value_bytes),
             max(self.max_pattern_bytes, other.max_pattern_bytes),
             self.replaced_functions | other.replaced_functions,
@@ -126,7 +126,7 @@ class StatementLimits(NamedTuple):
         return message
 
 
-DEFAULT_LIMITS: Final = StatementLimits()
+DEFAULT_LIMITS: Final = FunctionArgumentLimits()
 
 
 class CostlyCalls:
@@ -163,7 +163,7 @@ class CostlyCalls:
                 return calls if calls._calls else None
         return None
 
-    def limits_for(self, parameters: Any = ()) -> StatementLimits:
+    def limits_for(self, parameters: Any = ()) -> FunctionArgumentLimits:
         """Return the limits on value sizes that keep the statement's SQL function calls fast.
 
         The limits depend on the statement's bound ``parameters``, such as the length of a LIKE
@@ -185,7 +185,7 @@ class CostlyCalls:
         return size_bytes
 
 
-def _limits_for_call(name: str, size_bytes: int | None) -> StatementLimits:
+def _limits_for_call(name: str, size_bytes: int | None) -> FunctionArgumentLimits:
     """Return the limits that keep one call of the SQL function ``name`` from running too long.
 
     ``size_bytes`` is the size of its pattern, search string or similar argument, or None if that
@@ -194,21 +194,21 @@ def _limits_for_call(name: str, size_bytes: int | None) -> StatementLimits:
     if name in _REPLACEABLE:
         if size_bytes is not None and size_bytes <= _REPLACEABLE[name]:
             return DEFAULT_LIMITS
-        return StatementLimits(replaced_functions=frozenset((name,)))
+        return FunctionArgumentLimits(replaced_functions=frozenset((name,)))
     if name in _PATTERNS:
         pattern_bytes = _COMPUTED_PATTERN_BYTES if size_bytes is None else size_bytes
         pattern_bytes = min(pattern_bytes, MAX_PATTERN_BYTES)
         if pattern_bytes <= SHORT_PATTERN_BYTES:
             return DEFAULT_LIMITS
-        return StatementLimits(_PATTERN_PRODUCT // pattern_bytes, pattern_bytes)
+        return FunctionArgumentLimits(_PATTERN_PRODUCT // pattern_bytes, pattern_bytes)
     if name == _MATCH:
         if size_bytes is None:
-            return StatementLimits(max_full_text_value_bytes=_COMPUTED_QUERY_BYTES)
+            return FunctionArgumentLimits(max_full_text_value_bytes=_COMPUTED_QUERY_BYTES)
         is_short = size_bytes <= _FULL_TEXT_QUERY_BYTES
-        return DEFAULT_LIMITS if is_short else StatementLimits(max_full_text_value_bytes=_FULL_TEXT_QUERY_BYTES)
+        return DEFAULT_LIMITS if is_short else FunctionArgumentLimits(max_full_text_value_bytes=_FULL_TEXT_QUERY_BYTES)
     product = _PATCH_PRODUCT if name in _PATCHES else _SHAPE_BYTES**2
     value_bytes = isqrt(product) if size_bytes is None else product // max(1, size_bytes)
-    return DEFAULT_LIMITS if value_bytes >= MAX_VALUE_BYTES else StatementLimits(value_bytes)
+    return DEFAULT_LIMITS if value_bytes >= MAX_VALUE_BYTES else FunctionArgumentLimits(value_bytes)
 
 
 def value_size_bytes(value: Any) -> int:
@@ -304,21 +304,23 @@ def _operand(tokens: Sequence[str], start: int, numbers: Sequence[int], *, is_op
     return None
 
 
-class SchemaCosts:
+class SchemaFunctionCosts:
     """The size limits that statements need because the schema calls potentially slow functions.
 
     For example, a view, trigger or index may use LIKE with a long pattern.
     """
 
-    def __init__(self, objects: Iterable[tuple[str, str, str, str]], earlier: SchemaCosts | None = None) -> None:
+    def __init__(
+        self, objects: Iterable[tuple[str, str, str, str]], earlier: SchemaFunctionCosts | None = None
+    ) -> None:
         """Find the calls in a schema that can take quadratic time, and derive limits from them.
 
         ``objects`` has the type, name, table and SQL of each table, index, view and trigger.
         Definitions that were already in the ``earlier`` schema are not analyzed again.
         """
         known = {} if earlier is None else earlier.limits_by_text_hash
-        self.limits_by_text_hash: dict[int, StatementLimits] = {}
-        self._by_name: dict[str, StatementLimits] = {}
+        self.limits_by_text_hash: dict[int, FunctionArgumentLimits] = {}
+        self._by_name: dict[str, FunctionArgumentLimits] = {}
         self._of_tables = DEFAULT_LIMITS
         self.replaced_functions: frozenset[str] = frozenset()  # built-in functions to replace
         self._fts5_tables: set[str] = set()
@@ -338,7 +340,9 @@ class SchemaCosts:
     def __bool__(self) -> bool:
         return bool(self._by_name or self._fts5_tables)
 
-    def limits_for(self, own: StatementLimits, names: Collection[str], *, any_table: bool) -> StatementLimits:
+    def limits_for(
+        self, own: FunctionArgumentLimits, names: Collection[str], *, any_table: bool
+    ) -> FunctionArgumentLimits:
         """Return the limits on value sizes for a statement, given the schema objects that it uses.
 
         A table, view or trigger needs such limits if its definition calls a slow SQL function.
@@ -350,14 +354,14 @@ class SchemaCosts:
             allowance = allowance.merge(self._by_name.get(name, DEFAULT_LIMITS))
         if allowance is DEFAULT_LIMITS or self._fts5_tables.isdisjoint(names):
             return allowance
-        return allowance.merge(StatementLimits(allowance.max_full_text_value_bytes))
+        return allowance.merge(FunctionArgumentLimits(allowance.max_full_text_value_bytes))
 
 
-def _limits_for_definition(sql: str) -> StatementLimits:
+def _limits_for_definition(sql: str) -> FunctionArgumentLimits:
     calls = CostlyCalls.find_in(sql)
     allowance = DEFAULT_LIMITS if calls is None else calls.limits_for()
     if len(sql) > _LONG_TEXT_BYTES:
-        return allowance.merge(StatementLimits(literal_bytes=longest_token_bytes(sql)))
+        return allowance.merge(FunctionArgumentLimits(literal_bytes=longest_token_bytes(sql)))
     return allowance
 
 
@@ -367,7 +371,7 @@ def schema_text_bytes(connection: Any) -> int:
     return int(connection.execute(query).fetchall()[0][0])
 
 
-def schema_objects(connection: Any) -> Iterable[tuple[str, str, str, str]]:
+def possibly_costly_schema_objects(connection: Any) -> Iterable[tuple[str, str, str, str]]:
     """Yield type, name, table and SQL of the schema objects that may be expensive to evaluate.
 
     These may have slow function calls, long literals or deep nesting. Invalid UTF-8 in the

@@ -29,7 +29,7 @@ _ALLOWED_MODULES: Final = (DATA_VERSION_TABLE, "json_each", "json_tree")
 NON_INLINE_PRAGMAS: Final = frozenset(("function_list", "integrity_check", "module_list", "quick_check", "table_list"))
 
 
-class AuthorizerState(Protocol):
+class InlineLimitsAuthorizer(Protocol):
     """The interface through which the limits for event loop queries use the SQLite authorizer.
 
     It lists the attributes of ``Authorizer`` that ``InlineLimits`` needs.
@@ -47,7 +47,10 @@ class InlineLimits:
     """
 
     def __init__(
-        self, connection: apsw.Connection, authorizer: AuthorizerState, functions: bounded_functions.BoundedFunctions
+        self,
+        connection: apsw.Connection,
+        authorizer: InlineLimitsAuthorizer,
+        functions: bounded_functions.LinearTimeStringFunctions,
     ) -> None:
         self._authorizer = authorizer
         self._progress_checks = self._watchdog_checks = 0

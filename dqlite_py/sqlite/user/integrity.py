@@ -8,7 +8,7 @@ from typing import Any, Final
 import apsw
 
 from dqlite_py.sqlite.user.authorizer import Authorizer
-from dqlite_py.sqlite.user.function_costs import SchemaCosts, schema_objects
+from dqlite_py.sqlite.user.function_costs import SchemaFunctionCosts, possibly_costly_schema_objects
 from dqlite_py.sqltext import quote_identifier
 
 STRUCTURAL_PROBLEM_PREFIX: Final = "*** in database"  # starts SQLite's report of damaged pages
@@ -28,7 +28,9 @@ def table_problems(connection: Any, table: str) -> list[str] | None:
 
 def database_problems(connection: Any) -> list[str]:
     """Return the integrity problems of a database, skipping tables that SQLite cannot check."""
-    if SchemaCosts(schema_objects(connection)).replaced_functions:  # the check computes every index
+    if SchemaFunctionCosts(
+        possibly_costly_schema_objects(connection)
+    ).replaced_functions:  # the check computes every index
         Authorizer.for_connection(connection).refresh_schema(connection)
     try:
         return _problems(connection, "PRAGMA integrity_check")

@@ -152,9 +152,9 @@ class RestoreImage:
                 _check_fts5_tables(rows)
                 with _within_limits(source):
                     findings = _check_tables(source, trees)
-                btrees.write_schema(source, btrees.placeholder_rows(all_trees))
+                btrees.write_schema(source, btrees.placeholder_schema_rows(all_trees))
                 _check_btrees(source, trees, findings.unchecked)
-                btrees.write_schema(source, btrees.placeholder_rows(trees))
+                btrees.write_schema(source, btrees.placeholder_schema_rows(trees))
                 if source.pragma("encoding") == "UTF-8":
                     self._copy_cells(source, page_size)
                 else:
@@ -163,7 +163,7 @@ class RestoreImage:
             self._files.remove(UPLOAD_FILE)
             self._copy_header_fields(header)
             with self._connect(PREPARED_FILE) as target:
-                btrees.write_schema(target, btrees.original_rows(target, rows, trees))
+                btrees.write_schema(target, btrees.schema_rows_with_new_root_pages(target, rows, trees))
                 with _within_limits(target):
                     _rebuild_unchecked_indexes(target, rows, findings.unchecked)
                     _rebuild_indexes(target, findings.stale_indexes)
@@ -300,12 +300,12 @@ def _within_limits(connection: Connection) -> Iterator[None]:
     so that the schema's function calls cannot run too long.
     """
     guard = Authorizer.for_connection(connection)
-    guard.limits.refresh_schema(guard.schema_token())
+    guard.limits.refresh_schema(guard.schema_hash())
     if guard.limits.too_deep_objects:
         reason = "its views, triggers or generated columns are nested too deeply"
         raise restore_error(apsw.SQLITE_TOOBIG, reason)
     _require_small_schema(guard.limits.schema_bytes())
-    guard.limits.restrict_for_all_tables()
+    guard.limits.lower_length_limits_for_all_tables()
     try:
         yield
     finally:

@@ -15,7 +15,7 @@ _PROBE: Final = "SELECT 'schema probe' FROM main.sqlite_schema LIMIT 0"
 _DEFINITIONS: Final = "SELECT rootpage, CAST(sql AS BLOB) FROM main.sqlite_schema"
 
 
-class SchemaIdentity:
+class SchemaHasher:
     """Computes a hash of one connection's schema, and caches it until the schema may have changed.
 
     SQLite recompiles a cached statement after anything that invalidates its own copy of the schema:
@@ -34,7 +34,7 @@ class SchemaIdentity:
         self._compilations = compilations
         self._token: int | None = None
 
-    def token(self) -> int:
+    def current_hash(self) -> int:
         """Return a hash of the schema that the connection currently sees. Raises apsw.Error."""
         token, self._token = self._token, None  # an error below must not leave a stale token
         before = self._compilations()

@@ -36,7 +36,7 @@ from dqlite_py.sqlite.user.columns import (
     refresh_schema_for_pragma,
 )
 from dqlite_py.sqlite.user.connection_state import ConnectionState
-from dqlite_py.sqlite.user.fts_snippets import remove_match_checks
+from dqlite_py.sqlite.user.fts_snippets import remove_match_count_checks
 from dqlite_py.sqlite.user.inline_limits import INLINE_FETCH_VALUES, MAX_INLINE_RESULT_BYTES, InlineLimits
 from dqlite_py.sqlite.user.integrity import is_structure_sound
 from dqlite_py.sqlite.user.nesting import has_compound_select, is_too_deep, mentions_any_name
@@ -284,7 +284,7 @@ class StatementRunner:
         self._execution = authorizer.limits.supervised_statement
         cursor.exec_trace = self._make_tracer(result, runs)
         for parameters in runs or [()]:
-            authorizer.reset_write_count()
+            authorizer.reset_compiled_write_count()
             rows = cursor.execute(sql, parameters or None, prepare_flags=USER_STATEMENT_FLAG, can_cache=can_cache)
             if result.columns and authorizer.call_count != self._authorizer_calls:
                 result.columns = self._columns_now(sql, parameters)
@@ -314,7 +314,7 @@ class StatementRunner:
 
         The reasons are a lack of memory, and nesting so deep that it could overflow the stack.
         """
-        if STATEMENT_SUPERVISOR.is_preempting:
+        if STATEMENT_SUPERVISOR.is_stopping_all_statements:
             raise self._out_of_memory()
         # Analyzing a long text is slow, so check first. ``_should_stop`` also waits for a time
         # slice.
@@ -395,12 +395,14 @@ class StatementRunner:
 
         ``text`` is a result column name, an error message or a part of the statement.
         """
-        return remove_match_checks(text if self._positional is None else self._positional.restore_parameter_names(text))
+        return remove_match_count_checks(
+            text if self._positional is None else self._positional.restore_parameter_names(text)
+        )
 
     def _count(self, result: ExecutionResult) -> None:
         result.changes = self._connection.changes()
         result.rows_affected += result.changes
-        self._authorizer.state.record_changes(result.changes)
+        self._authorizer.state.record_changed_row_count(result.changes)
 
     def _count_failed(self, start: int) -> None:
         """Update the client's changes() count after a failed statement.
@@ -412,7 +414,7 @@ class StatementRunner:
         """
         changes = self._connection.changes()
         if not changes or self._authorizer.state.total_changes() != start:
-            self._authorizer.state.record_changes(changes)
+            self._authorizer.state.record_changed_row_count(changes)
 
     def last_statement_compiles(self, sql: str) -> bool:
         """Return whether the write statement ``sql``, which just failed, can at least be compiled.
@@ -493,7 +495,7 @@ class StatementRunner:
             raise self._error(apsw.SQLITE_CONSTRAINT_FOREIGNKEY, "FOREIGN KEY constraint failed")
 
     @property
-    def can_continue(self) -> bool:
+    def can_continue_after_error(self) -> bool:
         """Whether the last failed statement left the transaction open, without partial changes."""
         return not self.failed_halfway and self._connection.in_transaction
 
@@ -530,7 +532,7 @@ class StatementRunner:
                 raise self._error(apsw.SQLITE_MISUSE, _SEVERAL)
             has_statement, self._between_runs = True, False
             self._authorizer_calls = self._authorizer.call_count
-            self._authorizer.reset_write_count()
+            self._authorizer.reset_compiled_write_count()
             # The statement may be cached from an interactive transaction, so SQLite skips the
             # authorizer.
             if self._authorizer.table_access.is_savepoint and not self._authorizer.allows_savepoints:
@@ -542,7 +544,7 @@ class StatementRunner:
                 self._in_savepoint = True
             result.may_have_written |= not cursor.is_readonly
             if not cursor.is_readonly:
-                self._authorizer.seed_changes_for_triggers()
+                self._authorizer.set_changes_counter_for_triggers()
             if self._authorizer.table_access.changes_schema:
                 self._schema_bytes = self._authorizer.limits.schema_bytes()
             self._authorizer.limits.lower_length_limits(self._authorizer.table_access)
@@ -798,7 +800,7 @@ def _run_direct_query(
     return DirectQueryResult(tracer.columns or (), rows, authorizer.table_access.read_tables)
 
 
-def direct_query_error(
+def rerun_query_to_get_error(
     connection: object, sql: str, parameters: Parameters, state: ConnectionState
 ) -> StatementError | None:
     """Return the error of a query that failed on the fast path, by running the query again.

@@ -36,7 +36,7 @@ def find_ca_bundle(files: TlsFiles) -> bytes:
     return b""
 
 
-def read_pem(files: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]:
+def read_ca_key_and_cert_pem(files: TlsFiles) -> tuple[bytes | None, bytes | None, bytes | None]:
     """Return the CA bundle, key and certificate as clean PEM, for libraries with strict parsers.
 
     The order matches ``grpc.ssl_channel_credentials``, and a file that was not given yields None.
@@ -96,7 +96,7 @@ def certificate_problem_for_host(host: str, files: TlsFiles) -> str:
     client_side = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client_side.hostname_checks_common_name = False
     client_side.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the certificate itself
-    certificate = read_pem(files)[2]
+    certificate = read_ca_key_and_cert_pem(files)[2]
     assert certificate is not None, "there is nothing to look at"
     client_side.load_verify_locations(cadata=certificate.decode("ascii"))
     return _handshake_error(files, client_side, host)

@@ -21,8 +21,8 @@ from weakref import WeakKeyDictionary
 from dqlite_py.errors import StartRefused
 from dqlite_py.system import open_files
 from dqlite_py.system.tls import der, pem
-from dqlite_py.system.tls.established import EstablishedConnections, TrustAnchor, anchors_in
-from dqlite_py.system.tls.pem import file_stamps
+from dqlite_py.system.tls.established import EstablishedConnections, TrustAnchor, read_trust_anchors
+from dqlite_py.system.tls.pem import stat_fingerprints
 
 # --- describing and logging failed handshakes -----------------------------------------------------
 log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ def describe_tls_error(error: ssl.SSLError) -> str:
     return reason.lower().replace("_", " ") or str(error)
 
 
-class HandshakeMonitor:
+class HandshakeLimiter:
     """Limits the concurrent TLS handshakes of one port, and counts and logs the failed ones.
 
     It logs at most one line per second.
@@ -136,7 +136,7 @@ class HandshakeMonitor:
             return True
         if len(under_way) >= self._handshakes_max:
             self._forget_slow_handshakes()
-        if len(under_way) >= self._handshakes_max or open_files.is_near_limit():
+        if len(under_way) >= self._handshakes_max or open_files.is_near_descriptor_limit():
             self.record_failure(TOO_MANY_HANDSHAKES_MESSAGE)
             return False
         under_way[handshake] = self._now_s()
@@ -256,7 +256,7 @@ class RevokedSerials:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._seen = file_stamps((path,))
+        self._seen = stat_fingerprints((path,))
         self._serials = self._read()
 
     def _read(self) -> frozenset[int]:
@@ -264,7 +264,7 @@ class RevokedSerials:
 
     def is_any_revoked(self, certificates: Iterable[bytes]) -> bool:
         """Return whether any of these DER certificates is revoked in the current file."""
-        current = file_stamps((self._path,))
+        current = stat_fingerprints((self._path,))
         if current != self._seen:
             self._seen = current
             try:
@@ -385,7 +385,7 @@ class ReloadingTlsContext(ssl.SSLContext):
         del protocol
         self._paths = tuple(paths)
         self._build = build
-        self._seen = file_stamps(self._paths)
+        self._seen = stat_fingerprints(self._paths)
         self._current = build()
         self._established = self._current.established = EstablishedConnections()
         self._established.set_trust_anchors(self._current.anchors)
@@ -396,7 +396,7 @@ class ReloadingTlsContext(ssl.SSLContext):
     def current_context(self) -> ssl.SSLContext:
         """Return a context for the current files, or the last good one if they are unusable."""
         # Taken before the files are read, so that a concurrent change is noticed next time.
-        current_stamp = file_stamps(self._paths)
+        current_stamp = stat_fingerprints(self._paths)
         if current_stamp != self._seen:
             self._seen = current_stamp
             try:
@@ -433,7 +433,7 @@ def server_context(
     policy: TlsPolicy = DEFAULT_POLICY,
     verify_clients: bool,
     alpn: Sequence[str] = (),
-    monitor: HandshakeMonitor | None = None,
+    monitor: HandshakeLimiter | None = None,
     allowed: SubjectAllowlist = ALLOW_ALL_SUBJECTS,
     responder: PlaintextResponder | None = None,
 ) -> ReloadingTlsContext:
@@ -525,7 +525,7 @@ class _TrackedObject(ssl.SSLObject):
 class _ReportingObject(_TrackedObject):
     """The server's ``SSLObject`` for one connection, which makes handshake failures visible.
 
-    A failure is logged and counted by the port's ``HandshakeMonitor``, and the TLS alert is sent to
+    A failure is logged and counted by the port's ``HandshakeLimiter``, and the TLS alert is sent to
     the client.
     """
 
@@ -571,7 +571,7 @@ class _ReportingObject(_TrackedObject):
         if monitor is not None:
             monitor.on_handshake_done(self)
 
-    def _is_diverted(self, responder: PlaintextResponder, monitor: HandshakeMonitor | None) -> bool:
+    def _is_diverted(self, responder: PlaintextResponder, monitor: HandshakeLimiter | None) -> bool:
         """Return whether the client seems to be sending a plaintext request instead of TLS.
 
         The first bytes are compared with the request prefix that ``responder`` handles. Once such a
@@ -648,7 +648,7 @@ class _ServerContext(_Context):
     """
 
     sslobject_class = _ReportingObject
-    monitor: HandshakeMonitor | None = None
+    monitor: HandshakeLimiter | None = None
     responder: PlaintextResponder | None = None
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *args: Any, **kwargs: Any) -> ssl.SSLObject:
@@ -704,7 +704,7 @@ def load_key_pair(context: ssl.SSLContext, certificate: str, key: str) -> tuple[
 
 def _load_chain(context: ssl.SSLContext, chain: list[pem.PemBlock], key: pem.PemBlock) -> tuple[bytes, bytes]:
     certificate, private = pem.join_blocks(chain), key.to_pem()
-    with pem.as_memory_path(certificate + private) as path:
+    with pem.in_memory_file_path(certificate + private) as path:
         context.load_cert_chain(path)
     return certificate, private
 
@@ -715,9 +715,9 @@ def _load_authorities(context: _Context, path: str, purpose: ssl.Purpose) -> Non
     if not path:
         context.load_default_certs(purpose)
         return
-    with pem.as_memory_path(pem.join_blocks(pem.read_certificates(path))) as clean:
+    with pem.in_memory_file_path(pem.join_blocks(pem.read_certificates(path))) as clean:
         try:
             context.load_verify_locations(clean)
         except ssl.SSLError as error:
             raise ValueError(f"{path} holds a damaged certificate ({describe_tls_error(error)})") from error
-        context.anchors = anchors_in(clean)
+        context.anchors = read_trust_anchors(clean)

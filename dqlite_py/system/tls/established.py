@@ -19,7 +19,7 @@ TrustAnchor = tuple[bytes, bytes]
 """A CA's subject and public key. A renewed certificate of the same CA has the same anchor."""
 
 
-def anchor_of(certificate: bytes) -> TrustAnchor:
+def ca_subject_and_public_key(certificate: bytes) -> TrustAnchor:
     """Return the subject and public key of a DER certificate, which identify a CA across renewals.
 
     Raises ValueError if the certificate is malformed.
@@ -30,12 +30,14 @@ def anchor_of(certificate: bytes) -> TrustAnchor:
     return subject, key
 
 
-def anchors_in(path: str) -> frozenset[TrustAnchor]:
+def read_trust_anchors(path: str) -> frozenset[TrustAnchor]:
     """Return the (subject, public key) pair of each CA certificate in a file.
 
     Raises ValueError if the file has no certificate.
     """
-    return frozenset(anchor_of(block.der) for block in pem.strip_trust_settings(pem.read_certificates(path)))
+    return frozenset(
+        ca_subject_and_public_key(block.der) for block in pem.strip_trust_settings(pem.read_certificates(path))
+    )
 
 
 class EstablishedConnections:
@@ -74,4 +76,4 @@ class EstablishedConnections:
 
     def _is_trusted(self, tls: Any) -> bool:
         chain = tls._sslobj.get_verified_chain() or ()  # noqa: SLF001 - public since Python 3.13
-        return any(anchor_of(link.public_bytes(_DER)) in self._trusted for link in chain)
+        return any(ca_subject_and_public_key(link.public_bytes(_DER)) in self._trusted for link in chain)

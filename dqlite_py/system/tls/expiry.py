@@ -12,7 +12,7 @@ from typing import NamedTuple
 from dqlite_py.errors import DiskFailed
 from dqlite_py.system.tls import der, pem
 from dqlite_py.system.tls.contexts import read_revocation_lists
-from dqlite_py.system.tls.pem import FileStamps, file_stamps
+from dqlite_py.system.tls.pem import FileStamps, stat_fingerprints
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ class ExpiryMonitor:
         never raises.
         """
         for file in self.files:
-            now = file_stamps((file.path,))
+            now = stat_fingerprints((file.path,))
             if now == self._seen.get(file):
                 continue
             self._seen[file] = now

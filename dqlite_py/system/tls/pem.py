@@ -194,7 +194,7 @@ def join_blocks(blocks: list[PemBlock]) -> bytes:
 
 
 @contextmanager
-def as_memory_path(content: bytes) -> Iterator[str]:
+def in_memory_file_path(content: bytes) -> Iterator[str]:
     """Yield a path from which OpenSSL can read ``content`` without it being written to disk."""
     with memory_file(content) as file:
         yield f"/proc/self/fd/{file.fileno()}"
@@ -204,7 +204,7 @@ def as_memory_path(content: bytes) -> Iterator[str]:
 FileStamps = tuple[tuple[int, ...] | None, ...]
 
 
-def file_stamps(paths: Iterable[str]) -> FileStamps:
+def stat_fingerprints(paths: Iterable[str]) -> FileStamps:
     """Return a fingerprint of each file's metadata, to detect changes.
 
     A missing file's fingerprint is None.

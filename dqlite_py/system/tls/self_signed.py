@@ -60,7 +60,7 @@ def make_key_pair(hosts: Sequence[str], *, validity_years: int, now: datetime) -
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(now + timedelta(days=DAYS_PER_YEAR * validity_years))
-        .add_extension(x509.SubjectAlternativeName(subject_names(hosts)), critical=False)
+        .add_extension(x509.SubjectAlternativeName(subject_alt_names(hosts)), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         .sign(key, hashes.SHA256())
@@ -75,7 +75,7 @@ def key_pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> bytes:
     )
 
 
-def subject_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
+def subject_alt_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
     """Return the subject alternative names for host names and IP addresses, without duplicates.
 
     Raises StartRefused for an invalid host name.
@@ -102,7 +102,7 @@ def _is_still_valid(certificate_path: str, key_path: str, hosts: Sequence[str], 
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (OSError, ValueError, TypeError, x509.ExtensionNotFound):
         return False  # missing or damaged, so it is regenerated
-    if key.public_key() != certificate.public_key() or set(names) != set(subject_names(hosts)):
+    if key.public_key() != certificate.public_key() or set(names) != set(subject_alt_names(hosts)):
         return False
     if now < CLOCK_UNSET_BEFORE:
         return True  # clients may trust this pair, and its expiry cannot be checked
