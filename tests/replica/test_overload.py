@@ -60,6 +60,23 @@ def test_only_overloaded_members_wait_longer_for_their_leader(
     run_virtual(main, limit_s=300)
 
 
+@pytest.mark.parametrize(("iteration_s", "keeps_leader"), [(0.005, False), (0.07, True)])
+def test_consistently_slow_iterations_count_as_overload(tmp_path: Path, iteration_s: float, keeps_leader: bool) -> None:
+    """Under floods, no single stall warns of the long one that would cause an election."""
+
+    async def main() -> None:
+        cluster = SimCluster(1, tmp_path)
+        await cluster.start()
+        await cluster.settle()
+        for _ in range(round(6 / iteration_s)):
+            asyncio.get_running_loop().stall(iteration_s)
+            await asyncio.sleep(0)
+        assert await survives_silence(cluster) is keeps_leader
+        await cluster.stop()
+
+    run_virtual(main, limit_s=300)
+
+
 def test_overloaded_members_still_replace_a_dead_leader(tmp_path: Path) -> None:
     async def main() -> None:
         cluster = SimCluster(1, tmp_path)

@@ -1,7 +1,7 @@
 """Adaptation of the election timeout to network latency and to overload.
 
 An election takes two round trips to a quorum, so the election timeout grows with the measured RTT.
-It also grows while this member's event loop stalls repeatedly. The other members are then probably
+It also grows while this member's event loop is persistently late. The other members are then probably
 overloaded too, and an election would only install another slow leader. Members that are not
 overloaded keep the normal timeout, so they still replace an overloaded leader.
 
@@ -24,7 +24,9 @@ _CHECK_INTERVAL_S: Final = 5.0
 _MIN_ROUND_TRIPS: Final = 2
 _RECOMMENDED_ROUND_TRIPS: Final = 3
 _UNREACHABLE_US: Final = 1 << 40
-_STALL_SHARE: Final = 0.2  # a tick that is late by this share of the election timeout is a stall
+_TOLERATED_LATENESS: Final = 0.05  # of the tick interval
+_MAX_LATENESS_PER_TICK: Final = 0.25  # in election timeouts
+_OVERLOAD_LATENESS: Final = 0.4  # in election timeouts; a total of this much means overload
 _OVERLOAD_WINDOW_S: Final = 30.0
 _OVERLOAD_TIMEOUT_FACTOR: Final = 4
 
@@ -49,7 +51,7 @@ class PeerLatencyMonitor:
         self._due_s = 0.0
         self._warned_ms = 0
         self._last_tick_s = math.inf
-        self._last_stall_s = -math.inf
+        self._total_lateness = 0.0  # in election timeouts
         self._overloaded_until_s = -math.inf
 
     def _peers(self) -> Mapping[int, PeerCounters]:
@@ -93,23 +95,22 @@ class PeerLatencyMonitor:
         self._warn_if_too_slow()
 
     def _detect_overload(self, now_s: float) -> None:
-        """Detect overload of this member, which is two stalls of the event loop within a short time.
+        """Detect overload of this member by adding up how late its ticks are.
 
-        A single stall does not count, because the process may merely have been paused.
+        Early and punctual ticks reduce the sum. One late tick adds only a limited amount, because
+        the process may merely have been paused.
         """
         limits = self._env.limits
-        lateness_s = now_s - self._last_tick_s - limits.tick_interval_s
+        lateness_s = now_s - self._last_tick_s - limits.tick_interval_s * (1 + _TOLERATED_LATENESS)
         self._last_tick_s = now_s
-        if lateness_s >= _STALL_SHARE * limits.election_timeout_s:
-            if now_s - self._last_stall_s < _OVERLOAD_WINDOW_S:
-                if now_s >= self._overloaded_until_s and limits.max_election_ticks > limits.election_ticks:
-                    self._env.log_warning(
-                        "this server is overloaded, so it waits longer before it starts an election",
-                        {"stalled_s": round(lateness_s, 3)},
-                    )
-                self._overloaded_until_s = now_s + _OVERLOAD_WINDOW_S
-                self._due_s = now_s
-            self._last_stall_s = now_s
+        lateness = min(lateness_s / limits.election_timeout_s, _MAX_LATENESS_PER_TICK)
+        self._total_lateness = max(0.0, self._total_lateness + lateness)
+        if self._total_lateness < _OVERLOAD_LATENESS:
+            return
+        if now_s >= self._overloaded_until_s and limits.max_election_ticks > limits.election_ticks:
+            self._env.log_warning("this server is overloaded, so it waits longer before it starts an election", {})
+        self._total_lateness, self._due_s = 0.0, now_s
+        self._overloaded_until_s = now_s + _OVERLOAD_WINDOW_S
 
     def _adapt_election_timeout(self, *, is_overloaded: bool) -> None:
         """Set the Raft core's election timeout from the quorum's RTT and this member's load."""
