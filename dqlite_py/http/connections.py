@@ -235,7 +235,11 @@ class ConnectionRegistry:
         victim.abort(CloseReason.TENANT_EVICTED)
 
     def assign_tenant(self, connection: ServedConnection, client: ClientState, tenant: str) -> None:
-        """Count an open connection against the limits of ``tenant``, an SQL user or database."""
+        """Attribute an open connection and its unsent bytes to ``tenant``, an SQL user or database.
+
+        This replaces any earlier tenant. When the server or a client address reaches its connection
+        limit, the tenant with the most connections may lose one.
+        """
         address = self._open.get(connection)
         if address is None:
             return

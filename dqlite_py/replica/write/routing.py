@@ -161,8 +161,9 @@ class LeaderRouter:
         outcome is final. Errors of the barrier propagate.
 
         ``accepted_term`` is the term in which this member, as leader, authorized the request
-        without a barrier. If that term is over, the authorization may be stale as well, so
-        LeaderChanged is raised and the request does not reach the new leader.
+        without a barrier, or 0 if it did not. If that term has ended before the retry, this raises
+        LeaderChanged. The retry would otherwise forward the request to the new leader with an
+        authorization that may be stale.
         """
         try:
             return await attempt()
