@@ -81,8 +81,8 @@ def majority_clock_offset_s(offsets: Sequence[ClockOffset], voters: int) -> floa
 class ClusterTime:
     """Computes the cluster time: the wall-clock time on which a majority of the voters' clocks agree.
 
-    The result is cached for ``_VOTE_VALID_S``, unless the local wall clock jumps or no majority
-    agreed. Event loop only.
+    The result is cached for ``_VOTE_VALID_S``, unless the local wall clock jumps, the members
+    change, or no majority agreed. Event loop only.
     """
 
     def __init__(self, env: ReplicaEnv, transport: PeerTransport) -> None:
@@ -94,6 +94,7 @@ class ClusterTime:
         self._own_s = 0.0  # offset of the local wall clock at the last vote
         self._agreed_s: float | None = None  # the last reliable offset
         self._valid_until_s = -math.inf
+        self._voted_in: object = None  # the catalog version whose members took part in the last vote
         self._steps = 0
         self._disagreeing_since_s: float | None = None
         self._has_warned = False
@@ -101,13 +102,15 @@ class ClusterTime:
     def read(self) -> ClusterTimeReading:
         """Return the current cluster time, which is the wall-clock time on which a majority of the voters agree."""
         now_s = self._clock.now_s()
-        if now_s < self._valid_until_s and abs(self._clock.wall_s() - now_s - self._own_s) <= _OWN_JUMP_S:
+        is_cached = now_s < self._valid_until_s and self._voted_in is self._history.latest
+        if is_cached and abs(self._clock.wall_s() - now_s - self._own_s) <= _OWN_JUMP_S:
             assert self._agreed_s is not None
             return ClusterTimeReading(now_s + self._agreed_s, True, self._steps, "")
         return self._vote()
 
     def _vote(self) -> ClusterTimeReading:
         now_s, self._own_s = self._read_own_clock()
+        self._voted_in = self._history.latest
         voters = self._voters()
         offsets = {voter.id: self._offset_of(voter, now_s) for voter in voters}
         known = [offset for offset in offsets.values() if offset is not None]
