@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Any, NamedTuple
 
-from dqlite_py.errors import Compacted, NoLeader, ReadInterrupted, ReadOvertaken, TooManyRequests
+from dqlite_py.errors import Compacted, NoLeader, ReadInterrupted, ReadOvertaken, RequestTimeout, TooManyRequests
 from dqlite_py.kv import bulk_encoding, store
 from dqlite_py.kv.bulk_encoding import EncodedHistoryRows
 from dqlite_py.kv.range_encoding import VARINT_TABLE, VARINT_TABLE_SIZE, encode_key_value, field_header
@@ -22,8 +22,8 @@ MAX_BULK_EVENTS = 256
 ASSUMED_EVENT_BYTES = 1024  # size estimate for the first bulk query
 
 # Errors after which a retry may succeed: the database is being rolled back, is being replaced by a
-# snapshot that the state machine has not seen yet, or is overloaded.
-TRANSIENT_READ_ERRORS = (Compacted, NoLeader, ReadInterrupted, ReadOvertaken, TooManyRequests)
+# snapshot that the state machine has not seen yet, is waiting for a repair, or is overloaded.
+TRANSIENT_READ_ERRORS = (Compacted, NoLeader, ReadInterrupted, ReadOvertaken, RequestTimeout, TooManyRequests)
 READ_RETRY_DELAY_S = 0.01
 
 _COLUMNS = "SELECT id, key, create_revision, version, lease, value FROM revisions"

@@ -7,7 +7,15 @@ from typing import Any
 
 import pytest
 
-from dqlite_py.errors import DqliteError, NoLeader, ReadInterrupted, ReadOvertaken, ServerStopped, TooManyRequests
+from dqlite_py.errors import (
+    DqliteError,
+    NoLeader,
+    ReadInterrupted,
+    ReadOvertaken,
+    RequestTimeout,
+    ServerStopped,
+    TooManyRequests,
+)
 from dqlite_py.loop.client_context import CURRENT_CLIENT
 from dqlite_py.watch.hub import WatchLimits
 from tests.kit.watch_world import EVERYTHING, WatchHarness, watching
@@ -78,7 +86,7 @@ def test_an_installed_snapshot_cancels_watchers_that_missed_its_history() -> Non
     watching(scenario)
 
 
-@pytest.mark.parametrize("trouble", [NoLeader, ReadInterrupted, ReadOvertaken, TooManyRequests])
+@pytest.mark.parametrize("trouble", [NoLeader, ReadInterrupted, ReadOvertaken, RequestTimeout, TooManyRequests])
 def test_transient_read_errors_are_retried(trouble: type[DqliteError]) -> None:
     async def scenario(world: WatchHarness) -> None:
         world.store.commit((b"k", b"2"))
