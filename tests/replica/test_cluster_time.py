@@ -153,6 +153,19 @@ def test_a_lone_voter_trusts_its_own_clock_and_a_learner_has_no_vote(tmp_path: P
     run_scenario(tmp_path, scene, size=1)
 
 
+def test_a_lone_voter_stops_trusting_its_own_clock_as_soon_as_a_second_voter_is_promoted(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        voter = leader_of(cluster)
+        learner = await join(cluster, voter)
+        set_clock(voter, 50.0)
+        await asyncio.sleep(NEXT_PING_S)
+        assert voter.replica.cluster_time().is_reliable
+        await voter.replica.promote_member(learner.number)
+        assert not voter.replica.cluster_time().is_reliable
+
+    run_scenario(tmp_path, scene, size=1)
+
+
 def test_voters_of_an_older_version_do_not_count(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         first, *older = cluster.members
