@@ -90,7 +90,7 @@ class FakeCore:
         self.log = SimpleNamespace(last=last_index, committed=0, applied=0)
         self._ready = list(ready)
 
-    term, has_unsent_commit = 1, False
+    term, has_unsent_commit, stable_commit = 1, False, 1
 
     def take_commit_notices(self) -> list[Message]:
         return []
@@ -104,16 +104,17 @@ class FakeCore:
 
 
 @pytest.mark.parametrize(
-    ("role", "kind", "last_index", "waits"),
+    ("role", "kind", "last_index", "stable_commit", "waits"),
     [
-        (Role.FOLLOWER, EntryKind.NORMAL, 2, True),
-        (Role.FOLLOWER, EntryKind.NORMAL, 1, False),  # a single entry is not delayed
-        (Role.FOLLOWER, EntryKind.CONF_CHANGE, 2, False),  # a delay would prevent a campaign
-        (Role.LEADER, EntryKind.NORMAL, 2, False),
+        (Role.FOLLOWER, EntryKind.NORMAL, 2, 1, True),
+        (Role.FOLLOWER, EntryKind.NORMAL, 1, 1, False),  # a single entry is not delayed
+        (Role.FOLLOWER, EntryKind.NORMAL, 2, 2, False),  # a size limit held back the second entry
+        (Role.FOLLOWER, EntryKind.CONF_CHANGE, 2, 1, False),  # a delay would prevent a campaign
+        (Role.LEADER, EntryKind.NORMAL, 2, 1, False),
     ],
 )
 def test_only_a_follower_that_expects_more_entries_delays_applying(
-    role: Role, kind: EntryKind, last_index: int, waits: bool
+    role: Role, kind: EntryKind, last_index: int, stable_commit: int, waits: bool
 ) -> None:
     async def main() -> None:
         entry = Entry(1, 1, kind)
@@ -121,6 +122,7 @@ def test_only_a_follower_that_expects_more_entries_delays_applying(
         more = Ready(None, None, (), (Entry(1, last_index),), None, (), (), must_sync=True)
         then = Ready(None, None, (), (), None, (entry,), (apply,), must_sync=False)
         core: Any = FakeCore(role, last_index, more, then)
+        core.stable_commit = stable_commit
         storage: Any = SimpleNamespace(
             initial_state=lambda: (HardState(), None), first_index=lambda: 1, last_index=lambda: 0
         )

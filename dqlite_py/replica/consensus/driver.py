@@ -308,7 +308,9 @@ class RaftDriver:
         if ready.entries and follows:
             self._has_outputs = True  # committed entries have not been fetched yet
         if applies:
-            more_expected = follows and self.raft.log.last > ready.committed_entries[-1].index
+            # Waiting is pointless if a size limit held back entries that could be applied already.
+            last_index = ready.committed_entries[-1].index
+            more_expected = follows and self.raft.stable_commit <= last_index < self.raft.log.last
             # Never delay a membership change: a member cannot campaign until it is applied.
             self._apply_batcher.add(applies, more_expected=more_expected and not changes_members)
         if not follows:
