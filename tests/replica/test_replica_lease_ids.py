@@ -55,7 +55,7 @@ def play_race(folder: Path, *, expiry_last: bool) -> None:
     async def scene(_cluster: SimCluster, leader: SimReplica, service: LeaseService) -> None:
         tables: Any = service._tables
         loop = asyncio.get_running_loop()
-        expire, raced = tables.delete_expired_tokens, []
+        expire, raced = tables.expire, []
         clients: list[asyncio.Task[Any]] = []
 
         async def race(lease: int, guard: Callable[[], bool]) -> None:
@@ -75,7 +75,7 @@ def play_race(folder: Path, *, expiry_last: bool) -> None:
             clients.append(loop.create_task(grant(service, LEASE, LONG_S)))
             return await expiring
 
-        tables.delete_expired_tokens = race
+        tables.expire = race
         await grant(service, LEASE, SHORT_S)
         await asyncio.sleep(2 * SHORT_S)
         assert raced
