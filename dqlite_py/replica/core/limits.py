@@ -11,7 +11,7 @@ class ReplicaLimits:
 
     tick_interval_s: float = 0.1
     election_ticks: int = 10
-    max_election_ticks: int = 100  # the upper bound when the election timeout adapts to a long RTT
+    max_election_ticks: int = 100  # the upper bound when the election timeout adapts to a long RTT or to overload
     max_batch_commands: int = 512
     max_batch_bytes: int = 1 << 20  # a batch takes about ten times its size in memory
     max_queue_commands: int = 8192
