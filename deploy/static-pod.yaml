@@ -1,6 +1,6 @@
 # One member on a control plane machine, run by its kubelet before Kubernetes is up. Copy this file
 # to /etc/kubernetes/manifests/, and put the machine's name after --name. /etc/dqlite-py must hold
-# the token and the certificates from docs/certificates.md. Point kube-apiserver at all three
+# the token and the certificates from docs/tls.md. Point kube-apiserver at all three
 # members as described in docs/kubernetes.md.
 apiVersion: v1
 kind: Pod

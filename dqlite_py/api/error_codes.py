@@ -41,7 +41,7 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     # The log names the file. The server stops if no member has an intact copy.
     errors.CorruptFile: (
         Code.DATA_LOSS,
-        "dqlite: a file is damaged: docs/recovery.md says what to do, under 'A damaged page'",
+        "dqlite: a file is damaged: docs/disaster-recovery.md says what to do, under 'A damaged page'",
     ),
     errors.NotCapable: (Code.FAILED_PRECONDITION, "etcdserver: not capable"),
     errors.NotSupportedForLearner: (Code.FAILED_PRECONDITION, "etcdserver: rpc not supported for learner"),

@@ -48,7 +48,7 @@ NEXT_STEP_INSTRUCTIONS: Final = {
 }
 UNMANAGED_CA_MESSAGE: Final = (
     "{folder} has no CA that install.sh created; name its directory with --cert-dir. With your own "
-    "certificates, follow 'Rotating your own CA' in docs/certificates.md. --auto-tls has no CA: "
+    "certificates, follow 'Rotating your own CA' in docs/tls.md. --auto-tls has no CA: "
     "delete pki/auto-*.crt in the data directory, and the server replaces them within 10 s"
 )
 
@@ -211,7 +211,7 @@ def _audit_issued(urls: Sequence[str], data_dir: str, **fields: str) -> None:
     if not status.authenticates_certificates:
         _warn(
             f"authentication is disabled, or --client-cert-auth is not set, so {danger}. "
-            "See 'Certificates for users' in docs/certificates.md"
+            "See 'Certificates for users' in docs/tls.md"
         )
 
 

@@ -55,7 +55,7 @@ def systemctl(*words: str) -> str:
     except FileNotFoundError:
         raise StartRefused(
             reason="this machine has no systemd; stop the server, and run it once with its usual "
-            "flags and --cluster-reset (docs/recovery.md)"
+            "flags and --cluster-reset (docs/disaster-recovery.md)"
         ) from None
     if done.returncode:
         raise StartRefused(reason=f"`systemctl {' '.join(words)}` failed: {done.stderr.strip()}")

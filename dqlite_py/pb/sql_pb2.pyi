@@ -1275,7 +1275,7 @@ class ChangesResponse(_message.Message):
     position: _builtins.str
     """An opaque position that increases with each response."""
     packed_changes: _builtins.bytes
-    """An array of maps, as MessagePack: see docs/changes.md. Empty if there are none."""
+    """An array of maps, as MessagePack: see docs/change-data-capture.md. Empty if there are none."""
     more: _builtins.bool
     """The transaction continues in the next response."""
     def __init__(

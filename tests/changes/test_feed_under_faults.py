@@ -23,7 +23,7 @@ from tests.kit.sql_cluster import NAME, SqlCluster, execute
 
 TABLES = ("a", "b")
 LARGE_BYTES = 70_000  # a transaction with such a row arrives in parts
-MAX_SILENCE_S = 30.0  # of virtual time; docs/changes.md tells clients to reconnect after it
+MAX_SILENCE_S = 30.0  # of virtual time; docs/change-data-capture.md tells clients to reconnect after it
 Fault = Callable[[SimCluster, SimReplica], None]
 
 

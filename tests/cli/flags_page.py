@@ -37,7 +37,7 @@ OTHER_DEFAULTS = {
 
 PAGE_HEADER = """# Flags, variables and the settings file
 
-[settings.md](settings.md) explains by topic the flags that are worth a thought, with a sample file.
+[configuration.md](configuration.md) explains by topic the flags that are worth a thought, with a sample file.
 This is the whole list, written by `python -m tests.cli.flags_page`.
 
 Every flag of etcd 3.5, 3.6 and 3.7 is accepted by `dqlite-py server`, written in any way that Go

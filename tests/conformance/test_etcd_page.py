@@ -1,4 +1,4 @@
-"""The differences that docs/etcd.md describes and that no other test covers."""
+"""The differences that docs/etcd-compatibility.md describes and that no other test covers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
 
-PAGE = (REPOSITORY / "docs" / "etcd.md").read_text()
+PAGE = (REPOSITORY / "docs" / "etcd-compatibility.md").read_text()
 QUOTA_BYTES = 1_000_000
 VALUE_BYTES = 100_000
 MAX_PUTS = 2000  # etcd updates its size only every 100 ms, so it can overshoot the quota

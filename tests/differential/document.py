@@ -11,7 +11,7 @@ from tests.differential.responses import SINCE_3_6, TYPE_ONLY_FIELDS
 HEAD = """# Where this server differs from etcd
 
 This list is generated from the tables that the comparison uses (in `tests/differential`).
-docs/etcd.md describes the differences that matter to users. `make diff` sends the same random
+docs/etcd-compatibility.md describes the differences that matter to users. `make diff` sends the same random
 sequences of all calls to three members of this server and to a real etcd: 3.5.1 from a Python
 package, and 3.7.3 built from its Go modules. It fails on any difference that is not in this list.
 A test reproduces each entry (`tests/differential/cases`), so an entry that is no longer true also

@@ -80,8 +80,8 @@ def code_blocks(page: Path) -> list[CodeBlock]:
 
 
 def member_command(number: int) -> str:
-    """Return the command with which start.md starts the server with this number."""
-    start = next(block for block in code_blocks(DOCS / "start.md") if len(block.machines) == 3)
+    """Return the command with which getting-started.md starts the server with this number."""
+    start = next(block for block in code_blocks(DOCS / "getting-started.md") if len(block.machines) == 3)
     return start.text_for(number)
 
 
@@ -96,7 +96,7 @@ class PageRunner:
     skipped_last_block: bool = False  # the last block was skipped, so its output block is too
 
     def start_cluster(self) -> None:
-        """Start the three servers of start.md, which most pages assume."""
+        """Start the three servers of getting-started.md, which most pages assume."""
         for number, machine in enumerate(self.machines.all[:3], 1):
             machine.serve(member_command(number))
             self.starting.append((machine, READY_TEXT))

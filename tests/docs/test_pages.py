@@ -18,13 +18,13 @@ MACHINES = 4
 DEBIAN_PACKAGES = {"age-keygen": "age", "go": "golang", "java": "default-jdk", "node": "nodejs"}
 # Pages that have their own test module, because their commands need special setup.
 PAGES_WITH_OWN_TESTS = {
-    "certificates.md",
+    "tls.md",
     "django.md",
     "k3s.md",
     "kubernetes.md",
     "libraries.md",
-    "moving.md",
-    "service.md",
+    "migration.md",
+    "installation.md",
 }
 PAGES = [
     page
@@ -81,7 +81,7 @@ def test_an_optional_block_has_its_program(block: CodeBlock) -> None:
 
 
 def test_the_settings_page_names_only_existing_flags() -> None:
-    named = re.findall(r"`--([a-z-]+)", (DOCS / "settings.md").read_text())
+    named = re.findall(r"`--([a-z-]+)", (DOCS / "configuration.md").read_text())
     assert named
     assert {*named} <= {"check-config", "config-file", *flag_names()}
 

@@ -58,7 +58,7 @@ def assert_one_cluster_with_a_random_ca(machines: Sequence[SystemdMachine]) -> N
 
 def type_section(title: str, machines: Sequence[SystemdMachine]) -> None:
     """Run the commands of one section of the manual, each block on its machines in turn."""
-    page = DOCS / "certificates.md"
+    page = DOCS / "tls.md"
     section = page.read_text().partition(f"# {title}\n")[2].partition("\n#")[0]
     found = [block for block in code_blocks(page) if "installed" in block.words and block.text in section]
     assert found

@@ -330,7 +330,7 @@ def test_a_service_from_its_installation_to_its_removal(machines: list[SystemdMa
     assert (refused.returncode, refused.stderr.count("\n")) == (1, 1), refused
     assert "--election-timeout" in refused.stderr
     assert not (first.path / "etc/systemd/system/dqlite-py.service").exists()
-    for block in code_blocks(DOCS / "service.md"):
+    for block in code_blocks(DOCS / "installation.md"):
         if block.language == "sh" and "unrun" not in block.words:
             type_block(block, machines)
     first.cache_program()

@@ -1,4 +1,4 @@
-"""A damaged page on one member of a real cluster, as described in docs/recovery.md."""
+"""A damaged page on one member of a real cluster, as described in docs/disaster-recovery.md."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ def test_a_request_that_needs_a_damaged_page_gets_the_reason(
         assert main([*commands[asked], *endpoint]) == 1
         (reason,) = capsys.readouterr().err.splitlines()
         assert "damaged" in reason
-        assert "docs/recovery.md" in reason
+        assert "docs/disaster-recovery.md" in reason
         assert server.wait_exit() == 1
         assert b"Traceback" not in server.log()
         assert b"in a way it should not" not in server.log()

@@ -1,4 +1,4 @@
-"""The steps of docs/moving.md for a k3s with embedded etcd, run with real k3s servers."""
+"""The steps of docs/migration.md for a k3s with embedded etcd, run with real k3s servers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def start_k3s(machine: SystemdMachine, program: Path, settings: str) -> None:
 
 
 def follow_the_page(machines: list[SystemdMachine]) -> None:
-    for block in code_blocks(DOCS / "moving.md"):
+    for block in code_blocks(DOCS / "migration.md"):
         if "k3s-etcd" not in block.words:
             continue
         text = block.text.replace("sh install.sh", INSTALL)

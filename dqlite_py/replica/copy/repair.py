@@ -231,7 +231,7 @@ class FileRepairer:
             if also_damaged.issuperset(others):  # some of them may have stopped since
                 reason = (
                     f"{error.path} is damaged ({error.detail}), and no other server has a whole "
-                    "one: restore the cluster from a snapshot (docs/recovery.md)"
+                    "one: restore the cluster from a snapshot (docs/disaster-recovery.md)"
                 )
                 hosted.mark_unrepairable()
                 return self._env.tasks.fail(NoSoundCopy(reason=reason))

@@ -20,10 +20,10 @@ ADVICE_MAJORITY_LOST: Final = (
     "if a majority is gone for good, stop this server and start it once with --cluster-reset: that "
     "makes a cluster of it alone"
 )
-ADVICE_WITNESS_ALONE: Final = "if it is gone for good, see docs/recovery.md: a witness cannot be reset"
+ADVICE_WITNESS_ALONE: Final = "if it is gone for good, see docs/disaster-recovery.md: a witness cannot be reset"
 ADVICE_WITNESS_OVERFLOWED: Final = (
     "if the witness logs that a server lacks more than it keeps, start the server that is down; "
-    "if that one is gone for good, see docs/recovery.md"
+    "if that one is gone for good, see docs/disaster-recovery.md"
 )
 ADVICE_HANDSHAKE_FAILS: Final = (
     "a process listens at that address, so the member is probably running: check the peer "

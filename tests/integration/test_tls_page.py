@@ -1,4 +1,4 @@
-"""The commands in docs/certificates.md, run as written, create a cluster with TLS."""
+"""The commands in docs/tls.md, run as written, create a cluster with TLS."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kit.products import Address
 
 pytestmark = pytest.mark.process
 
-PAGE = REPOSITORY / "docs" / "certificates.md"
+PAGE = REPOSITORY / "docs" / "tls.md"
 OWN = [sys.executable, "-m", "dqlite_py"]
 
 

@@ -1,4 +1,4 @@
-"""docs/moving.md, run with a k3s database and with a running etcd."""
+"""docs/migration.md, run with a k3s database and with a running etcd."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def test_everything_moves_as_the_page_says(tmp_path: Path) -> None:
         )
         last.wait_for()
         typist = PageRunner(machines)
-        typist.run_page(DOCS / "moving.md")
+        typist.run_page(DOCS / "migration.md")
         asked = "etcdctl --endpoints 10.0.0.2:2379 get /registry/ --prefix --count-only -w fields"
         done = machines.all[1].run(asked)
         assert f'"Count" : {live}' in done.stdout, done
         # The package's etcdutl wrapper on the path does not start, but its binary does.
-        (restore,) = (one for one in code_blocks(DOCS / "moving.md") if one.text.startswith("etcdutl"))
+        (restore,) = (one for one in code_blocks(DOCS / "migration.md") if one.text.startswith("etcdutl"))
         done = machines.all[0].run(restore.text.replace("etcdutl", etcd_binary("etcdutl"), 1))
         assert done.returncode == 0, done
