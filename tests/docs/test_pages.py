@@ -1,7 +1,11 @@
-"""The code blocks of the documentation run as written, and its links resolve."""
+"""The code blocks of the documentation run as written, and its links resolve.
+
+``DOCS_PAGES=sql.md,backup.md`` runs the code blocks of these pages only.
+"""
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +16,7 @@ from dqlite_py.config.sources import flag_names
 from tests.docs.pages import DOCS, PAGE_REQUIREMENTS, RUNNER_BY_LANGUAGE, CodeBlock, PageRunner, code_blocks
 from tests.kit.machines import Machines
 from tests.kit.processes import REPOSITORY
-from tests.kit.requirements import require_program, requires
+from tests.kit.requirements import not_applicable, require_program, requires
 
 MACHINES = 4
 DEBIAN_PACKAGES = {"age-keygen": "age", "go": "golang", "java": "default-jdk", "node": "nodejs"}
@@ -26,9 +30,23 @@ PAGES_WITH_OWN_TESTS = {
     "migration.md",
     "installation.md",
 }
+
+
+def select_pages(names: str) -> list[Path]:
+    """Return the pages with these comma-separated file names, or all pages if there are none.
+
+    Raises ValueError if a name is not that of a page in ``docs/``.
+    """
+    pages = sorted(DOCS.glob("*.md"))
+    wanted = {name.strip() for name in names.split(",")} - {""}
+    if unknown := wanted - {page.name for page in pages}:
+        raise ValueError(f"DOCS_PAGES names pages that are not in docs/: {', '.join(sorted(unknown))}")
+    return [page for page in pages if not wanted or page.name in wanted]
+
+
 PAGES = [
     page
-    for page in sorted(DOCS.glob("*.md"))
+    for page in select_pages(os.environ.get("DOCS_PAGES", ""))
     if page.name not in PAGES_WITH_OWN_TESTS
     and any(block.language in RUNNER_BY_LANGUAGE for block in code_blocks(page))
 ]
@@ -39,6 +57,7 @@ def starts_or_ends_servers(page: Path) -> bool:
 
 
 ISOLATED_PAGES = [page for page in PAGES if starts_or_ends_servers(page)]
+SHARED_PAGES = [page for page in PAGES if page not in ISOLATED_PAGES]
 
 
 @pytest.fixture
@@ -50,10 +69,11 @@ def typist(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[PageRunne
 
 @pytest.mark.process
 def test_pages_about_a_running_cluster_do_what_they_say(typist: PageRunner) -> None:
+    if not SHARED_PAGES:
+        not_applicable("DOCS_PAGES names no page that uses the shared cluster")
     typist.start_cluster()
-    for page in PAGES:
-        if page not in ISOLATED_PAGES:
-            typist.run_page(page)
+    for page in SHARED_PAGES:
+        typist.run_page(page)
 
 
 @pytest.mark.process
@@ -78,6 +98,13 @@ def test_an_optional_block_has_its_program(block: CodeBlock) -> None:
     """The tests above leave out a block whose program is missing; this one reports the skip."""
     name = block.option_value("needs")
     require_program(name, DEBIAN_PACKAGES.get(name, name))
+
+
+def test_pages_can_be_selected_by_name() -> None:
+    assert select_pages("sql.md, backup.md") == [DOCS / "backup.md", DOCS / "sql.md"]
+    assert select_pages("") == sorted(DOCS.glob("*.md"))
+    with pytest.raises(ValueError, match=r"missing\.md"):
+        select_pages("sql.md,missing.md")
 
 
 def test_the_settings_page_names_only_existing_flags() -> None:
