@@ -1,4 +1,7 @@
-"""The package's exception tree. Errors carry data in fields; ``api.error_codes`` has their texts.
+"""The package's exception tree.
+
+Errors carry their data in fields. ``str(error)`` is a sentence for logs and tracebacks; the texts
+that gRPC clients receive are in ``api.error_codes``.
 
 A class belongs under ``OutcomeUnknown`` if the request may have taken effect, under
 ``RequestRefused`` if it certainly did not, and under ``Fatal`` if the process must stop.
@@ -7,17 +10,23 @@ A class belongs under ``OutcomeUnknown`` if the request may have taken effect, u
 from __future__ import annotations
 
 import errno
+import re
+from functools import cache
 from typing import Any, ClassVar
 
 
 class DqliteError(Exception):
-    """Base class of all errors of this package.
+    """An operation of dqlite-py failed. All errors of the server derive from this class.
 
     ``FIELDS`` names the constructor's keyword arguments, which are stored as attributes. An error
     can therefore be sent to another member and rebuilt there with the same class and data.
+
+    ``MESSAGE`` is the format string for ``str(error)``, with the fields as its arguments. A class
+    without one uses the first sentence of its docstring, so write that sentence for users too.
     """
 
     FIELDS: ClassVar[tuple[str, ...]] = ()
+    MESSAGE: ClassVar[str] = ""
     registry: ClassVar[dict[str, type[DqliteError]]] = {}
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
@@ -31,8 +40,21 @@ class DqliteError(Exception):
         super().__init__(fields)
 
     def __str__(self) -> str:
-        shown = ", ".join(f"{name}={getattr(self, name)!r}" for name in self.FIELDS)
-        return f"{type(self).__name__}({shown})"
+        fields = {name: getattr(self, name) for name in self.FIELDS}
+        if self.MESSAGE:
+            return self.MESSAGE.format_map(fields)
+        details = ", ".join(f"{name}: {value}" for name, value in fields.items())
+        return f"{_summary(type(self))} ({details})" if details else _summary(type(self))
+
+
+@cache
+def _summary(cls: type) -> str:
+    """Return the first sentence of a class's docstring, in the form of an error message."""
+    if not cls.__doc__:  # python -OO removes docstrings
+        return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", cls.__name__).lower()
+    sentence = re.split(r"\.(?:\s|$)", " ".join(cls.__doc__.replace("``", "").split()))[0]
+    starts_with_name = sentence[1:2].isupper()  # such as SQLite
+    return sentence if starts_with_name else sentence[0].lower() + sentence[1:]
 
 
 def to_wire(error: DqliteError) -> list[Any]:
@@ -57,6 +79,7 @@ class CorruptFile(Fatal):
     """A file is damaged in a way that a crash cannot explain. The operator must act."""
 
     FIELDS: ClassVar[tuple[str, ...]] = ("path", "detail")
+    MESSAGE = "{path} is damaged: {detail}"
     path: str
     detail: str
 
@@ -65,6 +88,7 @@ class DamagedPage(CorruptFile):
     """A page of a database file does not match its checksum. ``page`` counts from 1."""
 
     FIELDS = ("path", "detail", "page")
+    MESSAGE = "page {page} of {path} is damaged: {detail}"
     page: int
 
 
@@ -80,12 +104,20 @@ class NewerFormat(Fatal):
     """A file was written by a newer version of this program."""
 
     FIELDS = ("path", "found", "supported")
+    MESSAGE = (
+        "{path} was written by a newer version of dqlite-py (format {found}; this version reads up to "
+        "format {supported}). Run the newer version; see docs/upgrading.md"
+    )
+    path: str
+    found: int
+    supported: int
 
 
 class DiskFailed(Fatal):
     """The operating system reported a read or write error, so it is not safe to continue."""
 
     FIELDS = ("path", "detail")
+    MESSAGE = "cannot read or write {path}: {detail}"
     path: str
     detail: str
 
@@ -97,8 +129,7 @@ class DiskFull(DiskFailed):
     replica stops.
     """
 
-    def __str__(self) -> str:
-        return f"cannot write {self.path}: the disk is full ({self.detail}). Free some space"
+    MESSAGE = "cannot write {path}: the disk is full ({detail}). Free some space"
 
 
 def classify_disk_error(path: str, error: OSError) -> DiskFailed:
@@ -111,16 +142,15 @@ class InvariantBroken(Fatal):
     """An internal invariant is violated. This is a bug, and continuing could lose data."""
 
     FIELDS = ("detail",)
+    MESSAGE = "internal error: {detail}. This is a bug in dqlite-py; please report it with the log"
 
 
 class StartRefused(DqliteError):
     """The server cannot start. ``reason`` is one line with the cause and the remedy."""
 
     FIELDS = ("reason",)
+    MESSAGE = "{reason}"
     reason: str
-
-    def __str__(self) -> str:
-        return self.reason  # readable as the last line of an embedding program's traceback
 
 
 class DataOutOfStep(Fatal, StartRefused):
@@ -143,6 +173,7 @@ class InvalidSetting(DqliteError):
     """A setting from the command line, the environment or the configuration file is invalid."""
 
     FIELDS = ("setting", "reason")
+    MESSAGE = "invalid setting {setting}: {reason}"
     setting: str
     reason: str
 
@@ -155,6 +186,7 @@ class MalformedJson(DqliteError):
     """
 
     FIELDS = ("reason",)
+    MESSAGE = "invalid JSON request: {reason}"
     reason: str
 
 
@@ -187,6 +219,7 @@ class PeerFailed(OutcomeUnknown):
     """Another member responded with an error that this version does not know."""
 
     FIELDS = ("detail",)
+    MESSAGE = "the request failed on another member: {detail}"
     detail: str
 
 
@@ -197,11 +230,12 @@ class SnapshotDamaged(OutcomeUnknown):
     """
 
     FIELDS = ("detail",)
+    MESSAGE = "a Raft snapshot is damaged: {detail}"
 
 
 # --- the request certainly did not happen ------------------------------------------------------
 class RequestRefused(DqliteError):
-    """Base class of the errors for a request that was rejected and had no effect.
+    """The request was rejected and had no effect.
 
     A subclass sets ``MAY_BE_STALE`` if the leader decides that rejection from its local state,
     without committing a log entry. That state may be out of date. After such an error, the server
@@ -246,6 +280,7 @@ class StatementFailed(RequestRefused):
     """SQLite refused a statement of the request; ``detail`` is its message."""
 
     FIELDS = ("detail",)
+    MESSAGE = "SQLite rejected a statement: {detail}"
 
 
 class DatabaseNotFound(RequestRefused):
@@ -465,6 +500,7 @@ class AuthenticationFailed(RequestRefused):
     """The remote side of a connection could not prove that it knows the cluster's secret."""
 
     FIELDS = ("detail",)
+    MESSAGE = "authentication failed: {detail}"
     detail: str
 
 

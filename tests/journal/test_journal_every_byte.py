@@ -71,7 +71,7 @@ def try_start(disk: SimulatedDisk, path: str) -> ExpectedLog | None:
         return content(disk)
     except Fatal as refusal:
         text = str(refusal)
-        assert path in text or f"path='{LOG}'" in text, text
+        assert path in text or text.startswith(f"{LOG} "), text
         assert "\n" not in text
         assert disk.files() == before
         return None

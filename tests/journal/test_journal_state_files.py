@@ -121,7 +121,7 @@ def test_a_file_of_a_newer_version_is_refused_unchanged(path: str) -> None:
     newer = NEWER[path](disk.files()[path])
     disk.cut_file(path, 0)
     disk.open(path).pwrite(newer, 0)
-    assert "found=2, supported=1" in refused(disk, path, NewerFormat)
+    assert refused(disk, path, NewerFormat) == str(NewerFormat(path=path, found=2, supported=1))
 
 
 def test_databases_without_an_identity_are_not_mistaken_for_a_new_directory() -> None:

@@ -104,7 +104,7 @@ def test_an_error_survives_the_wire_unless_it_is_the_other_members_fatal_one(cls
 
 def test_an_error_whose_data_msgpack_cannot_carry_still_has_its_name() -> None:
     _, _, wire = body(encode_call_failure_frame(7, errors.PeerFailed(detail=object())))
-    assert str(decode_error(wire)) == "PeerFailed(detail='PeerFailed')"
+    assert errors.to_wire(decode_error(wire)) == ["PeerFailed", ["PeerFailed"]]
 
 
 def test_an_error_of_a_newer_version_becomes_peer_failed() -> None:

@@ -215,7 +215,7 @@ def test_no_common_protocol_version_is_refused_and_a_newer_hello_is_not() -> Non
         (encode_frame(_hello(nonce=b"short")), "does not speak the peer protocol"),
         (encode_frame(["rejected", "me"]), "a malformed error"),
         (encode_frame(["rejected", [["list"], []]]), "a malformed error"),
-        (encode_frame(["rejected", ["DiskFailed", ["/", "x"]]]), "PeerFailed"),
+        (encode_frame(["rejected", ["DiskFailed", ["/", "x"]]]), "on another member"),
     ],
 )
 def test_invalid_handshake_bytes_end_the_connection_at_once(sent: bytes, expected: str) -> None:

@@ -78,7 +78,7 @@ def test_invalid_and_duplicate_names_are_refused(tmp_path: Path) -> None:
             with pytest.raises(InvalidDatabaseName):
                 await first.create(name)
         found = await asyncio.gather(first.create("app"), second.create("app"), return_exceptions=True)
-        assert sorted(map(str, found)) == ["DatabaseExists()", "None"]
+        assert {type(outcome) for outcome in found} == {DatabaseExists, type(None)}
         with pytest.raises(DatabaseExists):
             await first.create("app")
         for name in ("etcd", "other"):

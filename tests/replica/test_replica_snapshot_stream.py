@@ -176,14 +176,14 @@ def test_a_newer_snapshot_is_refused_before_anything_is_written() -> None:
     disk = SimulatedDisk(Random(0))
     sink = new_sink(disk)
     before = disk.files()
-    with pytest.raises(NewerFormat, match="found=2, supported=1"):
+    with pytest.raises(NewerFormat, match=r"format 2\b.*format 1\b"):
         asyncio.run(sink.serve_begin(newer))
     assert disk.files() == before
 
 
 def test_a_newer_catalog_is_refused() -> None:
     fields = msgpack.unpackb(catalog.encode(Catalog(9, MEMBERS)))
-    with pytest.raises(NewerFormat, match="found=3, supported=2"):
+    with pytest.raises(NewerFormat, match=r"format 3\b.*format 2\b"):
         catalog.decode(msgpack.packb([3, *fields[1:], "more"]))
 
 
@@ -197,7 +197,7 @@ PART = entries.encode_transaction_part(entries.FramesEntry(3, 2, 9, b"note", b"c
 @pytest.mark.parametrize("whole", [FRAMES, CREATE, LIMITED, DROP])
 def test_an_entry_of_a_newer_version_is_refused(whole: bytes) -> None:
     newest = 3 if whole is FRAMES else 1
-    with pytest.raises(NewerFormat, match=f"found={newest + 1}, supported={newest}"):
+    with pytest.raises(NewerFormat, match=rf"format {newest + 1}\b.*format {newest}\b"):
         entries.decode(whole[:1] + bytes([newest + 1]) + whole[2:])
 
 
