@@ -99,8 +99,8 @@ def decide_admission(members: Sequence[Member], request: JoinRequest) -> Admissi
         if taken := sorted(wanted & frozenset(member.peer_urls)):
             return _decide_conflict(
                 member,
-                f"peer URL {taken[0]} belongs to member {member.id:x} "
-                f"({member.name or 'unnamed'}); advertise another one or remove that member",
+                f"peer URL {taken[0]} belongs to member {member.id:x} ({member.name or 'unnamed'}); advertise "
+                "a different peer URL, or remove that member if this server replaces it",
             )
     return AddMember()
 
@@ -121,17 +121,19 @@ def witness_rejection_reason(members: Sequence[Member], older: Sequence[Member])
     """
     if older:
         names = ", ".join(member.name or f"{member.id:x}" for member in older)
-        return f"upgrade {names} first, or start it: all members must know what a witness is"
+        return f"every member must be running a version that supports witnesses; start or upgrade {names} first"
     if witness := next((member for member in members if member.is_witness), None):
         return (
-            f"the cluster has the witness {witness.name} already, and a second one would bring "
-            f"nothing; if that one is gone, run `dqlite-py member remove {witness.id:x}` before"
+            f"the cluster already has the witness {witness.name} and cannot have a second one; to replace it, "
+            f"first run `dqlite-py member remove {witness.id:x}`"
         )
     servers = sum(not member.stays_learner for member in members)
     if servers == 1:
-        return "a witness needs two servers, and there is one: let the second server join first"
+        return "a witness needs two servers, but the cluster has only one; add the second server first"
     if servers % 2:
-        return f"a witness brings nothing to {servers} servers: they go on without {servers // 2} as they are"
+        return (
+            f"a witness adds no fault tolerance to {servers} servers, which already tolerate the loss of {servers // 2}"
+        )
     return ""
 
 
@@ -144,15 +146,15 @@ def _decide_conflict(member: Member, reason: str) -> RejectJoin | ReplaceMember:
     """
     if has_ever_served_clients(member) or not member.is_self_joined:
         return RejectJoin(reason)
-    return ReplaceMember(member, f"{reason}; it was let in and is about to serve")
+    return ReplaceMember(member, f"{reason}; that member has just joined and is still starting")
 
 
 def _decide_known_member(member: Member) -> ReadmitUnstartedMember | RejectJoin:
     if has_ever_served_clients(member):
         return RejectJoin(
-            f"member {member.id:x} ({member.name}) has run before and its data is not here; "
-            f"if that data is lost, run `dqlite-py member remove {member.id:x}` on another member "
-            "and start again"
+            f"member {member.id:x} ({member.name}) has run before, but its data is not in this data directory; "
+            f"check --data-dir. If the data is lost, run `dqlite-py member remove {member.id:x}` on another "
+            "member, then start this server again"
         )
     return ReadmitUnstartedMember(member)
 
@@ -164,10 +166,10 @@ ADMIT_TIMEOUT_S = 10.0
 # Errors that block a membership change only temporarily. Any other error needs an operator.
 TRANSIENT_ERRORS: dict[type[errors.DqliteError], str] = {
     errors.NoLeader: "the cluster has no leader",
-    errors.NotLeader: "leadership is moving",
-    errors.PeerUnreachable: "the leader can not be reached",
+    errors.NotLeader: "the leader is changing",
+    errors.PeerUnreachable: "the leader is unreachable",
     errors.ConfChangeInProgress: "another membership change is in progress",
-    errors.TooManyLearners: "32 new members have not become voters yet",
+    errors.TooManyLearners: "the cluster already has the maximum of 32 learners",
     errors.UnhealthyCluster: "too few members are healthy",
     errors.MemberNotEnoughStarted: "too few members have started",
     errors.TooManyRequests: "the cluster is overloaded",
@@ -198,7 +200,7 @@ class JoinService:
         Raises AuthenticationFailed if the joining server's token id or protocol version is unknown.
         """
         if request.version != join_protocol.JOIN_PROTOCOL_VERSION:
-            raise errors.AuthenticationFailed(detail=f"join protocol {request.version} is not known here")
+            raise errors.AuthenticationFailed(detail=f"unsupported join protocol version {request.version}")
         token = next((one for one in self._token.accepted_tokens if one.id == request.token_id), None)
         if token is None:
             raise errors.AuthenticationFailed(detail="unknown token")
@@ -226,7 +228,7 @@ class JoinService:
         self._pending.redeem(nonces, self._clock.now_s())
         response = await self.admit(join_request)
         log.info(
-            "join request answered",
+            "handled a join request on the client port",
             extra={"joiner": join_request.name, "joiner_id": f"{response.member_id:x}", "refusal": response.refusal},
         )
         return join_pb2.RedeemResponse(
@@ -273,7 +275,7 @@ class JoinService:
         except (errors.RequestRefused, errors.OutcomeUnknown) as error:
             if isinstance(error, errors.OutcomeUnknown):
                 # A retry is safe, because admission is idempotent.
-                return self._rejection(f"no answer from the leader: {error}", retry=True)
+                return self._rejection(f"no response from the leader: {error}", retry=True)
             transient = TRANSIENT_ERRORS.get(type(error))
             return self._rejection(transient or str(error), retry=transient is not None)
         member_id, members, refusal, *retry = msgpack.unpackb(data)
@@ -349,7 +351,7 @@ class JoinService:
         witness = next((member for member in members if member.is_witness), None)
         if witness is not None and len(members) % 2 == 0:
             log.warning(
-                "the witness brings nothing to an odd number of servers",
+                "the witness adds no fault tolerance to an odd number of servers",
                 extra={"remedy": f"run `dqlite-py member remove {witness.id:x}`"},
             )
 
@@ -449,7 +451,7 @@ class PeerProbeService:
             case [str(kind), values] if kind == ADMISSION_REQUEST:
                 return await self._admit(BootstrapCandidate.from_list(values), token)
             case _:
-                raise FrameError("a visitor asks for what is not known here")
+                raise FrameError("unknown request in a peer probe")
 
     def _describe_cluster(self, candidate: BootstrapCandidate, token: str) -> list[Any]:
         replica, origin = self._replica, self._origin
@@ -469,7 +471,7 @@ class PeerProbeService:
         response = await self._joins.admit(request)
         if not response.retry:  # the joiner logs a temporary rejection itself
             log.info(
-                "visitor asked to be let in",
+                "handled a join request on the peer port",
                 extra={"visitor": candidate.name, "visitor_id": f"{response.member_id:x}", "refusal": response.refusal},
             )
         if response.refusal:
@@ -587,19 +589,19 @@ class LearnerPromoter:
         elif has_ever_served_clients(member):
             state.last_missed_s = now_s
         if not has_ever_served_clients(member) and not (member.is_witness and is_alive):
-            blocker = "it has not served yet" if is_alive else "it has not come yet"
+            blocker = "it is still starting" if is_alive else "it has not connected yet"
             is_abandoned = now_s - state.last_seen_s >= self._abandoned_after_s
             if is_abandoned and member.is_self_joined:
                 await self._remove_abandoned(member)
                 return
         elif not is_alive:
-            blocker = "it does not answer"
+            blocker = "it is unreachable"
         elif now_s - state.last_missed_s < MIN_STABLE_S:
-            blocker = f"it was away, and has to be there for {MIN_STABLE_S:g} s"
+            blocker = f"it was unreachable and must stay connected for {MIN_STABLE_S:g} s"
         else:
             blocker = await self._promote(member)
         if blocker and blocker != state.logged_reason:
-            log.info("learner does not vote yet", extra=_log_fields(member, blocker))
+            log.info("learner not promoted yet", extra=_log_fields(member, blocker))
         state.logged_reason = blocker
 
     async def _promote(self, member: Member) -> str:
@@ -616,11 +618,11 @@ class LearnerPromoter:
         return ""
 
     async def _remove_abandoned(self, member: Member) -> None:
-        reason = f"it was let in and gave no sign of life for {self._abandoned_after_s:g} s"
+        reason = f"it never finished joining and was unreachable for {self._abandoned_after_s:g} s"
         try:
             await self._replica.remove_member(member.id)
         except (errors.RequestRefused, errors.OutcomeUnknown) as error:
-            log.info("learner not removed", extra=_log_fields(member, str(error)))
+            log.info("cannot remove an abandoned learner", extra=_log_fields(member, str(error)))
         else:
             log.warning("learner removed", extra=_log_fields(member, reason))
             audit.log_event("member.remove", member=f"{member.id:x}")

@@ -75,7 +75,9 @@ class BootstrapRoster:
     def validate(self) -> None:
         """Raise StartRefused if two listed servers would get the same member id."""
         if len(set(self.member_ids.values())) < len(self.servers):
-            raise StartRefused(reason="--initial-cluster gives two servers the same peer URLs")
+            raise StartRefused(
+                reason="--initial-cluster lists the same peer URLs for two servers; give each server its own"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +106,7 @@ class BootstrapCandidate:
             ):
                 return cls(name, tuple(peer_urls), tuple(client_urls), disk_id, roster)
             case _:
-                raise FrameError("a server describes itself in a way that is not known here")
+                raise FrameError("malformed server description in a peer probe")
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,36 +170,41 @@ def next_bootstrap_step(
     unreachable = {name: one for name, one in replies.items() if isinstance(one, str)}
     if not roster.may_create_cluster:
         return WaitAndRetry(
-            "this server founds no cluster, as with --initial-cluster-state=existing, and no "
-            "member of one lets it in: "
-            f"{_format_unreachable(unreachable) or 'all are as new as this one'}"
+            "this server may only join an existing cluster (as with --initial-cluster-state=existing), but "
+            "found no running member: "
+            f"{_format_unreachable(unreachable) or 'none of the listed servers has data'}"
         )
     if unreachable:
         return WaitAndRetry(
-            f"a cluster is founded once all of --initial-cluster are there; missing: "
-            f"{_format_unreachable(unreachable)}; start them with the same --initial-cluster "
-            "and --token"
+            "bootstrapping a cluster needs every server in --initial-cluster; missing: "
+            f"{_format_unreachable(unreachable)}; start them with the same --initial-cluster and --token"
         )
     candidates = {name: one for name, one in replies.items() if isinstance(one, BootstrapCandidate)}
     others = [name for name, one in candidates.items() if one.roster_digest != own.roster_digest]
     if others:
         return WaitAndRetry(
-            f"{', '.join(others)} has another --initial-cluster, --initial-cluster-state or "
-            "--initial-cluster-token than this server; give all the same"
+            "--initial-cluster, --initial-cluster-state or --initial-cluster-token differs between this "
+            f"server and {', '.join(others)}; use the same values on all servers"
         )
     if len({own.disk_id, *(one.disk_id for one in candidates.values())}) <= len(candidates):
-        return WaitAndRetry("two servers have a copy of one data directory; stop one, empty its and start it again")
+        return WaitAndRetry(
+            "two servers use copies of the same data directory; stop one of them, empty its data directory "
+            "and start it again"
+        )
     if roster.founder_name == own.name:
         return CreateCluster(candidates)
-    return WaitAndRetry(f"all are there; waiting for {roster.founder_name} to found the cluster")
+    return WaitAndRetry(f"all servers are reachable; waiting for {roster.founder_name} to bootstrap the cluster")
 
 
 def _step_into_cluster(own: BootstrapCandidate, members: Mapping[str, ExistingMemberReply]) -> BootstrapStep:
     """Decide how to enter the existing cluster whose members have replied."""
     clusters = {reply.cluster_id: name for name, reply in members.items()}
     if len(clusters) > 1:
-        listing = ", ".join(f"{name} of {cluster:x}" for cluster, name in sorted(clusters.items()))
-        return WaitAndRetry(f"the listed servers are members of different clusters: {listing}; list those of one")
+        listing = ", ".join(f"{name} in cluster {cluster:x}" for cluster, name in sorted(clusters.items()))
+        return WaitAndRetry(
+            f"the servers in --initial-cluster belong to different clusters ({listing}); list the servers of "
+            "only one cluster"
+        )
     best_first = sorted(members, key=lambda name: -members[name].applied_index)
     newest = members[best_first[0]]
     for reply in members.values():
@@ -319,9 +326,9 @@ class ClusterBootstrap:
             case [str(_), values]:
                 candidate = BootstrapCandidate.from_list(values)
             case _:
-                raise FrameError("a visitor asks for what is not known here")
+                raise FrameError("unknown request in a peer probe")
         if not self._is_open:
-            raise ConnectionError("about to become a member")
+            raise ConnectionError("this server is becoming a member and accepts no more probes")
         if candidate.name == self._roster.founder_name:
             self._founder_probe_count += 1
         return ["newcomer", self._own.to_list()]
@@ -339,7 +346,7 @@ class ClusterBootstrap:
                 return self._create_cluster(step.other_candidates) if second_step == step else None
             case StartAsFoundingMember():
                 token = self._credential.cluster_token(step.token)
-                log.info("taking the place in the cluster that was founded with this server")
+                log.info("starting as an initial member of the new cluster")
                 return founder_state(step.own_member, step.origin, token)
             case RequestAdmission():
                 return await self._request_admission(step.via_servers)
@@ -360,16 +367,16 @@ class ClusterBootstrap:
                 case ["newcomer", values]:
                     candidate = BootstrapCandidate.from_list(values)
                     if candidate.name != name:
-                        return f"{urls[0]} leads to {candidate.name}"
+                        return f"the server at {urls[0]} is named {candidate.name}"
                     return candidate
                 case ["settled", *values]:
                     return _parse_member_reply(values)
                 case _:
-                    return f"{urls[0]}: an answer that is not known here"
+                    return f"{urls[0]}: unrecognized response"
         except OSError as error:
-            return f"{urls[0]}: {describe_socket_error(error) or 'no answer'}"
+            return f"{urls[0]}: {describe_socket_error(error) or 'no response'}"
         except (ValueError, TypeError):
-            return f"{urls[0]}: an answer that is not known here"
+            return f"{urls[0]}: unrecognized response"
 
     async def _probe_any_url(self, urls: Sequence[str], kind: str, timeout_s: float) -> list[Any]:
         """Send a probe to each of ``urls`` until one responds; else raise the last OSError."""
@@ -415,16 +422,16 @@ class ClusterBootstrap:
                     case ["entered", *values]:
                         return self._admitted_state(*values)
                     case ["refused", str(reason), False]:
-                        raise StartRefused(reason=f"{reason} (says the cluster of {name})")
+                        raise StartRefused(reason=f"the cluster of {name} rejected this server: {reason}")
                     case ["refused", str(reason), _]:
                         reasons.append(f"{name}: {reason}")
                     case _:
                         raise ValueError(reply)
             except OSError as error:
-                reasons.append(f"{name} at {urls[name][0]}: {describe_socket_error(error) or 'no answer'}")
+                reasons.append(f"{name} at {urls[name][0]}: {describe_socket_error(error) or 'no response'}")
             except (ValueError, TypeError):
-                reasons.append(f"{name} gives an answer that is not known here")
-        self._wait_logger.update(f"the cluster does not let this server in yet; {'; '.join(reasons)}")
+                reasons.append(f"{name}: unrecognized response")
+        self._wait_logger.update(f"the cluster has not admitted this server yet; {'; '.join(reasons)}")
         return None
 
     def _admitted_state(
@@ -461,4 +468,4 @@ def _parse_member_reply(values: list[Any]) -> ExistingMemberReply:
             known = None if origin is None else ClusterOrigin.from_list(origin)
             return ExistingMemberReply(cluster_id, member_id, applied_index, frozenset(ids), known, token)
         case _:
-            raise FrameError("an answer that is not known here")
+            raise FrameError("unrecognized response to a peer probe")

@@ -62,18 +62,18 @@ def choose_start_mode(has_identity: bool, join: JoinConfig) -> StartMode:
         return StartMode.RESUME
     if join.server:
         if not join.token:
-            raise StartRefused(reason="--server needs --token; `dqlite-py token` on a member prints it")
+            raise StartRefused(reason="--server needs --token; to print the token, run `dqlite-py token` on a member")
         return StartMode.JOIN
     if join.witness:
         raise StartRefused(
-            reason="a witness joins two servers: give it --server URL --token TOKEN; "
-            "`dqlite-py token` on a member prints the token"
+            reason="a witness can only join an existing cluster; start it with --server URL --token TOKEN. To print "
+            "the token, run `dqlite-py token` on a member"
         )
     if len(join.initial_cluster) > 1:
         return StartMode.BOOTSTRAP
     if join.requires_existing_cluster:
         raise StartRefused(
-            reason="--initial-cluster-state=existing without a member to ask: name the members in "
+            reason="--initial-cluster-state=existing needs the address of a member; list the members in "
             "--initial-cluster, or join with --server URL --token TOKEN"
         )
     return StartMode.CLUSTER_INIT if join.cluster_init else StartMode.STANDALONE
@@ -242,9 +242,9 @@ def _require_reachable(own: MemberConfig, join: JoinConfig) -> None:
     near = any(Endpoint.parse("server", url).is_loopback for url in join.server)
     if own.advertise_peer_urls == DEFAULT_PEER_URLS and not near:
         raise StartRefused(
-            reason=f"there is no way from this machine to {','.join(join.server)} yet, so nobody "
-            "knows where members reach this server; start it again when the network is up, or with "
-            "--listen-peer-urls http://ADDRESS:2380"
+            reason="cannot determine this server's peer address, because there is no network route to "
+            f"{','.join(join.server)}; start it again when the network is up, or set --listen-peer-urls "
+            "http://ADDRESS:2380"
         )
 
 
@@ -255,8 +255,8 @@ def _require_matching_ca_pin(token: ClusterToken, authority: bytes) -> None:
     """
     if token.ca_sha256 and hashlib.sha256(authority).hexdigest() != token.ca_sha256:
         raise StartRefused(
-            reason="the token pins a certificate authority that is not this server's; found the "
-            "cluster with the short form, the part after the last colon"
+            reason="the CA hash in the token does not match this server's CA; to create a cluster, use the short "
+            "form of the token (the part after the last colon)"
         )
 
 
@@ -272,7 +272,7 @@ def create_single_member_cluster(
     """
     own = config.member
     if wrong := _initial_cluster_mismatch(own, config.join):
-        requirement = "it must have this server as --name and --initial-advertise-peer-urls say"
+        requirement = "this server's entry must match --name and --initial-advertise-peer-urls"
         raise InvalidSetting(setting="initial-cluster", reason=f"{wrong}; {requirement}")
     given = config.join.token
     token = ClusterToken.parse(given) if given else ClusterToken.generate(random_bytes)
@@ -295,24 +295,23 @@ def bootstrap_roster(
     join = config.join
     if wrong := _initial_cluster_mismatch(config.member, join):
         raise StartRefused(
-            reason=f"--initial-cluster {wrong}; it must have every server as it is, or start one "
-            "with --cluster-init and the others with --server URL --token TOKEN"
+            reason=f"--initial-cluster {wrong}; list every server with its own name and peer URLs, or start one "
+            "server with --cluster-init and the others with --server URL --token TOKEN"
         )
     listed = BootstrapRoster(join.initial_cluster, join.cluster_token, not join.requires_existing_cluster)
     listed.validate()
     if credential is None and join.requires_existing_cluster:
         raise StartRefused(
-            reason="the members of --initial-cluster have nothing to know this server by: give it "
-            "the cluster's --token, which `dqlite-py token --data-dir DIR` prints on a member's "
-            "machine, or certificates by --peer-cert-file, --peer-key-file and "
-            "--peer-trusted-ca-file if the cluster was founded with them"
+            reason="this server has no credentials for joining the members of --initial-cluster; set --token "
+            "(`dqlite-py token --data-dir DIR` prints it on a member), or --peer-cert-file, --peer-key-file "
+            "and --peer-trusted-ca-file if the cluster was created with certificates"
         )
     if credential is None:
         raise StartRefused(
-            reason="the servers of --initial-cluster have nothing to know each other by: give all "
-            "the same --token (`dqlite-py token --generate` makes one), or certificates by "
-            "--peer-cert-file, --peer-key-file and --peer-trusted-ca-file with https:// peer URLs; "
-            "or start one with --cluster-init and the others with --server URL --token TOKEN"
+            reason="the servers of --initial-cluster cannot authenticate each other; give them all the same --token "
+            "(`dqlite-py token --generate` creates one), or use https:// peer URLs with --peer-cert-file, "
+            "--peer-key-file and --peer-trusted-ca-file. Alternatively, start one server with --cluster-init "
+            "and the others with --server URL --token TOKEN"
         )
     return listed, credential
 
@@ -334,12 +333,12 @@ def lost_member_data_message(missing: MemberWithoutData, path: str, *, seen_now:
     cluster is created, and what the operator can do.
     """
     member, cluster = f"{missing.member_id:x}", f"{missing.cluster_id:x}"
-    seen = "looks" if seen_now else "looked"
+    seen = "expects" if seen_now else "expected"
     return (
-        f"no cluster is founded here: cluster {cluster} {seen} for its member {member} at this "
-        f"address, and that member's data is not here; if the data is lost, run `dqlite-py member "
-        f"remove {member}` on another member and join with --server URL --token TOKEN; to found "
-        f"another cluster all the same, remove {path}"
+        f"refusing to create a new cluster: cluster {cluster} {seen} its member {member} at this address, but "
+        "that member's data is not in this data directory; check --data-dir. If the data is lost, run "
+        f"`dqlite-py member remove {member}` on another member and join with --server URL --token TOKEN. To "
+        f"create a separate cluster anyway, remove {path}"
     )
 
 
@@ -350,10 +349,10 @@ def _initial_cluster_mismatch(own: MemberConfig, join: JoinConfig) -> str:
     """
     listed = dict(join.initial_cluster)
     if listed and own.name not in listed:
-        return f"does not name this member, {own.name!r}"
+        return f"does not list this server's name, {own.name}"
     if listed and sorted(listed[own.name]) != sorted(own.advertise_peer_urls):
         urls = ",".join(listed[own.name])
-        return f"has other peer URLs than --initial-advertise-peer-urls: {urls}"
+        return f"lists this server at {urls}, which differs from --initial-advertise-peer-urls"
     return ""
 
 

@@ -158,7 +158,7 @@ def load_parsed_state_file(datadir: DataDir, name: str, parse: Callable[[Any], T
     try:
         return None if document is None else parse(document)
     except (ValueError, KeyError, TypeError) as error:
-        raise CorruptFile(path=f"{datadir.path}/{name}", detail="its content is wrong") from error
+        raise CorruptFile(path=f"{datadir.path}/{name}", detail="its content is invalid") from error
 
 
 # --- the initial state ----------------------------------------------------------------------------

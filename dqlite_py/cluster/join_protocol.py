@@ -76,7 +76,7 @@ class JoinNonces:
 
     def __post_init__(self) -> None:
         if len(self.client) != NONCE_BYTES or len(self.server) != NONCE_BYTES:
-            raise AuthenticationFailed(detail="a nonce of the wrong length")
+            raise AuthenticationFailed(detail="the nonce has the wrong length")
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,20 +108,20 @@ class JoinProver:
 
     def verify_member_challenge_proof(self, nonces: JoinNonces, proof: bytes) -> None:
         """On the joining server, verify the member's proof that it knows the cluster token."""
-        self._check(self.member_challenge_proof(nonces), proof, "the server does not know this token")
+        self._check(self.member_challenge_proof(nonces), proof, "the server has a different token")
 
     def verify_joiner_request_proof(self, nonces: JoinNonces, request: JoinRequest, proof: bytes) -> None:
         """On the member, verify that the joiner knows the cluster token and sent ``request``."""
-        self._check(self.joiner_request_proof(nonces, request), proof, "the joiner does not know the token")
+        self._check(self.joiner_request_proof(nonces, request), proof, "the joining server has a different token")
 
     def verify_member_response_proof(
         self, nonces: JoinNonces, request: JoinRequest, response: JoinResponse, proof: bytes
     ) -> None:
         """On the joiner, verify that the response was not forged or modified in transit."""
         expected = self.member_response_proof(nonces, request, response)
-        self._check(expected, proof, "the answer was changed on the way")
+        self._check(expected, proof, "the response was modified in transit")
         if response.cluster_id != self.cluster_id:
-            raise AuthenticationFailed(detail="the answer is about another cluster")
+            raise AuthenticationFailed(detail="the response is from a different cluster")
 
     def _mac(self, label: bytes, nonces: JoinNonces, *fields: _Field) -> bytes:
         bound: _Field = (label, nonces.client, nonces.server, self.token_id, self.cluster_id, self.member_id, *fields)
@@ -175,7 +175,7 @@ class PendingChallenges:
         """Consume a challenge; raise AuthenticationFailed if it is unknown, used or expired."""
         self._expire(before_s=now_s - self._ttl_s)
         if self._issued.pop(nonces, None) is None:
-            raise AuthenticationFailed(detail="no such challenge, or too old: ask again")
+            raise AuthenticationFailed(detail="the join challenge is unknown or has expired; retry")
 
     def _expire(self, before_s: float) -> None:
         while self._issued and next(iter(self._issued.values())) < before_s:
@@ -185,11 +185,11 @@ class PendingChallenges:
 def join_request_error(request: JoinRequest) -> str:
     """Return why ``request`` is malformed, or an empty string."""
     if not 0 < len(request.name) <= NAME_MAX_LENGTH or not request.name.isprintable():
-        return f"a name of 1 to {NAME_MAX_LENGTH} printable characters is needed"
+        return f"the member name must have 1 to {NAME_MAX_LENGTH} printable characters"
     if not 0 < len(request.peer_urls) <= MAX_URLS:
-        return f"1 to {MAX_URLS} peer URLs are needed"
+        return f"a member must have 1 to {MAX_URLS} peer URLs"
     if len(request.client_urls) > MAX_URLS:
-        return f"at most {MAX_URLS} client URLs may be given"
+        return f"a member can have at most {MAX_URLS} client URLs"
     try:
         for url in request.peer_urls:  # every member will dial them
             Endpoint.parse("peer URL", url, TCP_SCHEMES)

@@ -47,9 +47,11 @@ CHALLENGE_TIMEOUT_S = 5.0  # any member responds immediately
 REDEEM_TIMEOUT_S = 12.0  # longer than the leader may take to admit
 JOIN_TIMEOUT_S = 15.0
 RETRY_INTERVAL_S = 0.25
-UNREACHABLE_HINT = "; start that server, or name other members as well: --server URL,URL"
-CONNECTION_CLOSED_MESSAGE = "it hangs up; if this is its port for members, name the one for clients (2379 if not set)"
-WRONG_TOKEN_HINT = "; `dqlite-py token --data-dir DIR` on a member prints the right one"  # noqa: S105
+UNREACHABLE_HINT = "; start that server, or list more members with --server URL,URL"
+CONNECTION_CLOSED_MESSAGE = (
+    "the server closed the connection; check that --server names its client port (2379 by default), not its peer port"
+)
+WRONG_TOKEN_HINT = "; to print the cluster's token, run `dqlite-py token --data-dir DIR` on a member"  # noqa: S105
 # The refusal that a witness gets from releases without witnesses.
 NO_CLIENT_URLS_MESSAGE = "client URLs are needed"
 NO_TLS_FILES = TlsFiles()
@@ -87,7 +89,7 @@ async def join_cluster(
     Raises StartRefused with the reason. Nothing has been stored in that case, and it is safe to
     join again.
     """
-    reasons = dict.fromkeys(urls, "no answer")
+    reasons = dict.fromkeys(urls, "no response")
     logged: dict[str, str] = {}
     limit_s = timeout_s * len(urls)
     try:
@@ -127,7 +129,7 @@ async def _attempt(
     except (ConnectionResetError, BrokenPipeError):
         return None, CONNECTION_CLOSED_MESSAGE
     except OSError as error:  # the server is not listening yet
-        return None, f"{describe_socket_error(error) or 'no answer'}{UNREACHABLE_HINT}"
+        return None, f"{describe_socket_error(error) or 'no response'}{UNREACHABLE_HINT}"
     except GrpcError as refusal:
         if refusal.text == HUNG_UP_MESSAGE:
             return None, CONNECTION_CLOSED_MESSAGE
@@ -138,13 +140,13 @@ async def _attempt(
         raise StartRefused(reason=f"could not join through {url}: {error.detail}") from None
     if response.refusal.endswith(NO_CLIENT_URLS_MESSAGE) and request.is_witness:
         raise StartRefused(
-            reason=f"the server at {url} is of a version that knows no witnesses: upgrade all "
-            "servers, then start the witness"
+            reason=f"the server at {url} runs a version without witness support; upgrade all servers, then start the "
+            "witness"
         )
     if response.refusal and response.retry:
         return None, response.refusal
     if response.refusal:
-        raise StartRefused(reason=f"the cluster at {url} refuses: {response.refusal}")
+        raise StartRefused(reason=f"the cluster at {url} rejected this server: {response.refusal}")
     return response, ""
 
 
@@ -169,7 +171,9 @@ class JoinChannel:
 async def _open_channel(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> JoinChannel:
     if not endpoint.uses_tls:
         if token.ca_sha256:
-            raise StartRefused(reason=f"the token pins a certificate authority; use https:// instead of {endpoint}")
+            raise StartRefused(
+                reason=f"the token contains a CA hash, so --server must use https:// instead of {endpoint}"
+            )
         return JoinChannel(endpoint)
     trust = await establish_trust(endpoint, token, own)
     return JoinChannel(endpoint, trust.ssl_context())
@@ -289,14 +293,14 @@ def _describe_refusal(url: str, refusal: GrpcError) -> str:
     if refusal.code is Code.UNAUTHENTICATED:
         return f"the server at {url} does not accept this token{WRONG_TOKEN_HINT}"
     if refusal.code is Code.UNIMPLEMENTED:
-        return f"the server at {url} does not let servers join; is it a dqlite-py server?"
+        return f"the server at {url} does not support joining; check that it is a dqlite-py server"
     return f"could not join through {url}: {refusal.text}"
 
 
 # --- verifying the server's certificate -----------------------------------------------------------
 NO_CA_PIN_HINT = (
-    "; give the token that `dqlite-py token` prints on a member, which names the authority, or "
-    "the authority itself with --trusted-ca-file"
+    "; use the full token that `dqlite-py token` prints on a member, which contains the CA hash, or pass the "
+    "CA certificate with --trusted-ca-file"
 )
 
 
@@ -336,20 +340,20 @@ def _establish(endpoint: Endpoint, token: ClusterToken, own: TlsFiles) -> Server
     except UntrustedServer as error:
         remedy = "" if token.ca_sha256 else NO_CA_PIN_HINT
         if remedy and getattr(error.__cause__, "reason", "") in PLAINTEXT_PEER_REASONS:
-            remedy = f"; if it serves without TLS, write http://{endpoint.address}"
+            remedy = f"; if it does not use TLS, use --server http://{endpoint.address}"
         raise StartRefused(reason=f"the server at {endpoint} is not trusted: {error}{remedy}") from error
     except (ssl.SSLError, ValueError) as error:
-        raise StartRefused(reason=f"the authorities for {endpoint} are not PEM certificates") from error
+        raise StartRefused(reason=f"the CA bundle for {endpoint} does not contain valid PEM certificates") from error
     if refusal:
         raise StartRefused(reason=_rejected_certificate_message(endpoint, own, refusal))
     return ServerTrust(authorities, TlsFiles(own.certificate, own.key))
 
 
 def _rejected_certificate_message(endpoint: Endpoint, own: TlsFiles, refusal: str) -> str:
-    shown = f"the certificate {own.certificate}" if own.certificate else "no certificate"
+    shown = f"with the certificate {own.certificate}" if own.certificate else "without a certificate"
     return (
-        f"the server at {endpoint} was shown {shown} and refuses: {refusal}; give one for clients "
-        "that it trusts with --client-cert-file and --client-key-file"
+        f"the server at {endpoint} rejected a connection {shown}: {refusal}; set --client-cert-file and "
+        "--client-key-file to a client certificate that it trusts"
     )
 
 
@@ -384,9 +388,9 @@ def require_usable_peer_certificate(side: TlsConfig, peer_urls: Sequence[str]) -
         reason = authority.certificate_problem_for_host(endpoint.host, TlsFiles(side.cert_file, side.key_file))
         if reason:
             raise StartRefused(
-                reason=f"no member will accept the peer certificate {side.cert_file} at {endpoint}:"
-                f" {reason}; give --peer-cert-file one that is valid now, for servers and clients, "
-                f"and has {endpoint.host} in its subjectAltName"
+                reason=f"the peer certificate {side.cert_file} is not valid for {endpoint}: {reason}; "
+                "--peer-cert-file needs a certificate that is currently valid, allows server and client "
+                f"authentication, and has {endpoint.host} in its subjectAltName"
             )
 
 
@@ -402,8 +406,8 @@ async def require_peers_accept_certificate(
     for endpoint in _tls_endpoints(member_urls):
         if dialling is None:
             raise StartRefused(
-                reason=f"the member at {endpoint} speaks TLS with its peers: this server needs "
-                "--peer-cert-file, --peer-key-file and --peer-trusted-ca-file too"
+                reason=f"the member at {endpoint} uses peer TLS, so this server also needs --peer-cert-file, "
+                "--peer-key-file and --peer-trusted-ca-file"
             )
         with suppress(OSError):
             await run_in_daemon_thread(partial(_test_handshake, endpoint, side, dialling), "join")
@@ -421,12 +425,12 @@ def _test_handshake(endpoint: Endpoint, side: TlsConfig, dialling: ssl.SSLContex
             refusal = authority.probe_client_cert_by_shutdown(member)
     except UntrustedServer as error:
         raise StartRefused(
-            reason=f"the member at {endpoint} is not trusted: {error}; give the authority of the "
-            "members' certificates with --peer-trusted-ca-file"
+            reason=f"the member at {endpoint} is not trusted: {error}; set --peer-trusted-ca-file to the CA that "
+            "signed the members' certificates"
         ) from error
     if refusal:
-        shown = side.client_cert_file or side.cert_file or "of its own making"
+        shown = side.client_cert_file or side.cert_file or "(self-signed)"
         raise StartRefused(
-            reason=f"the member at {endpoint} refuses this server's peer certificate {shown}: "
-            f"{refusal}; give --peer-cert-file one that the members' authority signed"
+            reason=f"the member at {endpoint} rejected this server's peer certificate {shown}: {refusal}; set "
+            "--peer-cert-file to a certificate that the members' CA signed"
         )

@@ -106,10 +106,12 @@ async def send_probe(
         stream.write(encode_frame(["request", content, proof]))
         match _decode_reply(await read_frame_body(stream, MAX_RESPONSE_BYTES)):
             case ["answer", bytes(answer), bytes(proof)]:
-                _check(key.compute_proof(_LABEL_RESPONSE, nonces, answer), proof, "the answer was changed")
+                _check(
+                    key.compute_proof(_LABEL_RESPONSE, nonces, answer), proof, "the response was modified in transit"
+                )
                 return decode_frame_body(answer)
             case _:
-                raise FrameError("no answer to a visit")
+                raise FrameError("unexpected response to a peer probe")
     finally:
         stream.close()
 
@@ -123,16 +125,16 @@ async def _read_challenge(stream: Stream, key: ProbeKey, own: bytes) -> bytes:
         first = await read_frame_body(stream, MAX_FIRST_FRAME_BYTES)
     except ConnectionError as error:
         raise ProbeRejected(
-            "it hangs up on visitors: starting, or a member of an older version, which lets in by "
-            "--server URL --token TOKEN"
+            "it closed the connection: it is still starting, or it runs version 0.1.0, which can only be "
+            "joined with --server URL --token TOKEN"
         ) from error
     match _decode_reply(first):
         case ["challenge", bytes(nonce), bytes(proof)] if len(nonce) == NONCE_BYTES:
             expected = key.compute_proof(_LABEL_CHALLENGE, (own, nonce))
-            _check(expected, proof, "it does not know this token")
+            _check(expected, proof, "it has a different --token")
             return nonce
         case _:
-            raise FrameError("no challenge to a visit")
+            raise FrameError("expected a challenge in response to a peer probe")
 
 
 async def serve_probe(
@@ -159,9 +161,9 @@ async def _authenticate(
         ):
             key = next((candidate for candidate in keys if candidate.token_id == token_id), None)
         case _:
-            raise FrameError("no visit")
+            raise FrameError("malformed peer probe")
     if version != PROBE_PROTOCOL_VERSION:
-        raise await _reject(stream, f"visits of version {version} are not known there")
+        raise await _reject(stream, f"unsupported peer probe version {version}")
     if key is None:
         raise await _reject(stream, _wrong_credential_reason(token_id, keys))
     nonces = nonce, random_bytes(NONCE_BYTES)
@@ -169,25 +171,27 @@ async def _authenticate(
     stream.write(encode_frame(["challenge", nonces[1], own_proof]))
     match decode_frame_body(await read_frame_body(stream, MAX_REQUEST_BYTES)):
         case ["request", bytes(content), bytes(proof)]:
-            _check(key.compute_proof(_LABEL_REQUEST, nonces, content), proof, "the visitor's proof is wrong")
+            _check(
+                key.compute_proof(_LABEL_REQUEST, nonces, content), proof, "the probing server has a different token"
+            )
             return key, nonces, decode_frame_body(content)
         case _:
-            raise FrameError("no request in a visit")
+            raise FrameError("expected a request in a peer probe")
 
 
 def _wrong_credential_reason(token_id: str, keys: Sequence[ProbeKey]) -> str:
     """Return the rejection message for a prober whose credential matches none of ``keys``."""
     if token_id and any(key.token_id for key in keys):
-        return "its --token is another one"
+        return "it has a different --token"
     if token_id:
         return "it was started without --token"
-    return "certificates alone do not let in there: give --token, `dqlite-py token` prints it"
+    return "it requires a token in addition to certificates; set --token, which `dqlite-py token` prints on a member"
 
 
 async def _reject(stream: Stream, reason: str) -> ProbeRejected:
     stream.write(encode_frame(["rejected", reason]))
     await _linger(stream)
-    return ProbeRejected(f"a visitor was turned away: {reason}")
+    return ProbeRejected(f"rejected a peer probe: {reason}")
 
 
 async def _linger(stream: Stream) -> None:

@@ -92,11 +92,13 @@ def read_surviving_member_state(datadir: DataDir, disk: Disk) -> SurvivingMember
 
     if not last:
         raise StartRefused(
-            reason=f"{datadir.path} is of a member that never got the cluster's data; choose another survivor"
+            reason=f"cannot reset the cluster from {datadir.path}: this member never received the cluster's data; "
+            "choose another surviving member"
         )
     if survivor.own_member is None:
         raise StartRefused(
-            reason=f"{datadir.path} is of a member that was removed from its cluster; choose another survivor"
+            reason=f"cannot reset the cluster from {datadir.path}: this member was removed from the cluster; choose "
+            "another surviving member"
         )
     return survivor
 
@@ -257,7 +259,7 @@ def _remove_others(datadir: DataDir, disk: Disk) -> None:
     storage, catalog = _open(datadir, disk)
     last, state = storage.last_index(), storage.initial_state()[0]
     own = catalog.member(own_id)
-    assert own is not None, "examined before"
+    assert own is not None, "the caller has checked that the survivor is a member"
     changes = list(_changes(catalog, own))
     if changes or state.commit < last:
         term = state.term + 1

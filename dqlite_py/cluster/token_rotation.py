@@ -58,8 +58,8 @@ def rotate_token(directory: str, new: ClusterToken) -> None:
         return
     if former is not None and not former.matches(own):
         raise StartRefused(
-            reason="the secret is being changed already: give all servers the same new one and run "
-            "`dqlite-py token forget` on each before the next change"
+            reason="a token rotation is already in progress; give every member the same new token and run `dqlite-py "
+            "token forget` on each before you start another rotation"
         )
     disk = OsDisk()
     # Write the former token first, so that a start between the writes just sees the old token

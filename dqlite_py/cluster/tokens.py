@@ -61,11 +61,11 @@ class ClusterToken:
         if not MIN_TOKEN_LENGTH <= len(text) <= MAX_TOKEN_LENGTH:
             raise InvalidSetting(
                 setting="token",
-                reason=f"must have {MIN_TOKEN_LENGTH} to {MAX_TOKEN_LENGTH} characters; "
-                "`dqlite-py token --generate` makes a good one",
+                reason=f"must have {MIN_TOKEN_LENGTH} to {MAX_TOKEN_LENGTH} characters; `dqlite-py token --generate` "
+                "creates a strong token",
             )
         if not (text.isascii() and text.isprintable()) or " " in text or ":" in text:
-            raise InvalidSetting(setting="token", reason="must be printable ASCII without blanks and colons")
+            raise InvalidSetting(setting="token", reason="must be printable ASCII without spaces or colons")
         key = pbkdf2_hmac("sha256", text.encode("ascii"), PBKDF2_SALT, PBKDF2_ROUNDS)
         return cls(text, key, hmac.digest(key, TOKEN_ID_LABEL, "sha256").hex()[:TOKEN_ID_LENGTH], pin)
 

@@ -42,7 +42,7 @@ def load(disk: Disk, path: str) -> BaseIndex | None:
     if body is None:
         return None
     if len(body) != _BODY.size:
-        raise CorruptFile(path=path, detail="the content is not a base index")
+        raise CorruptFile(path=path, detail="the file does not contain a valid base index")
     return BaseIndex(*_BODY.unpack(body))
 
 

@@ -68,10 +68,10 @@ class ChecksumFile:
             if other.checksums is not None and (content.checksums is None or other.end > content.end):
                 content, valid = other, copy[: other.end]
                 # After a crash the copy is older, never newer.
-                self.repair_action = "taken from their copy"
+                self.repair_action = "restored from the second checksum file"
             # A crash can tear only one of the two files.
             elif content.checksums is None and other.end < len(copy):
-                self.repair_action = "made anew from the pages as they are"
+                self.repair_action = "recomputed from the current pages"
         self.entry_metadata = content.entry_metadata
         if content.checksums is not None:
             self._repair(valid, content.synced_end, primary, copy)

@@ -83,7 +83,7 @@ class DataDir:
             release = disk.lock(f"{path}/{LOCK_FILE}")
         except BlockingIOError as error:
             raise DataDirInUse(
-                reason=f"the data directory {path} is in use by another running server: stop that one first"
+                reason=f"the data directory {path} is in use by another running server; stop that server first"
             ) from error
         except OSError as error:
             raise classify_disk_error(path, error) from error
@@ -202,11 +202,11 @@ class DataDir:
             document: dict[str, Any] = json.loads(data)
             is_intact = document["check"] == _document_checksum(document)
             if not is_intact or _encode_document(document) != data:
-                raise CorruptFile(path=path, detail="its checksum is wrong")
+                raise CorruptFile(path=path, detail="its content does not match its checksum")
             if document["format"] > FORMAT_VERSION:
                 raise NewerFormat(path=path, found=document["format"], supported=FORMAT_VERSION)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise CorruptFile(path=path, detail="it is not whole") from error
+            raise CorruptFile(path=path, detail="its content is incomplete or malformed") from error
         return document
 
     def has_state_file(self, name: str) -> bool:
@@ -255,7 +255,7 @@ class DataDir:
             return MemberIdentity(cluster_id, int(document["member_id"], 16), document["name"])
         except (ValueError, KeyError, TypeError) as error:
             path = f"{self.path}/{IDENTITY_FILE}"
-            raise CorruptFile(path=path, detail="not an identity file") from error
+            raise CorruptFile(path=path, detail="it is not a valid identity file") from error
 
     def _require_no_databases(self) -> None:
         """Raise CorruptFile if this directory, which has no member identity file, has databases.
@@ -283,15 +283,15 @@ class DataDir:
             raise classify_disk_error(self.raft_path, error) from error
         if foreign := [name for name in names if not name.endswith(LOG_SUFFIXES)]:
             raise StartRefused(
-                reason=f"{self.raft_path}/{foreign[0]} is no file of a server: this folder belongs "
-                "to something else; choose another --data-dir"
+                reason=f"{self.raft_path}/{foreign[0]} is not a dqlite-py file, so this directory belongs to another "
+                "program; choose another --data-dir"
             )
 
     def _require_cluster(self, actual: int, expected: int) -> None:
         if actual != expected:
             raise StartRefused(
-                reason=f"the data directory {self.path} belongs to cluster {actual:x}, not to "
-                f"{expected:x}; use another --data-dir or move this one away"
+                reason=f"the data directory {self.path} belongs to cluster {actual:x}, not to cluster {expected:x}; "
+                "use another --data-dir, or move this directory away"
             )
 
     def _read(self, path: str) -> bytes | None:
@@ -338,9 +338,9 @@ def load_checksummed(disk: Disk, path: str, magic: bytes, version: int) -> bytes
     body = data[_HEADER.size :]
     checked = _CHECKSUMMED_FIELDS.pack(stored_magic, stored_version, length)
     if length != len(body) or checksum != crc32(body, crc32(checked)):
-        raise CorruptFile(path=path, detail="length or checksum is wrong")
+        raise CorruptFile(path=path, detail="its length or checksum is wrong")
     if stored_magic != magic:
-        raise CorruptFile(path=path, detail="the file is of another kind")
+        raise CorruptFile(path=path, detail="its header identifies a different type of file")
     if stored_version > version:
         raise NewerFormat(path=path, found=stored_version, supported=version)
     return body

@@ -311,10 +311,13 @@ class LogWriter:
         commit = self._hard_state.commit
         for entry in entries:
             if not commit < entry.index <= last + 1:
-                raise InvariantBroken(detail=f"entry {entry.index} does not fit a log of {last}, {commit} committed")
+                raise InvariantBroken(
+                    detail=f"cannot append entry {entry.index} to a log with last index {last} and commit index "
+                    f"{commit}"
+                )
             last = entry.index
         if hard_state is not None and hard_state.commit > last:
-            raise InvariantBroken(detail=f"commit index {hard_state.commit} beyond entry {last}")
+            raise InvariantBroken(detail=f"commit index {hard_state.commit} is beyond the last entry {last}")
 
     def _require_healthy(self) -> None:
         if self._failure is not None:
@@ -337,5 +340,5 @@ def _merge_hard_states(current: HardState, new: HardState) -> HardState:
     if new.term < current.term or (new.term == current.term and new.vote == 0):
         return HardState(current.term, current.vote, commit)
     if new.term == current.term and current.vote not in (0, new.vote):
-        raise InvariantBroken(detail=f"a second vote in term {new.term}")
+        raise InvariantBroken(detail=f"attempt to vote twice in term {new.term}")
     return HardState(new.term, new.vote, commit)

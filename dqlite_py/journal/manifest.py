@@ -46,7 +46,7 @@ def load(disk: Disk, directory: str) -> LogManifest | None:
         generation, index, term, conf, payload = msgpack.unpackb(body, use_list=False)
         voters, outgoing, learners, learners_next, auto_leave = conf
     except (ValueError, TypeError) as error:
-        raise CorruptFile(path=path, detail="the content is not a manifest") from error
+        raise CorruptFile(path=path, detail="the file does not contain a valid manifest") from error
     conf_state = ConfState(voters, outgoing, learners, learners_next, auto_leave)
     return LogManifest(generation, index, term, conf_state, payload)
 

@@ -161,7 +161,7 @@ class RaftStorage:
         except OSError as error:
             raise classify_disk_error(directory, error) from error
         if recovered is None and not create:
-            raise CorruptFile(path=directory, detail="the log's segments are missing")
+            raise CorruptFile(path=directory, detail="the segments of the Raft log are missing")
         try:
             keep = recovered is not None and _continues_manifest(directory, recovered, manifest)
         except CorruptFile:
@@ -358,13 +358,16 @@ def _continues_manifest(directory: str, recovered: RecoveredLog, manifest: LogMa
     """
     index, commit = recovered.index, recovered.hard_state.commit
     if commit > index.last:
-        raise CorruptFile(path=directory, detail=f"entries up to {commit} were committed, the log ends at {index.last}")
+        raise CorruptFile(
+            path=directory, detail=f"entries up to {commit} were committed, but the log ends at entry {index.last}"
+        )
     if manifest.index < index.start:
         raise CorruptFile(
-            path=directory, detail=f"the log begins at {index.start + 1}, the manifest ends at {manifest.index}"
+            path=directory,
+            detail=f"the log starts at entry {index.start + 1}, but the manifest ends at entry {manifest.index}",
         )
     if manifest.index <= index.last and index.term(manifest.index) == manifest.term:
         return True
     if manifest.index <= commit:
-        raise CorruptFile(path=directory, detail=f"the committed entry {manifest.index} is not the manifest's")
+        raise CorruptFile(path=directory, detail=f"the committed entry {manifest.index} does not match the manifest")
     return False

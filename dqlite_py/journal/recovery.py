@@ -116,9 +116,9 @@ def _read_header(disk: Disk, directory: str, name: str) -> SegmentHeader:
     try:
         header = decode_header(path, file.pread(FIRST_BATCH_OFFSET, 0))
         if segment_path(directory, header.sequence) != path:
-            raise CorruptFile(path=path, detail="the name and the header disagree")
+            raise CorruptFile(path=path, detail="the segment's file name does not match its header")
         if file.size() != header.length:
-            raise CorruptFile(path=path, detail=f"{file.size()} bytes long instead of {header.length}")
+            raise CorruptFile(path=path, detail=f"the file has {file.size()} bytes instead of {header.length}")
     finally:
         file.close()
     return header
@@ -165,7 +165,7 @@ def _scan_segment(state: RecoveredLog, segment: LogSegment, following: SegmentHe
             state.torn_tail_bytes = used - at
         _rewrite_tail(segment, data, last_batch, at)
     elif at != following.previous_segment_end or used > at:
-        raise CorruptFile(path=path, detail=f"damage at {at}, below the sync watermark")
+        raise CorruptFile(path=path, detail=f"synced data is damaged at byte {at}")
 
 
 def _rewrite_tail(segment: LogSegment, data: bytes, start: int, end: int) -> None:
@@ -195,7 +195,7 @@ def _read_batches(state: RecoveredLog, segment: LogSegment, data: bytes) -> tupl
         if batch.hard_state is not None:
             state.hard_state = batch.hard_state
         elif at == FIRST_BATCH_OFFSET:
-            raise CorruptFile(path=segment.path, detail="it does not begin with a hard state")
+            raise CorruptFile(path=segment.path, detail="the segment does not start with a Raft hard state")
         for placement in batch.locations:
             if placement.index > state.index.last + 1:
                 raise CorruptFile(path=segment.path, detail=f"entries before {placement.index} are missing")
@@ -219,15 +219,17 @@ def require_torn_tail(path: str, data: bytes, seed: int, at: int, used: int) -> 
     """
     later = _find_batch(data, seed, at + 8, used)
     if later:
-        raise CorruptFile(path=path, detail=f"damage at {at}, below the sync watermark recorded at {later}")
+        raise CorruptFile(
+            path=path, detail=f"synced data is damaged at byte {at}; the batch at byte {later} records the sync"
+        )
     length = batch_length_at(data, seed, at)
     if length:
         if used > at + length:
-            raise CorruptFile(path=path, detail=f"unexpected bytes behind the batch at {at}")
+            raise CorruptFile(path=path, detail=f"unexpected data after the batch at byte {at}")
         if not _has_unwritten_sector(data, at, at + length):
-            raise CorruptFile(path=path, detail=f"the batch at {at} is whole but damaged")
+            raise CorruptFile(path=path, detail=f"the batch at byte {at} was completely written but is damaged")
     elif not _has_unwritten_sector(data, at, _sector_end(at + _BATCH_HEADER_BYTES - 1)):
-        raise DamagedTail(path=path, detail=f"the header of the last batch, at {at}, is damaged")
+        raise DamagedTail(path=path, detail=f"the header of the last batch, at byte {at}, is damaged")
 
 
 def _sector_end(offset: int) -> int:

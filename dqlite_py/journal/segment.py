@@ -87,10 +87,10 @@ def decode_header(path: str, data: bytes) -> SegmentHeader:
     body = data[: _HEADER.size]
     (checksum,) = _CRC.unpack_from(data, _HEADER.size)
     if checksum != crc32(body) or any(data[_HEADER.size + _CRC.size : FIRST_BATCH_OFFSET]):
-        raise CorruptFile(path=path, detail="the header's checksum is wrong")
+        raise CorruptFile(path=path, detail="the header does not match its checksum")
     magic, version, flags, sequence, first, term, previous_end, length = _HEADER.unpack(body)
     if magic != _MAGIC:
-        raise CorruptFile(path=path, detail="not a log segment")
+        raise CorruptFile(path=path, detail="the file is not a log segment")
     if version != VERSION:
         raise NewerFormat(path=path, found=version, supported=VERSION)
     return SegmentHeader(sequence, first, term, previous_end, length, restarts_log=bool(flags & _RESTARTS))

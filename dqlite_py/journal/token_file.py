@@ -32,7 +32,7 @@ def decode(path: str, data: bytes) -> str:
     match = _TRAILER.fullmatch(trailer.removesuffix("\n"))
     version = int(match[1]) if match is not None else VERSION
     if data != encode(token, version):
-        raise CorruptFile(path=path, detail="its checksum is wrong")
+        raise CorruptFile(path=path, detail="its content does not match its checksum")
     if version > VERSION:
         raise NewerFormat(path=path, found=version, supported=VERSION)
     return token

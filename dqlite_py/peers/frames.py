@@ -35,7 +35,7 @@ _length = struct.Struct(">I")
 _METHODS = (b"GET ", b"HEAD", b"POST", b"PUT ", b"DELETE", b"OPTIONS", b"PATCH", b"CONNECT")
 _REQUESTS = {method[:LENGTH_PREFIX_BYTES] for method in (*_METHODS, b"PRI * HTTP/2.0")}
 _TLS_HELLO = b"\x16\x03"
-_FOR_MEMBERS = "this is the port for members: clients use the one of --listen-client-urls"
+_FOR_MEMBERS = "clients must use the port of --listen-client-urls"
 _packer = msgpack.Packer(use_bin_type=True)
 _pack: Callable[[Any], bytes] = _packer.pack
 
@@ -110,11 +110,13 @@ def _too_long(length: int, limit_bytes: int) -> FrameError:
     """Return the error for an oversized frame, often caused by HTTP or TLS on the wrong port."""
     prefix = _length.pack(length)
     if prefix in _REQUESTS:
-        return FrameError(f"HTTP came, but {_FOR_MEMBERS}")
+        return FrameError(f"received an HTTP request on the peer port; {_FOR_MEMBERS}")
     if prefix.startswith(_TLS_HELLO):
-        return FrameError(f"TLS came, but there is none here, and {_FOR_MEMBERS}")
+        return FrameError(
+            f"received a TLS handshake on a peer port without TLS; members must use http:// here, and {_FOR_MEMBERS}"
+        )
     if prefix == b"HTTP":
-        return FrameError("the other side speaks HTTP: that is its port for clients, not members")
+        return FrameError("received an HTTP response; the peer URL points to a client port instead of a peer port")
     return FrameError(f"a frame of {length} bytes exceeds the limit of {limit_bytes}")
 
 
@@ -164,7 +166,7 @@ def encode_message(message: Message) -> bytes:
 def decode_message(content: list[Any]) -> Message:
     """Return the Raft message in a MESSAGE frame's array; raise FrameError if it is malformed."""
     if len(content) != _MESSAGE_FIELDS:
-        raise FrameError(f"a Raft message of {len(content)} fields")
+        raise FrameError(f"malformed Raft message with {len(content)} fields")
     (*_, kind, to, from_, term, log_term, index, entries, commit, vote, snapshot, reject, reject_hint, context) = (
         content
     )
@@ -172,7 +174,7 @@ def decode_message(content: list[Any]) -> Message:
         if type(number) is not int or number < 0:
             raise FrameError("a Raft message field is not a number")
     if kind not in _message_kinds or type(reject) is not bool or type(context) is not bytes:
-        raise FrameError(f"a malformed Raft message of kind {kind}")
+        raise FrameError(f"malformed Raft message of kind {kind}")
     return Message(
         kind=_message_kinds[kind],
         to=to,
@@ -208,7 +210,7 @@ def decode_error(data: object) -> DqliteError:
         case [str(name), list(values)]:
             error = from_wire([name, values])
         case _:
-            raise FrameError("a malformed error")
+            raise FrameError("malformed error response")
     return PeerFailed(detail=str(error)) if isinstance(error, Fatal) else error
 
 
@@ -218,9 +220,9 @@ def _decode_entries(flat: object) -> tuple[Entry, ...]:
     entries = []
     for term, index, kind, data in zip(*[iter(flat)] * _ENTRY_FIELDS, strict=True):
         if type(term) is not int or type(index) is not int or type(data) is not bytes:
-            raise FrameError("a malformed entry in a Raft message")
+            raise FrameError("malformed entry in a Raft message")
         if kind not in _entry_kinds:
-            raise FrameError(f"an entry of unknown kind {kind}")
+            raise FrameError(f"unknown entry kind {kind} in a Raft message")
         entries.append(Entry(term, index, _entry_kinds[kind], data))
     return tuple(entries)
 
@@ -237,12 +239,12 @@ def _decode_snapshot(fields: object) -> Snapshot:
             )
             return Snapshot(index, term, conf_state, data)
         case _:
-            raise FrameError("a malformed snapshot in a Raft message")
+            raise FrameError("malformed snapshot in a Raft message")
 
 
 def _decode_ids(ids: object) -> tuple[int, ...]:
     if not isinstance(ids, list) or any(type(member_id) is not int for member_id in ids):
-        raise FrameError("a malformed configuration in a Raft message")
+        raise FrameError("malformed configuration in a Raft message")
     return tuple(ids)
 
 

@@ -138,21 +138,21 @@ class Handshaker:
             case ["challenge", int(version), bytes(nonce), bytes(proof)]:
                 pass
             case other:
-                raise FrameError(f"an unexpected frame in the handshake: {str(other)[:80]}")
+                raise FrameError(f"unexpected frame in the handshake: {str(other)[:80]}")
         if not supported.lowest <= version <= supported.highest or len(nonce) != NONCE_BYTES:
-            raise FrameError("the other side chose no valid version or nonce")
+            raise FrameError("the peer sent an unsupported protocol version or an invalid nonce")
         for secret in self._secrets():
             if hmac.compare_digest(proof, _proof(secret, _ACCEPTOR_LABEL, sent, version, nonce)):
                 break
         else:
-            raise await send_rejection(stream, AuthenticationFailed(detail="the cluster secrets differ"))
+            raise await send_rejection(stream, AuthenticationFailed(detail="the cluster tokens differ"))
         stream.write(encode_frame(["proof", _proof(secret, _DIALER_LABEL, sent, version, nonce)]))
         match _decode(await read_frame_body(stream, self.frame_limit_bytes)):
             case ["welcome", *more]:
                 extensions = _extensions(more)
                 return HandshakeResult(_peer_info(version, extensions), extensions.get("removed") is True)
             case _:
-                raise FrameError("an unexpected frame at the end of the handshake")
+                raise FrameError("unexpected frame at the end of the handshake")
 
     async def accept(self, stream: Stream, body: bytes) -> Hello:
         """Run the peer handshake on an inbound connection, and authenticate the connecting member.
@@ -178,9 +178,9 @@ class Handshaker:
             case ["proof", bytes(proof)]:
                 expected = _proof(secret, _DIALER_LABEL, received, version, nonce)
             case _:
-                raise FrameError("an unexpected frame in the handshake")
+                raise FrameError("unexpected frame in the handshake")
         if not hmac.compare_digest(proof, expected):
-            raise await send_rejection(stream, AuthenticationFailed(detail="the cluster secrets differ"))
+            raise await send_rejection(stream, AuthenticationFailed(detail="the cluster tokens differ"))
         return hello
 
     def send_welcome(self, stream: Stream, hello: Hello, *, is_removed: bool) -> None:
@@ -243,11 +243,11 @@ class Handshaker:
         if hello.cluster_id != self.identity.cluster_id and not self.is_from_former_cluster(hello):
             return ClusterIdMismatch()
         if hello.to_id != self.identity.member_id or hello.from_id == self.identity.member_id:
-            detail = f"this is member {self.identity.member_id:x}, not {hello.to_id:x}"
+            detail = f"the server at this address is member {self.identity.member_id:x}, not {hello.to_id:x}"
             return AuthenticationFailed(detail=detail)
         supported = self.identity.versions
         if hello.highest_version < supported.lowest or hello.lowest_version > supported.highest:
-            detail = f"protocol versions {supported.lowest} to {supported.highest} are spoken here"
+            detail = f"the member supports only peer protocol versions {supported.lowest} to {supported.highest}"
             return AuthenticationFailed(detail=detail)
         return None
 
@@ -385,4 +385,4 @@ def _parse_hello(content: list[Any], highest_here: int) -> Hello:
                 _key_ids(extensions.get("keys")),
             )
         case _:
-            raise FrameError("the other side does not speak the peer protocol")
+            raise FrameError("the remote side does not use the peer protocol")

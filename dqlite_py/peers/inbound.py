@@ -108,7 +108,7 @@ class InboundConnection:
             case [FrameKind.PING]:
                 self._put(self._pong_frame())
             case content:
-                raise FrameError(f"an unexpected frame: {str(content)[:80]}")
+                raise FrameError(f"unexpected frame: {str(content)[:80]}")
 
     def _pong_frame(self) -> bytes:
         if self._version < FeatureVersion.WALL_CLOCKS:
@@ -119,7 +119,7 @@ class InboundConnection:
         if message.to != self._own_id or (
             message.from_ != self.member_id and message.kind is not MessageKind.TRANSFER_LEADER
         ):
-            raise FrameError(f"a message from {message.from_:x} to {message.to:x}")
+            raise FrameError(f"misrouted Raft message from {message.from_:x} to {message.to:x}")
         try:
             self._handler.on_message(message)
         except Exception as error:  # the handler decides; the connection stays open
@@ -173,7 +173,7 @@ class InboundConnection:
 
     def _reply(self, call_id: int, payload: bytes) -> None:
         if len(payload) + _REPLY_OVERHEAD_BYTES > self._limits.max_frame_bytes:
-            self._fail(call_id, PeerFailed(detail="the answer exceeds the frame limit"))
+            self._fail(call_id, PeerFailed(detail="the response exceeds the frame size limit"))
             return
         self._put(encode_frame([2, call_id, payload]))  # FrameKind.REPLY
 
@@ -276,7 +276,7 @@ class InboundRegistry:
             if probe_handler:
                 await probe_handler(stream, body)
         except TimeoutError:
-            self._rejected(stream, "the handshake took too long")
+            self._rejected(stream, "the handshake timed out")
         except (OSError, DqliteError) as error:
             self._rejected(stream, describe_peer_error(error))
         else:
@@ -337,8 +337,8 @@ class InboundRegistry:
             replaced[newer] = replaced[older] = True
             self._handler.on_rejected(
                 stream.peer_address(),
-                f"two servers run as member {hello.from_id:x}, one on a copy of the other's data "
-                "directory: stop one of them",
+                f"two servers are running as member {hello.from_id:x}, one of them on a copy of the other's "
+                "data directory; stop the one that runs on the copy",
             )
         replaced.setdefault(older, False)
         while len(replaced) > MAX_REPLACED_INCARNATIONS:

@@ -315,7 +315,7 @@ class OutboundPeer:
     async def _dial(self) -> Stream:
         self._attempt += 1
         if not self._addresses:
-            raise ConnectionError("no peer URL is known")
+            raise ConnectionError("the member has no peer URL")
         self._address = self._addresses[self._next_address_index % len(self._addresses)]
         self._next_address_index += 1
         stream = await self._open_stream()
@@ -325,7 +325,7 @@ class OutboundPeer:
                 result = await self._env.handshaker.initiate(stream, self.member_id, epoch, self._address)
             if result.is_dialer_removed:
                 self._handler.on_removed_from_cluster(self.member_id)
-                raise ConnectionError("it says that this member has been removed")
+                raise ConnectionError("the peer reports that this member has been removed")
             self._on_handshake(self.member_id, result.peer_info)
             self._version = result.peer_info.protocol_version
         except BaseException:
@@ -400,7 +400,7 @@ class OutboundPeer:
                 self._deliver(decode_message(content))
             case content:
                 self._counters.frames_malformed += 1
-                raise FrameError(f"an unexpected frame: {str(content)[:80]}")
+                raise FrameError(f"unexpected frame: {str(content)[:80]}")
 
     def _pong(self, wall_s: float | None) -> None:
         """Record the RTT of a ping. As in etcd, it includes the wait behind earlier frames."""
@@ -420,7 +420,7 @@ class OutboundPeer:
         list.
         """
         if message.from_ != self.member_id:
-            raise FrameError(f"a message from {message.from_:x} to {message.to:x}")
+            raise FrameError(f"misrouted Raft message from {message.from_:x} to {message.to:x}")
         try:
             self._handler.on_message(message)
         except Exception as error:  # the handler decides; the connection stays open

@@ -221,7 +221,7 @@ def decode_conf_change(entry: Entry) -> ConfChange | ConfChangeV2:
         if entry.kind is EntryKind.CONF_CHANGE_V2:
             return _decode_v2(entry.data)
     except (struct.error, ValueError) as error:
-        raise InvalidConfChange(f"entry {entry.index} is no membership change: {error}") from error
+        raise InvalidConfChange(f"entry {entry.index} is not a valid membership change: {error}") from error
     raise InvalidConfChange(f"entry {entry.index} is not a membership change")
 
 
@@ -234,7 +234,7 @@ def _decode_v2(data: bytes) -> ConfChangeV2:
         ConfChangeSingle(ConfChangeKind(kind), node_id) for kind, node_id in _CHANGE.iter_unpack(data[_HEAD.size : end])
     )
     if len(steps) != count:
-        raise ValueError("membership steps are cut short")
+        raise ValueError("the steps of the membership change are truncated")
     return ConfChangeV2(ConfChangeTransition(transition), steps, data[end:])
 
 

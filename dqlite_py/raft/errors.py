@@ -33,7 +33,10 @@ class PeerLogDiverged(PeerNotFound):
 
 def two_leaders_error_text(term: int, leader_id: int) -> str:
     """Return the error text for a peer that claims to lead ``term``, which ``leader_id`` leads."""
-    return f"it leads term {term} as {leader_id:x} does: a member has voted twice, as one may whose disk was put back"
+    return (
+        f"the peer and member {leader_id:x} both claim to lead term {term}: a member has voted twice, which "
+        "can happen after its disk is replaced by an older copy"
+    )
 
 
 class LocalMessageFromPeer(RaftError):
@@ -77,7 +80,9 @@ class CommittedEntryConflict(HistoryDiverged):
     """The entry at ``index`` is committed on this member, but the leader has a different one."""
 
     def __init__(self, index: int, committed: int, leader_id: int) -> None:
-        super().__init__(f"{leader_id} leads without the entry {index}, and {committed} are committed here")
+        super().__init__(
+            f"the leader {leader_id:x} lacks entry {index}, but entries up to {committed} are committed here"
+        )
         self.index = index
         self.committed = committed
         self.leader_id = leader_id

@@ -375,7 +375,7 @@ def _handle_ack_beyond_log(raft: RaftState, message: Message, progress: Progress
     progress.next = last + 1
     progress.flow_paused = True
     raise PeerLogDiverged(
-        f"it has committed entry {message.index}, and the log of the leader ends at {last}: its "
+        f"the peer has committed entry {message.index}, but the leader's log ends at entry {last}: the peer's "
         "data is newer than the cluster's"
     )
 

@@ -463,7 +463,7 @@ class RawNode(RaftState):
         storage is asynchronous, where completion is reported by messages.
         """
         if ready is not self._outstanding:
-            raise RaftInvariantBroken("advance does not follow its ready")
+            raise RaftInvariantBroken("advance called without a matching ready")
         self._outstanding = None
         steps, self._steps_on_advance = self._steps_on_advance, []
         for message in steps:

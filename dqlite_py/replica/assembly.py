@@ -66,7 +66,7 @@ def _ignore(_event: str, _fields: dict[str, Any]) -> None:
 # Not covered: tested on real servers.
 def _no_machine(record: DatabaseRecord) -> StateMachine:  # pragma: no cover
     """Raise InvariantBroken: the default when no state machine is configured for user databases."""
-    raise InvariantBroken(detail=f"nothing here knows what to do with database {record.name}")
+    raise InvariantBroken(detail=f"no state machine is registered for database {record.name}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,9 @@ async def assemble_replica(
     recovered = await recover_state(datadir, seams, log_worker, files, settings.limits, settings.storage_limits)
     if recovered.storage.torn_tail_bytes:  # pragma: no cover - torn log write
         # The dropped batch was never acknowledged, but an operator may still want to know.
-        settings.report("torn tail of the log dropped", {"bytes": recovered.storage.torn_tail_bytes})
+        settings.report(
+            "discarded an incomplete write at the end of the Raft log", {"bytes": recovered.storage.torn_tail_bytes}
+        )
     assert datadir.identity is not None
     env = ReplicaEnv(
         member_id=datadir.identity.member_id,

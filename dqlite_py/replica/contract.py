@@ -258,11 +258,11 @@ class DatabaseCopy:
         while offset < self.size_bytes:
             data = await self.read(offset)
             if not data:  # pragma: no cover - defensive
-                raise CorruptFile(path=EXPORT_DIRECTORY, detail=f"the copy ends at {offset}")
+                raise CorruptFile(path=EXPORT_DIRECTORY, detail=f"the copy is truncated at byte {offset}")
             offset += len(data)
             digest.update(data)
             if offset >= self.size_bytes and digest.digest() != self.sha256:
-                raise CorruptFile(path=EXPORT_DIRECTORY, detail="the copy has a wrong SHA-256")
+                raise CorruptFile(path=EXPORT_DIRECTORY, detail="the copy does not match its SHA-256")
             yield data
 
 

@@ -99,7 +99,7 @@ class StalledDiskHandoff:
             self._durable_index, self._since_s = written, now_s
         elif now_s - self._since_s >= _STALL_TIMEOUT_S:
             self._since_s = now_s  # retry later if the transfer fails
-            self._env.log_warning("the disk of the leader stands still", {"log_ends": written})
+            self._env.log_warning("the leader's disk has stalled; transferring leadership", {"log_ends": written})
             self._env.tasks.spawn(self._transfer_leadership())
 
     async def _transfer_leadership(self) -> None:
@@ -155,7 +155,8 @@ class OneWayLinkHandoff:
         if not candidates:  # pragma: no cover - no reachable voter
             return
         self._env.log_info(
-            "leadership is offered: a member of an older version can not answer this one", {"peer": f"{member_id:x}"}
+            "transferring leadership, because a member with an older version cannot connect to this leader",
+            {"peer": f"{member_id:x}"},
         )
         with suppress(NotLeader, BadLeaderTransferee, RequestTimeout):
             await self._membership.transfer_leadership(max(candidates, key=lambda candidate: progress[candidate].match))

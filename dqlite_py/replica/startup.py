@@ -55,8 +55,9 @@ async def recover_state(
     manifest = await files.run(lambda: manifests.load(disk, datadir.path))
     if manifest is None:
         raise StartRefused(
-            reason=f"{datadir.path} has an identity but no manifest: it is damaged; restore it "
-            "or remove it and join again"
+            reason=f"the data directory {datadir.path} is damaged: it has an identity file but no manifest. If the "
+            "other members have a quorum, remove this member, move the directory away and join again; "
+            "otherwise see docs/disaster-recovery.md"
         )
     catalog = catalogs.decode(manifest.payload, f"{datadir.path}/{MANIFEST_FILE}")
     storage = await log_worker.run(

@@ -234,8 +234,8 @@ async def open_witness_log(
     manifest = manifests.load(seams.disk, datadir.path)
     if manifest is None:
         raise StartRefused(
-            reason=f"{datadir.path} has an identity but no manifest: it is damaged; remove this "
-            "witness from the cluster, empty the directory and join again"
+            reason=f"the data directory {datadir.path} is damaged: it has an identity file but no manifest. Remove "
+            "this witness from the cluster, empty the directory and join again"
         )
     limits = replace(limits, reserve_bytes=min(limits.reserve_bytes, _RESERVE_BYTES_MAX))
 
@@ -404,7 +404,7 @@ class Witness:
         leader = f"{leader_id:x}" if leader_id else "none"
         self._env.log_info("raft", {"term": self.raft.term, "leader": leader})
         if leader_id == self.member_id:
-            self._env.log_info("a server gets from here what it lacks, then it leads", {})
+            self._env.log_info("this witness is the leader until a server has caught up from its log", {})
 
     def on_read_confirmed(self, context: bytes, index: int) -> None:
         """Do nothing: a witness serves no reads."""
@@ -552,19 +552,19 @@ class Witness:
             return
         self._logged_covers = covers
         if covers:
-            self._env.log_info("every server has, or can get from here, what it lacks", {})
+            self._env.log_info("this witness again has all entries that the servers need", {})
             return
-        remedy = "do not stop the server that leads before the other one has caught up"
+        remedy = "do not stop the leader until the other server has caught up"
         if covers is None:
-            event = "a server has not told what it has: it may lack more than this witness keeps"
-            self._env.log_warning(event, {"remedy": f"see that both servers run, and {remedy}"})
+            event = "a server has not reported its log position; it may need entries that this witness has discarded"
+            self._env.log_warning(event, {"remedy": f"make sure that both servers are running, and {remedy}"})
             return
         fields = {
             "lacks_from": self.retention.min_known_match_index() + 1,
             "kept_from": self.log_start + 1,
             "remedy": remedy,
         }
-        self._env.log_warning("a server lacks more than this witness keeps", fields)
+        self._env.log_warning("this witness has discarded entries that a server needs", fields)
 
 
 def _no_snapshot(_to: int) -> Snapshot:

@@ -202,12 +202,12 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
     [
         (
             ["newcomer", candidate(OTHERS[0], roster=replace(ROSTER, may_create_cluster=False)).to_list()],
-            "another --initial-cluster",
+            "--initial-cluster-state",
         ),
-        (["newcomer", candidate(OTHERS[1]).to_list()], "leads to"),
-        (["newcomer", candidate(OTHERS[0], FOUNDER).to_list()], "copy of one data directory"),
-        (["newcomer", ["nonsense"]], "not known here"),
-        (["later", 1], "not known here"),
+        (["newcomer", candidate(OTHERS[1]).to_list()], f"named {OTHERS[1]}"),
+        (["newcomer", candidate(OTHERS[0], FOUNDER).to_list()], "data directory"),
+        (["newcomer", ["nonsense"]], "unrecognized response"),
+        (["later", 1], "unrecognized response"),
         (None, "Connection refused|refused the connection"),
     ],
     ids=["another list", "another server", "one disk twice", "nonsense", "unknown", "nobody"],

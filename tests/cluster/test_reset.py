@@ -170,5 +170,5 @@ def test_a_member_that_was_removed_or_never_had_data_is_refused() -> None:
     datadir = DataDir.open(disk, "data")
     identity = reset.MemberIdentity(OLD, 4, "n4")
     store_initial_state(datadir, disk, initial_state.joiner_state(identity, MEMBERS, ClusterToken.parse("secret")))
-    with pytest.raises(StartRefused, match="never got"):
+    with pytest.raises(StartRefused, match="never received"):
         reset.read_surviving_member_state(datadir, disk)

@@ -79,8 +79,8 @@ def test_etcds_initial_cluster_flags_choose_the_start_mode(flags: dict[str, str]
 @pytest.mark.parametrize(
     ("listed", "reason"),
     [
-        ("n1=http://a:1,n2=http://b:1", "does not name this member"),
-        ("default=http://a:1,n2=http://b:1", "has other peer URLs"),
+        ("n1=http://a:1,n2=http://b:1", "name, default"),
+        ("default=http://a:1,n2=http://b:1", "http://a:1.*--initial-advertise-peer-urls"),
     ],
 )
 def test_an_initial_cluster_that_does_not_match_this_server_is_refused(listed: str, reason: str) -> None:

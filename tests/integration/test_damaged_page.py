@@ -108,7 +108,7 @@ def test_a_single_server_with_a_damaged_page_exits_with_the_remedy(tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("damaged", "done"),
-    [(["sums"], b"taken from their copy"), (["sums", "sums-copy"], b"made anew from the pages as they are")],
+    [(["sums"], b"restored from"), (["sums", "sums-copy"], b"recomputed")],
 )
 def test_a_single_server_logs_damaged_checksums_and_continues(damaged: list[str], done: bytes, tmp_path: Path) -> None:
     with Cluster(Dqlite(), size=1, directory=tmp_path) as cluster:

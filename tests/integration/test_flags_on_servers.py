@@ -115,7 +115,7 @@ def test_the_sql_timeout_flags_interrupt_statements(tmp_path: Path) -> None:
     [
         (["--initial-cluster=n1=http://127.0.0.1:1,n2=http://127.0.0.1:2"], 1, "--cluster-init"),
         (["--initial-cluster-state=existing"], 1, "--server URL"),
-        (["--initial-cluster=other=http://127.0.0.1:1"], 2, "does not name this member"),
+        (["--initial-cluster=other=http://127.0.0.1:1"], 2, "--name"),
         (["--discovery=http://example.org/token"], 2, "there is no discovery"),
         (["--force-new-cluster"], 1, "has no member's data"),
         (["--cluster-reset"], 1, "has no member's data"),

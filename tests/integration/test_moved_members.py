@@ -92,7 +92,7 @@ def test_a_member_without_a_quorum_logs_the_missing_members_and_the_remedy(clust
     assert f"n2 ({id_in(log, 'n2')}) at 127.0.0.1:{second.address.peer_port}: " in log
     assert "--initial-cluster=n2=URL,n3=URL" in log
     assert "Timeout()" not in log
-    first.wait_log(b"WARNING a member can not be reached")
+    first.wait_log(b"WARNING a member is unreachable")
     for member in cluster.members[1:]:
         member.start(wait=False)
     for member in cluster.members:

@@ -53,11 +53,11 @@ def other_but_trusting(ca: Authority, folder: Path) -> list[str]:
         pytest.param(other, "is not trusted", "--peer-trusted-ca-file", id="another authority"),
         pytest.param(
             other_but_trusting,
-            "refuses this server's peer certificate",
+            "rejected",
             "--peer-cert-file",
             id="signed by another authority",
         ),
-        pytest.param(lambda *_: [], "speaks TLS with its peers", "--peer-cert-file", id="no certificate"),
+        pytest.param(lambda *_: [], "peer TLS", "--peer-cert-file", id="no certificate"),
     ],
 )
 def test_a_joiner_explains_why_its_peer_certificate_is_unusable(

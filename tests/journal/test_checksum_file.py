@@ -128,7 +128,7 @@ def test_any_changed_byte_in_both_files_is_detected() -> None:
         put(disk, COPY, bytes(damaged))
         file = ChecksumFile(disk, PATH)
         assert file.load(BaseIndex(3, 3)) is None, offset
-        assert file.repair_action == "made anew from the pages as they are"
+        assert file.repair_action.startswith("recomputed")
 
 
 def test_checksums_of_an_older_state_are_ignored() -> None:

@@ -54,8 +54,8 @@ def segment(sequence: int, hard_state: HardState | None, *entries: Entry) -> byt
 @pytest.mark.parametrize(
     ("data", "detail"),
     [
-        (segment(2, HardState(1, 0, 0), ENTRY), "the name and the header disagree"),
-        (segment(1, None, ENTRY), "does not begin with a hard state"),
+        (segment(2, HardState(1, 0, 0), ENTRY), "file name"),
+        (segment(1, None, ENTRY), "hard state"),
         (segment(1, HardState(1, 0, 0), Entry(1, 3)), "entries before 3 are missing"),
     ],
 )

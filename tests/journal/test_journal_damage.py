@@ -84,7 +84,7 @@ def test_a_missing_segment_is_refused(disk: SimulatedDisk) -> None:
     with pytest.raises(CorruptFile, match="missing"):
         open_log(middle)
     disk.unlink(FIRST)
-    with pytest.raises(CorruptFile, match="the log begins at"):
+    with pytest.raises(CorruptFile, match="manifest"):
         open_log(disk)
 
 
@@ -102,7 +102,7 @@ def test_a_zeroed_sector_below_the_watermark_is_refused(disk: SimulatedDisk, sec
 
 def test_a_damaged_batch_followed_by_another_is_below_the_watermark(disk: SimulatedDisk) -> None:
     disk.flip(SECOND, FIRST_BATCH_OFFSET + 800)  # within the second batch of the second segment
-    with pytest.raises(CorruptFile, match="sync watermark recorded"):
+    with pytest.raises(CorruptFile, match="synced data.*records the sync"):
         open_log(disk)
 
 
@@ -114,7 +114,7 @@ def test_a_full_segment_must_end_where_its_successor_records(disk: SimulatedDisk
     second = disk.files()[FIRST].rfind(BATCH_MAGIC.to_bytes(4, "little"))
     vanished.open(FIRST).pwrite(bytes(end - second), second)
     for damaged in (stray, vanished):
-        with pytest.raises(CorruptFile, match="sync watermark"):
+        with pytest.raises(CorruptFile, match="synced data"):
             open_log(damaged)
 
 
@@ -124,7 +124,7 @@ def test_bytes_after_a_torn_batch_are_refused(disk: SimulatedDisk) -> None:
     torn[2 * SECTOR_BYTES : 3 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
     check_tail(bytes(torn), start)
     torn[end + 700] = 1
-    with pytest.raises(CorruptFile, match="unexpected bytes"):
+    with pytest.raises(CorruptFile, match="unexpected data"):
         check_tail(bytes(torn), start)
 
 

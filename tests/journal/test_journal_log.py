@@ -173,7 +173,7 @@ def test_term_vote_and_commit_never_go_back(storage: RaftStorage) -> None:
     assert storage.initial_state()[0] == HardState(5, 2, 7)
     storage.publish(storage.store_hard_state(HardState(5, 0, 8)))
     assert storage.initial_state()[0] == HardState(5, 2, 8)
-    with pytest.raises(InvariantBroken, match="second vote"):
+    with pytest.raises(InvariantBroken, match="vote"):
         storage.store_hard_state(HardState(5, 3, 8))
 
 

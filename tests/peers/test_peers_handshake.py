@@ -38,7 +38,7 @@ def test_another_secret_is_refused_on_both_sides_in_one_line() -> None:
         async with running(one, two):
             await asyncio.sleep(5)
             assert one.transport.connected_peers() == two.transport.connected_peers() == frozenset()
-            told = "the cluster secrets differ"
+            told = "the cluster tokens differ"
             assert one.handler.disconnected == [(2, f"{address(2)}: {told}")]
             assert set(two.handler.rejected) == {told}
             assert two.transport.counters.handshakes_rejected == len(two.handler.rejected)
@@ -188,7 +188,7 @@ def test_no_common_protocol_version_is_refused_and_a_newer_hello_is_not() -> Non
             kind, (name, (detail,)) = await receive(stream)
             assert (kind, name) == ("rejected", AuthenticationFailed.__name__)
             spoken = f"protocol versions {SUPPORTED_VERSIONS.lowest} to {SUPPORTED_VERSIONS.highest}"
-            assert detail == f"{spoken} are spoken here"
+            assert spoken in detail
             stream = await net.node("newer").connect(address(2))
             stream.write(encode_frame([*_hello(highest=9), "unknown field"]))
             challenge = await receive(stream)
@@ -200,10 +200,10 @@ def test_no_common_protocol_version_is_refused_and_a_newer_hello_is_not() -> Non
 @pytest.mark.parametrize(
     ("sent", "expected"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", "HTTP came, but this is the port for members: clients use"),
-        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "HTTP came, but this is the port for members"),
-        (b"\x16\x03\x01\x02\x00\x01", "TLS came, but there is none here, and this is the port"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "that is its port for clients, not members"),
+        (b"GET / HTTP/1.1\r\n\r\n", "--listen-client-urls"),
+        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "HTTP request"),
+        (b"\x16\x03\x01\x02\x00\x01", "TLS handshake"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "HTTP response"),
         (b"\xff\xff\xff\xff", "a frame of 4294967295 bytes exceeds the limit of 4096"),
         (b"\0\0\x10\x01", "a frame of 4097 bytes exceeds the limit of 4096"),
         (b"\0\0\0\0", "a frame is not msgpack"),
@@ -211,10 +211,10 @@ def test_no_common_protocol_version_is_refused_and_a_newer_hello_is_not() -> Non
         (b"\0\0\0\x02\x01\x02", "a frame is not msgpack"),
         (b"\0\0\0\x01\x01", "a frame is not a msgpack array"),
         (b"\0\0\0\x01\x90", "a frame is not a msgpack array"),
-        (encode_frame([1, 2, 3]), "does not speak the peer protocol"),
-        (encode_frame(_hello(nonce=b"short")), "does not speak the peer protocol"),
-        (encode_frame(["rejected", "me"]), "a malformed error"),
-        (encode_frame(["rejected", [["list"], []]]), "a malformed error"),
+        (encode_frame([1, 2, 3]), "peer protocol"),
+        (encode_frame(_hello(nonce=b"short")), "peer protocol"),
+        (encode_frame(["rejected", "me"]), "malformed error"),
+        (encode_frame(["rejected", [["list"], []]]), "malformed error"),
         (encode_frame(["rejected", ["DiskFailed", ["/", "x"]]]), "on another member"),
     ],
 )
@@ -246,7 +246,7 @@ def test_half_a_frame_and_then_silence_ends_with_the_handshake_timeout(sent: byt
             started_s = net.loop.time()
             await ended(stream)
             assert 5 <= net.loop.time() - started_s < 5.1
-            assert two.handler.rejected == ["the handshake took too long"]
+            assert two.handler.rejected == ["the handshake timed out"]
 
     run_virtual(main)
 

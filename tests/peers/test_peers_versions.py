@@ -205,6 +205,6 @@ def test_members_that_change_their_secret_one_by_one_stay_connected() -> None:
         async with running(changed, earlier, wrong):
             await earlier.until_connected()
             await until(lambda: wrong.handler.disconnected)
-            assert "secrets differ" in wrong.handler.disconnected[0][1]
+            assert "tokens differ" in wrong.handler.disconnected[0][1]
 
     run_virtual(main)

@@ -78,7 +78,7 @@ def test_slow_applies_are_counted_and_logged() -> None:
         applier.submit(Message(MessageKind.STORAGE_APPLY, entries=(entry,)))
         await applier.wait_idle()
         assert (counters.slow_applies, counters.apply_s.count, applied.index) == (1, 1, 5)
-        assert told == [("applying entries took long", {"taken_s": 0.3, "index": 5, "entries": 1})]
+        assert told == [("applying log entries took too long", {"taken_s": 0.3, "index": 5, "entries": 1})]
         running.cancel()
 
     run_virtual(scene)

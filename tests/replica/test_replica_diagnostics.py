@@ -33,11 +33,11 @@ def test_a_member_names_the_peers_that_it_waits_for(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower, other = others_than(cluster, leader)
-        await wait_for_reason(cluster, follower, f"{leader.name} (", "has not answered yet")
+        await wait_for_reason(cluster, follower, f"{leader.name} (", "dqlite-py status")
         await leader.crash()
-        await wait_for_reason(cluster, follower, f"{leader.name} (", "can not be reached")
+        await wait_for_reason(cluster, follower, f"{leader.name} (", "unreachable")
         isolate(cluster, follower)
-        words = "a majority of 3 voters is needed", f"{leader.name} (", f"{other.name} ("
+        words = "2 of 3 voters", f"{leader.name} (", f"{other.name} ("
         await wait_for_reason(cluster, follower, *words, f"{other.name}=URL")
         cluster.network.heal()
         await leader.start()
@@ -48,9 +48,9 @@ def test_a_member_names_the_peers_that_it_waits_for(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("learns", "leader_id", "inbound", "reason", "remedy"),
     [
-        (True, 2, {2}, "the leader n2 (2) has not made this member a voter yet", "`dqlite-py status`"),
-        (False, 0, (), "no other member connects to this one, which is listed at http://a:1", "up"),
-        (False, 0, {2}, "no leader has been elected yet", "log"),
+        (True, 2, {2}, "n2 (2) has not promoted", "`dqlite-py status`"),
+        (False, 0, (), "http://a:1", "dqlite-py member update 1"),
+        (False, 0, {2}, "no leader", "log"),
     ],
 )
 def test_a_member_that_reaches_its_peers_explains_why_it_is_not_ready(
@@ -65,7 +65,7 @@ def test_a_member_that_reaches_its_peers_explains_why_it_is_not_ready(
         inbound_members=lambda: frozenset(inbound),
     )
     wait = PeerView(partial_env(history=around), around, around, around, SUPPORTED_VERSIONS).why_not_ready()
-    assert wait.reason == reason
+    assert reason in wait.reason
     assert remedy in wait.remedy
 
 

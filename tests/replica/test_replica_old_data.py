@@ -66,7 +66,7 @@ def test_a_member_with_older_data_stops_with_a_remedy(tmp_path: Path) -> None:
         await victim.start()
         reason = await _why_it_ended(victim)
         assert f"entry {acknowledged}" in reason
-        assert f"'dqlite-py member remove {victim.number:x}'" in reason
+        assert f"`dqlite-py member remove {victim.number:x}`" in reason
         assert "--server" in reason
         await _replace(cluster, victim)
         await put(leader, b"after")
@@ -126,7 +126,7 @@ def test_a_member_with_entries_that_the_majority_lost_stops(tmp_path: Path, writ
         reason = await _why_it_ended(knows)
         assert "lost" in reason
         assert "data directory" in reason
-        assert f"'dqlite-py member remove {knows.number:x}'" in reason
+        assert f"`dqlite-py member remove {knows.number:x}`" in reason
         for reading in reads:
             found = reading.result() if reading.done() else b"new"
             assert found == b"new" or isinstance(found, Exception), found
@@ -220,7 +220,7 @@ def test_older_database_files_are_replayed_or_refused(tmp_path: Path, trimmed: b
             async with asyncio.timeout(10):
                 await victim.stopped.wait()
             assert isinstance(victim.stopped_by, CorruptFile)
-            assert "copies of different times" in victim.stopped_by.detail
+            assert "different times" in victim.stopped_by.detail
             await _replace(cluster, victim)
         await put(leader, b"after")
         await assert_identical(cluster)

@@ -150,7 +150,7 @@ def test_a_file_with_the_wrong_digest_is_refused_and_discarded() -> None:
             await getattr(sink, method)(payload)
         with pytest.raises(SnapshotDamaged, match="etcd"):
             await sink.serve_chunk(calls[3][1])
-        with pytest.raises(PeerFailed, match="no such snapshot"):
+        with pytest.raises(PeerFailed, match="not receiving"):
             await sink.serve_chunk(calls[4][1])
 
     asyncio.run(play())
@@ -160,7 +160,7 @@ def test_a_file_with_the_wrong_digest_is_refused_and_discarded() -> None:
 def test_a_missing_chunk_is_refused(left_out: int) -> None:
     calls = stream()
     del calls[left_out]
-    with pytest.raises(PeerFailed, match=r"out of order|not complete"):
+    with pytest.raises(PeerFailed, match=r"out of order|incomplete"):
         receive(calls)
 
 

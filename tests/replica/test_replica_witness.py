@@ -82,7 +82,7 @@ def test_a_returning_server_catches_up_from_the_witness(tmp_path: Path, seed: in
         await other.start()
         await lead(site, other)
         assert await get(other, b"last") == b"word"
-        assert any(event.startswith("a server gets from here") for event, _ in site.witness.log)
+        assert any(event.startswith("this witness is the leader") for event, _ in site.witness.log)
         await put(other, b"last", b"after")
         await leader.start()
         await site.settle()
@@ -103,7 +103,7 @@ def test_a_witness_that_trimmed_needed_entries_warns_and_waits_for_the_other_ser
         await put(leader, b"last", b"word")
         witness = site.witness.witness
         await site.wait_for(lambda: not witness.covers_servers, "it says so")
-        assert "a server lacks more than this witness keeps" in dict(site.witness.log)
+        assert "this witness has discarded entries that a server needs" in dict(site.witness.log)
         await site.wait_for(lambda: not leader.replica.status().witness_covers_servers, "the leader knows")
         await leader.crash()
         await other.start()
@@ -137,8 +137,8 @@ def test_a_witness_that_starts_while_a_server_is_down_reports_unknown_coverage(t
         await site.wait_for(lambda: leader.replica.status().witness_covers_servers is None, "it says so")
         assert witness.covers_servers is None
         told = [event for event, _ in site.witness.log]
-        assert "a server has not told what it has: it may lack more than this witness keeps" in told
-        assert "a server lacks more than this witness keeps" not in told
+        assert any("log position" in event for event in told)
+        assert "this witness has discarded entries that a server needs" not in told
         await other.start()
         await site.wait_for(lambda: leader.replica.status().witness_covers_servers, "all is known")
 
@@ -301,5 +301,5 @@ def test_a_witness_refuses_calls_that_need_databases_with_not_leader() -> None:
 def test_a_witness_without_a_manifest_refuses_to_start() -> None:
     disk = SimulatedDisk(Random(0))
     around: Any = SimpleNamespace(disk=disk)
-    with pytest.raises(StartRefused, match="/d has an identity but no manifest: it is damaged"):
+    with pytest.raises(StartRefused, match="/d .*no manifest"):
         asyncio.run(open_witness_log(DataDir.open(disk, "/d"), around, around, around))

@@ -17,7 +17,7 @@ from tests.kit.sim_witness import SimWitness, prepare_witness_cluster
 from tests.simulation.world import World
 
 _NUMBER = 1000  # higher than any server's number
-_FORGOTTEN = "a server lacks more than this witness keeps"
+_FORGOTTEN = "this witness has discarded entries that a server needs"
 
 
 class CheckedWitness(SimWitness):
@@ -55,7 +55,7 @@ class CheckedWitness(SimWitness):
 
     def _told(self, event: str, fields: dict[str, Any]) -> None:
         super()._told(event, fields)
-        if event.startswith("a server gets from here"):
+        if event.startswith("this witness is the leader"):
             self.cluster.coverage.hit("witness led")
         elif event == _FORGOTTEN:
             self.cluster.coverage.hit("witness forgot what a server lacks")

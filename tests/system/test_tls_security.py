@@ -206,7 +206,7 @@ def test_a_cluster_is_founded_with_its_own_pin_or_none(tmp_path: Path, ca: Autho
     flags = {**given_pair(ca), "trusted_ca_file": str(ca.path), "listen_client_urls": CLIENT_URL}
     token = ClusterToken.parse("open-sesame")
     other = config(str(tmp_path / "a"), **flags, token=token.with_ca_pin(b"other"))
-    with pytest.raises(StartRefused, match="certificate authority"):
+    with pytest.raises(StartRefused, match="CA hash"):
         asyncio.run(open_or_join_cluster(other, OsDisk()))
     own = config(str(tmp_path / "b"), **flags, token=token.with_ca_pin(ca.path.read_bytes()))
     home = asyncio.run(open_or_join_cluster(own, OsDisk()))

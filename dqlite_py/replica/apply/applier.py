@@ -201,7 +201,7 @@ class EntryApplier:
         if taken_s > self._slow_s:
             self._counters.slow_applies += 1
             fields = {"taken_s": round(taken_s, 3), "index": index, "entries": count}
-            self._warn("applying entries took long", fields)
+            self._warn("applying log entries took too long", fields)
 
     async def _apply_run(self, entries: Sequence[Entry], position: int) -> int:
         """Apply ``entries[position]``, together with directly following writes to the same database.
@@ -294,7 +294,7 @@ class EntryApplier:
         """
         hosted = self._databases.find_by_creation_index(part.content.database_id)
         if hosted is None:  # pragma: no cover - inconsistent log
-            raise InvariantBroken(detail=f"entry {entry.index} is for a database that is no more")
+            raise InvariantBroken(detail=f"entry {entry.index} is for a dropped database")
         if part.number == 0:
             await hosted.discard_partial_transaction()
             hosted.partial_indexes = [] if part.total else None
@@ -321,8 +321,8 @@ class EntryApplier:
         if hosted.partial_indexes is None:  # pragma: no cover - inconsistent log
             raise CorruptFile(
                 path=hosted.db.path,
-                detail=f"it lacks the transaction that ends with entry {entry.index}, and the log "
-                "begins within that: they are copies of different times",
+                detail=f"it lacks the transaction that ends at entry {entry.index}, and the Raft log starts inside "
+                "that transaction; the database file and the log were copied at different times",
             )
         await self._inject([entry], 0, part.content)
         self._checkpointer.request_checkpoint()
@@ -394,8 +394,9 @@ class EntryApplier:
                     # Replay starts at the file's base, but the log was trimmed for a newer base.
                     raise CorruptFile(
                         path=hosted.db.path,
-                        detail=f"it ends with entry {previous}, and the log goes on from "
-                        f"{content.previous_index}: they are copies of different times",
+                        detail=f"it ends at entry {previous}, but the Raft log continues from entry "
+                        f"{content.previous_index}; the database file and the log were copied at different "
+                        "times",
                     )
                 hosted.verify_entry_follows_state(entry.index, content, entry.term, previous)
                 previous = entry.index

@@ -86,7 +86,7 @@ class CatalogChangeApplier:
     async def create_database(self, index: int, entry: CreateDatabaseEntry) -> None:
         """Create the database that the log entry at ``index`` describes, and add it to the list of databases."""
         if self._databases.find_by_name(entry.name) is not None:  # pragma: no cover - defensive
-            raise InvariantBroken(detail=f"entry {index} creates {entry.name} a second time")
+            raise InvariantBroken(detail=f"entry {index} creates database {entry.name}, which already exists")
         hosted = await self._databases.create(index, entry)
         if not self.has_replayed:
             require_base_index_committed(self._datadir, entry.name, hosted.base_index, self._replay_target)
@@ -102,7 +102,7 @@ class CatalogChangeApplier:
         """
         hosted = self._databases.find_by_creation_index(entry.database_id)
         if hosted is None:  # pragma: no cover - inconsistent log
-            raise InvariantBroken(detail=f"entry {index} drops {entry.database_id}, which is no more")
+            raise InvariantBroken(detail=f"entry {index} drops database {entry.database_id}, which does not exist")
         self._databases.mark_dropped(hosted)
         catalog = self._env.history.latest.catalog.without_database(entry.database_id)
         self._env.history.push(index, conf_state=None, catalog=catalog)
@@ -113,7 +113,9 @@ class CatalogChangeApplier:
         """Apply a change of a database's size quota."""
         hosted = self._databases.find_by_creation_index(entry.database_id)
         if hosted is None:  # pragma: no cover - inconsistent log
-            raise InvariantBroken(detail=f"entry {index} is for {entry.database_id}, which is no more")
+            raise InvariantBroken(
+                detail=f"entry {index} sets the quota of database {entry.database_id}, which does not exist"
+            )
         hosted.set_quota(entry.quota_bytes)
         catalog = self._env.history.latest.catalog.with_quota(entry.database_id, entry.quota_bytes)
         self._env.history.push(index, conf_state=None, catalog=catalog)

@@ -526,7 +526,7 @@ class RaftDriver:
             if self._stopped:
                 raise ServerStopped
             if self.is_log_full and not waits_for_space:
-                raise DiskFull(path="the log", detail=f"entry {index} is not written yet")
+                raise DiskFull(path="the Raft log", detail=f"entry {index} is not written yet")
             self._log_advanced = self._log_advanced or asyncio.get_running_loop().create_future()
             await asyncio.shield(self._log_advanced)
 
@@ -569,19 +569,19 @@ def data_divergence_error(member_id: int, error: AcknowledgedEntriesLost | Commi
     """Return the error that explains how this member's data diverged, and how to recover."""
     if isinstance(error, AcknowledgedEntriesLost):
         finding = (
-            "the data of this member is older than what it has told the others: it has "
-            f"acknowledged entry {error.acknowledged}, and its log ends at {error.last}; an older "
-            "copy was put back, or the disk has lost writes. Unless it also runs elsewhere, on "
-            "newer data,"
+            f"this member has lost acknowledged writes: it acknowledged entry {error.acknowledged}, but its "
+            f"log ends at entry {error.last}. Its data directory was replaced by an older copy, or the disk "
+            "lost writes. If the same member also runs elsewhere with newer data, leave this copy stopped. "
+            "Otherwise,"
         )
     else:
         finding = (
-            "this member has data that the cluster has lost: entries up to "
-            f"{error.committed} are committed here, and the others go on without those from "
-            f"{error.index} on, because older data was put back there; keep a copy of this data "
-            "directory, take from it what is needed (docs/limits.md), then"
+            f"this member has data that the cluster has lost: entries up to {error.committed} are committed "
+            f"here, but the other members lack those from {error.index} on, because their data was replaced by "
+            "older copies. Keep a copy of this data directory and recover what you need from it (see "
+            "docs/limits.md). Then"
         )
     return DataOutOfStep(
-        reason=f"{finding} remove this member ('dqlite-py member remove {member_id:x}'), empty its "
-        "data directory and start it again with --server"
+        reason=f"{finding} remove this member (`dqlite-py member remove {member_id:x}`), empty its data directory and "
+        "start it again with --server"
     )

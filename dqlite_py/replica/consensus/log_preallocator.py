@@ -39,7 +39,7 @@ class LogPreallocator:
             await asyncio.sleep(SPACE_RETRY_S)
         elif self.lacks_space:
             self.lacks_space = False
-            self._env.log_warning("the reserve of disk space is complete again", {})
+            self._env.log_warning("the disk space reserve has been refilled", {})
         self._is_allocating = False
 
     async def _refill(self) -> None:
@@ -59,6 +59,6 @@ class LogPreallocator:
                 self.lacks_space = True
                 remedy = "free some space, or drop a database; no restart is needed"
                 fields = {"path": error.path, "detail": error.detail, "remedy": remedy}
-                self._env.log_warning("the disk is full; this member runs on its reserve", fields)
+                self._env.log_warning("the disk is full; this member is using its reserved space", fields)
             return False
         return True

@@ -106,7 +106,7 @@ class RepairSource:
         """
         number, offset = msgpack.unpackb(payload)
         if number not in self._open:  # pragma: no cover - timeout
-            raise PeerFailed(detail="the copy has been given up")
+            raise PeerFailed(detail="the database copy is no longer available")
         copy = self._open[number][0]
         self._open[number] = copy, self._env.clock.now_s()
         if offset < copy.size_bytes:
@@ -230,14 +230,16 @@ class FileRepairer:
                 return await self._clean_up(hosted)
             if also_damaged.issuperset(others):  # some of them may have stopped since
                 reason = (
-                    f"{error.path} is damaged ({error.detail}), and no other server has a whole "
-                    "one: restore the cluster from a snapshot (docs/disaster-recovery.md)"
+                    f"{error.path} is damaged ({error.detail}), and no other server has an intact copy; "
+                    "restore the cluster from a snapshot (see docs/disaster-recovery.md)"
                 )
                 hosted.mark_unrepairable()
                 return self._env.tasks.fail(NoSoundCopy(reason=reason))
             reason = "; ".join(map(str, refusals))
             if reason != logged_reason:
-                self._env.log_warning("no other member gives a copy yet", {"reason": reason})
+                self._env.log_warning(
+                    "cannot fetch an intact copy of the damaged database yet; retrying", {"reason": reason}
+                )
                 logged_reason = reason
             await asyncio.sleep(_RETRY_S)
         return await self._clean_up(hosted)
@@ -281,7 +283,7 @@ class FileRepairer:
             offset += len(data)
         # Not covered: corrupted in transit.
         if offset != size_bytes or hasher.digest() != digest:  # pragma: no cover
-            raise PeerFailed(detail=f"the copy of {record.name} has another SHA-256")
+            raise PeerFailed(detail=f"the copy of {record.name} does not match its SHA-256")
         await self._env.file_worker.run(partial(self._sync, path))
         return received
 

@@ -115,11 +115,11 @@ def _seal(fields: list[Any]) -> bytes:
 def _unseal(data: bytes) -> list[Any]:
     """Verify a message's checksum and version, and return its fields."""
     if len(data) < _SEAL.size:
-        raise SnapshotDamaged(detail="a message is too short")
+        raise SnapshotDamaged(detail="a snapshot message is truncated")
     version, checksum = _SEAL.unpack_from(data)
     body = data[_SEAL.size :]
     if crc32(body, version) != checksum:
-        raise SnapshotDamaged(detail="a message's checksum is wrong")
+        raise SnapshotDamaged(detail="a snapshot message does not match its checksum")
     if version != _VERSION:
         raise NewerFormat(path="snapshot stream", found=version, supported=_VERSION)
     fields: list[Any] = msgpack.unpackb(body)

@@ -82,7 +82,7 @@ class SnapshotReceiver:
         header = decode_header(payload)
         async with self._lock:  # two leaders may send snapshots, or one may retry
             if self.is_installing:
-                raise PeerFailed(detail="a snapshot is being installed here")
+                raise PeerFailed(detail="the member is still installing another snapshot")
             incoming = self._incoming
             if incoming is None or incoming.header != header or incoming.lacks_space:
                 generation = self._databases.generation + 1
@@ -183,7 +183,7 @@ class SnapshotReceiver:
         ends = range(0, len(request.data) // page_reuse.DIGEST_BYTES * file.page_size, file.page_size)
         response = bytes(request.offset + at in reused for at in ends)
         if not await self._store(incoming, lambda: self._adopt(incoming, position, reused)):
-            raise PeerFailed(detail="the snapshot has gone on meanwhile")
+            raise PeerFailed(detail="the snapshot transfer advanced while pages were being compared")
         return response
 
     def _adopt(self, incoming: IncomingSnapshot, position: tuple[int, int], reused: dict[int, bytes]) -> bool:
@@ -234,7 +234,7 @@ class SnapshotReceiver:
             incoming.file = None
             if incoming.digest.digest() != expected.sha256:
                 self._incoming = None
-                raise SnapshotDamaged(detail=f"the image of {expected.name} has another SHA-256")
+                raise SnapshotDamaged(detail=f"the snapshot of database {expected.name} does not match its SHA-256")
             incoming.file_number += 1
             incoming.offset = 0
             incoming.reused_pages.clear()
@@ -247,7 +247,7 @@ class SnapshotReceiver:
         index, term = decode_int_pair(payload)
         incoming = self._matching(index, term)
         if incoming.file_number != len(incoming.header.files):
-            raise PeerFailed(detail="snapshot is not complete")
+            raise PeerFailed(detail="the snapshot is incomplete")
         await self._store(incoming, lambda: self._seal(incoming))
         # Otherwise this is a retry.
         if not incoming.is_complete:  # pragma: no branch - repeated message
@@ -268,7 +268,7 @@ class SnapshotReceiver:
     def _matching(self, index: int, term: int) -> IncomingSnapshot:
         incoming = self._incoming
         if incoming is None or (incoming.header.index, incoming.header.term) != (index, term):
-            raise PeerFailed(detail="no such snapshot is being received")
+            raise PeerFailed(detail="the member is not receiving this snapshot")
         return incoming
 
     def can_install_snapshot(self, message: Message) -> bool:

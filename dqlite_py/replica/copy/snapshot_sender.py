@@ -356,7 +356,7 @@ class SnapshotSender:
             length = min(limits.snapshot_chunk_bytes, end - start)
             data = await self._env.file_worker.run(partial(self._read, path, start, length))
             if not data:
-                raise CorruptFile(path=path, detail=f"the copy ends at {start}")
+                raise CorruptFile(path=path, detail=f"the copy is truncated at byte {start}")
             chunk = encode_chunk(SnapshotChunk(header.index, header.term, file_number, start, data))
             await self._transport.call(to, "snapshot.chunk", chunk, limits.snapshot_call_timeout_s)
             start += len(data)

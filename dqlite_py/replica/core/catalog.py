@@ -161,7 +161,7 @@ def unpack_member(data: list[object]) -> Member:
                 is_witness=bool(witness),
             )
         case _:  # pragma: no cover - defensive
-            raise ValueError("this is no member's record")
+            raise ValueError("malformed member record")
 
 
 def encode(catalog: Catalog) -> bytes:

@@ -203,7 +203,7 @@ def decode(data: bytes) -> EntryContent | None:
     try:
         return _decode(data, _content_start(data))
     except (struct.error, IndexError, UnicodeDecodeError) as error:
-        raise InvariantBroken(detail=f"raft entry that is not whole: {error}") from error
+        raise InvariantBroken(detail=f"malformed Raft entry: {error}") from error
 
 
 def database_id_of(data: bytes) -> int:

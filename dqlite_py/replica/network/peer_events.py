@@ -143,7 +143,7 @@ class PeerEventHandler:
 
     def on_removed_from_cluster(self, member_id: int) -> None:
         """Handle a peer's report that this member was removed while it was disconnected."""
-        self._report("told of the removal of this member", peer=f"{member_id:x}")
+        self._report("a peer reports that this member has been removed", peer=f"{member_id:x}")
         self._on_removed()
 
     def on_rejected(self, address: str, reason: str) -> None:

@@ -108,7 +108,7 @@ class PeerLatencyMonitor:
         if self._total_lateness < _OVERLOAD_LATENESS:
             return
         if now_s >= self._overloaded_until_s and limits.max_election_ticks > limits.election_ticks:
-            self._env.log_warning("this server is overloaded, so it waits longer before it starts an election", {})
+            self._env.log_warning("this server is overloaded; raising its election timeout temporarily", {})
         self._total_lateness, self._due_s = 0.0, now_s
         self._overloaded_until_s = now_s + _OVERLOAD_WINDOW_S
 
@@ -135,7 +135,7 @@ class PeerLatencyMonitor:
         if wanted and wanted[farthest] > self._warned_ms:
             self._warned_ms = wanted[farthest]
             self._env.log_warning(
-                "a member is too far away for the election timeout",
+                "the round-trip time to a member is too high for the election timeout",
                 {
                     "peer": f"{farthest:x}",
                     "round_trip_s": round(self._peers()[farthest].min_round_trip_s, 3),

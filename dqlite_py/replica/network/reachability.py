@@ -17,13 +17,15 @@ UNREACHABLE_GRACE_S: Final = 3.0
 
 
 ADVICE_MAJORITY_LOST: Final = (
-    "if a majority is gone for good, stop this server and start it once with --cluster-reset: that "
-    "makes a cluster of it alone"
+    "if a majority of the members is permanently lost, stop this server and start it once with "
+    "--cluster-reset, which makes it a single-member cluster (see docs/disaster-recovery.md)"
 )
-ADVICE_WITNESS_ALONE: Final = "if it is gone for good, see docs/disaster-recovery.md: a witness cannot be reset"
+ADVICE_WITNESS_ALONE: Final = (
+    "if the servers are permanently lost, see docs/disaster-recovery.md; a witness cannot be reset"
+)
 ADVICE_WITNESS_OVERFLOWED: Final = (
-    "if the witness logs that a server lacks more than it keeps, start the server that is down; "
-    "if that one is gone for good, see docs/disaster-recovery.md"
+    "if the witness logs that it has discarded entries that a server needs, start the server that is down; if "
+    "that server is permanently lost, see docs/disaster-recovery.md"
 )
 ADVICE_HANDSHAKE_FAILS: Final = (
     "a process listens at that address, so the member is probably running: check the peer "
@@ -75,7 +77,7 @@ class UnreachablePeers:
                     continue
                 self._logged[member_id] = reason, remedy
                 self._env.log_warning(
-                    "a member can not be reached",
+                    "a member is unreachable",
                     {"peer": f"{member_id:x}", "peer_name": member.name, "reason": reason, "remedy": remedy},
                 )
 
@@ -94,8 +96,8 @@ class UnreachablePeers:
         elif leader is not None and leader.is_witness:
             advice = ADVICE_WITNESS_OVERFLOWED
         else:
-            advice = f"if it is gone for good, run `dqlite-py member remove {member_id:x}`"
-        return f"start it, wherever it is now; {advice}"
+            advice = f"if it is permanently lost, run `dqlite-py member remove {member_id:x}`"
+        return f"start the member or restore the network connection to it; {advice}"
 
     def advice_without_quorum(self) -> str:
         """Return advice for the operator when this member is not connected to a quorum.
@@ -107,15 +109,15 @@ class UnreachablePeers:
         alive = (transport.listening_peers() | transport.inbound_members()) - transport.connected_peers()
         if names := [_label(one) for one in catalog.members if one.id in alive]:
             return (
-                f"repair the connection to {', '.join(names)} first, which is running: check the "
-                "peer certificates, the token and the firewall"
+                f"first repair the connection to {', '.join(names)}, which is still running: check the peer "
+                "certificates, the token and the firewall"
             )
         own = catalog.member(self._raft.id)
         return ADVICE_WITNESS_ALONE if own is not None and own.is_witness else ADVICE_MAJORITY_LOST
 
     def failure_reason(self, member: Member) -> str:
         """Return why a member is unreachable, including the address that was dialed."""
-        default = f"{','.join(member.peer_urls)}: not reached yet"
+        default = f"{','.join(member.peer_urls)}: not connected yet"
         return self._missing.get(member.id, (0.0, default))[1]
 
 
@@ -183,21 +185,21 @@ class PeerView:
         if leader.id not in reached:
             reason = self._unreachable_peers.failure_reason(leader)
             return NotReadyReason(
-                f"the leader {_label(leader)} can not be reached: {reason}",
-                "see that this server can connect to that address",
+                f"the leader {_label(leader)} is unreachable: {reason}",
+                "check that this server can connect to that address",
             )
         if leader.is_witness:
             return NotReadyReason(
-                f"the witness {_label(leader)} leads until a server has caught up from its log",
+                f"the witness {_label(leader)} is the leader until a server has caught up from its log",
                 ADVICE_WITNESS_OVERFLOWED,
             )
         if own is None or own.is_learner:
             return NotReadyReason(
-                f"the leader {_label(leader)} has not made this member a voter yet",
-                "it does so once this member has its data; `dqlite-py status` shows how far it is",
+                f"the leader {_label(leader)} has not promoted this member to a voter yet",
+                "wait until this member has caught up; `dqlite-py status` shows its progress",
             )
         return NotReadyReason(
-            f"the leader {_label(leader)} has not answered yet", "`dqlite-py status` shows what keeps it"
+            f"the leader {_label(leader)} has not responded yet", "run `dqlite-py status --cluster` to check the leader"
         )
 
     def _why_no_leader(self, own: Member | None, reached: frozenset[int]) -> NotReadyReason:
@@ -208,19 +210,20 @@ class PeerView:
             why = "; ".join(f"{_label(one)} at {self._unreachable_peers.failure_reason(one)}" for one in missing)
             urls = ",".join(f"{one.name}=URL" for one in missing)
             return NotReadyReason(
-                f"no leader, for a majority of {len(voters)} voters is needed. Not reached: {why}",
-                f"start them; where all have moved, restart this one with --initial-cluster={urls}"
-                f"; {self._unreachable_peers.advice_without_quorum()}",
+                f"no leader: a quorum needs {len(voters) // 2 + 1} of {len(voters)} voters. Unreachable: {why}",
+                "start the unreachable members; if all their addresses have changed, restart this server with "
+                f"--initial-cluster={urls}; {self._unreachable_peers.advice_without_quorum()}",
             )
         if own is not None and not self.transport.inbound_members():
             urls = ",".join(own.peer_urls)
             return NotReadyReason(
-                f"no other member connects to this one, which is listed at {urls}",
-                "start this one with a --listen-peer-urls that they reach; if the list is wrong, "
-                f"run `dqlite-py member update {own.id:x} --peer-urls URL` on another member",
+                f"no other member has connected to this server, whose registered peer URL is {urls}",
+                "restart this server with --listen-peer-urls that the other members can reach; if the "
+                f"registered URL is wrong, run `dqlite-py member update {own.id:x} --peer-urls URL` on another "
+                "member",
             )
-        return NotReadyReason("no leader has been elected yet", "see what the other members log")
+        return NotReadyReason("no leader has been elected yet", "check the logs of the other members")
 
 
 def _label(member: Member) -> str:
-    return f"{member.name or 'without a name'} ({member.id:x})"
+    return f"{member.name or 'unnamed member'} ({member.id:x})"

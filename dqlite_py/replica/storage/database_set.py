@@ -564,8 +564,8 @@ def require_base_index_committed(datadir: DataDir, name: str, base: int, commit:
     if commit < base:
         raise CorruptFile(
             path=datadir.raft_path,
-            detail=f"the durable commit index {commit} is below the base {base} of database "
-            f"{name}: part of the log is missing",
+            detail=f"the Raft log is committed up to entry {commit}, but database {name} already contains entry "
+            f"{base}; part of the log is missing",
         )
 
 

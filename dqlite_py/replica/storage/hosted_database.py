@@ -196,9 +196,8 @@ class HostedDatabase:
         """
         if entry.term != entry_term or entry.previous_index != previous:
             raise InvariantBroken(
-                detail=f"entry {index} of {self.record.name} was made on frames "
-                f"{entry.previous_index} in term {entry.term}, but stands in term {entry_term} "
-                f"after frames {previous}"
+                detail=f"entry {index} of database {self.record.name} was built on entry {entry.previous_index} in "
+                f"term {entry.term}, but follows entry {previous} in term {entry_term}"
             )
 
     async def inject_frames(self, batches: Sequence[tuple[int, FramesEntry]]) -> None:

@@ -80,7 +80,9 @@ class PartialTransactionFile:
             raise CorruptFile(path=self._path, detail=str(error)) from error
         data = pages[skipped : skipped + length]
         if data and len(data) != length:  # pragma: no cover - defensive
-            raise CorruptFile(path=self._path, detail=f"it ends within a part, at {offset}")
+            raise CorruptFile(
+                path=self._path, detail=f"the file is truncated at byte {offset}, inside a part of a transaction"
+            )
         return data
 
 

@@ -73,9 +73,9 @@ class ResultSpool:
 
         data, checksum = await self._files.run(job)
         if len(data) != length:  # pragma: no cover - defensive
-            raise CorruptFile(path=self._path, detail=f"the answer ends before {offset + length}")
+            raise CorruptFile(path=self._path, detail=f"the spooled result is truncated before byte {offset + length}")
         if checksum != expected:
-            raise CorruptFile(path=self._path, detail=f"the rows at {offset} have a wrong checksum")
+            raise CorruptFile(path=self._path, detail=f"the rows at byte {offset} do not match their checksum")
         return data
 
     def close(self) -> None:
