@@ -77,7 +77,7 @@ def test_a_witness_accepts_new_addresses_of_the_other_members() -> None:
     everyone = "n1=http://h1:1,n2=http://h2:1,n3=http://h3:1"
     config = load({"witness": "true", "name": "n3", "initial-cluster": everyone}, {}, {})
     assert dict(config.join.initial_cluster)["n1"] == ("http://h1:1",)
-    with pytest.raises(StartRefused, match="witness.*--server URL"):
+    with pytest.raises(StartRefused, match=r"witness.*--server URL"):
         choose_start_mode(False, config.join)  # it does not bootstrap a cluster with them either
 
 

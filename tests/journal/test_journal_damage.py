@@ -102,7 +102,7 @@ def test_a_zeroed_sector_below_the_watermark_is_refused(disk: SimulatedDisk, sec
 
 def test_a_damaged_batch_followed_by_another_is_below_the_watermark(disk: SimulatedDisk) -> None:
     disk.flip(SECOND, FIRST_BATCH_OFFSET + 800)  # within the second batch of the second segment
-    with pytest.raises(CorruptFile, match="synced data.*records the sync"):
+    with pytest.raises(CorruptFile, match=r"synced data.*records the sync"):
         open_log(disk)
 
 

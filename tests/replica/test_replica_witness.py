@@ -301,5 +301,5 @@ def test_a_witness_refuses_calls_that_need_databases_with_not_leader() -> None:
 def test_a_witness_without_a_manifest_refuses_to_start() -> None:
     disk = SimulatedDisk(Random(0))
     around: Any = SimpleNamespace(disk=disk)
-    with pytest.raises(StartRefused, match="/d .*no manifest"):
+    with pytest.raises(StartRefused, match=r"/d .*no manifest"):
         asyncio.run(open_witness_log(DataDir.open(disk, "/d"), around, around, around))
