@@ -43,7 +43,7 @@ from bench.scenarios import (
     failover_times_s,
     measure_loads,
 )
-from tests.kit.products import Dqlite, Product
+from tests.kit.products import NEWER_ETCD, OLDER_ETCD, Dqlite, Product
 
 LOAD_GENERATORS = {"throughput": "rotating", "h2load": "h2load"}
 SCENARIOS = (*LOAD_GENERATORS, "watch", "start", "failover", "check-perf", "pysyncobj")
@@ -223,6 +223,7 @@ def run_http(arguments: argparse.Namespace) -> int:
     results = result_header(
         f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, rows of 100 bytes, values of 256"
     )
+    results["etcd_version"] = arguments.etcd
     try:
         run_recording_failure(
             "HTTP",
@@ -244,8 +245,10 @@ def run_growth(arguments: argparse.Namespace) -> int:
         log_progress(str(error))
         return 2
     results = result_header("three members of each, values of 256 bytes")
+    results["etcd_version"] = arguments.etcd
     try:
-        growth.measure(sizes, arguments.megabytes, results, log_progress, steps)
+        work = partial(growth.measure, sizes, arguments.megabytes, results, log_progress, steps)
+        run_recording_failure("growth", "steps", results, work)
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
@@ -341,8 +344,15 @@ def add_run_arguments(subparser: argparse.ArgumentParser, results: Path) -> None
     subparser.add_argument("--out", type=Path, default=results)
 
 
+def add_etcd_argument(subparser: argparse.ArgumentParser) -> None:
+    subparser.add_argument(
+        "--etcd", choices=(OLDER_ETCD, NEWER_ETCD), default=NEWER_ETCD, help="the version of etcd to compare with"
+    )
+
+
 def add_growth_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run_growth)
+    add_etcd_argument(subparser)
     subparser.add_argument("--steps", default="", help="how titles of steps begin: load,compaction")
     subparser.add_argument("--keys", default="10000,100000", help="numbers of keys, comma-separated")
     subparser.add_argument("--million", action="store_true", help="and 1,000,000, half an hour more")
@@ -376,7 +386,8 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.add_argument("--rounds", type=int, default=5)
     subparser.add_argument("--seconds", type=float, default=0.4, help="each load")
     subparser.add_argument("--out", type=Path, default=results)
-    subparser = commands.add_parser("http", help="measure SQL over HTTP beside etcd's puts")
+    subparser = commands.add_parser("http", help="compare SQL over HTTP with etcd's puts")
+    add_etcd_argument(subparser)
     subparser.set_defaults(command=run_http)
     subparser.add_argument("--rounds", type=int, default=5)
     subparser.add_argument("--seconds", type=float, default=1.0, help="each load")

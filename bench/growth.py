@@ -25,6 +25,7 @@ from bench.counters import machine_cpu_s
 from bench.failures import CannotMeasure
 from bench.latency_probe import LatencyProbeProcess
 from bench.measure import cpu_s
+from bench.products import build_etcd
 from bench.scenarios import FAILURES, leader_first
 from dqlite_py.pb import rpc_pb2 as rpc
 from tests.kit.etcd_client import CHANNEL_OPTIONS, prefix_end
@@ -364,9 +365,10 @@ def measure(
     sizes: Sequence[int], megabytes: int, results: Result, log: LogProgress, only: Sequence[GrowthStep] = STEPS
 ) -> None:
     """Run the steps on both products for each number of keys, and the large-value steps last."""
-    began_s = time.monotonic()
     found: list[Result] = []
     results["growth"] = found
+    build_etcd(results["etcd_version"])
+    began_s = time.monotonic()
     others = BackgroundCpu()
     for keys in sizes:
         log(resource_estimate(keys))
@@ -374,7 +376,7 @@ def measure(
         steps = [step for step in only if step in STEPS or (last and megabytes)]
         with ExitStack() as stack:
             targets: dict[str, ProductUnderTest] = {}
-            for product in (Dqlite(), Etcd()):
+            for product in (Dqlite(), Etcd(results["etcd_version"])):
                 cluster = stack.enter_context(Cluster(product, options=Options(extra=QUOTA_FLAGS)))
                 members = leader_first(cluster.start())
                 target = targets[product.name] = ProductUnderTest(members, keys, megabytes)
@@ -453,7 +455,7 @@ def markdown(results: Result) -> str:
     took = f" It took {results['took_s'] / 60:.0f} minutes." if "took_s" in results else ""
     others = results.get("others_cpu_percent", 0.0)
     lines = [
-        f"# Growth, beside etcd 3.5.1, {results['when']}",
+        f"# Growth, compared with etcd {results['etcd_version']}, {results['when']}",
         "",
         f"`{results['command']}` on {results['machine']}: {results['settings']}.{took}",
         NOTE,

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from bench.failures import CannotMeasure
 from bench.h2load import GRACE_S, ONE_KEY, parse_h2load_output
 from bench.measure import TICKS_PER_S, cpu_s
+from bench.products import build_etcd
 from bench.report import format_cell, ratio_to_peer
 from bench.wire import METHODS, VALUE_BYTES, encode_request, with_grpc_prefix
 from tests.kit.processes import Cluster
@@ -136,12 +137,14 @@ LOADS = {
 def measure(rounds: int, seconds: float, results: dict[str, Any], log: Callable[[str], None]) -> None:
     """Run each load ``rounds`` times, reversing their order every other round."""
     found = results["over_http"] = {title: [] for title in LOADS}
+    etcd = Etcd(results["etcd_version"])
+    build_etcd(etcd.version)
     quiet = Options(extra=("--warning-unary-request-duration=0s",))
     with ExitStack() as stack:
         body = Path(stack.enter_context(TemporaryDirectory(prefix="dqlite-bench-")), "body")
         clusters = {
             is_etcds: stack.enter_context(cluster).start()
-            for is_etcds, cluster in ((False, Cluster(Dqlite(), options=quiet)), (True, Cluster(Etcd())))
+            for is_etcds, cluster in ((False, Cluster(Dqlite(), options=quiet)), (True, Cluster(etcd)))
         }
         leaders = {is_etcds: one.wait_leader() for is_etcds, one in clusters.items()}
         address = leaders[False].address.client
@@ -192,7 +195,7 @@ def _run_h2load(address: str, load: HttpLoad, body: Path, seconds: float, pids: 
 def markdown(results: dict[str, Any]) -> str:
     """Format the results as a Markdown report."""
     lines = [
-        f"# SQL over HTTP beside etcd's puts, {results['when']}",
+        f"# SQL over HTTP, compared with puts to etcd {results['etcd_version']}, {results['when']}",
         "",
         f"`{results['command']}` on {results['machine']}: {results['settings']}.",
         NOTE,

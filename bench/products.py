@@ -17,6 +17,7 @@ from tests.kit.products import (
     Dqlite,
     EarlierDqlite,
     Etcd,
+    EtcdVersion,
     Options,
     Product,
     etcd_binary,
@@ -29,6 +30,14 @@ START_S: Final = 60.0
 COMPILE_S: Final = 600.0
 
 
+def build_etcd(version: EtcdVersion) -> None:
+    """Build this version of etcd unless it is cached or installed. Raises CannotMeasure if that fails."""
+    try:
+        etcd_binary("etcd", version, build=True)
+    except NotBuilt as missing:
+        raise CannotMeasure(f"cannot build etcd {version}: {missing}") from None
+
+
 class NewerEtcd(Etcd):
     """The newer etcd version, built from its Go module into the tests' cache."""
 
@@ -38,10 +47,7 @@ class NewerEtcd(Etcd):
         super().__init__(NEWER_ETCD)
 
     def command(self, own: Address, everyone: Sequence[Address], options: Options, secret: str) -> list[str]:
-        try:
-            etcd_binary("etcd", NEWER_ETCD, build=True)
-        except NotBuilt as missing:
-            raise CannotMeasure(f"etcd {NEWER_ETCD} can not be built: {missing}") from None
+        build_etcd(NEWER_ETCD)
         return super().command(own, everyone, options, secret)
 
 

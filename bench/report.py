@@ -6,14 +6,15 @@ the reason is listed at the end of the report.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from statistics import median
 from typing import Any
 
 Result = dict[str, Any]
 MetricGetter = Callable[[Result], float | None]
 
-PEER = "etcd"
+# Ratios are relative to the first of these that was measured.
+PEERS = ("etcd-newer", "etcd")
 # Default titles, for results that do not include their own.
 TITLES = {"dqlite": "dqlite_py", "etcd": "etcd 3.5.1", "earlier": "dqlite_py, earlier"}
 KIND_TITLES = {
@@ -85,12 +86,18 @@ def format_cell(values: Sequence[float | None], digits: int) -> str:
     return f"{median(known):,.{digits}f}{note}"
 
 
+def peer_among(products: Container[str]) -> str:
+    """Return the product to which ratios are relative: the newest etcd that was measured."""
+    return next((name for name in PEERS if name in products), PEERS[-1])
+
+
 def row(label: str, series: dict[str, list[float | None]], digits: int) -> str:
     """Return a table row with each product's median, followed by the ratios to etcd."""
     cells = [format_cell(values, digits) for values in series.values()]
+    peer = peer_among(series)
     for name, values in series.items():
-        if name != PEER:
-            ratio = ratio_to_peer(values, series.get(PEER, []))
+        if name != peer:
+            ratio = ratio_to_peer(values, series.get(peer, []))
             cells.append("-" if ratio is None else f"{ratio:.2f}")
     return f"| {label} | {' | '.join(cells)} |"
 
@@ -103,7 +110,8 @@ def titles_of(results: Result) -> dict[str, str]:
 
 def header(label: str, results: Result) -> list[str]:
     known = titles_of(results)
-    ratios = [f"{title} : {known.get(PEER, PEER)}" for name, title in known.items() if name != PEER]
+    peer = peer_among(known)
+    ratios = [f"{title} : {known.get(peer, peer)}" for name, title in known.items() if name != peer]
     if len(ratios) == 1:
         ratios = ["ratio"]
     titles = [label, *known.values(), *ratios]

@@ -23,7 +23,7 @@ def test_every_step_is_measured_on_both_products(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(growth, "REPEAT_S", 0.0)
     monkeypatch.setattr(growth, "TTL_S", 5)
     monkeypatch.setattr(growth, "MAX_LEASES", 20)
-    flags = ["growth", f"--keys={KEYS}", "--megabytes=2", f"--out={tmp_path}"]
+    flags = ["growth", f"--keys={KEYS}", "--megabytes=2", "--etcd=3.5.1", f"--out={tmp_path}"]
     arguments = command.build_parser().parse_args(flags)
     assert arguments.command(arguments) == 0
     (path,) = tmp_path.glob("*-growth.json")

@@ -16,6 +16,7 @@ def test_a_load_is_compared_with_etcd_puts_or_shown_as_failed() -> None:
         "command": "python -m bench http",
         "machine": "one",
         "settings": "two",
+        "etcd_version": "3.7.3",
         "over_http": {PEER: puts, inserts: half},
         "others_percent": 7,
         "failed": [f"{inserts}, round 1: no answer"],

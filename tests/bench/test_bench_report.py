@@ -105,6 +105,14 @@ def test_a_product_that_never_started_is_reported() -> None:
     assert "- etcd: three members: NeverHappened: n1 ended with 1" in text
 
 
+def test_ratios_are_relative_to_the_newest_etcd() -> None:
+    found = results([point(100)], [point(200)])
+    found["products"].append("etcd-newer")
+    found["titles"] = {name: name for name in found["products"]}
+    found["rounds"].append({"product": "etcd-newer", "round": 0, "points": [point(400)]})
+    assert cells(markdown(found), "calls/s, c=64") == ["100", "200", "400", "0.25", "0.50"]
+
+
 def test_an_earlier_version_gets_a_column_and_a_ratio_of_its_own() -> None:
     found = results([point(100)], [point(200)])
     found["products"].append("earlier")
