@@ -67,8 +67,8 @@ def result_header(settings: str) -> Result:
 def empty_results(arguments: argparse.Namespace, titles: dict[str, str]) -> Result:
     names = list(titles)
     return result_header(
-        f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, 256-byte random values,"
-        " one connection to each member asked"
+        f"{arguments.rounds} rounds of {arguments.seconds:g} s per load, 256-byte random values,"
+        " one connection to each member in use"
     ) | {
         "products": names,
         "titles": titles,
@@ -195,7 +195,7 @@ def run(arguments: argparse.Namespace) -> int:
     ):
         unknown = set(given.split(",")) - set(known)
         if unknown:
-            log_progress(f"{flag}: there is no {', '.join(sorted(unknown))}, only {', '.join(known)}")
+            log_progress(f"{flag}: unknown value {', '.join(sorted(unknown))}; choose from {', '.join(known)}")
             return 2
     try:
         chosen = products.select_products(arguments.products, arguments.python, arguments.earlier)
@@ -211,7 +211,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def run_sql(arguments: argparse.Namespace) -> int:
-    results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, rows of 100 bytes")
+    results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s per load, rows of 100 bytes")
     try:
         sql.measure(arguments.rounds, arguments.seconds, results, log_progress)
     finally:
@@ -221,7 +221,7 @@ def run_sql(arguments: argparse.Namespace) -> int:
 
 def run_http(arguments: argparse.Namespace) -> int:
     results = result_header(
-        f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, rows of 100 bytes, values of 256"
+        f"{arguments.rounds} rounds of {arguments.seconds:g} s per load, rows of 100 bytes, values of 256 bytes"
     )
     results["etcd_version"] = arguments.etcd
     try:
@@ -244,7 +244,7 @@ def run_growth(arguments: argparse.Namespace) -> int:
     except CannotMeasure as error:
         log_progress(str(error))
         return 2
-    results = result_header("three members of each, values of 256 bytes")
+    results = result_header("three members of each product, values of 256 bytes")
     results["etcd_version"] = arguments.etcd
     try:
         work = partial(growth.measure, sizes, arguments.megabytes, results, log_progress, steps)
@@ -255,7 +255,7 @@ def run_growth(arguments: argparse.Namespace) -> int:
 
 
 def run_transfers(arguments: argparse.Namespace) -> int:
-    what = f"{arguments.megabytes} MB, half keys of etcd's and half a database of SQL"
+    what = f"{arguments.megabytes} MB, half in etcd's keys and half in an SQL database"
     if arguments.elsewhere:
         what += f"; the data of two of the three servers is in {arguments.elsewhere}"
     results = result_header(what)
@@ -268,7 +268,7 @@ def run_transfers(arguments: argparse.Namespace) -> int:
 
 def run_rewind(arguments: argparse.Namespace) -> int:
     size = rewind.ArchiveSize(arguments.megabytes << 20, arguments.files, arguments.writes)
-    results = result_header(f"one server, SeaweedFS, up to {arguments.writes} writes a file")
+    results = result_header(f"one server, SeaweedFS, up to {arguments.writes} writes per file")
     try:
         run_recording_failure("rewind", "archive", results, partial(rewind.measure, size, results, log_progress))
     finally:
@@ -277,7 +277,7 @@ def run_rewind(arguments: argparse.Namespace) -> int:
 
 
 def run_links(arguments: argparse.Namespace) -> int:
-    results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s a load, values of 256 bytes")
+    results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s per load, values of 256 bytes")
     members = [int(count) for count in arguments.members.split(",")]
     apart_ms = [float(time_ms) for time_ms in arguments.round_trips.split(",")]
     work = partial(links.measure, members, apart_ms, arguments.rounds, arguments.seconds, results, log_progress)
@@ -326,10 +326,10 @@ def run_calls(arguments: argparse.Namespace) -> int:
 def add_run_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run)
     subparser.add_argument("--rounds", type=int, default=3)
-    subparser.add_argument("--seconds", type=float, default=3.0, help="each load")
+    subparser.add_argument("--seconds", type=float, default=3.0, help="duration of each load")
     subparser.add_argument("--concurrency", default="1,16,64,256")
     subparser.add_argument("--idle-seconds", type=float, default=8.0)
-    subparser.add_argument("--kills", type=int, default=5, help="of a leader, for failover")
+    subparser.add_argument("--kills", type=int, default=5, help="number of leader kills in the failover scenario")
     subparser.add_argument("--check-load", default="l", choices=["s", "m", "l", "xl"])
     subparser.add_argument("--products", default=",".join(products.NAMES))
     subparser.add_argument(
@@ -353,10 +353,10 @@ def add_etcd_argument(subparser: argparse.ArgumentParser) -> None:
 def add_growth_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run_growth)
     add_etcd_argument(subparser)
-    subparser.add_argument("--steps", default="", help="how titles of steps begin: load,compaction")
+    subparser.add_argument("--steps", default="", help="prefixes of step titles, such as load,compaction")
     subparser.add_argument("--keys", default="10000,100000", help="numbers of keys, comma-separated")
-    subparser.add_argument("--million", action="store_true", help="and 1,000,000, half an hour more")
-    subparser.add_argument("--megabytes", type=int, default=100, help="of values of 1 MB, at the end")
+    subparser.add_argument("--million", action="store_true", help="also measure 1,000,000 keys (half an hour)")
+    subparser.add_argument("--megabytes", type=int, default=100, help="total size of the 1 MB values in the last steps")
     subparser.add_argument("--out", type=Path, default=results)
 
 
@@ -381,34 +381,34 @@ def build_parser() -> argparse.ArgumentParser:
     commands = top.add_subparsers(required=True)
     results = Path(__file__).parent / "results"
     add_run_arguments(commands.add_parser("run", help="measure and write a report"), results)
-    subparser = commands.add_parser("sql", help="measure SQL beside plain sqlite3 and write a report")
+    subparser = commands.add_parser("sql", help="compare SQL with plain sqlite3 and write a report")
     subparser.set_defaults(command=run_sql)
     subparser.add_argument("--rounds", type=int, default=5)
-    subparser.add_argument("--seconds", type=float, default=0.4, help="each load")
+    subparser.add_argument("--seconds", type=float, default=0.4, help="duration of each load")
     subparser.add_argument("--out", type=Path, default=results)
     subparser = commands.add_parser("http", help="compare SQL over HTTP with etcd's puts")
     add_etcd_argument(subparser)
     subparser.set_defaults(command=run_http)
     subparser.add_argument("--rounds", type=int, default=5)
-    subparser.add_argument("--seconds", type=float, default=1.0, help="each load")
+    subparser.add_argument("--seconds", type=float, default=1.0, help="duration of each load")
     subparser.add_argument("--out", type=Path, default=results)
-    subparser = commands.add_parser("growth", help="measure with many keys beside etcd, write a report")
+    subparser = commands.add_parser("growth", help="compare operations on many keys with etcd")
     add_growth_arguments(subparser, results)
     subparser = commands.add_parser("transfers", help="move data in and out of three servers")
     subparser.set_defaults(command=run_transfers)
     subparser.add_argument("--megabytes", type=int, default=1024)
-    subparser.add_argument("--elsewhere", type=Path, help="a folder on another disk, for two servers")
+    subparser.add_argument("--elsewhere", type=Path, help="a directory on another disk, for two servers")
     subparser.add_argument("--out", type=Path, default=results)
     add_rewind_arguments(commands.add_parser("rewind", help="rewind a day from a bucket"), results)
-    subparser = commands.add_parser("links", help="measure puts with members apart, and with more of them")
+    subparser = commands.add_parser("links", help="measure puts by round-trip time and cluster size")
     subparser.set_defaults(command=run_links)
-    subparser.add_argument("--members", default="3,1,5,7", help="how many, comma-separated")
-    subparser.add_argument("--round-trips", default="1,10,50,100", help="ms between three members")
+    subparser.add_argument("--members", default="3,1,5,7", help="cluster sizes, comma-separated")
+    subparser.add_argument("--round-trips", default="1,10,50,100", help="round-trip times in ms, comma-separated")
     subparser.add_argument("--rounds", type=int, default=3)
-    subparser.add_argument("--seconds", type=float, default=1.0, help="each load")
+    subparser.add_argument("--seconds", type=float, default=1.0, help="duration of each load")
     subparser.add_argument("--out", type=Path, default=results)
     add_fast_path_arguments(commands.add_parser("fast-paths", help="measure each fast path"), results)
-    subparser = commands.add_parser("report", help="write the report of a run again from its JSON")
+    subparser = commands.add_parser("report", help="regenerate a report from its JSON results")
     subparser.set_defaults(command=run_report)
     subparser.add_argument("file", type=Path)
     subparser.add_argument("--out", type=Path, default=results)
@@ -419,9 +419,9 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.add_argument("--seconds", type=float, default=10.0)
     subparser.add_argument("--rows", type=int, default=20)
     subparser.add_argument("--out", type=Path)
-    subparser = commands.add_parser("calls", help="count the calls from a request to its answer")
+    subparser = commands.add_parser("calls", help="count the calls between a request and its response")
     subparser.set_defaults(command=run_calls)
-    subparser.add_argument("--way", default="", help="print each call of one way, such as put")
+    subparser.add_argument("--way", default="", help="print each call of one request path, such as put")
     subparser.add_argument("--repetitions", type=int, default=REPETITIONS)
     return top
 

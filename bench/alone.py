@@ -90,7 +90,7 @@ def main(keys: int) -> None:
         listed = fastest_cpu_us(lambda: sum(list_in_batches(connection)), keys)
         passed = fastest_cpu_us(lambda: sum(hash_in_batches(connection)), 2 * keys)
         connection.close()
-    print(f"{keys:,} keys, each put twice, in µs of processor time:")
+    print(f"{keys:,} keys, each put twice, in µs of CPU time:")
     print(f"a key of the list, found and encoded: {listed:.1f}")
     print(f"a change, read in the order of revisions and encoded: {passed:.1f}")
 

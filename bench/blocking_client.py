@@ -120,7 +120,7 @@ def _count_messages(payload: bytes, messages: int, missing_bytes: int) -> tuple[
     at = missing_bytes
     while at < len(payload):
         if len(payload) - at < PREFIX_BYTES:
-            raise CannotMeasure("the prefix of a message came in two frames")
+            raise CannotMeasure("the prefix of a message arrived in two frames")
         messages += 1
         at += PREFIX_BYTES + int.from_bytes(payload[at + 1 : at + PREFIX_BYTES], "big")
     return messages, at - len(payload)

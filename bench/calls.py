@@ -260,7 +260,7 @@ def trace_all(site: TracedCluster) -> Iterator[tuple[str, str, CallTrace]]:
     yield "insert", "leader", insert["n1"]
     yield "watch-event", "a follower", site.event()["n2"]
     yield "start", "a lone member", site.start
-    yield "join", "who joins", site.join["n3"]
+    yield "join", "the joining member", site.join["n3"]
     yield "join", "leader", site.join["n1"]
 
 

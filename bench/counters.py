@@ -163,7 +163,7 @@ def costs_per_call(
     """
     done = after.revision - before.revision if kind in WRITES else calls
     if done <= 0:
-        raise CannotMeasure("no call was answered")
+        raise CannotMeasure("no call succeeded")
     elapsed_s = after.at_s - before.at_s
     members_s = after.members_cpu_s - before.members_cpu_s
     own_s = after.own_cpu_s - before.own_cpu_s

@@ -325,5 +325,5 @@ def markdown(results: Result) -> str:
         *map(_table_row, results["fast_paths"]),
     ]
     if results["failed"]:
-        lines += ["", "## What failed", "", *(f"- {line}" for line in results["failed"])]
+        lines += ["", "## Failures", "", *(f"- {line}" for line in results["failed"])]
     return "\n".join(lines) + "\n"

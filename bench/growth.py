@@ -149,7 +149,7 @@ def list_in_one_response(target: ProductUnderTest, path: str = "KV/Range", prefi
     found = target.call(path, request)
     least = target.large_values * LARGE_VALUE_BYTES if prefix == LARGE_PREFIX else target.keys * VALUE_BYTES
     if found.size_bytes < least:
-        raise CannotMeasure(f"a list of {found.size_bytes} bytes, where {least} were put")
+        raise CannotMeasure(f"the list has {found.size_bytes} bytes, but {least} were written")
 
 
 def list_as_stream(target: ProductUnderTest) -> None:
@@ -160,7 +160,7 @@ def list_as_stream(target: ProductUnderTest) -> None:
 def count_keys(target: ProductUnderTest) -> None:
     found = rpc.RangeResponse.FromString(target.call("KV/Range", all_keys_request(count_only=True)).first_message)
     if found.count != target.keys:
-        raise CannotMeasure(f"{found.count} keys counted, where {target.keys} were put")
+        raise CannotMeasure(f"{found.count} keys were counted, but {target.keys} were written")
 
 
 def watch(target: ProductUnderTest) -> None:
@@ -222,7 +222,7 @@ def restart(target: ProductUnderTest) -> None:
             return False
 
     key_request = rpc.RangeRequest(key=key(0)).SerializeToString()
-    eventually(answers, "the restarted member answers", CALL_TIMEOUT_S)
+    eventually(answers, "the restarted member responds", CALL_TIMEOUT_S)
 
 
 def large_puts(target: ProductUnderTest) -> None:
@@ -252,7 +252,7 @@ STEPS = (
     GrowthStep("load, each key twice", fill),
     GrowthStep(f"a page of {PAGE_KEYS}", list_one_page, repeats=True),
     GrowthStep(f"the list in pages of {PAGE_KEYS}", list_all_pages),
-    GrowthStep("the list in one answer", list_in_one_response),
+    GrowthStep("the list in one response", list_in_one_response),
     GrowthStep("the list again", list_in_one_response, repeats=True),
     GrowthStep("the list as a stream", list_as_stream, repeats=True),
     GrowthStep("count only", count_keys, repeats=True),
@@ -266,7 +266,7 @@ STEPS = (
 )
 LARGE_STEPS = (
     GrowthStep("puts of 1 MB", large_puts),
-    GrowthStep("the list of these in one answer", partial(list_in_one_response, prefix=LARGE_PREFIX)),
+    GrowthStep("the list of these in one response", partial(list_in_one_response, prefix=LARGE_PREFIX)),
 )
 
 
@@ -343,7 +343,7 @@ def resource_estimate(keys: int) -> str:
     minutes = 1 + round(keys * 25 / MILLION)
     disk_gb, memory_gb = keys * 8 / MILLION, 1 + keys * 6 / MILLION
     return (
-        f"{keys:,} keys: about {minutes} min, {disk_gb:.1f} GB of disk in the folder for"
+        f"{keys:,} keys: about {minutes} min, {disk_gb:.1f} GB of disk space in the directory for"
         f" temporary files, {memory_gb:.1f} GB of memory, nearly all of it etcd's"
     )
 
@@ -404,13 +404,12 @@ def run_step_on_each(
 
 # --- the report -----------------------------------------------------------------------------------
 MEASURED = ("CPU s", "reads ms", "puts ms", "MB")
-COLUMNS = ("step", "keys", "s", "etcd's", "ratio", *(title for one in MEASURED for title in (one, "etcd's")))
+COLUMNS = ("step", "keys", "s", "etcd", "ratio", *(title for one in MEASURED for title in (one, "etcd")))
 NOTE = (
-    "Seconds of a step, the median where it is short and repeated. Beside it one client reads one"
-    " key and another puts one, with 5 ms between calls: half of their calls, 99 of 100, and all"
-    " took at most so many milliseconds. CPU: of all members, for one step and the calls beside it."
-    " MB: the most memory that a member had, of three, and how much more one took than before the"
-    " step."
+    "Durations are in seconds; short steps are repeated and show the median. During each step, one"
+    " client reads a key and another puts one every 5 ms; their p50, p99 and maximum latency is in"
+    " milliseconds. CPU time is the sum over all members. MB is the peak memory of the largest member,"
+    " with the largest increase during the step in parentheses."
 )
 
 
@@ -459,12 +458,12 @@ def markdown(results: Result) -> str:
         "",
         f"`{results['command']}` on {results['machine']}: {results['settings']}.{took}",
         NOTE,
-        f"Other processes took {others:g} % of the machine's processor.",
+        f"Other processes took {others:g} % of the machine's CPU time.",
         "",
         f"| {' | '.join(COLUMNS)} |",
         f"|---|{'---:|' * (len(COLUMNS) - 1)}",
         *(f"| {format_row(row)} |" for row in results["growth"]),
     ]
     if results["failed"]:
-        lines += ["", "## What failed", "", *(f"- {line}" for line in results["failed"])]
+        lines += ["", "## Failures", "", *(f"- {line}" for line in results["failed"])]
     return "\n".join(lines) + "\n"

@@ -118,7 +118,7 @@ def run(members: Sequence[ServerProcess], kind: str, concurrency: int, seconds: 
                 seen.append(parse_h2load_output(output, log.read_text() if log.exists() else ""))
                 errors += count_failures(member, kind, message, seen[-1])
         except subprocess.TimeoutExpired:
-            raise CannotMeasure(f"h2load did not end within {GRACE_S} s of its time") from None
+            raise CannotMeasure(f"h2load did not exit within {GRACE_S} s after its deadline") from None
         finally:
             for _, process in started:
                 process.kill()

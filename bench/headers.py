@@ -68,12 +68,12 @@ def cpu_us(decode: Decode, blocks: list[bytes]) -> float:
 
 
 def rows() -> Iterator[str]:
-    yield "| blocks of one connection | bytes a block | hpack us | ours us | ratio |"
+    yield "| blocks of one connection | bytes per block | hpack us | ours us | ratio |"
     yield "|---|---|---|---|---|"
     for name, blocks in (
-        ("all alike, indices only", indexed_blocks()),
-        ("all alike, literals only", literal_blocks()),
-        ("grpc-go, another grpc-timeout each", blocks_with_timeouts()),
+        ("identical, indices only", indexed_blocks()),
+        ("identical, literals only", literal_blocks()),
+        ("grpc-go, varying grpc-timeout", blocks_with_timeouts()),
     ):
         theirs, ours = [], []
         for _ in range(ROUNDS):

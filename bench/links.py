@@ -62,7 +62,7 @@ def _puts(machine: Machine, concurrency: int, seconds: float) -> Result:
         raise CannotMeasure(f"the load ended with {done.returncode}: {done.stderr[-300:]}")
     found: Result = json.loads(done.stdout)
     if not found["done"] or found["errors"]:
-        raise CannotMeasure(f"{found['done']} puts were answered, {found['errors']} failed")
+        raise CannotMeasure(f"{found['done']} puts succeeded, {found['errors']} failed")
     return found
 
 
@@ -128,11 +128,11 @@ def markdown(results: Result) -> str:
         return max(float(point[str(concurrency)]["per_s"]) for point in points[key])
 
     lines = [
-        f"# Members apart, {results['when']}",
+        f"# Puts by round-trip time and cluster size, {results['when']}",
         "",
         f"`{results['command']}` on {results['machine']}: {results['settings']}.",
         "",
-        "| members | round trip ms | fastest put ms | by the model | puts/s, 1 at once | 64 |",
+        "| members | round trip ms | fastest put ms | predicted ms | puts/s, 1 in flight | 64 in flight |",
         "|---:|---:|---:|---:|---:|---:|",
     ]
     for count, round_trip_ms in sorted(points):
@@ -147,5 +147,5 @@ def markdown(results: Result) -> str:
         ]
         lines.append(f"| {' | '.join(cells)} |")
     if results["failed"]:
-        lines += ["", "## What failed", "", *(f"- {line}" for line in results["failed"])]
+        lines += ["", "## Failures", "", *(f"- {line}" for line in results["failed"])]
     return "\n".join(lines) + "\n"

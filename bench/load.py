@@ -294,7 +294,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--endpoints", required=True, help="host:port, comma-separated")
     parser.add_argument("--kind", choices=sorted(METHODS), default="put")
-    parser.add_argument("--concurrency", type=int, default=1, help="calls in flight, all together")
+    parser.add_argument("--concurrency", type=int, default=1, help="total number of calls in flight")
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--warmup", type=float, default=0.0, help="seconds before recording")
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))

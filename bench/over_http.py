@@ -91,8 +91,8 @@ PEER = "etcd's puts"
 ROWS = 10_000
 TEXT = "v" * 100
 NOTE = (
-    "Medians of the rounds, each load at the leader; a ratio is the median of each round's ratio to"
-    " etcd's puts. Processor time is that of all three servers."
+    "Values are medians of the rounds, and all requests go to the leader. A ratio is the median of each round's"
+    " ratio to etcd's puts. CPU time is the sum over the three servers."
 )
 STREAMS = ("--clients=1", "--max-concurrent-streams=64")  # 64 requests in flight on one connection
 CONNECTIONS = ("--h1", "--clients=64")
@@ -200,11 +200,11 @@ def markdown(results: dict[str, Any]) -> str:
         f"`{results['command']}` on {results['machine']}: {results['settings']}.",
         NOTE,
         "",
-        "| at once | a second | ratio | processors, µs each | ratio | MB/s of answers |",
+        "| workload | requests/s | ratio | CPU µs per request | ratio | response MB/s |",
         "|---|---:|---:|---:|---:|---:|",
     ]
     if "others_percent" in results:
-        lines[3] += f" Other programs took {results['others_percent']} % of the processors."
+        lines[3] += f" Other processes took {results['others_percent']} % of the CPU time."
     peer = results["over_http"][PEER]
     for title, rounds in results["over_http"].items():
         cells = [title]
@@ -214,5 +214,5 @@ def markdown(results: dict[str, Any]) -> str:
             cells += [format_cell(own, digits), "-" if ratio is None else f"{ratio:.2f}"]
         lines.append(f"| {' | '.join(cells)} | {format_cell([one.get('mb_per_s') for one in rounds], 1)} |")
     if results["failed"]:
-        lines += ["", "## What failed", "", *(f"- {line}" for line in results["failed"])]
+        lines += ["", "## Failures", "", *(f"- {line}" for line in results["failed"])]
     return "\n".join(lines) + "\n"

@@ -27,8 +27,8 @@ PLOTS = (
     ("rate", "per_s", "calls/s", False, ALL),
     ("p99", "p99_ms", "p99, ms", True, ALL),
     ("cpu", "cpu_s_per_1000", "CPU s per 1,000 calls, all members", True, ALL),
-    ("peers", "peer_bytes_per_call", "bytes between peers a put", False, ("put",)),
-    ("disk", "disk_bytes_per_call", "bytes to disk a put, all members", True, ("put",)),
+    ("peers", "peer_bytes_per_call", "bytes between peers per put", False, ("put",)),
+    ("disk", "disk_bytes_per_call", "bytes to disk per put, all members", True, ("put",)),
 )
 PANEL_INCHES = (4.6, 3.2)
 DPI = 110

@@ -74,7 +74,7 @@ def version_of(python: str) -> str:
     if done.returncode:
         reason = done.stderr.strip().rpartition("\n")[2]
         raise CannotMeasure(
-            f"--python {python} can not run the server ({reason}): {python} -m pip install -e '.[speed]'"
+            f"--python {python} cannot run the server ({reason}): {python} -m pip install -e '.[speed]'"
         )
     return done.stdout.strip()
 

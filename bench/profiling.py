@@ -212,13 +212,13 @@ def python_profile(
     after = thread_times_s(leader.pid)
     done = leader.client.revision() - revision if workload.kind in WRITES else found["done"]
     if not done or not out.exists():
-        raise CannotMeasure("no call was answered, or py-spy wrote nothing")
+        raise CannotMeasure("no call succeeded, or py-spy wrote nothing")
     us = {thread: 1e6 * (s - before.get(thread, 0.0)) / done for thread, s in after.items()}
     samples = list(parse_samples(out.read_text(), product_line))
     names = {sample.thread: sample.thread_name for sample in samples}
     threads: Counter[str] = Counter()
     for thread, spent in us.items():
-        threads[names.get(thread, "not of Python")] += spent  # type: ignore[assignment]
+        threads[names.get(thread, "native threads")] += spent  # type: ignore[assignment]
     return build_profile(samples, us), threads, found["per_s"]
 
 
@@ -255,7 +255,7 @@ def perf_library_shares(leader: ServerProcess, workload: ProfiledLoad, scratch: 
 def table(title: str, own: Counter[Any], whole: Counter[Any], rows: int) -> list[str]:
     """Return a Markdown table of the largest self times, with their cumulative times."""
     total: Any = sum(own.values()) or 1.0
-    lines = [f"| {title} | own % | own us a call | with what it calls % |", "|---|---|---|---|"]
+    lines = [f"| {title} | self % | self µs per call | cumulative % |", "|---|---|---|---|"]
     lines += [
         f"| {item} | {100 * us / total:.1f} | {us:.1f} | {100 * whole[item] / total:.1f} |"
         for item, us in own.most_common(rows)
@@ -265,7 +265,7 @@ def table(title: str, own: Counter[Any], whole: Counter[Any], rows: int) -> list
 
 def short_table(title: str, us_of: Iterable[tuple[Any, float]], total: float) -> list[str]:
     """Return a Markdown table of microseconds per request and their share of ``total``."""
-    lines = [f"| {title} | % | us a call |", "|---|---|---|"]
+    lines = [f"| {title} | % | µs per call |", "|---|---|---|"]
     lines += [f"| {item} | {100 * us / total:.1f} | {us:.1f} |" for item, us in us_of]
     return [*lines, ""]
 
@@ -303,18 +303,18 @@ def profile_report(product: Product, workload: ProfiledLoad, rows: int) -> str:
             shares, why = [], f"By library: {error}."
     figures = (
         f"{plain['per_s']:,.0f} calls/s without a profiler, {watched_per_s:,.0f} with py-spy."
-        f" Without one: {1e3 * costs['leader_cpu_s_per_1000']:.0f} us of the leader's processor a"
-        f" call, {1e3 * costs['cpu_s_per_1000']:.0f} us of all three members; other processes took"
-        f" {costs['others_cpu_percent']} % of the machine. The tables are of the load under py-spy."
+        f" Without one: {1e3 * costs['leader_cpu_s_per_1000']:.0f} µs of the leader's CPU time per"
+        f" call, {1e3 * costs['cpu_s_per_1000']:.0f} µs for all three members; other processes took"
+        f" {costs['others_cpu_percent']} % of the machine. The tables describe the run with py-spy."
     )
     lines = [f"# Profile of the leader: {workload.kind}, c={workload.concurrency}", "", figures, ""]
     total: Any = sum(threads.values()) or 1.0
     lines += short_table("thread", threads.most_common(rows), total)
     lines += table("package", profile.self_by_package, profile.cumulative_by_package, rows)
     lines += table("function", profile.self_by_function, profile.cumulative_by_function, rows)
-    lines += short_table("function, with what it calls", product_functions(profile)[:rows], total)
+    lines += short_table("function, cumulative", product_functions(profile)[:rows], total)
     if shares:
-        lines += ["| machine code of (perf) | % |", "|---|---|"]
+        lines += ["| shared library (perf) | % |", "|---|---|"]
         lines += [f"| {name} | {share:.1f} |" for name, share in shares[:rows]]
     else:
         lines.append(why)

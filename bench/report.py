@@ -29,11 +29,11 @@ METRICS = (
     ("calls/s", "per_s", 0, False),
     ("p50 ms", "p50_ms", 2, False),
     ("p99 ms", "p99_ms", 2, False),
-    ("CPU s per 1,000, all members", "cpu_s_per_1000", 3, False),
-    ("of these on the leader", "leader_cpu_s_per_1000", 3, False),
-    ("bytes to disk a put, all members", "disk_bytes_per_call", 0, True),
-    ("bytes between peers a put, all directions", "peer_bytes_per_call", 0, True),
-    ("of these sent by the leader", "peer_bytes_of_leader_per_call", 0, True),
+    ("CPU s per 1,000 calls, all members", "cpu_s_per_1000", 3, False),
+    ("CPU s per 1,000 calls, leader", "leader_cpu_s_per_1000", 3, False),
+    ("bytes to disk per put, all members", "disk_bytes_per_call", 0, True),
+    ("bytes between peers per put, all directions", "peer_bytes_per_call", 0, True),
+    ("bytes between peers per put, sent by the leader", "peer_bytes_of_leader_per_call", 0, True),
     ("RSS MB, largest member", "rss_mb", 0, False),
 )
 MAX_BACKGROUND_CPU_PERCENT = 5.0
@@ -166,7 +166,7 @@ def cluster_rows(results: Result) -> Iterable[str]:
         ("watch: CPU s per 1,000 events, all members", of_watch("cpu_s_per_1000"), 4),
         ("RSS after start, MB, largest member", of_round("rss_start_mb"), 0),
         ("RSS after all loads, MB, largest member", of_round("rss_loaded_mb"), 0),
-        ("three members serving, s", of_round("cluster_start_s"), 2),
+        ("start of three members, s", of_round("cluster_start_s"), 2),
         ("idle CPU, % of a core, largest member", of_round("idle_cpu_percent"), 2),
     ):
         series = {product: by_round(results, product, pick) for product in results["products"]}
@@ -181,7 +181,7 @@ def cluster_rows(results: Result) -> Iterable[str]:
 def series_rows(results: Result) -> Iterable[str]:
     for name, label in (
         ("cold_start_s", "cold start of one server to the ready line, s"),
-        ("restart_s", "the same with data there, s"),
+        ("restart_s", "restart of one server with data, s"),
         ("failover_s", "leader kill -9 to the next acknowledged put, s"),
     ):
         if any(results[name].values()):
@@ -239,7 +239,7 @@ def reliability_warnings(results: Result) -> list[str]:
     busy = sum(share > MAX_BACKGROUND_CPU_PERCENT for share in shares)
     lines = [
         (
-            f"Other processes took {median(shares):.1f} % of the machine's processor in the median"
+            f"Other processes took {median(shares):.1f} % of the machine's CPU time in the median"
             f" load, {max(shares):.1f} % in the worst; {busy} of {len(shares)} loads saw more than"
             f" {MAX_BACKGROUND_CPU_PERCENT:g} %."
         )
@@ -247,8 +247,8 @@ def reliability_warnings(results: Result) -> list[str]:
     gone = [point for point in points if point["kind"] == "put" and point["peer_sockets_gone"]]
     if gone:
         lines.append(
-            f"In {len(gone)} loads of puts a connection between peers was closed; what it had"
-            " carried since the load began is not counted."
+            f"In {len(gone)} loads of puts a connection between peers was closed. The bytes that"
+            " it had carried during the load are not counted."
         )
     if any(p["disk_bytes_per_call"] is None for p in points):
         lines.append("The data directories' device has no line in /proc/diskstats: no disk bytes.")
@@ -259,10 +259,10 @@ def markdown(results: Result, plots: Sequence[str] = ()) -> str:
     """Format the results as a Markdown report that embeds the image files ``plots``."""
     took = f" It took {results['took_s'] / 60:.1f} minutes." if "took_s" in results else ""
     lines = [
-        f"# Bench of {results['when']}",
+        f"# Benchmark of {results['when']}",
         "",
         f"`{results['command']}` on {results['machine']}: {results['settings']}.{took}",
-        "Medians of the rounds; a ratio is the median of each round's ratio to etcd.",
+        "Values are medians of the rounds. A ratio is the median of each round's ratio to etcd.",
         "",
         *reliability_warnings(results),
         "",
@@ -280,5 +280,5 @@ def markdown(results: Result, plots: Sequence[str] = ()) -> str:
         lines.append("")
     failed = failures(results)
     if failed:
-        lines += ["## What failed", "", *(f"- {shorten(line)}" for line in failed), ""]
+        lines += ["## Failures", "", *(f"- {shorten(line)}" for line in failed), ""]
     return "\n".join(lines).rstrip() + "\n"

@@ -284,5 +284,5 @@ def markdown(results: Result) -> str:
     )
     lines += map(row.format_map, results["rewinds"])
     if results["failed"]:
-        lines += ["", "## What failed", "", *(f"- {line}" for line in results["failed"])]
+        lines += ["", "## Failures", "", *(f"- {line}" for line in results["failed"])]
     return "\n".join(lines) + "\n"

@@ -148,7 +148,7 @@ def measure_point(cluster: Cluster, generator: str, kind: str, concurrency: int,
     require_all_running(cluster)
     after = counters.read_counters(cluster, members[0])
     if not measured["done"]:
-        raise CannotMeasure(f"no call was answered, {measured['errors']} errors")
+        raise CannotMeasure(f"no call succeeded, {measured['errors']} errors")
     if kind in WRITES:
         # h2load counts refused puts as successes; the revision does not.
         refused = measured["done"] - (after.revision - before.revision)

@@ -58,7 +58,7 @@ PEER = "sqlite3"
 OVER_HTTP = "three servers, over HTTP"
 KEYS = count()
 NOTE = (
-    "Medians of the rounds; a ratio is the median of each round's ratio to sqlite3, which has one"
+    "Values are medians of the rounds. A ratio is the median of each round's ratio to sqlite3, which has one"
     " copy of the data and syncs it with each commit (WAL, synchronous=FULL)."
 )
 
@@ -288,7 +288,7 @@ def measure(rounds: int, seconds: float, results: Result, log: LogProgress) -> N
             own.mkdir()
             sides[name] = stack.enter_context(side(own))
             fill(sides[name])
-        log(f"all sides run after {time.monotonic() - began_s:.1f} s")
+        log(f"all targets are running after {time.monotonic() - began_s:.1f} s")
         for number in range(rounds):
             for load in LOADS:
                 os.sync()  # so that a load does not pay for flushing earlier writes
@@ -313,7 +313,7 @@ def markdown(results: Result) -> str:
     titles = ["rows/s", PEER, *(title for name in others for title in (name, "ratio"))]
     took = f" It took {results['took_s']} s." if "took_s" in results else ""
     lines = [
-        f"# SQL beside plain sqlite3, {results['when']}",
+        f"# SQL, compared with plain sqlite3, {results['when']}",
         "",
         f"`{results['command']}` on {results['machine']}: {results['settings']}.{took}",
         NOTE,
@@ -328,10 +328,10 @@ def markdown(results: Result) -> str:
             cells += [format_cell(found[name], 0), "-" if ratio is None else f"{ratio:.2g}"]
         lines.append(f"| {' | '.join(cells)} |")
     if "floor_us" in results:
-        lines += ["", "What a query and one way to another process take here, in the median:", ""]
+        lines += ["", "The median cost of a query, and of a round trip to another process:", ""]
         lines += [f"- {title}: {us:g} µs" for title, us in results["floor_us"].items()]
     if results["failed"]:
-        lines += ["", "## What failed", "", *(f"- {line}" for line in results["failed"])]
+        lines += ["", "## Failures", "", *(f"- {line}" for line in results["failed"])]
     return "\n".join(lines) + "\n"
 
 

@@ -252,7 +252,7 @@ def markdown(results: Result) -> str:
     """Format the results as a Markdown report."""
     took = f" It took {results['took_s']} s." if "took_s" in results else ""
     lines = [
-        f"# Data in and out, {results['when']}",
+        f"# Bulk transfers, {results['when']}",
         "",
         f"`{results['command']}` on {results['machine']}: {results['settings']}.{took}",
         "",
@@ -267,5 +267,5 @@ def markdown(results: Result) -> str:
         cells = [row["step"], f"{row['taken_s']:g}", f"{row['command_mb'] or '-'}", servers]
         lines.append(f"| {' | '.join([*cells, *waited])} |")
     if results["failed"]:
-        lines += ["", "## What failed", "", *(f"- {line}" for line in results["failed"])]
+        lines += ["", "## Failures", "", *(f"- {line}" for line in results["failed"])]
     return "\n".join(lines) + "\n"

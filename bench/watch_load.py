@@ -292,7 +292,7 @@ class FanOutLoad:
         writer.stopping = True
         level = await self.until(lambda: writer.acknowledged == writer.sent == self.slowest(), SETTLE_TIMEOUT_S)
         if self.failure() or writer.lost.done() or not delivered:
-            raise SystemExit(self.failure() or "the writer's connection was lost or gave nothing")
+            raise SystemExit(self.failure() or "the writer's connection was lost or returned no response")
         watches = sum(len(each.delivered) for each in self.watchers)
         found = summarize_latencies([x for each in self.watchers for x in each.latencies], writer.errors, 1.0)
         found |= {
@@ -321,7 +321,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--endpoints", required=True, help="host:port, the leader first")
     parser.add_argument("--watchers", type=int, default=100)
-    parser.add_argument("--connections-each", type=int, default=4, help="connections to a member")
+    parser.add_argument("--connections-each", type=int, default=4, help="connections per member")
     parser.add_argument("--writers", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=5.0)
     print(json.dumps(run_without_gc(generate(parser.parse_args()))), flush=True)

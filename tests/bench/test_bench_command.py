@@ -62,7 +62,7 @@ def test_a_report_names_what_was_measured(
 
 def test_a_python_that_cannot_run_the_server_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(tmp_path, "--python=/bin/false") == 2
-    assert "--python /bin/false can not run the server" in capsys.readouterr().err
+    assert "--python /bin/false cannot run the server" in capsys.readouterr().err
     assert run(tmp_path, f"--python={tmp_path / 'python'}") == 2
     assert "No such file or directory" in capsys.readouterr().err
 

@@ -24,5 +24,5 @@ def test_a_load_is_compared_with_etcd_puts_or_shown_as_failed() -> None:
     text = markdown(results)
     assert f"| {PEER} | 1,000 | 1.00 | 100 | 1.00 | 0.5 |" in text
     assert f"| {inserts} | 500 (1 of 2 failed) | 0.50 | 250 (1 of 2 failed) | 2.50 |" in text
-    assert "Other programs took 7 % of the processors." in text
+    assert "took 7 %" in text
     assert text.endswith(f"- {inserts}, round 1: no answer\n")
