@@ -30,7 +30,7 @@ from tests.kubernetes.workload import SHORT, STEPS, StepResult, WorkloadRun, Wor
 
 BUILD_MINUTES = 180.0
 PAGE = Path(__file__).resolve().parents[2] / "docs/kubernetes.md"
-SECTION = "## Beside etcd"
+SECTION = "## Comparison with etcd"
 
 
 @dataclass
@@ -72,7 +72,7 @@ def format_tables(results: Mapping[str, RunResult], size: WorkloadSize) -> list[
     """Return the manual's tables of step durations and datastore call latencies."""
     names = list(results)
     both = " / ".join(names)
-    lines = _head("", [*(f"{name}, s" for name in names), f"slowest call, s: {both}", "errors"])
+    lines = _head("Step", [*(f"{name}, s" for name in names), f"Slowest call, s ({both})", "Errors"])
     for title in STEPS:
         rows = [result.rows.get(title) for result in results.values()]
         seconds = [f"{row.seconds:.1f}" if row else "-" for row in rows]
@@ -81,15 +81,15 @@ def format_tables(results: Mapping[str, RunResult], size: WorkloadSize) -> list[
         cells = [*seconds, " / ".join(slowest), " / ".join(errors)]
         lines.append(_line(size.format_title(title), cells))
     total = [f"{sum(row.seconds for row in result.rows.values()):.0f}" for result in results.values()]
-    lines.append(_line("all", [*total, "", ""]))
-    lines += ["", *_head("calls of the API servers", [f"{name}, ms (p99)" for name in names])]
+    lines.append(_line("Total", [*total, "", ""]))
+    lines += ["", *_head("Datastore calls of the API servers", [f"{name}, mean ms (p99)" for name in names])]
     for operation in sorted({one for result in results.values() for one in result.latencies}):
         found = [result.latencies.get(operation) for result in results.values()]
         told = [f"{one.mean_ms:.1f} ({one.p99_ms:.0f})" if one else "-" for one in found]
         count = max(one.calls for one in found if one)
         lines.append(_line(f"{count:,} {operation}", told))
     memory = [f"{result.memory_mb:.0f} MB" for result in results.values()]
-    return [*lines, _line("memory of a member", memory)]
+    return [*lines, _line("Memory per member", memory)]
 
 
 def describe_conditions(versions: str, *, short: bool) -> str:
@@ -97,7 +97,7 @@ def describe_conditions(versions: str, *, short: bool) -> str:
     command = f"make kubernetes{' KUBERNETES=--short' if short else ''}"
     cores = os.cpu_count() or 1
     busy = " The machine was busy with other work: only compare the columns."
-    text = f"`{command}`: {versions}, {cores} cores for everything."
+    text = f"`{command}`: {versions}, {cores} cores shared by all processes."
     return text + (busy if os.getloadavg()[0] > cores else "")
 
 
@@ -130,22 +130,22 @@ def report_errors(results: Mapping[str, RunResult]) -> int:
     own = {kind: count for kind, count in here.errors.items() if kind not in known}
     print(f"kinds of errors in the API servers' logs: {[len(one.errors) for one in results.values()]}")
     for kind, count in own.items() if elsewhere else ():
-        print(f"logged here only: {count} x {kind}")
+        print(f"logged only with dqlite_py: {count} x {kind}")
     return 1 if here.failed or (elsewhere and own) else 0
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.kubernetes", description=__doc__)
-    parser.add_argument("--short", action="store_true", help="a small day, a few minutes")
+    parser.add_argument("--short", action="store_true", help="run a smaller workload, which takes a few minutes")
     parser.add_argument("--on", choices=["dqlite_py", "etcd", "both"], default="both")
     parser.add_argument(
         "--build-minutes",
         type=float,
         default=BUILD_MINUTES,
-        help=f"how long Kubernetes may be built; 0 takes what is there ({BUILD_MINUTES:.0f})",
+        help=f"time limit for building Kubernetes; 0 uses the cached build (default: {BUILD_MINUTES:.0f})",
     )
-    parser.add_argument("--write", action="store_true", help=f"put the tables into {PAGE.name}")
-    parser.add_argument("--keep", type=Path, help="a new folder that keeps all logs")
+    parser.add_argument("--write", action="store_true", help=f"write the tables into {PAGE.name}")
+    parser.add_argument("--keep", type=Path, help="a new directory in which to keep all logs")
     given = parser.parse_args()
     # So that the child processes are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
