@@ -22,28 +22,39 @@ environment=$settings/environment # variables for the server; systemd reads the 
 
 usage() {
     cat <<END
-The first server:   $me --cluster-init
-Each other one:     $me --server https://FIRST:2379 --token TOKEN
-An upgrade:         $me
+Install or upgrade a dqlite-py server as a systemd service. Run as root.
 
-TOKEN is in /etc/dqlite-py/token of the first server.
+Usage:
+  Create a cluster:  $me --cluster-init
+  Join a cluster:    $me --server https://HOST:2379 --token TOKEN
+  Upgrade:           $me
 
-  --dry-run         show what would be done, and do nothing
-  --source SOURCE   what to install: a checkout, a wheel, the URL of a git repository, or the
-                    file that 'make dist' makes, for a machine without Python
-                    [default: the checkout in which this script lies]
-  --address HOST    where others reach this machine [default: its address towards them]
-  --tls-san NAME    a further name or address for its certificate; may be repeated
-  --restore PATH    with --cluster-init: begin with a snapshot, the newest state in a backup
-                    directory or bucket, an etcd snapshot, or k3s's state.db
-  --config-file FILE  take all of the server's settings from this file, and none from flags
+TOKEN is the content of /etc/dqlite-py/token on a server of the cluster. Without flags, the
+flags of the previous run are kept. With flags, they are all replaced.
 
-All other flags are those of 'dqlite-py server'. Variables take their place as k3s's do:
-DQLITE_PY_SERVER, DQLITE_PY_TOKEN, DQLITE_PY_TOKEN_FILE, INSTALL_DQLITE_PY_EXEC (flags),
-INSTALL_DQLITE_PY_SOURCE, INSTALL_DQLITE_PY_PYTHON, INSTALL_DQLITE_PY_BIN_DIR,
-INSTALL_DQLITE_PY_SYSTEMD_DIR, and INSTALL_DQLITE_PY_SKIP_ENABLE or _SKIP_START as 'true'.
-INSTALL_DQLITE_PY_UNPINNED=true lets pip choose the dependencies, without checking their hashes.
-If the settings name a bucket, the AWS_ variables of this shell are stored for the service.
+Options:
+  --dry-run           Print every step without changing anything.
+  --source SOURCE     Install from a checkout, a wheel, the URL of a git repository, or the
+                      single-file build. [default: the checkout that contains this script]
+  --address HOST      Advertise this address to members and clients. [default: detected]
+  --tls-san NAME      Add a host name or address to the certificates. Can be repeated.
+  --restore PATH      With --cluster-init, start from a snapshot, the latest state in a backup
+                      directory or bucket, an etcd snapshot, or k3s's state.db.
+  --config-file FILE  Read all server settings from this file instead of from flags.
+
+Other flags are passed to the server; see 'dqlite-py server --help'.
+
+Environment variables:
+  DQLITE_PY_SERVER, DQLITE_PY_TOKEN, DQLITE_PY_TOKEN_FILE, INSTALL_DQLITE_PY_SOURCE
+                                      Defaults for --server, --token, --token-file and --source.
+  INSTALL_DQLITE_PY_EXEC              Additional flags.
+  INSTALL_DQLITE_PY_PYTHON            The Python interpreter to use.
+  INSTALL_DQLITE_PY_BIN_DIR           Directory for commands. [default: /usr/local/bin]
+  INSTALL_DQLITE_PY_SYSTEMD_DIR       Directory for the unit. [default: /etc/systemd/system]
+  INSTALL_DQLITE_PY_SKIP_ENABLE=true  Do not enable or start the service.
+  INSTALL_DQLITE_PY_SKIP_START=true   Do not start the service.
+  INSTALL_DQLITE_PY_UNPINNED=true     Let pip choose dependencies, without checking hashes.
+  AWS_*                               Stored for the service if the settings name an S3 bucket.
 END
 }
 
@@ -85,10 +96,10 @@ read_words() {
         case $word in
             -h | --help) usage && exit ;;
             --dry-run | -dry-run) dry_run=yes && continue ;;
-            --dry* | -dry*) fail "$word: write --dry-run to see the steps; nothing was done" ;;
+            --dry* | -dry*) fail "unknown flag $word; did you mean --dry-run? Nothing was changed" ;;
             --*) ;;
             -?*) word=-$word ;;
-            *) fail "'$word' belongs to no flag; see --help" ;;
+            *) fail "unexpected argument '$word'; see --help" ;;
         esac
         case $word in
             *=*) ;;
@@ -110,13 +121,16 @@ read_words() {
         esac
         case $word in
             --cluster-reset*)
-                fail "${word%%=*} is a single step and cannot be part of a service: run" \
+                fail "${word%%=*} is a one-time operation and cannot be a flag of the service; run" \
                     "'dqlite-py service reset' or 'dqlite-py service restore PATH'"
                 ;;
             --source=*) source=${word#*=} ;;
             --token=*) token=${word#*=} ;;
             --token-file=*) token_file=${word#*=} ;;
-            --data-dir=*) fail "the data is in $state/data; mount another disk there, or link it and run this script again" ;;
+            --data-dir=*)
+                fail "--data-dir is not supported: the service keeps its data in $state/data." \
+                    "To use another disk, mount it there or make that path a symbolic link"
+                ;;
             *) flags="$flags$word$newline" ;;
         esac
     done
@@ -156,7 +170,7 @@ default() { if ! given "${1%%=*}"; then flags="$flags--$1$newline"; fi; }
 
 check_role() {
     if given cluster-init || given server || given initial-cluster; then return; fi
-    fail "say --cluster-init on the first server, --server https://FIRST:2379 --token TOKEN on others"
+    fail "pass --cluster-init to create a cluster, or --server https://HOST:2379 --token TOKEN to join one"
 }
 
 # Reject malformed URLs, because this machine's address and TLS mode are derived from these flags.
@@ -167,7 +181,7 @@ check_urls() {
         grep -E -i -v -e "^--server=( *$url *(,|\$))+\$" -e "^--[a-z-]+-urls=( *($listed) *(,|\$))*\$" |
         head -n 1)
     if [ -n "$wrong" ]; then
-        fail "$wrong: write each URL with http:// or https:// and its port, as in" \
+        fail "$wrong: each URL needs http:// or https:// and a port, as in" \
             "${wrong%%=*} https://10.0.0.1:$(case $wrong in *peer*) echo 2380 ;; *) echo 2379 ;; esac)"
     fi
 }
@@ -194,8 +208,8 @@ check_python() {
         done
     fi
     is_suitable "$python" ||
-        fail "Python 3.11 or newer with venv is needed (on Debian: apt install python3-venv);" \
-            "tried $candidates. INSTALL_DQLITE_PY_PYTHON names another one"
+        fail "cannot find Python 3.11 or newer with the venv module (tried $candidates). Install it" \
+            "(on Debian: apt install python3-venv), or set INSTALL_DQLITE_PY_PYTHON to its path"
     # Resolve links: run through one, or from another virtual environment, Python would not find its
     # library.
     python=$("$python" -I -c 'import os, sys; print(os.path.realpath(sys.executable))')
@@ -222,7 +236,7 @@ find_address() {
         address=$(address_towards "${other:-http://192.0.2.1}")
     fi
     case $address in
-        '') fail "this machine has no address that others could reach: name one by --address" ;;
+        '') fail "cannot detect this machine's address; pass it with --address" ;;
         *:*) host="[$address]" ;;
         *) host=$address ;;
     esac
@@ -236,14 +250,14 @@ find_source() {
     # pip treats a file URL without a host as a path, so add one.
     source=$(printf '%s' "$source" | sed 's,file:///,file://localhost/,')
     case $source in
-        '') fail "say by --source what to install: a checkout, a wheel, or a git repository's URL" ;;
+        '') fail "this script is not in a checkout; pass --source with a checkout, a wheel or a git URL" ;;
         git+* | *://*.whl) remote=$source ;;
         *://*) remote=git+$source ;;
     esac
     if [ -n "$remote" ]; then package="dqlite_py[speed] @ $remote" && return; fi
     if has_python; then return; fi
     if [ ! -f "$source" ] && [ ! -f "$source/pyproject.toml" ]; then
-        fail "$source is neither a checkout nor a wheel"
+        fail "--source: $source is neither a checkout nor a wheel"
     fi
     package="$(cd "$(dirname "$source")" && pwd)/$(basename "$source")[speed]"
 }
@@ -353,7 +367,7 @@ END
     ) || status=$?
     if [ "$status" = 1 ]; then exit 1; fi
     if [ "$status" != 0 ]; then
-        if [ -z "$dry_run" ]; then fail "$reader cannot read $config_file: it lacks dqlite_py"; fi
+        if [ -z "$dry_run" ]; then fail "$reader cannot read $config_file: dqlite_py is missing or too old"; fi
         say "The remaining steps depend on $config_file, which only the installed program can read."
         exit
     fi
@@ -369,11 +383,11 @@ check_flags_beside_file() {
         if given "$name" || [ -n "$is_upgrade" ] || { [ "$name" = cluster-init ] && ! given server; }; then
             warn "--$name has no effect: the server takes all of its settings from $config_file"
         else
-            fail "--$name would have no effect beside --config-file; add it to $config_file"
+            fail "--$name has no effect together with --config-file; add it to $config_file"
         fi
     done
     if [ -n "$token$token_file" ] && ! given token-file "$settings/token"; then
-        fail "the server would not use this token; add 'token-file: $settings/token' to $config_file"
+        fail "the token has no effect together with --config-file; add 'token-file: $settings/token' to $config_file"
     fi
 }
 
@@ -396,10 +410,10 @@ install_program() {
     find_pins
     if [ -n "$pins" ]; then
         # The dependencies come first, so that a refused download leaves the program as it was.
-        install_pinned runtime || fail "pip could not install the pinned dependencies; $unpinned"
+        install_pinned runtime || fail "pip cannot install the pinned dependencies; $unpinned"
         if [ -d "$source" ] || [ "${remote#git+}" != "$remote" ]; then
             install_pinned build --target "$work/tools" ||
-                fail "pip could not install the pinned build tools; $unpinned"
+                fail "pip cannot install the pinned build tools; $unpinned"
         fi
         run env PYTHONPATH="$work/tools" "$program/bin/python" -I -m pip install --quiet \
             --disable-pip-version-check --force-reinstall --no-deps --no-build-isolation "$package"
@@ -421,7 +435,7 @@ install_pinned() {
 
 # Set `pins` to the directory with the versions and hashes of the dependencies, or to nothing.
 find_pins() {
-    unpinned='if they do not exist for this machine, set INSTALL_DQLITE_PY_UNPINNED=true'
+    unpinned='if these versions are not available for this machine, set INSTALL_DQLITE_PY_UNPINNED=true'
     if [ "${INSTALL_DQLITE_PY_UNPINNED-}" = true ]; then return; fi
     files=$source
     if [ -n "$dry_run" ] && [ ! -d "$source" ]; then
@@ -462,14 +476,14 @@ is_current() {
 install_regexp() {
     if is_current re2; then return; fi
     pip_install_extra regexp google-re2 --only-binary google-re2 2>/dev/null ||
-        say "pip could not install google-re2 on this machine; without it, SQL has no REGEXP"
+        say "Cannot install google-re2 on this machine, so the SQL operator REGEXP is unavailable."
 }
 
 uses_bucket() { configured 'snapshot-dir|snapshot-mirror|restore' | grep -q -i '^s3://'; }
 
 # Install the packages of the extras that the settings need.
 install_extras() {
-    if uses_bucket; then install_extra boto3 'boto3>=1.36' 'backups in a bucket' s3; fi
+    if uses_bucket; then install_extra boto3 'boto3>=1.36' 'backups to S3' s3; fi
     if [ -n "$(configured 'snapshot-recipients|restore-identity')" ]; then
         install_extra pyrage 'pyrage>=1.2.3' 'encrypted backups' encryption
     fi
@@ -485,7 +499,7 @@ install_extra() {
     fi
     say "Running pip install for $1, which $3 need"
     pip_install_extra "$4" "$2" ||
-        fail "$3 need the package $1, and pip could not install it in $program; the service's" \
+        fail "$3 need the package $1, and pip cannot install it in $program; the service's" \
             "settings were not changed"
 }
 
@@ -560,11 +574,11 @@ completion_for() {
 
 fail_to_run() {
     if [ -n "$installed" ]; then
-        fail "the user $user can not run $program/bin/dqlite-py, probably because it or $python lies" \
-            "in somebody's home: install it where all may read it, as in /opt/dqlite-py"
+        fail "the user $user cannot run $program/bin/dqlite-py, probably because it or $python is" \
+            "in a home directory. Install both in a world-readable directory, such as /opt/dqlite-py"
     fi
-    fail "the user $user can not run $program/bin/dqlite-py, probably because $python lies" \
-        "in somebody's home: name another by INSTALL_DQLITE_PY_PYTHON, and remove $program"
+    fail "the user $user cannot run $program/bin/dqlite-py, probably because $python is in a home" \
+        "directory. Remove $program, and set INSTALL_DQLITE_PY_PYTHON to a system-wide Python"
 }
 
 make_user() {
@@ -590,7 +604,7 @@ write_token() {
     token=${token##*:} # drop the CA hash of k3s's long form; the CA file makes it unnecessary
     if [ -z "$token" ] && [ -s "$settings/token" ]; then return; fi
     if [ -z "$token" ] && { given server || given initial-cluster; } && ! given cluster-init; then
-        fail "--token is needed: it is in $settings/token of the first server"
+        fail "--token is required to join a cluster; copy it from $settings/token on a running server"
     fi
     if [ -n "$dry_run" ]; then
         say "+ write $settings/token"
@@ -856,14 +870,14 @@ require_access() {
         if [ -d "$parent" ] && ! user_may -x "$parent"; then closed=$parent; fi
     done
     if [ -n "$closed" ]; then
-        fail "the user $user cannot reach $2, because it may not enter $closed; choose a path" \
+        fail "the user $user cannot reach $2, because it has no permission to enter $closed; choose a path" \
             "outside $closed, or allow it with: setfacl -m u:$user:x '$closed'"
     elif [ ! -e "$2" ]; then
         fail "$2 does not exist"
     elif [ "$1" = -r ]; then
         fail "the user $user cannot read $2; allow it with: chgrp $user '$2' && chmod g+r '$2'"
     fi
-    fail "the user $user cannot write to $2; name a new directory, which this script creates," \
+    fail "the user $user cannot write to $2; choose a new directory, which this script creates," \
         "or give that user write access"
 }
 
@@ -1024,7 +1038,7 @@ END
 write_uninstaller() {
     write "$commands/dqlite-py-uninstall.sh" 755 <<END
 #!/bin/sh
-# Remove dqlite-py from this machine. Data, token and certificates stay, unless --data is given.
+# Remove dqlite-py from this machine. The data, token and certificates are kept unless --data is given.
 set -eu
 case "\${1-}" in '' | --data) ;; *) echo "usage: \$0 [--data]" >&2 && exit 2 ;; esac
 if command -v systemctl >/dev/null 2>&1; then
@@ -1032,16 +1046,17 @@ if command -v systemctl >/dev/null 2>&1; then
     rm -f "$systemd/$service"
     systemctl daemon-reload
 fi
-$(if [ "$program" != $usual ]; then printf '# It was there before: '; fi)rm -rf "$program"
+$(if [ "$program" != $usual ]; then printf '# Kept, because install.sh did not create it: '; fi)rm -rf "$program"
 rm -f "$commands/dqlite-py" "$share"/man/man1/dqlite-py*.1
 rm -f "$(completion_for bash)" "$(completion_for zsh)" "$(completion_for fish)"
 if [ "\${1-}" = --data ]; then
     rm -rf "$state" "$settings"
     if command -v userdel >/dev/null 2>&1; then userdel $user; else deluser $user; fi
 else
-    echo "Data is left in $state, token and certificates in $settings."
+    echo "Kept the data in $state, and the token and certificates in $settings."
 fi
-echo "The others still count this server: 'dqlite-py member remove $(uname -n)' on one of them."
+echo "If this server is still a member of a cluster, it counts toward the quorum."
+echo "To remove it, run 'dqlite-py member remove $(uname -n)' on another server."
 rm -f "\$0"
 END
 }
@@ -1051,30 +1066,30 @@ start() {
     if [ "${INSTALL_DQLITE_PY_SKIP_ENABLE-}" = true ]; then return; fi
     run systemctl enable "$service"
     if [ "${INSTALL_DQLITE_PY_SKIP_START-}" = true ]; then return; fi
-    say "Starting $service, until it is ready; 'journalctl -fu dqlite-py' says what it waits for"
+    say "Starting $service and waiting until it is ready (follow its log with 'journalctl -fu dqlite-py')"
     run systemctl restart "$service" ||
-        fail "it did not start: 'journalctl -u dqlite-py' says why"
+        fail "$service failed to start; see 'journalctl -u dqlite-py' for the cause"
     run rm -rf "$state/restore.zip" "$state/restore.d" "$state/restore.key"
 }
 
 tell_what_next() {
     if is_witness; then
-        say "This witness serves no clients: http://localhost:2381/health says how it is."
+        say "This witness serves no clients. Check its health at http://localhost:2381/health."
         return
     fi
     if [ -n "$config_file" ]; then
-        say "The server's settings are in $config_file. After changing a path there, run this again."
+        say "The server's settings are in $config_file. After changing a path there, run '$me' again."
         return
     fi
     if [ -n "$signs" ]; then
-        say "Clients use $client://$host:2379 with ca.crt, client.crt and client.key in $settings."
-        say "That key has full access. For an application, see 'dqlite-py certificate issue --help'."
+        say "Clients connect to $client://$host:2379 with ca.crt, client.crt and client.key in $settings."
+        say "That key has full access. To give an application limited access, see docs/multi-tenancy.md."
     else
-        say "Clients use $client://$host:2379."
+        say "Clients connect to $client://$host:2379."
     fi
     if given cluster-init; then
-        say "Each further server: $me --server $client://$host:2379 --token TOKEN" \
-            "with the TOKEN in $settings/token."
+        say "To add a server, run this on its machine, with the TOKEN from $settings/token:"
+        say "  $me --server $client://$host:2379 --token TOKEN"
     fi
 }
 
@@ -1090,7 +1105,7 @@ unset DQLITE_PY_TOKEN DQLITE_PY_TOKEN_FILE # the program would read them beside 
 words=''
 if [ -n "${INSTALL_DQLITE_PY_EXEC-}" ]; then
     words=$(printf '%s' "$INSTALL_DQLITE_PY_EXEC" | xargs -n 1 printf '%s\n' 2>/dev/null) ||
-        fail "INSTALL_DQLITE_PY_EXEC: a quote has no end"
+        fail "INSTALL_DQLITE_PY_EXEC contains an unclosed quote"
 fi
 set -f
 IFS=$newline
@@ -1117,12 +1132,12 @@ elif [ ! -r "$config_file" ]; then
 fi
 check_urls
 if [ ! -r "$(values restore)" ]; then
-    case $(values restore) in '' | s3://*) ;; *) fail "--restore: there is no file $(values restore)" ;; esac
+    case $(values restore) in '' | s3://*) ;; *) fail "--restore: cannot read $(values restore)" ;; esac
 fi
 if ! given cluster-init && [ -z "$config_file$token$token_file" ] && [ ! -s "$settings/token" ]; then
-    fail "--token is needed: it is in $settings/token of the first server"
+    fail "--token is required to join a cluster; copy it from $settings/token on a running server"
 fi
-if [ -z "$dry_run" ] && [ "$(id -u)" != 0 ]; then fail "run this as root, as by sudo"; fi
+if [ -z "$dry_run" ] && [ "$(id -u)" != 0 ]; then fail "the installation needs root; run it with sudo"; fi
 check_python
 find_source
 if [ -z "$config_file" ]; then
@@ -1158,7 +1173,7 @@ else
         say "When another server is running, and before the first start, run this as root:"
         resume_command
     fi
-    say "There is no systemd here. Let your own service manager run this as the user $user:"
+    say "This machine has no systemd. Configure your service manager to run this as the user $user:"
     command_line
     say
 fi

@@ -1,5 +1,5 @@
-# Three members in a Kubernetes cluster, for programs that run there. Clients use
-# http://dqlite-py:2379. The secret that members share comes first:
+# A cluster of three members for applications that run in Kubernetes. Clients connect to
+# http://dqlite-py:2379. Create the cluster token before you apply this file:
 #   kubectl create secret generic dqlite-py --from-literal=token="$(dqlite-py token --generate)"
 apiVersion: v1
 kind: Service
@@ -26,7 +26,7 @@ spec:
     - {name: peer, port: 2380}
     - {name: metrics, port: 2381}
 ---
-# A drain waits until the others are ready again.
+# Draining a node waits until the other members are ready, which preserves the quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -54,11 +54,11 @@ spec:
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway # DoNotSchedule, once there are three nodes
+          whenUnsatisfiable: ScheduleAnyway # use DoNotSchedule if there are at least three nodes
           labelSelector:
             matchLabels: {app: dqlite-py}
       automountServiceAccountToken: false
-      enableServiceLinks: false # they set variables such as DQLITE_PY_PORT
+      enableServiceLinks: false # service links would set variables such as DQLITE_PY_PORT
       securityContext:
         runAsNonRoot: true
         runAsUser: 2379
@@ -95,7 +95,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          startupProbe: # a member that waits for the others is not hung
+          startupProbe: # allows an hour for the other members to start
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
             failureThreshold: 720

@@ -46,14 +46,14 @@ spec:
         periodSeconds: 10
         timeoutSeconds: 10
         failureThreshold: 6
-      startupProbe: # a member that waits for the others is not hung
+      startupProbe: # allows an hour for the other members to start
         httpGet: {host: 127.0.0.1, path: /livez, port: 2381}
         periodSeconds: 5
         failureThreshold: 720
       resources:
         requests: {cpu: 100m, memory: 256Mi}
       securityContext:
-        runAsUser: 0 # the files on the machine are root's
+        runAsUser: 0 # root owns the files on the host
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
         capabilities: {drop: [ALL]}

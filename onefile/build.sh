@@ -20,20 +20,20 @@ case $machine in
         missing='cffi|lz4|msgpack|pycparser|pyyaml|google-crc32c|deflate|uvloop'
         debian="$debian python3-cffi-backend python3-lz4 python3-msgpack python3-yaml"
         ;;
-    *) fail "there are files for x86_64, aarch64 and armv7l; install.sh makes a server of a $machine" ;;
+    *) fail "cannot build for $machine: only x86_64, aarch64 and armv7l are supported. Use install.sh on that machine" ;;
 esac
 # The bundled Python has the same version as the one here, which compiles the bytecode.
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 case $version in
     3.11) release=bookworm ;;
     3.13) release=trixie ;;
-    *) fail "Python 3.11 or 3.13 is needed here, as Debian has them; this is $version" ;;
+    *) fail "the build needs Python 3.11 or 3.13, the versions that Debian ships; $python is $version" ;;
 esac
 for program in apt-get dpkg-deb; do
-    command -v "$program" >/dev/null || fail "$program is needed, as Debian and Ubuntu have it"
+    command -v "$program" >/dev/null || fail "cannot find $program; run the build on Debian or Ubuntu"
 done
 keys=/usr/share/keyrings/debian-archive-keyring.gpg
-[ -r "$keys" ] || fail "$keys is needed: apt-get install debian-archive-keyring"
+[ -r "$keys" ] || fail "cannot read $keys; install it with: apt-get install debian-archive-keyring"
 
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
@@ -48,7 +48,7 @@ apt() {
         -o APT::Sandbox::User="$(id -un)" "$@" >&2
 }
 
-say "1/4: a Python for $machine"
+say "1/4: downloading Python for $machine"
 mkdir -p "$apt/lists/partial" "$apt/archives/partial" "$root/bin" "$root/lib"
 : >"$apt/status"
 echo "deb [signed-by=$keys] ${DEBIAN_MIRROR:-http://deb.debian.org/debian} $release main" >"$apt/sources"
@@ -66,7 +66,7 @@ cp "$here/dqlite-py.sh" "$root/bin/dqlite-py"
 chmod 755 "$root/bin/"*
 cp -r "$scratch/system/usr/lib/python$version" "$scratch/system/usr/lib/python3" "$root/lib"
 
-say "2/4: the program and its packages"
+say "2/4: installing dqlite-py and its dependencies"
 packages=$root/lib/python3/dist-packages
 pip() { "$python" -m pip --quiet --disable-pip-version-check "$@"; }
 # Print the pinned requirements, one per line, each with its hashes.
@@ -89,7 +89,7 @@ pip install "$@" --require-hashes --requirement "$scratch/pins"
 rm -rf "${packages:?}/bin"
 pip install "$@" "$scratch"/*.whl
 
-say "3/4: packing, which takes minutes on a busy machine"
+say "3/4: creating the archive, which can take several minutes"
 # Remove what no command uses: AWS services other than S3, GUI modules, compilers and Python's
 # tests.
 find "$packages/botocore/data" -mindepth 1 -maxdepth 1 -type d ! -name s3 -exec rm -r {} +
@@ -99,7 +99,7 @@ for name in test idlelib tkinter turtledemo lib2to3 ensurepip; do rm -rf "$root/
 tar --create --file "$scratch/packed.tar" --owner=0 --group=0 --numeric-owner -C "$root" bin lib
 gzip "$scratch/packed.tar"
 
-say "4/4: $folder/dqlite-py-$machine"
+say "4/4: writing $folder/dqlite-py-$machine"
 mkdir -p "$folder"
 name=$(basename "$scratch"/dqlite_py-*.whl | cut -d - -f 2)-$(sha256sum "$scratch/packed.tar.gz" | cut -c 1-12)
 lines=$(wc -l <"$here/start.sh")

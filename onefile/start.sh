@@ -1,6 +1,7 @@
 #!/bin/sh
 # dqlite-py with a Python of its own, in one file for MACHINE. The archive after this script is
 # unpacked once into a cache directory, not into /tmp, where periodic cleaning would delete files.
+# Every version of install.sh recognizes this file by the wording of the first sentence.
 set -eu
 
 fail() {
@@ -11,8 +12,10 @@ fail() {
 # Unpack the program into the directory $1.
 unpack_to() {
     # As root, tar would otherwise restore the owners from the build machine.
-    tail -n +"$((lines + 1))" "$0" | tar -xzof - -C "$1" || fail "$1 has no room for 130 MB, or $0 is damaged"
-    "$1/bin/python" -I -c '' || fail "this file is for MACHINE, and programs must be allowed in $1"
+    tail -n +"$((lines + 1))" "$0" | tar -xzof - -C "$1" ||
+        fail "cannot unpack into $1: less than 130 MB is free there, or $0 is damaged"
+    "$1/bin/python" -I -c '' ||
+        fail "cannot run the program in $1: it needs the architecture MACHINE and a file system without noexec"
     sync # otherwise a power loss could leave empty files under the final name
 }
 
@@ -22,11 +25,11 @@ unpack() {
     trap 'rm -rf "$scratch"' EXIT
     trap 'exit 1' HUP INT TERM
     rm -rf "$scratch"
-    if [ -t 2 ]; then echo "Unpacking into $cache, once" >&2; fi
-    mkdir -p "$scratch/$version" || fail "name a folder to unpack to by DQLITE_PY_CACHE"
+    if [ -t 2 ]; then echo "Unpacking into $cache (first start only)" >&2; fi
+    mkdir -p "$scratch/$version" || fail "cannot write to $cache; set DQLITE_PY_CACHE to a writable directory"
     unpack_to "$scratch/$version"
     # This fails if another start was quicker.
-    mv "$scratch/$version" "$cache/" 2>/dev/null || [ -d "$place" ] || fail "can not write to $cache"
+    mv "$scratch/$version" "$cache/" 2>/dev/null || [ -d "$place" ] || fail "cannot write to $cache"
     rm -rf "$scratch"
     trap - EXIT HUP INT TERM
     forget_others

@@ -82,7 +82,7 @@ class JwtTokens:
                 options={"verify_exp": False, "verify_aud": False, "verify_iss": False},
             )
         except (jwt.PyJWTError, ValueError) as error:
-            log.debug("a token is refused", extra={"reason": str(error)})
+            log.debug("rejected a JSON web token", extra={"reason": str(error)})
             raise InvalidAuthToken from None
         name, revision = claims.get("username"), _finite_number(claims.get("revision"))
         if not isinstance(name, str) or revision is None:
@@ -116,24 +116,24 @@ def load_signing_keys(method: str, private_pem: bytes, public_pem: bytes) -> Sig
         if keys.sign_key is not None:
             jwt.encode({}, keys.sign_key, algorithm=method)
     except (jwt.PyJWTError, ValueError) as error:
-        raise InvalidSigningKey(f"{method} does not take the key: {error}") from None
+        raise InvalidSigningKey(f"the key is not valid for {method}: {error}") from None
     return keys
 
 
 def _parse_keys(method: str, private_pem: bytes, public_pem: bytes) -> SigningKeys:
     if method.startswith("HS"):
         if not private_pem:
-            raise InvalidSigningKey("an HMAC method needs the secret as priv-key")
+            raise InvalidSigningKey("an HMAC signing method needs priv-key, the file with the secret")
         return SigningKeys(method, private_pem, private_pem)
     private_type, public_type = _KEY_TYPES[method[:2]]
     private = _load("priv-key", serialization.load_pem_private_key, private_pem, private_type, None)
     public = _load("pub-key", _public_key, public_pem, public_type)
     if private is None and public is None:
-        raise InvalidSigningKey("a key is missing")
+        raise InvalidSigningKey("a key is missing; set priv-key, pub-key or both")
     if private is None:
         return SigningKeys(method, None, public)
     if public is not None and _spki(private.public_key()) != _spki(public):
-        raise InvalidSigningKey("pub-key and priv-key do not belong together")
+        raise InvalidSigningKey("pub-key does not match priv-key")
     return SigningKeys(method, private, private.public_key())
 
 
@@ -143,9 +143,9 @@ def _load(name: str, load: Callable[..., Any], pem: bytes, wanted: type, *argume
     try:
         key = load(pem, *arguments)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise InvalidSigningKey(f"{name} holds no key: {error}") from None
+        raise InvalidSigningKey(f"{name} contains no usable key: {error}") from None
     if not isinstance(key, wanted):
-        raise InvalidSigningKey(f"{name} is of another kind than the signing method")
+        raise InvalidSigningKey(f"the key type of {name} does not match sign-method")
     return key
 
 

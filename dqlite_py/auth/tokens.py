@@ -165,7 +165,7 @@ class SimpleTokens:
             except errors.DqliteError as failure:
                 if isinstance(failure, errors.Fatal):
                     raise
-                log.info("tokens not looked after", extra={"reason": str(failure)})
+                log.info("cannot renew or expire login tokens; will retry", extra={"reason": str(failure)})
 
     async def report_usage_and_expire(self) -> None:
         """Send the leader the list of login tokens that were used since the last report.

@@ -47,8 +47,8 @@ NEXT_STEP_INSTRUCTIONS: Final = {
     FINISH_STEP: "This machine refuses certificates of the old CA.",
 }
 UNMANAGED_CA_MESSAGE: Final = (
-    "{folder} has no CA that install.sh created; name its directory with --cert-dir. With your own "
-    "certificates, follow 'Rotating your own CA' in docs/tls.md. --auto-tls has no CA: "
+    "{folder} has no CA that install.sh created. If the CA is elsewhere, pass --cert-dir. If you use your own "
+    "certificates, follow 'Rotating your own CA' in docs/tls.md. With --auto-tls there is no CA: "
     "delete pki/auto-*.crt in the data directory, and the server replaces them within 10 s"
 )
 
@@ -56,7 +56,7 @@ UNMANAGED_CA_MESSAGE: Final = (
 def _machine_options(function: F) -> F:
     for flag, default, variable, text in (
         ("--endpoints", "https://localhost:2379", "DQLITE_PY_ENDPOINTS", "Client URLs of servers."),
-        ("--data-dir", "/var/lib/dqlite-py/data", "DQLITE_PY_DATA_DIR", "This member's directory."),
+        ("--data-dir", "/var/lib/dqlite-py/data", "DQLITE_PY_DATA_DIR", "Data directory of this member."),
         ("--cert-dir", "/etc/dqlite-py", None, "Directory with ca.crt and ca.key."),
     ):
         option = click.option(flag, default=default, envvar=variable, show_default=True, help=text)
@@ -66,18 +66,22 @@ def _machine_options(function: F) -> F:
 
 @click.group("certificate", cls=SuggestingGroup)
 def command() -> None:
-    """Issue certificates for users, and replace the cluster's CA. Run as root on a member."""
+    """Issue user certificates and rotate the cluster's CA.
+
+    Run these commands as root on a member.
+    """
 
 
 @command.command("rotate-ca")
 @click.argument("step", type=click.Choice(ca_rotation.ROTATION_STEPS), default=TRUST_STEP)
 @_machine_options
 def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
-    """Replace the CA without downtime, which revokes every certificate of the old one.
+    """Replace the cluster's CA without downtime.
 
-    Run each step on every server and witness before the next: trust (the default), reissue,
-    finish. A step refuses until it is safe, and can be repeated. If the token has leaked too,
-    complete `token rotate` and `token forget` first.
+    This revokes every certificate of the old CA. The steps are trust (the default), reissue and
+    finish. Run each step on every server and witness before the next. A step fails if it is not
+    safe yet, and can be repeated. If the cluster token has leaked too, complete `token rotate` and
+    `token forget` first.
     """
     directory, urls = CertificateDirectory(cert_dir), _urls(endpoints)
     _require_installed(directory)
@@ -108,7 +112,7 @@ def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
         ca.public_key() for ca in directory.trusted_cas()
     ]:
         _warn(
-            "the token is still the one that the old CA derives from. If it has leaked, its holder "
+            "the old CA is derived from the current token. If the token has leaked, its holder "
             "can fetch the new CA's key: change the token, and then rotate the CA again"
         )
     if not is_witness:
@@ -118,11 +122,11 @@ def rotate_ca(step: str, cert_dir: str, data_dir: str, endpoints: str) -> None:
 
 @command.command("status")
 @_machine_options
-@click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table")
+@click.option("-o", "--output", type=click.Choice(["table", "json"]), default="table", help="Output format.")
 def status_command(cert_dir: str, data_dir: str, endpoints: str, output: str) -> int:
-    """Show the CAs of every member, and its next step in a rotation.
+    """Show each member's CAs and its next rotation step.
 
-    Exit 1 if a member cannot be checked.
+    The exit code is 1 if a member cannot be checked.
     """
     if not CertificateDirectory(cert_dir).is_managed:
         raise StartRefused(reason=UNMANAGED_CA_MESSAGE.format(folder=printable(cert_dir)))
@@ -151,25 +155,28 @@ def _next_step(status: MemberCaStatus, new_cas: set[x509.Certificate]) -> str:
 
 
 @command.command("issue")
-@click.option("--user", required=True, metavar="NAME", help="The user that it authenticates.")
-@click.option("--output-dir", metavar="DIR", help="Where to write the files. [default: NAME]")
+@click.option("--user", required=True, metavar="NAME", help="User that the certificate authenticates.")
+@click.option("--output-dir", metavar="DIR", help="Directory for the new files. [default: NAME]")
 @click.option(
-    "--days", type=click.IntRange(1, MAX_VALIDITY_DAYS), default=365, show_default=True, help="How long it is valid."
+    "--days", type=click.IntRange(1, MAX_VALIDITY_DAYS), default=365, show_default=True, help="Validity in days."
 )
 @_machine_options
 def issue_command(user: str, output_dir: str | None, days: int, cert_dir: str, data_dir: str, endpoints: str) -> None:
-    """Write ca.crt, client.crt and client.key for one user.
+    """Issue a client certificate for a user.
 
-    The certificate has that user's permissions once authentication is enabled, and no peer port
-    accepts it. Run the command again to renew it.
+    Writes ca.crt, client.crt and client.key. With authentication enabled, the certificate has the
+    user's permissions; without it, the certificate has full access. Peer ports reject it. To renew
+    it, run the command again.
     """
     if not user.isprintable() or not 0 < len(user.encode()) <= MAX_USER_BYTES:
         raise click.UsageError(f"--user needs 1 to {MAX_USER_BYTES} bytes of printable text")
     if output_dir is None and ("/" in user or user.startswith(".")):
-        raise click.UsageError("this user's name is not a directory name; give --output-dir")
+        raise click.UsageError(f"cannot use '{user}' as a directory name; pass --output-dir")
     target, directory = CertificateDirectory(output_dir or user), CertificateDirectory(cert_dir)
     if any(map(target.has_file, (CA_KEY_FILES[0], f"{PEER_PAIR}.key"))):
-        raise click.UsageError(f"{printable(target.root)} holds a server's own certificates")
+        raise click.UsageError(
+            f"{printable(target.root)} contains a server's own certificates; choose another --output-dir"
+        )
     _require_installed(directory)
     urls, cas = _urls(endpoints), directory.trusted_cas()
     ca = directory.load_ca(cas[-1] if directory.is_managed else cas[0])
@@ -187,7 +194,7 @@ def issue_command(user: str, output_dir: str | None, days: int, cert_dir: str, d
     click.echo(f"Wrote ca.crt, client.crt and client.key to {printable(target.root)}.")
     click.echo(f"The certificate of {user} expires on {expires}.")
     if directory.is_managed and len(cas) > 1:
-        _warn(f"the new CA signed it, so it works where `{ROTATE_CA_COMMAND} {TRUST_STEP}` has run")
+        _warn(f"the new CA signed the certificate, so servers accept it only after `{ROTATE_CA_COMMAND} {TRUST_STEP}`")
     serial = f"{certificate.serial_number:x}"
     _audit_issued(urls, data_dir, target_user=user, serial=serial, expires=expires)
 
@@ -204,14 +211,14 @@ def _audit_issued(urls: Sequence[str], data_dir: str, **fields: str) -> None:
         status = ca_status.try_urls(urls, partial(ca_status.query_ca_status, token=token))
     except (StartRefused, EnrollmentFailed) as error:
         cause = error.reason if isinstance(error, StartRefused) else error
-        _warn(f"no audit log has this certificate, and authentication was not checked ({cause})")
+        _warn(f"cannot record the certificate in the audit log or check that authentication is enabled ({cause})")
         _warn(f"unless authentication is enabled, {danger}")
         return
     _send_audit_event([status.url], token, "certificate.issue", **fields)
     if not status.authenticates_certificates:
         _warn(
             f"authentication is disabled, or --client-cert-auth is not set, so {danger}. "
-            "See 'Certificates for users' in docs/tls.md"
+            "To enable authentication, see docs/multi-tenancy.md"
         )
 
 
@@ -221,7 +228,7 @@ def _send_audit_event(urls: Sequence[str], token: ClusterToken, event: str, **fi
             urls, lambda url: enrollment.send_request(url, token, enrollment.AUDIT_REQUEST, event=event, **fields)
         )
     except EnrollmentFailed as error:
-        _warn(f"the event is missing from a server's audit log ({error})")
+        _warn(f"cannot record the event in a server's audit log ({error})")
 
 
 def _urls(endpoints: str) -> list[str]:
@@ -233,8 +240,8 @@ def _urls(endpoints: str) -> list[str]:
 def _require_installed(directory: CertificateDirectory) -> None:
     if directory.has_file(CERTIFICATES_PENDING_FILE):
         raise StartRefused(
-            reason=f"{printable(directory.root)} holds placeholders, because no other server was "
-            "reachable; start the service, or run install.sh again"
+            reason=f"{printable(directory.root)} contains placeholder certificates, because no other server was "
+            "reachable during the installation; start the service, or run install.sh again"
         )
 
 
@@ -245,7 +252,7 @@ def _token(data_dir: str) -> ClusterToken:
         reason = f"cannot read the token in {printable(data_dir)}: {error.strerror}; run as root"
         raise StartRefused(reason=reason) from None
     if token is None:
-        raise StartRefused(reason=f"{printable(data_dir)} is not a member's data directory; give --data-dir")
+        raise StartRefused(reason=f"{printable(data_dir)} is not a member's data directory; pass --data-dir")
     return token
 
 
@@ -255,13 +262,13 @@ def _translate_errors(path: str) -> Iterator[None]:
         yield
     except EnrollmentFailed as error:
         if error.failure is enrollment.EnrollmentFailureReason.UNREACHABLE:
-            remedy = "name a running server with --endpoints"
+            remedy = "pass the URL of a running server with --endpoints"
         else:
             remedy = REMEDY_BY_FAILURE[error.failure].format(name="that machine")
         raise StartRefused(reason=f"{error}; {remedy}") from None
     except OSError as error:
         raise StartRefused(
-            reason=f"cannot write to {printable(path)}: {error.strerror}; correct that and repeat the command"
+            reason=f"cannot write to {printable(path)}: {error.strerror}; fix the problem and repeat the command"
         ) from None
 
 

@@ -37,10 +37,10 @@ from dqlite_py.system.tls.self_signed import replace_files
 RETRY_DELAY_S: Final = 1.0
 MAX_JOIN_ATTEMPTS: Final = 15  # matches how long a server tries to join
 ADVICE_BY_FAILURE: Final = {
-    EnrollmentFailureReason.UNREACHABLE: ("start that server, or name others as well with --server URL,URL"),
-    EnrollmentFailureReason.WRONG_TOKEN: ("`dqlite-py token --data-dir DIR` on a server prints the current token"),
-    EnrollmentFailureReason.UNSUPPORTED: ("check the token, and upgrade that server or copy its ca.crt and ca.key"),
-    EnrollmentFailureReason.REFUSED: "correct that on the server, and run this again",
+    EnrollmentFailureReason.UNREACHABLE: "start that server, or list several servers with --server URL,URL",
+    EnrollmentFailureReason.WRONG_TOKEN: "print the current token with `dqlite-py token --data-dir DIR` on a server",
+    EnrollmentFailureReason.UNSUPPORTED: "check the token, and upgrade that server or copy its ca.crt and ca.key here",
+    EnrollmentFailureReason.REFUSED: "fix the problem on that server, and run install.sh again",
 }
 
 
@@ -51,10 +51,10 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--resume", action="store_true", help="replace placeholders, if any")
     parser.add_argument("--can-resume", action="store_true", help="the service will use --resume")
     parser.add_argument("--owner", help="the user that runs the server")
-    parser.add_argument("--witness", action="store_true")
+    parser.add_argument("--witness", action="store_true", help="write the certificates of a witness")
     for name in ("data-dir", "name", "server", "initial-cluster", "initial-cluster-state"):
-        parser.add_argument(f"--{name}", default="", help="as for the server")
-    parser.add_argument("--peer-url", default="", help="where members would dial this machine")
+        parser.add_argument(f"--{name}", default="", help="the server's setting of the same name")
+    parser.add_argument("--peer-url", default="", help="the peer URL of this machine")
     return parser
 
 
@@ -100,7 +100,7 @@ def _provision(arguments: Sequence[str], *, may_defer: bool) -> None:
                 raise
             replace_files({directory.path(CERTIFICATES_PENDING_FILE): json.dumps(arguments).encode()})
             provisioner.issue_from_token_derived_ca()
-            print(f"The certificates will be fetched before the server's first start ({error})")
+            print(f"No server is reachable ({error}). The certificates will be fetched before the first start.")
             return
         if not machine.is_witness:
             give_ca_keys_to_server_user(directory, owner_uid)

@@ -15,6 +15,7 @@ from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.go_flags import is_boolean_by_setting_flag
 from dqlite_py.cli.snapshot_options import recovery_target_options
 from dqlite_py.cli.suggestions import SuggestingGroup, closest_match
+from dqlite_py.system.escaping import printable
 
 # install.sh is at the root of a checkout, or inside the installed package.
 _PACKAGE = Path(dqlite_py.__file__).parent
@@ -38,22 +39,23 @@ class _Service(SuggestingGroup):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args[0] in _EXTERNAL_COMMANDS:
-            raise click.UsageError(f"That is what `{_EXTERNAL_COMMANDS[args[0]]}` does.", ctx)
+            raise click.UsageError(f"No such command '{args[0]}'. Run `{_EXTERNAL_COMMANDS[args[0]]}` instead.", ctx)
         return super().resolve_command(ctx, args)
 
 
 @click.group(cls=_Service)
 def command() -> None:
-    """Have systemd keep a server running on this machine."""
+    """Install or recover the systemd service on this machine."""
 
 
 @command.command(add_help_option=False, context_settings={"ignore_unknown_options": True})
 @click.argument("words", metavar="[FLAGS]...", nargs=-1, type=click.UNPROCESSED)
 def install(words: tuple[str, ...]) -> None:
-    """Make the service, or upgrade it. Needs root.
+    """Install or upgrade the systemd service.
 
-    The flags are those of install.sh and of `dqlite-py server`: with --cluster-init it is the
-    first server, with --server and --token a further one, and --dry-run shows every step.
+    Run as root. Accepts the flags of install.sh and `dqlite-py server`. Pass --cluster-init to
+    create a cluster, or --server and --token to join one. --dry-run prints every step without
+    changing anything.
     """
     _require_known(words)
     environment = {"INSTALL_DQLITE_PY_AS": "dqlite-py service install", **os.environ}
@@ -63,8 +65,8 @@ def install(words: tuple[str, ...]) -> None:
         if not environment.get("INSTALL_DQLITE_PY_SOURCE"):  # the single-file build sets this
             if sys.prefix == sys.base_prefix != _DEFAULT_PREFIX:
                 raise click.ClickException(
-                    "the service needs a virtual environment that nothing else changes: python3 -m"
-                    " venv /opt/dqlite-py, then install dqlite_py with /opt/dqlite-py/bin/pip"
+                    "the service needs its own virtual environment; create one with `python3 -m venv "
+                    "/opt/dqlite-py`, and install dqlite_py with /opt/dqlite-py/bin/pip"
                 )
             environment["INSTALL_DQLITE_PY_PROGRAM"] = sys.prefix
     os.execvpe("sh", ["sh", str(script), *words], environment)  # noqa: S606, S607
@@ -75,17 +77,18 @@ _IGNORE = click.option(
     "--cluster-reset-ignore",
     "cluster_reset_ignore",
     metavar="MEMBERS",
-    help="Lost members, by name or id, whose peer address another program now uses.",
+    help="Names or IDs of lost members to skip in the safety check, because another program uses their peer address.",
 )
 
 
 @command.command()
 @_IGNORE
 def reset(**options: str | None) -> None:
-    """Make this server a cluster of its own after the loss of a quorum. Needs root.
+    """Recover from quorum loss with this server's data.
 
-    Run it on one server only. It keeps this server's data, and refuses if another reachable member
-    shows that a reset is wrong. The other servers then need `dqlite-py service rejoin`.
+    Run as root, on one surviving server only. The server becomes the only member of a new cluster.
+    The command first contacts the other members, and refuses if their state makes a reset unsafe.
+    Afterwards, run `dqlite-py service rejoin` on each other server.
     """
     from dqlite_py.cli import service_recovery  # it imports the whole server
 
@@ -95,16 +98,19 @@ def reset(**options: str | None) -> None:
 @command.command()
 @click.argument("path")
 @recovery_target_options
-@click.option("--identity", metavar="FILE", help="The age private key of encrypted backups.")
+@click.option("--identity", metavar="FILE", help="File with the age private key that decrypts the backup.")
 @click.option(
-    "--bump-revision", metavar="N", help="Add N to the revision and compact, so that Kubernetes' watchers list again."
+    "--bump-revision",
+    metavar="N",
+    help="Add N to the revision and compact the history, so that Kubernetes' watchers relist.",
 )
 @_IGNORE
 def restore(path: str, point: RecoveryTarget, identity: str | None, **options: str | None) -> None:
-    """Roll the cluster back to a backup, keeping the current data aside. Needs root.
+    """Roll the cluster back to a backup.
 
-    PATH is a snapshot file, a backup directory or s3://BUCKET/PREFIX. Stop the other servers first;
-    afterwards they need `dqlite-py service rejoin`.
+    PATH is a snapshot file, a backup directory or s3://BUCKET/PREFIX. Stop the other servers, and
+    run this as root on one server. Its current data is moved to a before-... directory inside the
+    data directory. Afterwards, run `dqlite-py service rejoin` on each other server.
     """
     from dqlite_py.cli import service_recovery  # it imports the whole server
 
@@ -129,7 +135,11 @@ def restore(path: str, point: RecoveryTarget, identity: str | None, **options: s
     help="Client URL of the recovered server. [default: the service's own --server]",
 )
 def rejoin(server: str) -> None:
-    """Join a cluster that was reset or restored, keeping the current data aside. Needs root."""
+    """Rejoin a cluster that was reset or restored.
+
+    Run as root. This member's current data is moved to a before-... directory inside the data
+    directory, and the member joins the recovered cluster as a new member.
+    """
     from dqlite_py.cli import service_recovery  # it imports the whole server
 
     service_recovery.rejoin_service(server)
@@ -138,7 +148,7 @@ def rejoin(server: str) -> None:
 def _as_flags(options: Mapping[str, str | None]) -> list[str]:
     given = {name: value for name, value in options.items() if value is not None}
     if "" in given.values():  # such as an unset shell variable: it must not mean "the newest"
-        raise click.UsageError("An option has an empty value.")
+        raise click.UsageError("An option has an empty value. Check for an unset shell variable.")
     return [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
 
 
@@ -148,7 +158,7 @@ def _existing(path: str) -> str:
     A relative path would not work, because the systemd service has a different working directory.
     """
     if not os.path.exists(path):
-        raise click.UsageError(f"{path!r} does not exist.")
+        raise click.UsageError(f"'{printable(path)}' does not exist.")
     return os.path.abspath(path)
 
 

@@ -99,7 +99,9 @@ def _id_of(name: str, *, is_group: bool) -> int:
     try:
         return grp.getgrnam(name).gr_gid if is_group else pwd.getpwnam(name).pw_uid
     except KeyError:
-        raise StartRefused(reason=f"{SERVICE_NAME} runs as {name}, which does not exist") from None
+        raise StartRefused(
+            reason=f"{SERVICE_NAME} runs as the {'group' if is_group else 'user'} {name}, which does not exist"
+        ) from None
 
 
 def _split(words: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:

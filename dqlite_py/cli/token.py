@@ -30,7 +30,7 @@ data_dir_option = click.option(
     default="default.dqlite",
     show_default=True,
     envvar="DQLITE_PY_DATA_DIR",
-    help="Directory of a server of the cluster.",
+    help="Data directory of the server.",
 )
 
 
@@ -43,12 +43,14 @@ class TokenGroup(SuggestingGroup, SuggestingCommand):
 
 @click.group("token", cls=TokenGroup, invoke_without_command=True)
 @data_dir_option
-@click.option("--generate", is_flag=True, help="Print a new one for `server --cluster-init`.")
+@click.option("--generate", is_flag=True, help="Print a new random token, without storing it.")
 @click.pass_context
 def command(ctx: click.Context, data_dir: str, generate: bool) -> None:
-    """Print the token kept in a server's data directory, or make a new one.
+    """Print, generate or rotate the cluster token.
 
-    Where the client port of that server has a certificate, the token names its authority.
+    New servers need the token to join the cluster. Without a subcommand, this prints the token in
+    a server's data directory. If the server's client port uses TLS, the printed token includes a
+    hash of the CA certificate, with which a joining server verifies the cluster.
     """
     if ctx.invoked_subcommand is not None:
         return
@@ -67,15 +69,16 @@ def command(ctx: click.Context, data_dir: str, generate: bool) -> None:
 
 @command.command("rotate")
 @data_dir_option
-@click.option("--new-token", metavar="SECRET", help="The new one. [default: make one]")
-@click.option("--new-token-file", metavar="FILE", help="File that holds it.")
+@click.option("--new-token", metavar="SECRET", help="The new token. [default: a random token]")
+@click.option("--new-token-file", metavar="FILE", help="Read the new token from this file.")
 def rotate_command(data_dir: str, new_token: str | None, new_token_file: str | None) -> None:
-    """Change the secret of a running cluster, on each server in turn.
+    """Replace the cluster token on this member.
 
-    The server takes the new one at its next start, and the former one too until `token forget`.
+    Run this with the same new token on one member after the other, and restart each. A member
+    accepts both tokens until you run `dqlite-py token forget`, so the cluster stays available.
     """
     if new_token and new_token_file:
-        raise click.UsageError("give --new-token or --new-token-file, not both")
+        raise click.UsageError("pass either --new-token or --new-token-file, not both")
     try:
         given = read_token(new_token_file) if new_token_file else new_token
         token = ClusterToken.parse(given) if given else ClusterToken.generate(secrets.token_bytes)
@@ -87,9 +90,9 @@ def rotate_command(data_dir: str, new_token: str | None, new_token_file: str | N
         token_rotation.rotate_token(str(path), token)
     click.echo(token.text)
     for line in (
-        "This is the new secret. Restart this server, and wait until it is ready.",
-        "Then run `dqlite-py token rotate --new-token-file FILE` with it on each other server.",
-        "When all have it, run `dqlite-py token forget` on each, and restart it once more.",
+        "Stored the new token, shown above. Restart this member, and wait until it is ready.",
+        "Repeat this on each other member, with `dqlite-py token rotate --new-token-file FILE`.",
+        "When all members have the new token, run `dqlite-py token forget` on each and restart it again.",
     ):
         click.echo(line, err=True)
     _warn_of_ca(path, token)
@@ -105,7 +108,7 @@ def _warn_of_ca(path: Path, token: ClusterToken | None) -> None:
     if not any(map(is_managed_ca_name, names)):
         return
     if DERIVED_CA_NAME in names:
-        cause = "The CA's key derives from the cluster's first token, which can still sign"
+        cause = "The CA's key is derived from the cluster's first token, whose holder can still sign"
     else:
         cause = "A holder of the former token may have fetched the CA's key, and could still sign"
     click.echo(
@@ -116,8 +119,8 @@ def _warn_of_ca(path: Path, token: ClusterToken | None) -> None:
     )
     if token is not None and len(token.text) < CA_TOKEN_MIN_LENGTH:
         click.echo(
-            f"Warning: rotating the CA and installing further machines need a token of at least "
-            f"{CA_TOKEN_MIN_LENGTH} characters; `dqlite-py token --generate` makes one.",
+            f"Warning: rotating the CA and installing more machines require a token of at least "
+            f"{CA_TOKEN_MIN_LENGTH} characters; create one with `dqlite-py token --generate`.",
             err=True,
         )
 
@@ -125,13 +128,19 @@ def _warn_of_ca(path: Path, token: ClusterToken | None) -> None:
 @command.command("forget")
 @data_dir_option
 def forget_former_token_command(data_dir: str) -> None:
-    """Take the former secret no more, once all servers have the new one."""
+    """Stop accepting the former token after a rotation.
+
+    Run this on each member once all members have been restarted with the new token. It takes
+    effect when the member restarts.
+    """
     path = Path(os.path.abspath(data_dir))
     with _as_owner(path):
         had = token_rotation.forget_former_token(str(path))
-    click.echo("Restart this server." if had else "There is no former secret here.")
-    if had:
-        _warn_of_ca(path, None)
+    if not had:
+        click.echo("This member has no former token. Nothing was changed.")
+        return
+    click.echo("Deleted the former token. Restart this member so that it stops accepting that token.")
+    _warn_of_ca(path, None)
 
 
 @contextmanager
@@ -165,13 +174,13 @@ def _explain_unreadable(path: Path, error: OSError) -> str:
     shown = printable(str(path))
     if isinstance(error, PermissionError):
         owner = _owner(path)
-        return f"{shown} is for {owner} alone to read: run this as {owner} (`sudo -u {owner}`)"
+        return f"cannot access {shown}: permission denied. Run this command as {owner} (`sudo -u {owner}`)"
     if not isinstance(error, FileNotFoundError | NotADirectoryError):
-        return f"{shown}: {error.strerror}"
+        return f"cannot access {shown}: {error.strerror}"
     meant = _data_dirs(path) or _data_dirs(Path.cwd())
     if meant:
-        return f"{shown} has no data of a server: perhaps {' or '.join(meant)}"
-    return f"{shown} has no data of a server: run this on the machine of a member, with the --data-dir of its server"
+        return f"{shown} is not a server's data directory; did you mean {' or '.join(meant)}?"
+    return f"{shown} is not a server's data directory; run this command on a member, and pass its --data-dir"
 
 
 def _owner(path: Path) -> str:

@@ -35,7 +35,7 @@ TRUST_STEP, REISSUE_STEP, FINISH_STEP = ROTATION_STEPS = ("trust", "reissue", "f
 CONFLICT_ATTEMPTS: Final = 8
 CONFLICT_BACKOFF_S: Final = 0.5
 REMEDY_BY_FAILURE: Final = {
-    EnrollmentFailureReason.UNREACHABLE: ("start it, or run `dqlite-py member remove {name}` if it is lost"),
+    EnrollmentFailureReason.UNREACHABLE: "start it; if it is permanently lost, run `dqlite-py member remove {name}`",
     EnrollmentFailureReason.UNSUPPORTED: "upgrade every member with install.sh first",
     EnrollmentFailureReason.WRONG_TOKEN: ("complete `dqlite-py token rotate` on every member and restart it"),
     EnrollmentFailureReason.REFUSED: "run install.sh again on {name}",

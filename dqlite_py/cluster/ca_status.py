@@ -77,7 +77,7 @@ def try_urls(urls: Iterable[str], request: Callable[[str], T]) -> T:
         except EnrollmentFailed as error:
             failures.append(error)
     if not failures:
-        raise EnrollmentFailed("the cluster", EnrollmentFailureReason.UNREACHABLE, "no server can be asked")
+        raise EnrollmentFailed("the cluster", EnrollmentFailureReason.UNREACHABLE, "there is no server to contact")
     raise min(failures, key=lambda error: error.failure is EnrollmentFailureReason.UNREACHABLE)
 
 

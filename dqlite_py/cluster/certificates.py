@@ -58,8 +58,8 @@ def require_long_token(token: ClusterToken) -> None:
     if len(token.text) < CA_TOKEN_MIN_LENGTH:
         raise InvalidSetting(
             setting="token",
-            reason=f"must have {CA_TOKEN_MIN_LENGTH} characters or more, because it protects the "
-            "CA's key; `dqlite-py token --generate` makes a good one",
+            reason=f"must have at least {CA_TOKEN_MIN_LENGTH} characters, because it protects the "
+            "CA's key; create one with `dqlite-py token --generate`",
         )
 
 
@@ -109,7 +109,7 @@ class CertificateDirectory:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                reason = f"another command is changing the certificates in {self.root}; retry"
+                reason = f"another command is changing the certificates in {self.root}; retry when it has finished"
                 raise StartRefused(reason=reason) from None
             self._recover()
             yield
@@ -133,7 +133,8 @@ class CertificateDirectory:
             with open(self.path(CA_FILE), "rb") as file:
                 return x509.load_pem_x509_certificates(file.read())
         except (OSError, ValueError) as error:
-            raise StartRefused(reason=f"cannot read {self.path(CA_FILE)}: {error}") from None
+            cause = error.strerror if isinstance(error, OSError) else "it contains no valid PEM certificate"
+            raise StartRefused(reason=f"cannot read {self.path(CA_FILE)}: {cause}") from None
 
     def current_issuer(self) -> x509.Certificate:
         """Return the trusted CA that signed the peer certificate, or else the oldest."""

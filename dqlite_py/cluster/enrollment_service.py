@@ -97,7 +97,7 @@ class EnrollmentService:
         except StartRefused as error:
             fields = {"error": error.reason}
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            fields = {"error": f"the server cannot serve the request: {error!r}"}
+            fields = {"error": f"the enrollment request has a missing or invalid field ({error})"}
         return enrollment.response_frame(token, request, fields).encode()
 
     def _serve(self, token: ClusterToken, request: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -115,7 +115,7 @@ class EnrollmentService:
                 "few to protect the CA's key; replace it with `dqlite-py token rotate`"
             )
         if not is_managed(f"{self._directory}/{CA_FILE}"):
-            raise StartRefused(reason=f"{self._directory}/{CA_FILE} is not a CA of install.sh")
+            raise StartRefused(reason=f"{self._directory}/{CA_FILE} is not a CA that install.sh created")
         return self._use_ca_key(token, request)
 
     def _use_ca_key(self, token: ClusterToken, request: Mapping[str, Any]) -> Mapping[str, str]:
@@ -129,7 +129,7 @@ class EnrollmentService:
             hosts, serial = ",".join(request["hosts"]), response["serial"]
             self._audit.record("certificate.sign", is_change=True, hosts=hosts, serial=serial)
         else:
-            raise StartRefused(reason=f"the request {request['kind']!r} is unknown; upgrade")
+            raise StartRefused(reason=f"the server does not support the request '{request['kind']}'; upgrade it")
         return response
 
     def _status(self, token: ClusterToken) -> dict[str, Any]:

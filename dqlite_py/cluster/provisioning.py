@@ -108,9 +108,9 @@ class CertificateProvisioner:
             return error.failure is EnrollmentFailureReason.UNREACHABLE
         if error.failure is EnrollmentFailureReason.UNREACHABLE:
             raise StartRefused(
-                reason=f"another machine dials this machine's peer port but gave no CA ({error}). "
-                "If this machine was a member of its cluster, join with --server URL; otherwise "
-                "stop that program and run this again"
+                reason=f"another machine is connecting to this machine's peer port, but did not provide a CA "
+                f"({error}). If this machine was a member of its cluster, join with --server URL; otherwise "
+                "stop the program that connects, and run install.sh again"
             )
         return True  # the dialer belongs to a cluster with another token
 

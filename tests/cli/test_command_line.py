@@ -197,7 +197,7 @@ def test_token_suggests_nearby_data_directories(tmp_path, monkeypatch, capsys) -
     for given in ([], ["--data-dir", str(tmp_path)]):
         assert main(["token", *given]) == 1
         (line,) = capsys.readouterr().err.splitlines()
-        assert line.endswith(f"perhaps --data-dir {tmp_path}/n1.dqlite")
+        assert line.endswith(f"--data-dir {tmp_path}/n1.dqlite?")
 
 
 @pytest.mark.requires(ROOT_USER)

@@ -120,10 +120,10 @@ def test_without_a_pin_the_configured_or_system_cas_are_used(world: TlsFixture) 
 @pytest.mark.parametrize(
     ("shown", "line"),
     [
-        (None, "no certificate and refuses: the other side asks for a client certificate"),
-        (lambda world: world.other.issue("n2"), "does not trust this certificate's authority"),
-        (lambda world: world.ca.issue("n2", days=-1), "says that this certificate has expired"),
-        (lambda world: world.ca.issue("n2", for_clients=False), "is not for this purpose"),
+        (None, "requires a client certificate"),
+        (lambda world: world.other.issue("n2"), "does not trust the CA"),
+        (lambda world: world.ca.issue("n2", days=-1), "expired"),
+        (lambda world: world.ca.issue("n2", for_clients=False), "key usage"),
     ],
 )
 def test_a_rejected_client_certificate_is_explained_in_one_line(

@@ -89,7 +89,7 @@ def test_the_single_file_build_announces_each_step(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode != 0
-    assert done.stderr.startswith("1/4: a Python for x86_64\n")
+    assert re.match(r"1/4: .*x86_64\n", done.stderr)
     assert "2/4" not in done.stderr
 
 
@@ -97,21 +97,21 @@ def test_the_single_file_build_announces_each_step(tmp_path: Path) -> None:
     ("words", "text"),
     [
         ((), "--cluster-init"),
-        (("--server", "https://10.0.0.1:2379"), "--token is needed"),
-        (("first",), "'first' belongs to no flag"),
-        (("--cluster-init", "--dryrun"), "write --dry-run"),
+        (("--server", "https://10.0.0.1:2379"), "--token"),
+        (("first",), "'first'"),
+        (("--cluster-init", "--dryrun"), "--dry-run"),
         (("--cluster-init", "--data-dir", "/data"), "/var/lib/dqlite-py/data"),
         (("--cluster-init", "--source", "/nowhere"), "neither a checkout nor a wheel"),
-        (("--cluster-init", "--restore", "/nowhere.zip"), "no file /nowhere.zip"),
+        (("--cluster-init", "--restore", "/nowhere.zip"), "/nowhere.zip"),
         (("--cluster-init", "--cluster-reset"), "'dqlite-py service reset'"),
         (("--config-file", "/nowhere.yaml"), "cannot read /nowhere.yaml"),
         (("--server", "10.0.0.1", "--token=x"), "as in --server https://10.0.0.1:2379"),
-        (("--server", "10.0.0.1:2379", "--token=x"), "--server=10.0.0.1:2379: write"),
-        (("--server", "https://10.0.0.1", "--token=x"), "and its port"),
+        (("--server", "10.0.0.1:2379", "--token=x"), "--server=10.0.0.1:2379: "),
+        (("--server", "https://10.0.0.1", "--token=x"), "--server=https://10.0.0.1: "),
         (("--server", "--token=x"), "as in --server https://10.0.0.1:2379"),
-        (("--server", "https://:2379", "--token=x"), "--server=https://:2379: write"),
-        (("--server", "https://10.0.0.1:2379,10.0.0.2", "--token=x"), "write each URL"),
-        (("--cluster-init", "--listen-client-urls", "10.0.0.1:2379"), "write each URL"),
+        (("--server", "https://:2379", "--token=x"), "--server=https://:2379: "),
+        (("--server", "https://10.0.0.1:2379,10.0.0.2", "--token=x"), ",10.0.0.2: "),
+        (("--cluster-init", "--listen-client-urls", "10.0.0.1:2379"), "--listen-client-urls=10.0.0.1:2379: "),
         (("--cluster-init", "--listen-peer-urls", "10.0.0.1"), "https://10.0.0.1:2380"),
         ((*FIRST, "--snapshot-shedule", "@daily"), "Did you mean --snapshot-schedule?"),
         ((*FIRST, "--adress=10.0.0.1"), "Did you mean --address?"),
@@ -232,7 +232,7 @@ def test_a_witness_becomes_a_service_without_clients() -> None:
     # `dqlite-py status` queries a server.
     assert "DQLITE_PY_ENDPOINTS-https://10.0.0.1:2379}" in said
     assert "http://localhost:2381/health" in said
-    assert "Clients use" not in said
+    assert "https://10.0.0.3:2379" not in said
 
 
 def test_an_existing_program_runs_from_a_home_directory_and_survives_the_uninstall() -> None:

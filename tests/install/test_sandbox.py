@@ -139,7 +139,7 @@ def test_a_path_that_the_user_cannot_use_is_refused_before_the_service_changes(m
     saved = "cat /etc/dqlite-py/flags; systemctl cat dqlite-py; systemctl show -p MainPID dqlite-py"
     before = machine.check_output(saved)
     for words, text in {
-        f"{BACKUPS} --snapshot-dir {HOME}/pi/backups": f"may not enter {HOME}/pi;",
+        f"{BACKUPS} --snapshot-dir {HOME}/pi/backups": f"setfacl -m u:dqlite-py:x '{HOME}/pi'",
         f"{BACKUPS} --snapshot-mirror {ROOT_HOME}/backups": "may not enter /root;",
         f"{BACKUPS} --snapshot-dir /mnt": "cannot write to /mnt;",
         "--log-outputs /var/log/dqlite.log": "cannot write to /var/log;",

@@ -135,7 +135,7 @@ def test_a_go_client_that_was_restarted_after_the_first_step_keeps_working(tmp_p
                 machine.step(step)
                 assert etcdctl(machine.url, *flags, "put", "k", f"after-{step}")[0] == 0
                 watch.until(f"after-{step}")
-        assert b"closed the connections of a removed CA" in machine.server.log()
+        assert b"CA is no longer trusted" in machine.server.log()
 
 
 @pytest.mark.long

@@ -42,7 +42,7 @@ def test_an_expired_revocation_list_rejects_only_the_certificates_it_names(tmp_p
         revoked.write_bytes(b"")
         assert not is_served(member, ca, bad)
         assert is_served(member, ca, good)
-        assert b"revoked.crl holds no revocation list: it is empty" in member.log()
+        assert b"revoked.crl contains no revocation list" in member.log()
         assert b"Traceback" not in member.log()
 
 

@@ -231,7 +231,7 @@ def test_client_cert_allowed_hostname_rejects_other_certificates(tmp_path: Path)
         assert ask(friend.certificate, friend.key)
         with pytest.raises(RpcFailed):
             ask(stranger.certificate, stranger.key)
-        eventually(lambda: b"its owner is none of those allowed" in server.log(), "it is told")
+        eventually(lambda: b"is not allowed" in server.log(), "it is told")
 
 
 def _secure(server: ServerProcess) -> None:

@@ -90,7 +90,7 @@ def test_a_client_without_a_certificate_of_the_cluster_is_refused(
     member = cluster.members[0]
     pair = None if who == "nobody" else Authority(tmp_path, "other").issue("stranger")
     client = EtcdClient(member.address.client, credentials(ca, pair))
-    reason = b"showed no certificate" if who == "nobody" else b"certificate is not accepted"
+    reason = b"no certificate" if who == "nobody" else b"verification failed"
 
     def refused_and_told() -> bool:
         with pytest.raises(RpcFailed) as refused:

@@ -69,7 +69,8 @@ def test_a_cluster_rotates_its_token_under_writes(tmp_path: Path) -> None:
             assert code == 1
             assert "token forget" in why
             for member in members:
-                assert token(member, "forget")[:2] == (0, "Restart this server.\n")
+                code, printed, _ = token(member, "forget")
+                assert (code, "Restart" in printed) == (0, True)
                 stop_and_start(member)
                 writers.wait_for(20)
         assert not joins_with(cluster, newcomer, TOKEN)

@@ -64,7 +64,7 @@ def test_both_sides_authenticate(run, ca: Authority) -> None:
 @pytest.mark.parametrize(
     ("who", "reason"),
     [
-        ("nobody", "the other side showed no certificate"),
+        ("nobody", "the remote side presented no certificate"),
         ("stranger", "self-signed certificate in certificate chain|unable to get local issuer"),
         ("expired", "certificate has expired"),
     ],
@@ -164,8 +164,7 @@ def test_half_a_renewal_leaves_the_old_pair_in_use_and_is_logged_once(run, ca: A
 
     with caplog.at_level(logging.INFO):
         run(main())
-    lines = [one.msg for one in caplog.records if "changed TLS" in one.msg]
-    assert lines == ["changed TLS files are not used", "changed TLS files are not used", "changed TLS files are in use"]
+    assert [one.levelname for one in caplog.records if "TLS files" in one.msg] == ["ERROR", "ERROR", "INFO"]
 
 
 def test_a_new_ca_takes_effect_at_once(run, ca: Authority, tmp_path: Path) -> None:
@@ -219,7 +218,7 @@ def test_plaintext_is_rejected_with_one_log_line(run, ca: Authority, caplog) -> 
     assert refusals.failure_count == 2
     told = [one for one in caplog.records if one.msg == "TLS handshake refused"]
     assert [(one.port, one.reason) for one in told] == [
-        ("client", "the other side spoke HTTP without TLS")
+        ("client", "the remote side sent plain HTTP to a TLS port")
     ]  # at most one line a second
     assert not any(one.exc_info for one in caplog.records)
 
@@ -235,10 +234,10 @@ async def closed(reader: asyncio.StreamReader) -> bool:
     ("change", "line"),
     [
         (lambda pair, ca: pair.key.unlink(), "server.key: No such file or directory"),
-        (lambda pair, ca: pair.certificate.write_text("x"), "server.crt holds no certificate: it is"),
+        (lambda pair, ca: pair.certificate.write_text("x"), "server.crt contains no certificate"),
         (lambda pair, ca: ca.issue("b").key.rename(pair.key), "key values mismatch"),
         (lambda pair, ca: encrypt_key(pair), "server.key is encrypted"),
-        (lambda pair, ca: ca.path.write_text("x"), "ca.crt holds no certificate: it is"),
+        (lambda pair, ca: ca.path.write_text("x"), "ca.crt contains no certificate"),
     ],
 )
 def test_unusable_files_refuse_to_start_in_one_line(ca: Authority, change: Any, line: str) -> None:

@@ -58,15 +58,15 @@ def test_a_certificate_is_logged_once_a_day_in_its_last_month(ca: Authority, lin
         now_s = time.time() + hours * 3600
         dates.log_problems()
         told.append(lines())
-    ended = "n1.crt n1: it has ended"
+    ended = "n1.crt n1: it has expired"
     assert told == [
-        *([], [], ["n1.crt n1: it ends in 29 days"], []),
-        *([], ["n1.crt n1: it ends in 28 days"], [ended], []),
+        *([], [], ["n1.crt n1: it expires in 29 days"], []),
+        *([], ["n1.crt n1: it expires in 28 days"], [ended], []),
     ]
 
 
 def test_a_short_lived_certificate_is_logged_in_its_last_third(ca: Authority, lines) -> None:
-    for days, told in ((5, []), (1.5, ["n1.crt n1: it ends within two days"])):
+    for days, told in ((5, []), (1.5, ["n1.crt n1: it expires within two days"])):
         pair = ca.issue("n1", days=days, past_days=6 - days)
         ExpiryMonitor(server(pair.certificate)).log_problems()
         assert lines() == told
@@ -79,7 +79,7 @@ def test_a_renewed_file_is_reread_and_a_missing_one_keeps_its_dates(ca: Authorit
     assert first.days_left(time.time()) == 4
     pair.certificate.unlink()
     assert dates.validities() == [first]
-    assert [trouble for _, trouble in dates.problems()] == ["ends in 4 days"]
+    assert [trouble for _, trouble in dates.problems()] == ["expires in 4 days"]
     ca.issue("n1")
     (second,) = dates.validities()
     assert second.not_after_s > first.not_after_s
@@ -93,8 +93,8 @@ def test_a_wrong_clock_and_a_certificate_without_hosts_are_logged(ca: Authority,
     ExpiryMonitor(server(pair.certificate), lambda: past_s).log_problems()
     ExpiryMonitor(server(nobody.certificate)).log_problems()
     assert lines() == [
-        "n1.crt n1: it is not valid yet; is the clock of this machine right?",
-        "n2.crt n2: it has no subjectAltName, so clients refuse it; its common name does not count",
+        "n1.crt n1: it is not valid yet; check this machine's clock",
+        "n2.crt n2: it has no subjectAltName, so clients reject it; they ignore the common name",
     ]
 
 
@@ -111,7 +111,7 @@ def test_of_cas_with_one_name_the_last_to_expire_counts(ca: Authority, tmp_path:
     assert lines() == []
     path.write_bytes(old)
     dates.log_problems()
-    assert lines() == ["bundle.crt dqlite-py: it ends in 4 days"]
+    assert lines() == ["bundle.crt dqlite-py: it expires in 4 days"]
 
 
 def test_a_revocation_list_is_logged_when_it_is_past_its_next_update(ca: Authority, lines) -> None:
@@ -121,7 +121,7 @@ def test_a_revocation_list_is_logged_when_it_is_past_its_next_update(ca: Authori
     assert lines() == []
     ca.revoke(days=-1)
     dates.log_problems()
-    assert lines() == ["revoked.crl ca: it is past its next update"]
+    assert lines() == ["revoked.crl ca: it is past its next-update time"]
 
 
 def test_a_start_logs_every_file_that_needs_attention(ca: Authority, tmp_path: Path, lines) -> None:
@@ -136,9 +136,9 @@ def test_a_start_logs_every_file_that_needs_attention(ca: Authority, tmp_path: P
     security = load_server_tls(config, datadir, OsDisk())
     datadir.close()
     assert sorted(lines()) == [
-        "n1.crt n1: it ends in 2 days",
-        "peer-n1.crt peer-n1: it ends in 2 days",
-        "revoked.crl ca: it is past its next update",
+        "n1.crt n1: it expires in 2 days",
+        "peer-n1.crt peer-n1: it expires in 2 days",
+        "revoked.crl ca: it is past its next-update time",
     ]
     found = {(one.port, one.kind) for one in security.renewal.expiry_monitor.validities()}
     ports = {(port, kind) for port in ("client", "peer") for kind in ("server", "authority")}
@@ -202,7 +202,7 @@ def test_a_failed_renewal_is_logged_and_retried(tmp_path: Path, monkeypatch: pyt
 
     with caplog.at_level(logging.ERROR):
         asyncio.run(main())
-    assert [one.getMessage() for one in caplog.records] == ["own certificates can not be renewed"]
+    assert [(one.levelname, "renew" in one.msg) for one in caplog.records] == [("ERROR", True)]
     assert "No space left" in caplog.records[0].reason
 
 

@@ -123,10 +123,10 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
         second.set_peers({1: [f"https://127.0.0.1:{one}"]})
         async with running(first, second):
             # Nor does the first member trust the second's listener.
-            untrusted = "certificate is not accepted"
+            untrusted = "verification failed"
             await until(lambda: any(untrusted in why for _, why in heard_first.disconnected))
             # The TLS alert gives the second member the reason.
-            alert = "does not trust this certificate's authority"
+            alert = "does not trust the CA"
             await until(lambda: any(alert in why for _, why in heard_second.disconnected))
             await until(lambda: told)
             assert not first.connected_peers()
@@ -134,7 +134,7 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
             assert not first.inbound_members()
 
     run(main())
-    assert any("certificate is not accepted" in one for one in told)
+    assert any("verification failed" in one for one in told)
 
 
 def test_tls_and_plaintext_members_cannot_connect(run, ca: Authority) -> None:

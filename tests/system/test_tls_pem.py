@@ -133,19 +133,19 @@ def archive(pair: KeyPair) -> bytes:
 @pytest.mark.parametrize(
     ("change", "line"),
     [
-        (lambda pair: pair.certificate.write_bytes(b""), "server.crt holds no certificate: it is empty"),
-        (lambda pair: pair.certificate.write_bytes(b"\xff\xfe\r\0\n\0"), "it is empty"),
-        (lambda pair: pair.certificate.write_bytes(pair.key.read_bytes()), "it is private key"),
-        (lambda pair: pair.key.write_bytes(pair.certificate.read_bytes()), "holds no private key"),
-        (lambda pair: pair.key.write_bytes(pair.key.read_bytes()[:99]), "not copied as a whole"),
+        (lambda pair: pair.certificate.write_bytes(b""), "server.crt.*empty"),
+        (lambda pair: pair.certificate.write_bytes(b"\xff\xfe\r\0\n\0"), "server.crt.*empty"),
+        (lambda pair: pair.certificate.write_bytes(pair.key.read_bytes()), "server.crt.*private key"),
+        (lambda pair: pair.key.write_bytes(pair.certificate.read_bytes()), "server.key.*no private key"),
+        (lambda pair: pair.key.write_bytes(pair.key.read_bytes()[:99]), "server.key.*truncated"),
         (
             lambda pair: pair.certificate.write_bytes(pair.certificate.read_bytes().replace(b"\nM", b"\n*")),
-            "number 1 in it, CERTIFICATE, is damaged",
+            "server.crt.* 1 .CERTIFICATE.*damaged",
         ),
         (lambda pair: pair.certificate.write_bytes(archive(pair)), "pkcs12 -nodes -in FILE"),
         (
             lambda pair: pair.certificate.write_bytes(base64.b64encode(pair.certificate.read_bytes())),
-            "`base64 -d` decodes it",
+            "`base64 -d`",
         ),
         (lambda pair: encrypt_key(pair), "server.key is encrypted"),
         (lambda pair: (pair.key.unlink(), pair.key.mkdir()), "server.key: Is a directory"),

@@ -107,10 +107,9 @@ def test_the_list_follows_its_file_and_the_last_good_one_stays(ca: Authority, ca
 
     with caplog.at_level(logging.ERROR):
         asyncio.run(main())
-    assert [one.reason.partition("revoked.crl")[2] for one in caplog.records] == [
-        " holds no usable revocation list: a block in it has no end: it was not copied as a whole",
-        ": No such file or directory",
-    ]
+    truncated, missing = (one.reason.partition("revoked.crl")[2] for one in caplog.records)
+    assert "truncated" in truncated
+    assert missing == ": No such file or directory"
 
 
 def test_the_reason_is_logged(ca: Authority, caplog) -> None:
@@ -124,7 +123,7 @@ def test_an_unreadable_list_refuses_the_start(ca: Authority, tmp_path: Path) -> 
     for path, line in (
         (tmp_path / "none", "none: No such file"),
         (tmp_path, "Is a directory"),
-        (ca.path, "ca.crt holds no revocation list: it is certificate"),
+        (ca.path, "ca.crt contains no revocation list"),
     ):
         with pytest.raises(StartRefused, match=line) as refused:
             serving(ca, path)

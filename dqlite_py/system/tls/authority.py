@@ -97,7 +97,7 @@ def certificate_problem_for_host(host: str, files: TlsFiles) -> str:
     client_side.hostname_checks_common_name = False
     client_side.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the certificate itself
     certificate = read_ca_key_and_cert_pem(files)[2]
-    assert certificate is not None, "there is nothing to look at"
+    assert certificate is not None, "the TLS files include no certificate"
     client_side.load_verify_locations(cadata=certificate.decode("ascii"))
     return _handshake_error(files, client_side, host)
 
@@ -119,7 +119,7 @@ def _handshake_error(files: TlsFiles, client_side: ssl.SSLContext, host: str | N
                 return describe_tls_error(error)
             if side is client:
                 return ""
-    return "the handshake does not end"
+    return "the TLS handshake did not complete"
 
 
 def client_context_for_bundle(bundle: str, client_files: TlsFiles) -> ssl.SSLContext:
@@ -175,7 +175,7 @@ def probe_client_cert_over_http2(server: ssl.SSLSocket, host: str) -> str:
         return describe_tls_error(error)
     except OSError:
         return ""
-    return "" if response else f"{host} hung up; it may be revoked, or its owner not allowed"
+    return "" if response else f"{host} closed the connection; the certificate may be revoked, or its name not allowed"
 
 
 def probe_client_cert_by_shutdown(server: ssl.SSLSocket) -> str:
@@ -213,11 +213,15 @@ def fetch_ca_bundle(host: str, port: int, client_files: TlsFiles) -> bytes:
     except ssl.SSLError as error:
         raise UntrustedServer(describe_tls_error(error)) from error
     except http.client.HTTPException as error:
-        raise UntrustedServer(f"no answer to {CA_BUNDLE_PATH}: {error!r}") from error
+        raise UntrustedServer(
+            f"cannot fetch the CA certificate: GET {CA_BUNDLE_PATH} got no valid HTTP response"
+        ) from error
     finally:
         connection.close()
     if response.status != http.client.OK or not bundle:
-        raise UntrustedServer(f"it does not say what its authority is (status {response.status})")
+        raise UntrustedServer(
+            f"cannot fetch the CA certificate: GET {CA_BUNDLE_PATH} returned none (status {response.status})"
+        )
     return bundle
 
 

@@ -33,31 +33,31 @@ SLOW_HANDSHAKE_S = 1.0  # at the limit, older handshakes stop counting against i
 
 # Descriptions of the OpenSSL error reasons that occur in practice.
 _REASONS = {
-    "HTTP_REQUEST": "the other side spoke HTTP without TLS",
-    "WRONG_VERSION_NUMBER": "the other side did not speak TLS",
-    "UNEXPECTED_EOF_WHILE_READING": "the other side hung up",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the other side showed no certificate",
+    "HTTP_REQUEST": "the remote side sent plain HTTP to a TLS port",
+    "WRONG_VERSION_NUMBER": "the remote side does not use TLS",
+    "UNEXPECTED_EOF_WHILE_READING": "the remote side closed the connection",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the remote side presented no certificate",
     "TLSV1_ALERT_PROTOCOL_VERSION": "the two sides have no TLS version in common",
     "UNSUPPORTED_PROTOCOL": "the two sides have no TLS version in common",
-    "NO_SHARED_CIPHER": "the two sides have no cipher in common",
-    "TLSV1_ALERT_UNKNOWN_CA": "the other side does not trust this certificate's authority",
-    "SSLV3_ALERT_BAD_CERTIFICATE": "the other side refuses this certificate",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the other side says that this certificate has expired",
-    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "this certificate is not for this purpose",
-    "SSLV3_ALERT_CERTIFICATE_REVOKED": "the other side says that this certificate was revoked",
-    "NO_CERTIFICATE_ASSIGNED": "the key is of another kind than the certificate's",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other side asks for a client certificate",
+    "NO_SHARED_CIPHER": "the two sides have no cipher suite in common",
+    "TLSV1_ALERT_UNKNOWN_CA": "the remote side does not trust the CA of this certificate",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "the remote side rejected this certificate",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the remote side rejected this certificate as expired",
+    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "the remote side rejected this certificate's type or key usage",
+    "SSLV3_ALERT_CERTIFICATE_REVOKED": "the remote side rejected this certificate as revoked",
+    "NO_CERTIFICATE_ASSIGNED": "the key type does not match the certificate",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the remote side requires a client certificate",
 }
 
 # The reasons with which a handshake fails if the other side does not use TLS.
 PLAINTEXT_PEER_REASONS = ("HTTP_REQUEST", "WRONG_VERSION_NUMBER", "UNEXPECTED_EOF_WHILE_READING")
 
 _MISMATCHES = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
-_NAMES_COUNT = " (the names in its subjectAltName count, its common name does not)"
+_NAMES_COUNT = " (only its subjectAltName is checked, not its common name)"
 
-TOO_MANY_HANDSHAKES_MESSAGE = "too many handshakes are under way"
-NOT_ALLOWED_MESSAGE = "the certificate is not accepted: its owner is none of those allowed"
-REVOKED_MESSAGE = "the certificate is not accepted: certificate revoked"
+TOO_MANY_HANDSHAKES_MESSAGE = "too many TLS handshakes are in progress"
+NOT_ALLOWED_MESSAGE = "certificate verification failed: its common name or host name is not allowed"
+REVOKED_MESSAGE = "certificate verification failed: certificate revoked"
 
 
 class SubjectNotAllowed(ssl.SSLError):
@@ -82,7 +82,7 @@ def describe_tls_error(error: ssl.SSLError) -> str:
     """Return a one-line description of a TLS error that an operator can act on."""
     if isinstance(error, ssl.SSLCertVerificationError):
         hint = _NAMES_COUNT if error.verify_code in _MISMATCHES else ""
-        return f"the certificate is not accepted: {error.verify_message}{hint}"
+        return f"certificate verification failed: {error.verify_message}{hint}"
     reason = error.reason or ""
     if reason in _REASONS:
         return _REASONS[reason]
@@ -243,7 +243,9 @@ def read_revocation_lists(path: str) -> list[der.RevocationList]:
         return [der.read_revocation_list(one.der) for one in pem.read_blocks(path, pem.REVOCATION_LIST)]
     except ValueError as error:
         reason = str(error)
-        raise ValueError(reason if path in reason else f"{path} holds no usable revocation list: {reason}") from error
+        raise ValueError(
+            reason if path in reason else f"{path} contains no usable revocation list: {reason}"
+        ) from error
 
 
 class RevokedSerials:
@@ -271,11 +273,11 @@ class RevokedSerials:
                 self._serials = self._read()
             except ValueError as error:
                 log.error(
-                    "the changed revocation list is not used, the one before stays in force",
+                    "cannot reload the revocation list; still using the previous one",
                     extra={"reason": str(error)},
                 )
             else:
-                log.info("a changed revocation list is in force", extra={"file": self._path})
+                log.info("reloaded the revocation list", extra={"file": self._path})
         return any(der.serial_number(one) in self._serials for one in certificates)
 
 
@@ -403,10 +405,10 @@ class ReloadingTlsContext(ssl.SSLContext):
                 self._current = self._build()
             except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
                 reason = error.strerror if isinstance(error, ssl.SSLError) else str(error)
-                log.error("changed TLS files are not used", extra={"reason": reason})
+                log.error("cannot reload the TLS files; still using the previous ones", extra={"reason": reason})
             else:
                 self._current.established = self._established
-                log.info("changed TLS files are in use", extra={"files": ",".join(self._paths)})
+                log.info("reloaded the TLS files", extra={"files": ",".join(self._paths)})
         return self._current
 
     def close_untrusted(self) -> None:
@@ -698,7 +700,7 @@ def load_key_pair(context: ssl.SSLContext, certificate: str, key: str) -> tuple[
     with suppress(ssl.SSLError, ValueError):
         return _load_chain(context, pem.strip_trust_settings(pem.read_certificates(f"{certificate}.tmp")), private)
     raise ValueError(
-        f"{certificate} and {key} are not a certificate and its key ({describe_tls_error(refusal)})"
+        f"{certificate} and {key} are not a matching certificate and key ({describe_tls_error(refusal)})"
     ) from refusal
 
 
@@ -719,5 +721,5 @@ def _load_authorities(context: _Context, path: str, purpose: ssl.Purpose) -> Non
         try:
             context.load_verify_locations(clean)
         except ssl.SSLError as error:
-            raise ValueError(f"{path} holds a damaged certificate ({describe_tls_error(error)})") from error
+            raise ValueError(f"{path} contains a damaged certificate ({describe_tls_error(error)})") from error
         context.anchors = read_trust_anchors(clean)

@@ -64,15 +64,15 @@ def iter_elements(data: bytes) -> Iterator[DerElement]:
 def _extent(data: bytes, at: int) -> tuple[int, int]:
     """Return the start and end offsets of the content of the DER element at offset ``at``."""
     if at + 2 > len(data):
-        raise ValueError("it ends in the middle of an element")
+        raise ValueError("the DER data is truncated")
     length, start = data[at + 1], at + 2
     if length & 0x80:
         width = length & 0x7F
         if not 1 <= width <= 4:
-            raise ValueError("an element has no length")
+            raise ValueError("a DER element has an invalid length")
         length, start = int.from_bytes(data[start : start + width], "big"), start + width
     if start + length > len(data):
-        raise ValueError("it ends in the middle of an element")
+        raise ValueError("the DER data is truncated")
     return start, start + length
 
 
@@ -80,14 +80,14 @@ def first_element(data: bytes) -> DerElement:
     """Return the first DER element in ``data``; raise ValueError if there is none."""
     for element in iter_elements(data):
         return element
-    raise ValueError("an element is empty")
+    raise ValueError("a DER element is empty")
 
 
 def sequence_elements(data: bytes) -> list[DerElement]:
     """Return the elements of the SEQUENCE at the start of ``data``; raise ValueError otherwise."""
     sequence = first_element(data)
     if sequence.tag != SEQUENCE:
-        raise ValueError("it is not what it is said to be")
+        raise ValueError("the DER data is not a sequence")
     return list(iter_elements(sequence.content))
 
 
@@ -102,7 +102,7 @@ def read_certificate(der: bytes) -> CertificateInfo:
     if fields and fields[0].tag == VERSION:
         del fields[0]
     if len(fields) < 6:
-        raise ValueError("it is no certificate")
+        raise ValueError("the data is not an X.509 certificate")
     _serial, _algorithm, issuer, validity, subject, _key, *more = fields
     begin, end = iter_elements(validity.content)
     return CertificateInfo(
@@ -121,7 +121,7 @@ def read_revocation_list(der: bytes) -> RevocationList:
     if fields and fields[0].tag == INTEGER:  # the version
         del fields[0]
     if len(fields) < 3 or fields[2].tag not in (UTC_TIME, GENERALIZED_TIME):
-        raise ValueError("it is no revocation list")
+        raise ValueError("the data is not a revocation list")
     _algorithm, issuer, _this_update, *more = fields
     next_update_s = None
     if more and more[0].tag in (UTC_TIME, GENERALIZED_TIME):
@@ -149,7 +149,7 @@ def serial_number(der: bytes) -> int:
     for field in _signed(der):
         if field.tag == INTEGER:
             return int.from_bytes(field.content, "big", signed=True)
-    raise ValueError("it is no certificate")
+    raise ValueError("the data is not an X.509 certificate")
 
 
 def _name(name: DerElement) -> str:

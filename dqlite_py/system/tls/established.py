@@ -72,7 +72,7 @@ class EstablishedConnections:
         for transport in untrusted:
             transport.abort()
         if untrusted:
-            log.info("closed the connections of a removed CA", extra={"count": len(untrusted)})
+            log.info("closed connections whose CA is no longer trusted", extra={"count": len(untrusted)})
 
     def _is_trusted(self, tls: Any) -> bool:
         chain = tls._sslobj.get_verified_chain() or ()  # noqa: SLF001 - public since Python 3.13

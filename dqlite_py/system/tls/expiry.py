@@ -57,18 +57,18 @@ class CertificateValidity:
         Returns "" if there is none.
         """
         if self.kind == CRL:
-            return "is past its next update" if now_s > self.not_after_s else ""
+            return "is past its next-update time" if now_s > self.not_after_s else ""
         if now_s > self.not_after_s:
-            return "has ended"
+            return "has expired"
         if now_s < self.not_before_s:
-            return "is not valid yet; is the clock of this machine right?"
+            return "is not valid yet; check this machine's clock"
         life_s = self.not_after_s - self.not_before_s
         # A short-lived certificate would otherwise always be within the warning period.
         if self.not_after_s - now_s < (EXPIRY_WARNING_S if life_s > SHORT_LIFETIME_S else life_s / 3):
             days = self.days_left(now_s)
-            return f"ends in {days} days" if days > 1 else "ends within two days"
+            return f"expires in {days} days" if days > 1 else "expires within two days"
         if self.lacks_alternative_names:
-            return "has no subjectAltName, so clients refuse it; its common name does not count"
+            return "has no subjectAltName, so clients reject it; they ignore the common name"
         return ""
 
 
@@ -100,7 +100,7 @@ class ExpiryMonitor:
             try:
                 self._validities[file] = _read(file)
             except ValueError as error:
-                log.warning("the dates of a file are not known", extra={"reason": str(error)})
+                log.warning("cannot read the expiry date of a TLS file", extra={"reason": str(error)})
         return [one for file in self.files for one in self._validities.get(file, ())]
 
     def problems(self) -> list[tuple[CertificateValidity, str]]:
@@ -197,7 +197,7 @@ class CertificateRenewer:
                 # Writing may take long on a slow disk.
                 await asyncio.to_thread(self._renew)
             except DiskFailed as error:
-                log.error("own certificates can not be renewed", extra={"reason": str(error)})
+                log.error("cannot renew the self-signed certificates; will retry", extra={"reason": str(error)})
                 retry_at_s = loop.time() + RENEWAL_RETRY_S
 
     def _renew(self) -> None:

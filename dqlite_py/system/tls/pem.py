@@ -90,10 +90,10 @@ def parse_blocks(content: bytes) -> list[PemBlock]:
             if label in _KINDS and not encrypted:
                 der.first_element(decoded)
         except ValueError as error:  # from base64 or from DER
-            raise ValueError(f"number {len(parsed) + 1} in it, {label}, is damaged") from error
+            raise ValueError(f"PEM block {len(parsed) + 1} ({label}) is damaged") from error
         parsed.append(PemBlock(label, decoded, encrypted))
     if len(parsed) != text.count(_BEGIN):
-        raise ValueError("a block in it has no end: it was not copied as a whole")
+        raise ValueError("a PEM block has no END line; the file may be truncated")
     return parsed
 
 
@@ -130,10 +130,10 @@ def read_blocks(path: str, kind: str) -> list[PemBlock]:
     try:
         all_blocks = parse_blocks(content)
     except ValueError as error:
-        raise ValueError(f"{path} holds no usable {kind}: {error}") from error
+        raise ValueError(f"{path} contains no usable {kind}: {error}") from error
     chosen = [block for block in all_blocks if block.kind == kind]
     if not chosen:
-        raise ValueError(f"{path} holds no {kind}: {_describe_content(content, all_blocks)}")
+        raise ValueError(f"{path} contains no {kind}: {_describe_content(content, all_blocks)}")
     return chosen
 
 
@@ -143,13 +143,13 @@ def _describe_content(content: bytes, blocks: list[PemBlock]) -> str:
         hint = ""
         if kinds in ("pkcs7", "pkcs12"):
             command = "pkcs7 -print_certs" if kinds == "pkcs7" else "pkcs12 -nodes"
-            hint = f"; `openssl {command} -in FILE` writes what it holds"
-        return f"it is {kinds}{hint}"
+            hint = f"; convert it with `openssl {command} -in FILE`"
+        return f"found only {kinds} data{hint}"
     if not content.strip(b"\0\r\n\t \xff\xfe\xef\xbb\xbf"):
-        return "it is empty"
+        return "the file is empty"
     if content.lstrip().startswith(_BEGIN_TWICE):
-        return "it is base64 of one; `base64 -d` decodes it"
-    return "it is neither PEM nor DER"
+        return "the file is base64-encoded PEM; decode it with `base64 -d`"
+    return "the file is neither PEM nor DER"
 
 
 def read_certificates(path: str) -> list[PemBlock]:
@@ -161,7 +161,7 @@ def read_private_key(path: str) -> PemBlock:
     """Return the first private key in a file; raise ValueError if missing or encrypted."""
     key = read_blocks(path, KEY)[0]
     if key.is_encrypted:
-        raise ValueError(f"{path} is encrypted; a server needs a key without passphrase")
+        raise ValueError(f"{path} is encrypted; remove its passphrase with `openssl pkey -in FILE -out NEW_FILE`")
     return key
 
 

@@ -88,7 +88,7 @@ def subject_alt_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
             try:
                 names.append(x509.DNSName(host.encode("idna").decode()))
             except UnicodeError:
-                reason = f"{host!r} is no name or address of a machine"
+                reason = f"cannot create a certificate for '{host}': it is not a valid host name or IP address"
                 raise StartRefused(reason=reason) from None
     return names
 
