@@ -14,7 +14,9 @@ and how the block runs:
 - ``output``: the expected output of the previous block; ``...`` matches anything.
 - ``needs=PROGRAM``: the block runs only if this program is installed.
 - ``long``: the block runs only with ``--long``.
-- ``unrun``: the block never runs, for example because it installs software.
+- ``unrun``: this runner skips the block, for example because it installs software.
+- ``installed``: tests/install/test_ca.py runs the block on a cluster that install.sh created, even
+  if it is ``unrun`` here.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ PAGES_WITH_OWN_TESTS = {
     "libraries.md",
     "migration.md",
     "installation.md",
+    "upgrading.md",
 }
 
 

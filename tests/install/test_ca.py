@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -56,15 +57,23 @@ def assert_one_cluster_with_a_random_ca(machines: Sequence[SystemdMachine]) -> N
     assert can_write(machines[1], "/etc/dqlite-py/client")
 
 
-def type_section(title: str, machines: Sequence[SystemdMachine]) -> None:
-    """Run the commands of one section of the manual, each block on its machines in turn."""
-    page = DOCS / "tls.md"
-    section = page.read_text().partition(f"# {title}\n")[2].partition("\n#")[0]
+def type_section(title: str, machines: Sequence[SystemdMachine], page_name: str = "tls.md") -> None:
+    """Run the ``installed`` blocks of one section of the manual, each on its machines in turn.
+
+    Exported variables carry over to later blocks, as they do in the reader's shell.
+    """
+    page = DOCS / page_name
+    section = page.read_text().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
     found = [block for block in code_blocks(page) if "installed" in block.words and block.text in section]
     assert found
+    preamble = "cd /tmp\n"
     for block in found:
         for number in block.machines:
-            machines[number - 1].check_output("cd /tmp\n" + block.text)
+            if "fails" in block.words:
+                assert "permission denied" in machines[number - 1].run(preamble + block.text).stderr
+            else:
+                machines[number - 1].check_output(preamble + block.text)
+        preamble += "".join(re.findall(r"^export .*\n", block.text, re.MULTILINE))
 
 
 def use_released_program(machine: SystemdMachine) -> None:
@@ -122,6 +131,7 @@ def test_users_reset_and_rejoin_work_with_a_random_ca(machines: list[SystemdMach
     assert_one_cluster_with_a_random_ca(machines)
     assert not [*witness.path.glob("etc/dqlite-py/c*.key")]
     assert not can_write(witness, "/etc/dqlite-py/server")
+    type_section("Give an application access", machines, "multi-tenancy.md")
     type_section("Certificates for users", machines)
     type_section("Rotating the CA", machines)
     for machine in (second, witness):
@@ -130,7 +140,7 @@ def test_users_reset_and_rejoin_work_with_a_random_ca(machines: list[SystemdMach
     for machine in (second, witness):
         machine.check_output("dqlite-py service rejoin --server https://10.0.0.1:2379")
     eventually(lambda: first.run("dqlite-py status --cluster").returncode == 0, "health", 60)
-    first.check_output("dqlite-py sql shop -c 'SELECT 1'")
+    first.check_output("dqlite-py sql billing -c 'SELECT 1'")
 
 
 @pytest.mark.parametrize("is_listed", [True, False])
