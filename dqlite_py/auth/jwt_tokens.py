@@ -28,6 +28,8 @@ _KEY_TYPES: dict[str, tuple[type, type]] = {
     "ES": (ec.EllipticCurvePrivateKey, ec.EllipticCurvePublicKey),
     "Ed": (ed25519.Ed25519PrivateKey, ed25519.Ed25519PublicKey),
 }
+# RFC 7518, section 3.4. PyJWT checks the curve itself only since 2.11.
+_CURVES = {"ES256": "secp256r1", "ES384": "secp384r1", "ES512": "secp521r1"}
 
 
 class InvalidSigningKey(Exception):
@@ -111,6 +113,8 @@ def load_signing_keys(method: str, private_pem: bytes, public_pem: bytes) -> Sig
     method, so that a mismatch is found before the first login.
     """
     keys = _parse_keys(method, private_pem, public_pem)
+    if method in _CURVES and (curve := keys.verify_key.curve.name) != _CURVES[method]:
+        raise InvalidSigningKey(f"{method} needs a key on the curve {_CURVES[method]}, but this key uses {curve}")
     try:
         jwt.get_algorithm_by_name(method).prepare_key(keys.verify_key)
         if keys.sign_key is not None:

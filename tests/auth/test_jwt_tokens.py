@@ -154,6 +154,11 @@ def test_unusable_keys_are_named_in_the_error(method: str, private: bytes, publi
         load_signing_keys(method, private, public)
 
 
+def test_a_key_on_the_wrong_curve_is_refused_with_both_curves() -> None:
+    with pytest.raises(InvalidSigningKey, match=r"ES384.*secp384r1.*secp256r1"):
+        load_signing_keys("ES384", *KEYS["ES256"])
+
+
 def test_a_certificate_works_as_a_public_key(tmp_path: Any) -> None:
     pair = Authority(tmp_path).issue("signer")
     signing, verifying = (
