@@ -1036,6 +1036,9 @@ END
 }
 
 write_uninstaller() {
+    # The name is written into a script, so one with special characters is replaced by a placeholder.
+    member=$(configured name | head -n 1)
+    case $member in '' | *[!A-Za-z0-9_.-]*) member=NAME ;; esac
     write "$commands/dqlite-py-uninstall.sh" 755 <<END
 #!/bin/sh
 # Remove dqlite-py from this machine. The data, token and certificates are kept unless --data is given.
@@ -1056,7 +1059,7 @@ else
     echo "Kept the data in $state, and the token and certificates in $settings."
 fi
 echo "If this server is still a member of a cluster, it counts toward the quorum."
-echo "To remove it, run 'dqlite-py member remove $(uname -n)' on another server."
+echo "To remove it, run 'dqlite-py member remove $member' on another server."
 rm -f "\$0"
 END
 }

@@ -244,6 +244,11 @@ def test_an_existing_program_runs_from_a_home_directory_and_survives_the_uninsta
         assert (f'\n    rm -rf "{program}"\n' in done.stdout) == (protects == "yes")
 
 
+@pytest.mark.parametrize(("name", "shown"), [("edge-1", "edge-1"), ('a"$b', "NAME")])
+def test_the_uninstaller_names_the_member_and_not_the_host(name: str, shown: str) -> None:
+    assert f"'dqlite-py member remove {shown}'" in install(*FIRST, "--name", name).stdout
+
+
 def test_tls_can_be_disabled() -> None:
     found = command(*FIRST, "--listen-client-urls", "http://10.0.0.1:2379")
     assert "--listen-peer-urls=http://0.0.0.0:2380" in found
