@@ -99,7 +99,7 @@ class CallInstrumentation:
         if self._slow_logged < MAX_SLOW_CALL_LOGS_PER_S:
             self._slow_logged += 1
             fields = {"path": path, "taken_s": round(taken_s, 3), "status": go_code_name(code)}
-            log.warning("a call took long", extra={**fields, "client": client})
+            log.warning("slow request", extra={**fields, "client": client})
 
     async def run(self, route: Route, call: CallContext, *arguments: Any) -> Any:
         """Run a route's handler for a call that did not arrive over gRPC, and return its result.
@@ -166,7 +166,7 @@ class CallInstrumentation:
             prefix = f"grpc_server_handled_total{{{self._labels(path)},grpc_code="
             for code, count in zip(Code, self._finished[path], strict=True):
                 yield f'{prefix}"{go_code_name(code)}"}} {count}\n'
-        yield from self._family("grpc_server_started_total", "Calls begun.", self.calls_started)
+        yield from self._family("grpc_server_started_total", "Calls started.", self.calls_started)
         received = {
             path: self.messages_received[path] if kind is MethodKind.BIDI else self.calls_started[path]
             for path, kind in self._methods.items()
@@ -179,7 +179,7 @@ class CallInstrumentation:
         yield from self._family("grpc_server_msg_sent_total", "Messages sent to clients.", sent)
         if self._handling_s:
             name = "grpc_server_handling_seconds"
-            yield text_format.format_family_header(name, "histogram", "Seconds that calls took.")
+            yield text_format.format_family_header(name, "histogram", "Call latency in seconds.")
             for path, taken_s in self._handling_s.items():
                 yield from text_format.format_histogram(name, self._label_pairs(path), taken_s)
 

@@ -3,6 +3,10 @@
 Clients compare the message as well as the code. A client takes UNAVAILABLE to mean that its request
 may or may not have taken effect. That code is therefore avoided for a request that certainly had no
 effect, except where etcd itself returns it.
+
+The SQL service sends the same statuses, because the drivers of 0.1.0 and 0.2.0 compare etcd's texts
+to decide whether to retry or to log in again. The driver and ``sql_http.error_messages`` translate
+them for SQL users.
 """
 
 from __future__ import annotations
@@ -34,30 +38,30 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     errors.ReadOvertaken: (Code.UNAVAILABLE, "etcdserver: request timed out"),
     errors.NotLeader: (Code.FAILED_PRECONDITION, "etcdserver: not leader"),
     errors.TooManyRequests: (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"),
-    errors.NotRead: (Code.ABORTED, "dqlite: the client did not read the snapshot for a minute"),
-    errors.CopyRefused: (Code.RESOURCE_EXHAUSTED, "dqlite: no room on the disk for a copy of the database"),
+    errors.NotRead: (Code.ABORTED, "dqlite: the client did not read the response for a minute"),
+    errors.CopyRefused: (Code.RESOURCE_EXHAUSTED, "dqlite: not enough disk space for a copy of the database"),
     errors.NoSpace: (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"),
     errors.CorruptCluster: (Code.DATA_LOSS, "etcdserver: corrupt cluster"),
     # The log names the file. The server stops if no member has an intact copy.
     errors.CorruptFile: (
         Code.DATA_LOSS,
-        "dqlite: a file is damaged: docs/disaster-recovery.md says what to do, under 'A damaged page'",
+        "dqlite: a data file is damaged. The server's log names it; see docs/disaster-recovery.md",
     ),
     errors.NotCapable: (Code.FAILED_PRECONDITION, "etcdserver: not capable"),
     errors.NotSupportedForLearner: (Code.FAILED_PRECONDITION, "etcdserver: rpc not supported for learner"),
     # user databases
     errors.DatabaseNotFound: (Code.NOT_FOUND, "dqlite: no such database"),
-    errors.DatabaseExists: (Code.ALREADY_EXISTS, "dqlite: the database exists already"),
+    errors.DatabaseExists: (Code.ALREADY_EXISTS, "dqlite: the database already exists"),
     errors.InvalidDatabaseName: (
         Code.INVALID_ARGUMENT,
-        "dqlite: a database's name has up to 64 letters, digits, '_', '-' or '.', and is not etcd",
+        "dqlite: invalid database name: use up to 64 letters, digits, '_', '-' or '.'; the name etcd is reserved",
     ),
     errors.TooManyDatabases: (Code.RESOURCE_EXHAUSTED, "dqlite: too many databases"),
     errors.TransactionEnded: (Code.ABORTED, "dqlite: the transaction was rolled back"),
     StatementError: (Code.INVALID_ARGUMENT, "dqlite: SQLite refused a statement"),
     idempotency.InvalidKey: (
         Code.INVALID_ARGUMENT,
-        "dqlite: the idempotency key has no version before a colon, or names another request",
+        "dqlite: the idempotency key lacks its VERSION: prefix, or was used for another request",
     ),
     idempotency.KeyForgotten: (
         Code.FAILED_PRECONDITION,
@@ -69,13 +73,16 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     ),
     feed.NothingKept: (
         Code.FAILED_PRECONDITION,
-        "dqlite: no changes are kept of this database: PRAGMA change_log=ON lets it keep them",
+        "dqlite: the change log of this database is off: enable it with PRAGMA change_log=ON",
     ),
     feed.UnknownPosition: (
         Code.OUT_OF_RANGE,
-        "dqlite: no such position in this database: read the tables anew, and follow from now on",
+        "dqlite: no such position in this database's change log: open a new feed, then reread the tables",
     ),
-    feed.NotKept: (Code.OUT_OF_RANGE, "dqlite: what followed this position is not kept any more: read the tables anew"),
+    feed.NotKept: (
+        Code.OUT_OF_RANGE,
+        "dqlite: the changes after this position are no longer retained: reread the tables",
+    ),
     # keys and transactions
     errors.RequestTooLarge: (Code.INVALID_ARGUMENT, "etcdserver: request is too large"),
     errors.BatchTooLarge: (Code.INVALID_ARGUMENT, "etcdserver: request is too large"),

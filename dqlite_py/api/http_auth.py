@@ -28,9 +28,10 @@ from dqlite_py.system.audit import AuditOutcome
 
 BASIC_AUTH_PREFIX = "basic "
 MAX_CACHED_LOGINS = 1000
-CROSS_ORIGIN_MESSAGE = "a page of another site may not ask here: name its origin in --cors"
+CROSS_ORIGIN_MESSAGE = "cross-origin request denied: add the page's origin to the server's --cors"
 UNKNOWN_HOST_MESSAGE = (
-    "in a browser this server has to be called by its address, or by a name that it knows: --host-whitelist='*,NAME'"
+    "browser request denied because the server does not know this host name: use its IP address, or "
+    "add the name with --host-whitelist='*,NAME'"
 )
 
 

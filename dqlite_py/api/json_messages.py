@@ -69,7 +69,7 @@ def from_json(text: str, message_type: type[M]) -> M:
 
 
 def _reject_constant(name: str) -> Any:
-    raise ValueError(f"{name} is no JSON")
+    raise ValueError(f"{name} is not valid JSON")
 
 
 class _JsonObject(dict[str, Any]):
@@ -252,7 +252,7 @@ class JsonObjectSplitter:
     def finish(self) -> None:
         """Raise MalformedJson if the stream ends within an object."""
         if self._buffer:
-            raise MalformedJson(reason="the text ends within an object")
+            raise MalformedJson(reason="the body ends inside a JSON object")
 
     def _find_end(self) -> int | None:
         if self._depth == 0 and not self._skip_to_object():
@@ -300,4 +300,4 @@ def decode_utf8(data: bytes) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError:
-        raise MalformedJson(reason="the text is not UTF-8") from None
+        raise MalformedJson(reason="the body is not valid UTF-8") from None

@@ -23,11 +23,12 @@ SNAPSHOT_BLOB_BYTES = 32 * 1024  # etcd behaviour
 
 
 WITNESS_GAP_WARNING: Final = (
-    "a server lacks more than the witness keeps: do not stop the one that leads before the other has caught up"
+    "a server needs entries that the witness has discarded: do not stop the leader until that server has caught up"
 )
 WITNESS_UNKNOWN_WARNING: Final = (
-    "a server has not told the witness what it has, and may lack more than that keeps: see that "
-    "both servers run, and do not stop the one that leads before the other has caught up"
+    "a server has not reported its log position to the witness, and may be further behind than the "
+    "witness's log reaches: make sure that both servers run, and do not stop the leader until the "
+    "other one has caught up"
 )
 WARNINGS_BY_WITNESS_COVERAGE: Final = {True: (), False: (WITNESS_GAP_WARNING,), None: (WITNESS_UNKNOWN_WARNING,)}
 

@@ -72,7 +72,7 @@ def _fill_response(request: Any, response: Any, services: list[str], sent: set[s
             raise KeyError(request.file_containing_extension.containing_type)
         case None:
             response.error_response.error_code = int(Code.INVALID_ARGUMENT)
-            response.error_response.error_message = "nothing is asked"
+            response.error_response.error_message = "the reflection request is empty"
 
 
 def _file_of(pool: Any, symbol: str) -> FileDescriptor:

@@ -13,7 +13,7 @@ TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
 JSON_CONTENT_TYPE = "application/json"
 ANY_ORIGIN = ("*",)
 ANY_HOST = ("*",)
-UNKNOWN_HOST_MESSAGE = "this server has no such name: use TLS, or add the name to --host-whitelist"
+UNKNOWN_HOST_MESSAGE = "the server does not know this host name: use TLS, or add the name to --host-whitelist"
 MAX_PAGE_BODY_BYTES = 64 * 1024  # pages need no body, but a client may send one
 
 # Exactly etcd's values, because browsers compare them with what a script wants to send.

@@ -320,8 +320,11 @@ async def _withdraw(client: KeyspaceClient, contender: LockContender) -> None:
         async with asyncio.timeout(WITHDRAW_TIMEOUT_S):
             await client.txn(build_leave_lock_queue_txn(contender.prefix, contender.key, contender.create_revision))
     except (errors.DqliteError, TimeoutError) as error:
-        reason = str(error) or "timed out"
-        log.info("a key is left to its lease", extra={"key": repr(contender.key), "reason": reason})
+        key, reason = contender.key.decode(errors="backslashreplace"), str(error) or "timed out"
+        log.info(
+            "cannot delete the key of a cancelled lock or campaign; it stays until its lease expires",
+            extra={"key": key, "reason": reason},
+        )
 
 
 class LockService:

@@ -20,13 +20,13 @@ class CloseReason(Enum):
     The lower-case name is a metric label, and the value is the debug text of the GOAWAY frame.
     """
 
-    SLOW_WRITER = "the rest of a frame did not come"
-    SLOW_READER = "nothing of what was sent is read"
-    NO_SIGN_OF_LIFE = "no answer to a ping"
-    LEAVING = "the server stops"
+    SLOW_WRITER = "timed out waiting for the rest of a frame"
+    SLOW_READER = "the client is not reading its responses"
+    NO_SIGN_OF_LIFE = "keepalive ping timed out"
+    LEAVING = "the server is shutting down"
     TOO_MANY = "too many connections"
     TOO_MANY_OF_ADDRESS = "too many connections from one address"
-    MADE_ROOM = "idle for longer than all others from its address, which are many"
+    MADE_ROOM = "too many connections from one address, and this one was idle the longest"
     TENANT_EVICTED = "too many connections, and this user or database has the most"
 
 

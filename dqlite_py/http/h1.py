@@ -217,7 +217,7 @@ class Http1Protocol(asyncio.Protocol):
             return False
         except TimeoutError:
             self._observer.on_client_dropped("slow header")
-            await self._reject_request(REQUEST_TIMEOUT, "the request comes too slowly")
+            await self._reject_request(REQUEST_TIMEOUT, "timed out waiting for the request header")
             return False
         if request is None:
             return False
@@ -304,7 +304,7 @@ class Http1Protocol(asyncio.Protocol):
         if not isinstance(event, h11.Request):
             return None  # ConnectionClosed
         if not event.http_version.startswith(b"1."):  # as in the preface of HTTP/2
-            raise h11.RemoteProtocolError("this is HTTP/1.1", VERSION_NOT_SUPPORTED)
+            raise h11.RemoteProtocolError("only HTTP/1.1 is supported on this connection", VERSION_NOT_SUPPORTED)
         if _header_bytes(event) > self._limits.max_header_bytes:
             raise h11.RemoteProtocolError("the header is too large", HEADER_TOO_LARGE)
         return event
@@ -355,7 +355,7 @@ class Http1Protocol(asyncio.Protocol):
         try:
             await self._handler(exchange.request, exchange)
             if not exchange.status:
-                raise RuntimeError("the handler returned without an answer")
+                raise RuntimeError("the handler returned without a response")
             await exchange.finish()
         except BodyTooLarge as error:
             exchange.close_after = True  # the rest of the body is not read
@@ -689,7 +689,7 @@ class H11Exchange:
     # --- the response -----------------------------------------------------------------------------
     async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
         """Send the response's status and headers. Without ``body_bytes``, the body is streamed."""
-        assert not self.status, "an answer starts once"
+        assert not self.status, "the response has already started"
         fields = [*headers, ("date", formatdate(usegmt=True))]
         if body_bytes is not None:
             fields.append(("content-length", str(body_bytes)))
@@ -711,7 +711,7 @@ class H11Exchange:
 
     async def write(self, data: bytes) -> None:
         """Send a chunk of the response body, waiting while the output buffer is full."""
-        assert self.status, "an answer starts before its body"
+        assert self.status, "the response must start before its body is written"
         if data and not self._is_head:
             await self._transport.write(self._connection.send(h11.Data(data=data)) or b"")
 

@@ -107,7 +107,7 @@ class FastPathExchange:
 
     async def start(self, status: int, headers: Sequence[tuple[str, str]], *, body_bytes: int | None = None) -> None:
         """Set the response's status and headers, which are sent with the first write."""
-        assert not self.status, "an answer starts once"
+        assert not self.status, "the response has already started"
         if body_bytes is None:
             size, headers = "transfer-encoding: chunked", [*headers, NO_PROXY_BUFFERING_HEADER]
         else:
@@ -120,7 +120,7 @@ class FastPathExchange:
 
     async def write(self, data: bytes) -> None:
         """Send a chunk of the response body, waiting while the output buffer is full."""
-        assert self.status, "an answer starts before its body"
+        assert self.status, "the response must start before its body is written"
         if not data:
             return
         if self._left_bytes is None:
@@ -128,14 +128,14 @@ class FastPathExchange:
         else:
             self._left_bytes -= len(data)
             if self._left_bytes < 0:
-                raise ValueError("the answer is longer than it said")
+                raise ValueError("the response is longer than its content-length")
         head, self._head = self._head, b""
         await self._writer.write(head + data)
 
     async def finish(self) -> None:
         """End the response. Raises ValueError if it is shorter than its content-length."""
         if self._left_bytes:
-            raise ValueError("the answer is shorter than it said")
+            raise ValueError("the response is shorter than its content-length")
         end = b"0\r\n\r\n" if self._left_bytes is None else b""
         if self._head or end:
             head, self._head = self._head, b""
@@ -161,7 +161,7 @@ def _response_prefix(status: int, headers: tuple[tuple[str, str], ...]) -> str:
     """Return the status line and headers of a response. Cached, because they often repeat."""
     lines = [f"HTTP/1.1 {status} {reason_phrase(status)}", *(f"{name}: {value}" for name, value in headers)]
     if any("\r" in line or "\n" in line for line in lines):
-        raise ValueError("a header has more than one line")
+        raise ValueError("a header contains a line break")
     return "\r\n".join([*lines, ""])
 
 

@@ -237,7 +237,7 @@ class H2Protocol(asyncio.Protocol):
         pending output.
         """
         self._skips_linger = True
-        self.connection.fail(ErrorCode.NO_ERROR, "the client sends no more")
+        self.connection.fail(ErrorCode.NO_ERROR, "the client closed its side of the connection")
         return False
 
     def pause_writing(self) -> None:

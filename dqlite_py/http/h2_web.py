@@ -167,7 +167,7 @@ class H2WebCall:
         try:
             await self._handler(request, self)
             if not self._started:
-                raise AssertionError("a handler returned without an answer")
+                raise AssertionError("the handler returned without a response")
             await self._discard_body()
         except asyncio.CancelledError:
             self._reset_stream(ErrorCode.CANCEL)

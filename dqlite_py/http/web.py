@@ -70,7 +70,7 @@ class BodyTimeout:
             async with asyncio.timeout(None if self.is_disabled else self._left_s):
                 result = await awaitable
         except TimeoutError:
-            raise BodyReadError(SLOW_BODY_STATUS, "the body of the request comes too slowly") from None
+            raise BodyReadError(SLOW_BODY_STATUS, "timed out waiting for the request body") from None
         self._left_s -= loop.time() - began_s
         return result
 

@@ -423,7 +423,7 @@ def decode_kv_metadata(data: bytes) -> KvEntryMetadata:
     head = _METADATA_HEADER.unpack_from(data)
     version, revision, compact, finished, downgrade, leases, every_lease, alarms = head
     if version != METADATA_VERSION:
-        raise ValueError(f"note of version {version}")
+        raise ValueError(f"unsupported entry metadata version {version}")
     middle = _FIXED_BYTES + leases * _LEASE.size
     changed = tuple(_LEASE.iter_unpack(data[_FIXED_BYTES:middle]))
     end = middle + (0 if alarms == _ALARMS_UNCHANGED else alarms * _ALARM.size)

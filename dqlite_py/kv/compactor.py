@@ -94,7 +94,7 @@ class Compactor:
         try:
             return await self._reader.read(lambda view: is_index_scan_cheaper(view.session), inline=False)
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
-            logger.info("the history is not looked at: %s", failure)
+            logger.info("cannot scan the key history for compaction: %s", failure)
             return False
 
     def _should_continue(self, revision: int) -> bool:
@@ -119,7 +119,7 @@ class Compactor:
             await self._replica.write(step)
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
             # Retrying a step is safe, because it starts from the cursor stored in the database.
-            logger.info("compaction step failed, will be repeated: %s", failure)
+            logger.info("compaction step failed and will be retried: %s", failure)
             await asyncio.sleep(_RETRY_DELAY_S)
             return False
         return True
@@ -153,7 +153,7 @@ class Compactor:
                         return
                     steps.create_task(delete(CompactRowsRequest(revision, ids, is_final=False)))
             except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
-                logger.info("the history is not looked at: %s", failure)
+                logger.info("cannot scan the key history for compaction: %s", failure)
                 return
         if is_complete and self._should_continue(revision):
             await slots.acquire()
@@ -170,7 +170,9 @@ class Compactor:
                 await self._replica.write(KvCommand(KvCommandKind.COMPACT_HASH, response))
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
             # Compaction proceeds without the hash.
-            logger.warning("a hash is not remembered", extra={"reason": str(failure)})
+            logger.warning(
+                "cannot record the keyspace hash; compaction continues without it", extra={"reason": str(failure)}
+            )
         self._hashed_revision = revision
 
 
@@ -291,7 +293,7 @@ class AutoCompactor:
             logger.warning("auto compaction failed", extra={"reason": str(failure)})
             return
         else:
-            logger.info("auto compaction", extra={"revision": revision})
+            logger.info("auto compaction started", extra={"revision": revision})
         self.policy.record_compaction(revision, self.now_s())
 
 

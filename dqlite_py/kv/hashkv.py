@@ -467,7 +467,7 @@ class CorruptionChecker:
             try:
                 await self.compare_members()
             except errors.DqliteError as failure:
-                logger.warning("members not compared", extra={"reason": str(failure)})
+                logger.warning("corruption check failed to run", extra={"reason": str(failure)})
 
     async def compare_members(self) -> int:
         """Compare all members' HashKV checksums once, and raise a CORRUPT alarm on a mismatch.
@@ -488,7 +488,7 @@ class CorruptionChecker:
             ahead = peer_hash.header.revision > after.header.revision
             if ahead or peer_hash.compact_revision > after.compact_revision or _hashes_conflict(before, peer_hash):
                 return await self._raise_alarm(member_id)
-        logger.info("members compared", extra={"members": len(others) + 1})
+        logger.info("corruption check finished without finding a difference", extra={"members": len(others) + 1})
         return 0
 
     async def differs_from_peers(self) -> bool:
@@ -525,7 +525,10 @@ class CorruptionChecker:
                 break
             else:
                 return rpc_pb2.HashKVResponse.FromString(response)
-        logger.info("no hash from a member", extra={"member": f"{member_id:x}", "reason": reason})
+        logger.info(
+            "corruption check skipped a member that returned no hash",
+            extra={"member": f"{member_id:x}", "reason": reason},
+        )
         return None
 
     async def _hash(self, revision: int) -> rpc_pb2.HashKVResponse:
@@ -546,7 +549,10 @@ class CorruptionChecker:
         return response.SerializeToString()
 
     async def _raise_alarm(self, member_id: int) -> int:
-        logger.error("data of a member differs", extra={"member": f"{member_id:x}"})
+        logger.error(
+            "corruption check found a member with different data; raising the CORRUPT alarm",
+            extra={"member": f"{member_id:x}"},
+        )
         alarm = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.ACTIVATE, memberID=member_id, alarm=rpc_pb2.CORRUPT)
         if (member_id, int(rpc_pb2.CORRUPT)) not in self._machine.alarms:
             await self._replica.write(KvCommand(KvCommandKind.ALARM, alarm))

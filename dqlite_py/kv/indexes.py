@@ -28,7 +28,7 @@ _NAME: Final = r"(?P<name>[a-z_][a-z0-9_]{0,63})"
 _CREATE: Final = re.compile(rf"create index (?P<lenient>if not exists )?{_NAME} on kv \( .+ \)", re.DOTALL)
 _DROP: Final = re.compile(rf"drop index (?P<lenient>if exists )?{_NAME}")
 _USAGE: Final = (
-    "SQL reads etcd's keyspace and changes only its indexes: CREATE INDEX name ON kv (expression), DROP INDEX name"
+    "the database etcd is read-only in SQL, except for CREATE INDEX name ON kv (expression) and DROP INDEX name"
 )
 
 _CREATE_CATALOG_SQL = "CREATE TABLE IF NOT EXISTS indexes(name TEXT PRIMARY KEY, expression TEXT) WITHOUT ROWID"
@@ -139,12 +139,12 @@ def execute_index_statement(session: SqlConnection, sql: str) -> None:
 
 def _check_limits(session: SqlConnection, count: int) -> None:
     if count >= MAX_INDEXES:
-        message = f"etcd's keyspace may have {MAX_INDEXES} indexes"
+        message = f"the database etcd is limited to {MAX_INDEXES} indexes: drop one first"
         raise statement_error(message, SQLITE_FULL)
     size = fetch_first_row(session, _USED_BYTES_SQL)
     assert size is not None
     if size[0] > MAX_INDEXABLE_DB_BYTES:
-        message = f"an index can be made while etcd's database has up to {MAX_INDEXABLE_DB_BYTES} bytes"
+        message = f"cannot create an index: the database etcd is larger than {MAX_INDEXABLE_DB_BYTES} bytes"
         raise statement_error(message, SQLITE_FULL)
 
 
@@ -190,14 +190,14 @@ def compile_index_expression(expression: str, row: str) -> str:
     StatementError if the expression is not allowed in an index.
     """
     if len(expression) > MAX_EXPRESSION_LENGTH:
-        raise statement_error(f"an indexed expression has up to {MAX_EXPRESSION_LENGTH} characters")
+        raise statement_error(f"an indexed expression is limited to {MAX_EXPRESSION_LENGTH} characters")
     words = [found.group() for found in sqltext.tokens(expression)]
     if len(words) < 2 or not any(word.lower() in INDEXABLE_COLUMNS for word in words):
-        raise statement_error(f"an index is on an expression of key or value, such as {_EXAMPLE}")
+        raise statement_error(f"an index must be on an expression of key or value, such as {_EXAMPLE}")
     reader = _ExpressionParser(words, row)
     sql = reader.parse_term()
     if reader.tokens:
-        raise statement_error(f"{reader.tokens[0]} can not stand there in an indexed expression")
+        raise statement_error(f"unexpected {reader.tokens[0]} in the indexed expression")
     return sql
 
 
@@ -236,8 +236,8 @@ class _ExpressionParser:
             if name in _FUNCTION_ARITY:
                 return self._function(name)
         raise statement_error(
-            f"{word} can not stand in an indexed expression: it may have key, value, json, "
-            f"numbers, texts, ->>, json_extract and {', '.join(_FUNCTION_ARITY)}"
+            f"{word} is not allowed in an indexed expression: use key, value, json, numbers, strings, ->>, "
+            f"json_extract and {', '.join(_FUNCTION_ARITY)}"
         )
 
     def _function(self, name: str) -> str:
@@ -245,19 +245,21 @@ class _ExpressionParser:
         while self._take() in ("(", ","):
             arguments.append(self.parse_term())
             if self.tokens[:1] not in ([","], [")"]):
-                raise statement_error(f"{name}() lacks a comma or its end")
+                raise statement_error(f"expected a comma or a closing parenthesis in {name}()")
         least, most = _FUNCTION_ARITY[name]
         if not least <= len(arguments) <= most:
             raise statement_error(f"wrong number of arguments to function {name}()")
         if name == "instr" and arguments[1][0] != "'":
             # Searching one long value in another would be too slow.
-            raise statement_error("instr() takes a text to look for here")
+            raise statement_error("in an indexed expression, the second argument of instr() must be a string literal")
         return f"{name}({', '.join(arguments)})"
 
     def _json_extract(self) -> str:
         words = [word.lower() for word in self.tokens[:3]]
         if words not in (["(", "value", ","], ["(", "json", ","]) or self.tokens[4:5] != [")"]:
-            raise statement_error(f"json_extract() takes value or json and one path here: {_EXAMPLE}")
+            raise statement_error(
+                f"in an indexed expression, json_extract() takes value or json and one path: {_EXAMPLE}"
+            )
         path = self.tokens[3]
         del self.tokens[:5]
         return self._field("json_extract({}, {})", path, _PATH)
@@ -276,7 +278,7 @@ class _ExpressionParser:
     def _take_number(self) -> str:
         number = self._take()
         if not _is_number(number):
-            raise statement_error("a minus stands before a number only in an indexed expression")
+            raise statement_error("in an indexed expression, a minus sign must be followed by a number")
         return number
 
 

@@ -72,9 +72,12 @@ class StorageQuota:
             await self._replica.write(KvCommand(KvCommandKind.ALARM, alarm))
         except errors.DqliteError as failure:
             # The request is refused anyway, and the next request retries the alarm.
-            logger.warning("the alarm NOSPACE could not be raised", extra={"reason": str(failure)})
+            logger.warning("cannot raise the NOSPACE alarm; the next write retries it", extra={"reason": str(failure)})
         else:
-            logger.warning("alarm NOSPACE", extra={"quota_bytes": self._limit_bytes})
+            logger.warning(
+                "raised the NOSPACE alarm because the keyspace exceeds --quota-backend-bytes; see docs/disk-space.md",
+                extra={"quota_bytes": self._limit_bytes},
+            )
 
 
 def put_cost_bytes(request: rpc_pb2.PutRequest) -> int:

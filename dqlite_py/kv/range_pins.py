@@ -121,4 +121,4 @@ class RevisionPin:
         try:
             await replica.call_leader(PIN_PEER_CALL, payload, _CALL_TIMEOUT_S)
         except errors.DqliteError as failure:  # no leader, or one of an older version
-            logger.debug("the leader was not told of a list: %s", failure)
+            logger.debug("cannot notify the leader of a running range read: %s", failure)

@@ -251,7 +251,7 @@ class LeaseExpirer:
             except errors.DqliteError as failure:
                 if isinstance(failure, errors.Fatal):
                     raise
-                logger.info("leases can not be read yet: %s", failure)
+                logger.info("cannot load the leases yet, will retry: %s", failure)
                 self._load_wanted.set()
                 await asyncio.sleep(_RELOAD_DELAY_S)
 
@@ -311,7 +311,7 @@ class LeaseExpirer:
         try:
             await self._replica.read_barrier()
         except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
-            logger.info("%d expired leases wait for a leader: %s", len(due), failure)
+            logger.info("cannot revoke %d expired leases until the leadership is confirmed: %s", len(due), failure)
             for lease in due:
                 self._lessor.retry_revoke_later(lease, self._now_s())
             return False
@@ -335,7 +335,7 @@ class LeaseExpirer:
                     self._lessor.remove_lease(lease)
                     self._wake_waiters(lease)
             except (errors.OutcomeUnknown, errors.RequestRefused) as failure:
-                logger.info("revoking lease %x failed, will be repeated: %s", lease, failure)
+                logger.info("cannot revoke lease %x, will retry: %s", lease, failure)
                 self._lessor.retry_revoke_later(lease, self._now_s())
 
 

@@ -32,8 +32,8 @@ _DECLARES_FOREIGN_KEY: Final = re.compile(r"\breferences\b", re.IGNORECASE)
 _HAS_FOREIGN_KEYS: Final = """SELECT EXISTS (
     SELECT 1 FROM sqlite_schema AS t, pragma_foreign_key_list(t.name) WHERE t.type = 'table')"""
 _IGNORED_MESSAGE: Final = (
-    "{0} leads, a server of an older version, which would pass over {1}: upgrade it, or let an"
-    " upgraded one lead by `dqlite-py leader move`"
+    "the leader ({0}) runs an older version that would ignore {1}: upgrade it, or move the "
+    "leadership to an upgraded server with `dqlite-py leader move`"
 )
 _RESULT_BYTES: Final = 1 << 10
 
@@ -71,7 +71,7 @@ class LegacyLeaderGuard:
                 raise self.unsupported_error("PRAGMA foreign_keys=OFF")
             counts = self._connection.last_insert_rowid or self._connection.total_changes
             if counts and not self._has_run and (counter := _READS_COUNTERS.search(sql)):
-                raise self.unsupported_error(f"what {counter[0].strip('(')}() is to tell")
+                raise self.unsupported_error(f"this connection's value of {counter[0].strip('(')}()")
             self._has_run = True
 
     def unsupported_error(self, ignored: str) -> Exception:
@@ -108,7 +108,7 @@ async def call_leader_with_connection_state(
     await replica.read_barrier()
     enforced, declared = (await replica.databases.read(database, partial(_foreign_key_state, connection)))[0]
     leader_id = replica.status().leader_id
-    name = next((one.name for one in replica.members() if one.id == leader_id), "another")
+    name = next((one.name for one in replica.members() if one.id == leader_id), "name unknown")
     leader = LegacyLeaderGuard(name, connection, foreign_keys_off=not enforced)
     if declared and not enforced:
         raise leader.unsupported_error("PRAGMA foreign_keys=OFF")

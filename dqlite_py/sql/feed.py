@@ -63,6 +63,7 @@ class NotKept(RequestRefused):
     """
 
     FIELDS = ("position",)
+    MESSAGE = "the requested changes are no longer retained; the newest position is {position}"
     position: str
 
 

@@ -49,9 +49,9 @@ _ENTRY_METADATA: Final = SQLITE_VERSION.encode()
 # The first limit applies if a transaction may span several log entries. The second applies if it
 # must fit into one entry, which older servers can read too. See `ReplicaLimits`.
 TRANSACTION_TOO_LARGE_MESSAGE: Final = (
-    f"it changes more than {ReplicaLimits().max_transaction_frames_bytes >> 20} MiB of pages, or "
-    f"{ReplicaLimits().max_entry_frames_bytes >> 20} MiB while a server is missing or older: "
-    "do it in parts"
+    f"the transaction changes more than {ReplicaLimits().max_transaction_frames_bytes >> 20} MiB of "
+    f"pages ({ReplicaLimits().max_entry_frames_bytes >> 20} MiB while a server is unreachable or runs "
+    "an older version). Nothing was committed: split it into smaller transactions"
 )
 
 # These errors fail the whole request, not just one statement.
@@ -140,7 +140,10 @@ class SqlMachine:
         self._is_first_batch, self.write_intent.is_subject_to_budget = True, False
         if newest != _ENTRY_METADATA or not has_current_version_stamp(session):
             for dropped in rebuild_stale_indexes(session):
-                log.warning("an index of another version of SQLite was dropped", extra=dropped._asdict())
+                log.warning(
+                    "dropped an index that another SQLite version built and that cannot be rebuilt; create it again",
+                    extra=dropped._asdict(),
+                )
         if not newest:
             change_log.reset_log(session)
         idempotency.migrate_table(session)
@@ -192,7 +195,11 @@ class SqlMachine:
         if fingerprint:
             response_bytes = outcome.response.SerializeToString()
             if len(response_bytes) > idempotency.MAX_STORED_RESPONSE_BYTES:
-                raise whole_request_error(SQLITE_TOOBIG, "the result is too large to be kept under a key")
+                raise whole_request_error(
+                    SQLITE_TOOBIG,
+                    "the result is too large to store with the idempotency key. Nothing was committed: return fewer "
+                    "rows",
+                )
             record = (request.idempotency_key, self._last_index, fingerprint, response_bytes, command.user)
             idempotency.store_record(session, *record, run_cleanup=not self._written[0])
             outcome.may_have_written = True
@@ -218,7 +225,10 @@ class SqlMachine:
             version = command.expected_version
             holds = not version or (version == 2 * self._last_index and not written)
         if not holds:
-            raise whole_request_error(SQLITE_BUSY_SNAPSHOT, "the database has changed since it was read")
+            raise whole_request_error(
+                SQLITE_BUSY_SNAPSHOT,
+                "another writer changed the database after this transaction read it. Nothing was committed: retry",
+            )
 
     def _run(self, session: SqlConnection, command: SqlCommand) -> SqlOutcome:
         request, cpu_deadline = command.request, command.cpu_deadline
@@ -350,8 +360,10 @@ def log_bug_as_internal_error(error: Exception) -> StatementError:
     If the exception propagated, it would stop the leader, and a client that retries would stop one
     member after another.
     """
-    log.error("a request of SQL met a defect; it is refused", exc_info=error)
-    return whole_request_error(SQLITE_INTERNAL, "the server can not execute this")
+    log.error("rejected an SQL request because of an internal error; please report this bug", exc_info=error)
+    return whole_request_error(
+        SQLITE_INTERNAL, "internal error while executing the statement; the leader's log has the details"
+    )
 
 
 def call_with_bugs_as_sql_errors(job: Callable[..., T], *arguments: object) -> T:
@@ -389,11 +401,14 @@ def enforce_quota(
     excess_bytes = after_bytes - idempotency.idempotency_table_bytes(session) - quota_bytes
     if excess_bytes <= 0:
         return
-    limit = f"the database may have {quota_bytes} bytes"
+    # The command line of 0.2.0 matches "the database may have" to add its advice.
+    limit = f"quota exceeded: the database may have at most {quota_bytes} bytes"
     if after_bytes > before_bytes + feed_growth_bytes:
         raise whole_request_error(SQLITE_FULL, limit)
     if excess_bytes > FEED_ALLOWANCE_BYTES and not deletes:
-        raise whole_request_error(SQLITE_FULL, f"{limit}; its change feed is too large (PRAGMA change_log)")
+        raise whole_request_error(
+            SQLITE_FULL, f"{limit}, and its change log is too large: set a smaller size with PRAGMA change_log"
+        )
 
 
 def whole_request_error(code: int, message: str) -> StatementError:

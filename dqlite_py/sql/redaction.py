@@ -27,7 +27,7 @@ _MISTAKES: Final = re.compile(
     r"|table (.*?) has no column named (.*)|(?:table|index|view|trigger) (.*) already exists"
     r"|table (.*) has \d+ columns but \d+ values were supplied|\d+ values for \d+ columns"
     r"|malformed JSON|integer overflow"
-    r"|more than one statement: each goes in a string of its own",
+    r"|more than one statement in a string: send each statement separately",
     re.DOTALL,
 )
 _MAX_MESSAGE_CHARS: Final = 1000  # bounds the time that matching takes

@@ -82,7 +82,7 @@ class _SpooledUpload:
     def verify(self, commit: pb.RestoreRequest.Commit) -> None:
         """Raise StatementError unless the upload has the size and SHA-256 that the client sent."""
         if self.begin.size_bytes not in (0, self.size_bytes):
-            sizes = f"{self.size_bytes} bytes were uploaded, {self.begin.size_bytes} announced"
+            sizes = f"{self.size_bytes} bytes were uploaded, but the client announced {self.begin.size_bytes}"
             raise restore_error(SQLITE_ERROR, sizes)
         if commit.sha256 not in (b"", self.digest.digest()):
             raise restore_error(SQLITE_ERROR, "the upload does not match its SHA-256")
@@ -274,21 +274,21 @@ def _replacement(
             return SqlOutcome(pb.ExecuteResponse(), may_have_written=False, original_index=known[0]), None
         idempotency.store_record(session, key, newest, fingerprint, b"", user)
     if upload.begin.HasField("expected_version") and upload.begin.expected_version != 2 * newest:
-        raise restore_error(SQLITE_BUSY_SNAPSHOT, "the database has changed since it was read")
+        raise restore_error(SQLITE_BUSY_SNAPSHOT, "another writer changed the database after it was read")
     cpu_deadline.start()
     if cpu_deadline.stopped or _page_size(session) != upload.page_size:
-        raise restore_error(SQLITE_ERROR, "the restore was cancelled, or the database was created again")
+        raise restore_error(SQLITE_ERROR, "the restore was cancelled, or the database was dropped and created again")
     idempotency.prepare_table_for_copy(session)
     size_bytes = image.copy_server_tables(session)
     own_bytes = size_bytes - idempotency.idempotency_table_bytes(session)
     if 0 < database.quota_bytes < own_bytes and size_bytes > database.size_bytes:
-        sizes = f"it needs {own_bytes} bytes, and the database may have {database.quota_bytes}"
+        sizes = f"it needs {own_bytes} bytes, but the database may have at most {database.quota_bytes}"
         raise restore_error(SQLITE_FULL, f"{sizes}; raise the quota first")
     if size_bytes > transaction.max_replacement_file_bytes:
         limit = _mib(transaction.max_replacement_file_bytes)
         sizes = f"it needs {_mib(size_bytes)}, and the limit is {limit}"
         remedy = "Run `dqlite-py status --cluster`, then start, upgrade or remove that server"
-        raise restore_error(SQLITE_TOOBIG, f"{sizes} while a server is missing or older", remedy)
+        raise restore_error(SQLITE_TOOBIG, f"{sizes} while a server is unreachable or runs an older version", remedy)
     transaction.reserve_replacement_space(size_bytes)
     return SqlOutcome(pb.ExecuteResponse(), may_have_written=True, tables=None), image.read_chunks
 
@@ -331,7 +331,9 @@ class RestoreProxy:
             if not error.detail.startswith("unknown call "):
                 raise
             remedy = "upgrade it, or move the leadership with `dqlite-py leader move`"
-            return _error_response(SQLITE_ERROR, f"the leader runs an older release; {remedy}")
+            return _error_response(
+                SQLITE_ERROR, f"the leader runs an older version that cannot restore a database; {remedy}"
+            )
         except (errors.NotLeader, errors.PeerUnreachable):
             raise errors.NoLeader from None
         leader_id, index, data = msgpack.unpackb(packed)

@@ -48,12 +48,11 @@ MAX_PAUSE_S: Final = 0.004  # longer, so that a slow client is not polled consta
 MAX_TOTAL_PAUSE_S: Final = 2.0  # per query
 MAX_SPOOL_BYTES = 4 << 30  # how far a query may run ahead of its client
 QUERY_STARVED_ERROR: Final = whole_request_error(
-    SQLITE_INTERRUPT, "interrupted: too much is written for a query that takes so long; ask for less at once"
+    SQLITE_INTERRUPT, "interrupted: concurrent writes kept this long query from finishing; select fewer rows per query"
 )
 STREAM_ABORTED_ERROR: Final = whole_request_error(
     SQLITE_INTERRUPT,
-    "interrupted: the rows broke off, read again; the server needed the room for writes, or has "
-    "followed another leader",
+    "interrupted: the result is incomplete because of heavy writes or a leader change; retry the query",
 )
 _LARGE_CHUNK_BYTES: Final = 32 << 10  # larger chunks are charged when read back from the file
 # Roughly the time that the event loop needs for one message of packed and of plain rows.
@@ -254,7 +253,8 @@ class ResultStream:
             self._file_bytes = 0
         if self._file_bytes > MAX_SPOOL_BYTES:
             raise whole_request_error(
-                SQLITE_TOOBIG, "the result is too large for a client that takes it so slowly: ask for fewer rows"
+                SQLITE_TOOBIG,
+                "the result is too large to buffer for a slow client: fetch the rows faster, or select fewer",
             )
         self._spool.append(data)
         self._put_files += 1

@@ -160,7 +160,7 @@ class SqlService:
         except StatementError as error:
             return pb.ExecuteResponse(error=values.encode_error(error))
         except errors.RequestTooLarge:
-            refused = whole_request_error(SQLITE_TOOBIG, f"the request is refused: {TRANSACTION_TOO_LARGE_MESSAGE}")
+            refused = whole_request_error(SQLITE_TOOBIG, TRANSACTION_TOO_LARGE_MESSAGE)
             return pb.ExecuteResponse(error=values.encode_error(refused))
         index = int.from_bytes(reply[:APPLIED_INDEX_BYTES], "big")
         await wait_for_own_write(self._replica, index, self._timeout_s)
@@ -168,7 +168,7 @@ class SqlService:
 
     async def _change_keyspace(self, statements: Sequence[pb.Statement], caller: Caller | None) -> pb.ExecuteResponse:
         if len(statements) != 1:
-            raise whole_request_error(SQLITE_MISUSE, "one statement at a time changes etcd's keyspace")
+            raise whole_request_error(SQLITE_MISUSE, "the database etcd accepts only one index statement per request")
         revision = await self._keyspace.execute_index_statement(statements[0].sql, caller)
         return pb.ExecuteResponse(results=[pb.Result()], version=revision)
 
@@ -249,7 +249,11 @@ class SqlService:
         except ValueError as error:
             raise whole_request_error(SQLITE_MISUSE, str(error)) from None
         if kept_bytes and self._replica.common_protocol_version() < FeatureVersion.CHANGE_LOG:
-            raise whole_request_error(SQLITE_ERROR, "PRAGMA change_log waits for a server that is missing or older")
+            raise whole_request_error(
+                SQLITE_ERROR,
+                "cannot enable PRAGMA change_log while a server is unreachable or runs an older version: find it "
+                "with `dqlite-py status --cluster`, then start, upgrade or remove it",
+            )
         return kept_bytes
 
     async def interrupt(self, name: str, key: str, caller: Caller | None) -> None:

@@ -70,10 +70,12 @@ class TransactionProxy:
         Raises DatabaseNotFound, InvalidKey, KeyForgotten, an AuthRefusal or OutcomeUnknown.
         """
         if not request.HasField("begin"):
-            error = whole_request_error(SQLITE_MISUSE, "a transaction starts with begin")
+            error = whole_request_error(SQLITE_MISUSE, "the first request of a transaction must be `begin`")
             return pb.TransactResponse(error=values.encode_error(error))
         if request.begin.database == KEYSPACE_DATABASE:
-            error = whole_request_error(SQLITE_MISUSE, "etcd's keyspace has no transactions of SQL: use autocommit")
+            error = whole_request_error(
+                SQLITE_MISUSE, "the database etcd does not support SQL transactions: use autocommit"
+            )
             return pb.TransactResponse(error=values.encode_error(error))
         payload = msgpack.packb([caller, self._transaction_id, request.begin.SerializeToString()])
         response = pb.TransactResponse()

@@ -402,6 +402,7 @@ def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.
         statements.write_blob(blob.table, blob.column, blob.rowid, blob.offset, blob.data)
         return pb.Result(rows_affected=1)
     if not request.HasField("execute"):
+        # Released drivers and members compare this text to detect an unsupported kind of request.
         raise whole_request_error(SQLITE_MISUSE, "a transaction begins once, and a request says what it wants")
     try:
         result = statements.run(request.execute.sql, values.decode_parameters(request.execute))
@@ -439,12 +440,13 @@ def _run_batch(
 
 
 def rolled_back_response(
-    reason: str = "others waited, or its leader is gone", code: int = SQLITE_ABORT_ROLLBACK
+    reason: str = "it blocked other writers for too long, or the leader changed. Nothing was committed: retry",
+    code: int = SQLITE_ABORT_ROLLBACK,
 ) -> pb.TransactResponse:
     """Return the error response to a request whose transaction has been rolled back.
 
     The default SQLite result ``code``, SQLITE_ABORT_ROLLBACK, tells the client that a retry of the
     transaction may succeed.
     """
-    error = whole_request_error(code, f"the transaction was rolled back: {reason}")
+    error = whole_request_error(code, f"transaction rolled back: {reason}")
     return pb.TransactResponse(error=values.encode_error(error))

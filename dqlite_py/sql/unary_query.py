@@ -22,7 +22,8 @@ MAX_SHORT_RESULT_BYTES: Final = 64 << 10
 MAX_SHORT_CPU_S: Final = 0.01
 MAX_BATCH_RESULT_BYTES: Final = 4 << 20  # total for the queries of one request
 NEEDS_LEADER_ERROR: Final = whole_request_error(
-    SQLITE_MISUSE, "another server has filled an index with another SQLite: ask this query alone"
+    SQLITE_MISUSE,
+    "cannot batch this query, because a server with another SQLite version built an index: send it on its own",
 )
 
 

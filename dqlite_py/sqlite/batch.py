@@ -329,7 +329,7 @@ class BatchRunner:
             raise apsw.FullError("transaction exceeds the entry limit")
         if not connection.in_transaction:
             if not isinstance(result, DqliteError):
-                raise InvariantBroken(detail="a request committed by itself")
+                raise InvariantBroken(detail="a request committed the batch's transaction")
             raise _TransactionEnded(number, result)
         if connection.status(_DEFERRED_KEYS)[0] and not isinstance(result, DqliteError):
             return StatementFailed(detail="FOREIGN KEY constraint failed")
@@ -360,5 +360,5 @@ class BatchRunner:
         """Roll back the transaction, and truncate the WAL to its earlier ``frames`` frames."""
         roll_back_transaction(self._connection)
         if self._index.max_frame != frames:
-            raise InvariantBroken(detail="a transaction that was rolled back left frames")
+            raise InvariantBroken(detail="a rolled-back transaction left frames in the WAL")
         self._wal.truncate_frames(frames)

@@ -86,7 +86,7 @@ def _require_pages(path: str, file: apsw.VFSFile, wal: VirtualWal, index: WalInd
     missing = set(range(size_bytes // wal.page_size + 1, page_count + 1))
     missing.difference_update(wal.page_numbers[:frames], (LOCK_BYTE_OFFSET // wal.page_size + 1,))
     if missing:
-        detail = f"{size_bytes} bytes long, without page {min(missing)} of {page_count}"
+        detail = f"the file has only {size_bytes} bytes, and page {min(missing)} of {page_count} is missing"
         raise CorruptFile(path=path, detail=detail)
 
 
@@ -175,7 +175,7 @@ class Database:
         if page_size != self.page_size:
             self._lock_connection.close()
             self._vfs.unregister()
-            raise CorruptFile(path=self.path, detail=f"page size {page_size}, not {self.page_size}")
+            raise CorruptFile(path=self.path, detail=f"the page size is {page_size}, expected {self.page_size}")
         self._index = WalIndex(self._lock_connection, self.page_size)
         # This check also verifies that SQLite did not put the wal-index in a -shm file.
         self._vfs.require_no_leftover_journals(self.path)
@@ -199,7 +199,7 @@ class Database:
         The first write or a call of ``ensure_connections`` opens them.
         """
         if self._connections is not None:
-            raise InvariantBroken(detail="the database is open for SQL already")
+            raise InvariantBroken(detail="the database is already open for SQL")
         # An interrupted checkpoint may have torn these pages.
         self.checksums.invalidate(self._wal.page_numbers)
         self._replaying = False
@@ -322,7 +322,7 @@ class Database:
         committed, end = self._committed, self._position
         ordered = committed.max_frame <= position.max_frame <= end.max_frame
         if position.generation != committed.generation or not ordered:
-            raise InvariantBroken(detail=f"committed {position} after {committed}, before {end}")
+            raise InvariantBroken(detail=f"commit position {position} is not between {committed} and {end}")
         self._committed = position
 
     @property
@@ -393,7 +393,7 @@ class Database:
 
     def _inject(self, batch: FrameBatch, *, is_last: bool) -> int:
         if self.has_uncommitted_frames:
-            raise InvariantBroken(detail="pages arrive on top of speculation")
+            raise InvariantBroken(detail="replicated pages arrived while the WAL has uncommitted frames")
         if self._wal.checkpointed_frames:
             self.restart_wal(limit_pause=True)
         self._prune_superseded()
@@ -451,14 +451,14 @@ class Database:
             self.ensure_connections()
         opened, position = self._connections or self._require_connections(), self._position
         if self._transaction_start is not None:
-            raise InvariantBroken(detail="a batch while a transaction is open")
+            raise InvariantBroken(detail="a batch started while a transaction is open")
         self.discard_staged_frames()
         if self._wal.checkpointed_frames:
             self.restart_wal(limit_pause=True)
             position = self._position
         self._prune_superseded()
         if self._wal.dropped_frames + self._index.max_frame != position.max_frame:
-            raise InvariantBroken(detail="the WAL moved outside of a batch")
+            raise InvariantBroken(detail="the WAL changed outside a batch")
         opened.runner.budget = self.budget
         return opened.runner, position
 
@@ -538,9 +538,9 @@ class Database:
             return None
         size_bytes = self._file.xFileSize()
         if lost * self.page_size > size_bytes:
-            detail = f"{size_bytes} bytes long, without page {lost}"
+            detail = f"the file has only {size_bytes} bytes, and page {lost} is missing"
             return DamagedPage(path=self.path, detail=detail, page=lost)
-        detail = f"page {lost} is not the one on which a change in the log was made"
+        detail = f"page {lost} differs from the page that a change in the Raft log is based on"
         return self._damage or CorruptFile(path=self.path, detail=detail)
 
     def has_lost_pages(self) -> bool:
@@ -661,7 +661,7 @@ class Database:
             self.abort_transaction()
         committed = self._committed
         if committed.generation != self._wal.generation:
-            raise InvariantBroken(detail=f"committed {committed} is of an older WAL generation")
+            raise InvariantBroken(detail=f"commit position {committed} belongs to an older WAL generation")
         was_open = self._connections is not None
         self.pause_readers()
         with self._checkpoint_lock():
@@ -763,7 +763,7 @@ class Database:
         opened = self._connections
         if opened is None:
             if self._replaying:
-                raise InvariantBroken(detail="SQL before the replay is done")
+                raise InvariantBroken(detail="SQL ran before the log replay finished")
             raise ReadInterrupted  # a rollback is reopening the connections
         return opened
 
@@ -799,7 +799,7 @@ class Database:
         with self._checkpoint_lock():  # this also prevents a WAL restart
             end = end or (_hold := self.pin_committed()).position
             if end > self._committed:
-                raise InvariantBroken(detail=f"checkpoint of {end}, committed {self._committed}")
+                raise InvariantBroken(detail=f"cannot checkpoint up to {end}: the commit position is {self._committed}")
             # All frames of an older generation are already in the file.
             frames = self._frame_offset(end) if end.generation == wal.generation else 0
             target = self._index, self._file, frames, end.page_count

@@ -89,8 +89,8 @@ class TemporaryFiles:
         grown_bytes = total_bytes + size_bytes - before_bytes
         if grown_bytes > MAX_TEMPORARY_BYTES:
             raise TemporaryFileFailed(
-                "the statement needs too much room on the disk: the temporary files of one "
-                f"database can have {MAX_TEMPORARY_BYTES >> 20} MiB. Add an index, or sort less"
+                f"the statement exceeds the limit of {MAX_TEMPORARY_BYTES >> 20} MiB for the temporary files of "
+                "one database: add an index, or sort fewer rows"
             )
         if require_space and grown_bytes // _SPACE_CHECK_INTERVAL_BYTES != total_bytes // _SPACE_CHECK_INTERVAL_BYTES:
             require_space(size_bytes - before_bytes + _SPACE_CHECK_INTERVAL_BYTES)

@@ -53,7 +53,7 @@ class DamagedPageError(apsw.CorruptError):
     extendedresult = apsw.SQLITE_CORRUPT
 
     def __init__(self, number: int) -> None:
-        super().__init__(f"page {number} is not what was written there")
+        super().__init__(f"page {number} does not match its checksum")
         self.page_number = number
 
 
@@ -118,7 +118,7 @@ class PageChecksums:
         def summed_write(data: bytes, offset: int) -> None:
             number, rest = divmod(offset, page_size)
             if rest or len(data) != page_size:  # pragma: no cover - defensive
-                raise apsw.IOError(f"{len(data)} bytes written at {offset}: not a page")
+                raise apsw.IOError(f"a write of {len(data)} bytes at offset {offset} is not a whole page")
             self._page_being_written = number + 1
             self.set_checksum(number + 1, page_checksum(number + 1, data))
             self._unsynced.append(number + 1)

@@ -135,14 +135,14 @@ def inject_frames(
     page size.
     """
     if batch.page_size != wal.page_size or not batch.pages or not batch.page_count:
-        raise InvariantBroken(detail=f"batch of {len(batch.pages)} pages of {batch.page_size}")
+        raise InvariantBroken(detail=f"invalid frame batch: {len(batch.pages)} pages of {batch.page_size} bytes")
     if not index.try_lock(WRITE_LOCK):
-        raise InvariantBroken(detail="pages arrive while a local write transaction is open")
+        raise InvariantBroken(detail="replicated pages arrived while a local write transaction is open")
     try:
         first = index.max_frame + staged_frames
         wal.truncate_frames(first)
         if len(wal.page_images) != first:
-            raise InvariantBroken(detail=f"WAL of {len(wal.page_images)} frames, index of {first}")
+            raise InvariantBroken(detail=f"the WAL has {len(wal.page_images)} frames, but the wal-index has {first}")
         numbers, images = zip(*batch.pages, strict=True)
         count = len(numbers)
         try:
@@ -225,7 +225,7 @@ def roll_back_frames(wal: VirtualWal, index: WalIndex, max_frame: int, page_coun
     wal-index or before the checkpointed frames.
     """
     if not wal.checkpointed_frames <= max_frame <= index.max_frame:
-        raise InvariantBroken(detail=f"rollback from {index.max_frame} up to {max_frame}")
+        raise InvariantBroken(detail=f"cannot roll back from frame {index.max_frame} to the later frame {max_frame}")
     if not index.try_lock(WRITE_LOCK):
         raise InvariantBroken(detail="rollback while a local write transaction is open")
     try:
@@ -332,9 +332,9 @@ def decode(data: bytes, read_previous: PreviousPageReader = _no_previous_page) -
         try:
             return _decode_deltas(data, read_previous)
         except struct.error as error:
-            raise InvariantBroken(detail=f"frame batch that is not whole: {error}") from error
+            raise InvariantBroken(detail=f"frame batch is truncated: {error}") from error
     if len(data) < _HEADER.size or data[0] != FULL_IMAGES_LZ4:
-        raise InvariantBroken(detail=f"frame batch of unknown encoding {data[:1]!r}")
+        raise InvariantBroken(detail=f"frame batch has the unknown encoding 0x{data[:1].hex()}")
     _, size_bits, page_count, count, body_bytes = _HEADER.unpack_from(data)
     page_size = 1 << size_bits
     if body_bytes != count * (4 + page_size):

@@ -71,7 +71,7 @@ class WalOverflow:
         except OSError as error:
             raise self.translate_error(error) from error
         if len(data) != length or checksums is None:
-            raise DiskFailed(path=self._path, detail=f"{len(data)} of {length} bytes at {offset}")
+            raise DiskFailed(path=self._path, detail=f"read only {len(data)} of {length} bytes at offset {offset}")
         if crc32(data) != checksums[at // length]:
             raise DiskFailed(path=self._path, detail=f"the page at {offset} has a wrong checksum")
         return data

@@ -282,7 +282,9 @@ class VirtualWal:
         if frame >= len(self.page_images):
             # SQLite writes a frame's header before its page up to 3.54, and after it from 3.55 on.
             if frame != len(self.page_images):
-                raise InvariantBroken(detail=f"WAL frame {frame} after {len(self.page_images)}")
+                raise InvariantBroken(
+                    detail=f"WAL frame {frame} was written out of order, after {len(self.page_images)}"
+                )
             if frame >= self.frame_limit:
                 self.is_over_limit = True
                 raise apsw.FullError("transaction exceeds the entry limit")
@@ -301,7 +303,7 @@ class VirtualWal:
         elif offset == 0 and length == WAL_HEADER_BYTES:
             self._header_written(data)
         else:
-            raise InvariantBroken(detail=f"WAL write of {length} bytes at {offset}")
+            raise InvariantBroken(detail=f"unexpected WAL write of {length} bytes at offset {offset}")
         self._recovery_headers = None
 
     def _write_overflow(self, frame: int, data: bytes) -> None:
@@ -319,7 +321,7 @@ class VirtualWal:
             if not self.overflow_frames:
                 self._overflow.clear()
             self.is_over_limit = True
-            raise apsw.FullError("no room on the disk for the transaction") from error
+            raise apsw.FullError("not enough disk space for the transaction") from error
         if self.page_images[frame] is not None:
             self.page_images[frame] = None
             self.overflow_frames += 1
@@ -366,7 +368,7 @@ class VirtualWal:
     def _header_written(self, data: bytes) -> None:
         stored = int.from_bytes(data[8:12], "big")
         if (65536 if stored == 1 else stored) != self.page_size:
-            raise InvariantBroken(detail=f"WAL header of page size {stored}")
+            raise InvariantBroken(detail=f"the WAL header has the unexpected page size {stored}")
         self.truncate_frames(0)  # remove any frames that a savepoint of this transaction left
 
     def _read_with_headers(self, amount: int, offset: int, frame: int, rest: int) -> bytes:
@@ -387,7 +389,7 @@ class VirtualWal:
             return _FRAME_HEADER.pack(*words) + self._page_for_checksum(frame)
         if amount == 8 and offset + amount <= self.xFileSize():  # a stored checksum
             return bytes(8)
-        raise InvariantBroken(detail=f"WAL read of {amount} bytes at {offset}")
+        raise InvariantBroken(detail=f"unexpected WAL read of {amount} bytes at offset {offset}")
 
     def _page_for_checksum(self, frame: int) -> bytes:
         """Return the page image in ``frame``, or zeros if that image was freed or lost.
@@ -455,8 +457,8 @@ class MainDatabaseFile(apsw.VFSFile):
         code = ctypes.c_int()
         self._direct.file_control("main", apsw.SQLITE_FCNTL_LAST_ERRNO, ctypes.addressof(code))
         if result == apsw.SQLITE_FULL or code.value in (errno.ENOSPC, errno.EDQUOT):
-            return apsw.FullError("no room on the disk for the database file")
-        return apsw.IOError(f"the file can not be {action}: SQLite error {result}")
+            return apsw.FullError("not enough disk space for the database file")
+        return apsw.IOError(f"the file cannot be {action}: SQLite error {result}")
 
     def _direct_methods(self) -> tuple[int, Any, Any]:
         if self._direct is None:
@@ -487,7 +489,7 @@ def sqlite3_file_of(connection: apsw.Connection) -> tuple[int, Any]:
     pointer = ctypes.c_void_p()
     connection.file_control("main", apsw.SQLITE_FCNTL_FILE_POINTER, ctypes.addressof(pointer))
     if not pointer.value:  # pragma: no cover - defensive
-        raise InvariantBroken(detail="SQLite gave no file pointer")
+        raise InvariantBroken(detail="SQLite returned no file pointer")
     methods = ctypes.cast(pointer, ctypes.POINTER(_P))[0]
     if not methods or ctypes.c_int.from_address(methods).value < 2:  # pragma: no cover - defensive
         raise InvariantBroken(detail="the file has no shared memory methods")
@@ -560,7 +562,9 @@ class BoundedTemporaryFile(apsw.VFSFile):
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
         """Write ``data``, or fail the statement with SQLITE_FULL at the size limit."""
         if offset + len(data) > MAX_TEMPORARY_FILE_BYTES:
-            raise TemporaryFileFull("the statement needs too much room on the disk for sorting")
+            raise TemporaryFileFull(
+                "the statement exceeds the size limit for temporary files: add an index, or sort fewer rows"
+            )
         super().xWrite(data, offset)
 
     def xClose(self) -> None:  # noqa: N802
@@ -602,7 +606,7 @@ class WalIndex:
 
     def __init__(self, connection: apsw.Connection, page_size: int) -> None:
         if sys.byteorder != "little":  # pragma: no cover - big-endian only
-            raise InvariantBroken(detail="the wal-index is written for little-endian machines")
+            raise InvariantBroken(detail="the wal-index code supports only little-endian machines")
         self._file, table = sqlite3_file_of(connection)
         self._shm_map = _MapCall(table[_SHM_MAP] or 0)
         self._shm_lock = _LockCall(table[_SHM_LOCK] or 0)

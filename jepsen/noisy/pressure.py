@@ -18,7 +18,7 @@ FINITE_PHASES = ("huge-rows", "many-parameters", "huge-transactions")
 """Their statements cost most when they return or commit, so each must be run to its end once."""
 MIN_LOGINS = 30
 FULL_BYTES = 64 * 1024
-DISK_FULL = re.compile(r"disk is full|no space|no room|space exceeded", re.IGNORECASE)
+DISK_FULL = re.compile(r"disk is full|no space|no room|not enough disk space|space exceeded", re.IGNORECASE)
 INVALID = re.compile(r"syntax error|no such (table|column|function|database)|bindings|HTTP 40[45]|UNIMPLEMENTED")
 """Errors that mean that the attack itself is wrong."""
 DENIED = re.compile(r"permission denied|auth token|authentication failed|HTTP 40[13]")

@@ -27,7 +27,8 @@ WEIGHTS = {"create": 6, "drop": 5, "quota": 1, "list": 1, "swap": 2, "read": 1, 
 LENIENT_SHARE = 0.8  # of creates and drops, which then have if_absent or if_exists
 OPERATIONS_PER_PHASE = 200
 PROBE_S = 1.0
-REFUSALS = {"dqlite: no such database": MISSING, "dqlite: the database exists already": EXISTS}
+OUTCOME_BY_CODE = {"NOT_FOUND": MISSING, "ALREADY_EXISTS": EXISTS}
+QUOTA_TEXT = "the database may have"  # a full disk is SQLITE_FULL too
 SCHEMA = (
     statement("CREATE TABLE IF NOT EXISTS register(id INTEGER PRIMARY KEY, value)"),
     statement("CREATE TABLE IF NOT EXISTS ballast(data)"),
@@ -111,9 +112,9 @@ def _perform(session: Session, f: str, name: str, node: NodeProcess | None, **re
         try:
             return Reply(_CALLS[f](session, client, name, **request))
         except RpcFailed as error:
-            if error.text not in REFUSALS:
+            if error.code not in OUTCOME_BY_CODE:
                 raise
-            return Reply(REFUSALS[error.text])
+            return Reply(OUTCOME_BY_CODE[error.code])
 
     key, reads_only = None if f == "list" else name, f in {"list", "read"}
     answer = session.perform(f, call, key=key, value=request, reads_only=reads_only, node=node)
@@ -151,7 +152,7 @@ def _grow(session: Session, client: EtcdClient, name: str) -> str:
     try:
         SharedDatabase(name).execute(session, client, [*SCHEMA, write])
     except StatementRefused as error:
-        if "the database may have" not in str(error):
+        if QUOTA_TEXT not in str(error):
             raise
         return FULL
     return DONE

@@ -47,7 +47,10 @@ MAX_RESPONSES = 20  # of a short stretch
 IDLE_S = 0.2  # after which a short stretch ends
 RETRYABLE = {"UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "ABORTED"}
 # The driver's exceptions have no status code.
-REFUSALS = ("no such database", "no changes are kept", "no such position", "not kept any more")
+REFUSALS = (
+    *("no such database", "change log of this database is off", "no such position", "no longer retained"),
+    *("no changes are kept", "not kept any more"),  # servers of 0.2.0
+)
 
 
 class FeedPositions:

@@ -302,11 +302,11 @@ def test_consumers_receive_exactly_the_committed_transactions(tmp_path: Path, se
             await break_continuity(cluster, how)
             for consumer in consumers:
                 if how != "trim":  # an open feed may have kept up with the trimming
-                    with pytest.raises(OperationalError, match="not kept"):
+                    with pytest.raises(OperationalError, match="then follow from"):
                         await anext(consumer.feed)
                 await consumer.feed.close()
                 for position in consumer.positions:
-                    with pytest.raises(OperationalError, match="not kept"):
+                    with pytest.raises(OperationalError, match="then follow from"):
                         await open_feed([random.choice(cluster.members)], position)
 
     run_scenario(tmp_path, scene, seed=seed, kind=SqlCluster)

@@ -307,7 +307,9 @@ def test_a_node_changes_no_process_settings_and_exits_without_stop(tmp_path: Pat
         assert google.protobuf.internal.python_message.GeneratedProtocolMessageType
     """
     found = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60.0)
-    recorded = [line for line in found.stderr.splitlines() if "took too long" not in line]
+    recorded = [
+        line for line in found.stderr.splitlines() if "took too long" not in line and "slow request" not in line
+    ]
     assert (found.returncode, found.stdout, recorded) == (0, "", [])
 
 

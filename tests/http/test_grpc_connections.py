@@ -217,7 +217,7 @@ def test_a_client_that_stalls_mid_frame_is_disconnected(said: tuple[bytes, ...],
         assert not peer.transport.closing
         await asyncio.sleep(3)
         peer.hear()
-        assert peer.goaways[-1][1:] == (h2.ENHANCE_YOUR_CALM, b"the rest of a frame did not come")
+        assert peer.goaways[-1][1:] == (h2.ENHANCE_YOUR_CALM, b"timed out waiting for the rest of a frame")
         assert peer.transport.lost
 
     site = serving(scene)

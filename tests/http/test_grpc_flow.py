@@ -211,7 +211,7 @@ def test_a_lazy_message_that_ends_early_is_an_error() -> None:
     async def scene(site: PortHarness) -> None:
         for one, status in (
             (brook, (Code.OUT_OF_RANGE, "gone")),
-            (short, (Code.INTERNAL, "grpc: the response lacks 1 bytes")),
+            (short, (Code.INTERNAL, "grpc: the response is 1 bytes shorter than announced")),
             (
                 long,
                 (Code.RESOURCE_EXHAUSTED, "grpc: trying to send message larger than max (2147483648 vs. 2147483647)"),

@@ -104,6 +104,6 @@ def test_a_header_value_cannot_inject_another_header() -> None:
     found = read(GET)
     assert found is not None
     exchange = FastPathExchange(Nowhere(), found[0])
-    with pytest.raises(ValueError, match="more than one line"):
+    with pytest.raises(ValueError, match="line break"):
         asyncio.run(exchange.start(200, [("location", "/a\r\nset-cookie: b")]))
     assert not exchange.status

@@ -164,7 +164,7 @@ DAMAGES = {
     "base gone": Damage(base, os.unlink, "missing"),
     "database gone": Damage(database, os.unlink, "missing"),
     "database empty": Damage(database, lambda p: os.truncate(p, 0), "page size"),
-    "database cut": Damage(database, lambda p: os.truncate(p, 3 * PAGE_BYTES), "without page", after_replay=True),
+    "database cut": Damage(database, lambda p: os.truncate(p, 3 * PAGE_BYTES), "is missing", after_replay=True),
     "database not SQLite": Damage(database, lambda p: flip(p, 3), "page size"),
     "database page size": Damage(database, lambda p: flip(p, 16), "page size"),
     "foreign WAL": Damage(lambda d: beside(d, "-wal"), lambda p: p.write_bytes(b"x"), "another program"),

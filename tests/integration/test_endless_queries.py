@@ -83,7 +83,7 @@ def test_a_snapshot_succeeds_during_an_endless_stream_of_rows(member: ServerProc
         client.execute("noisy", "INSERT INTO t VALUES(1)")  # newer than the stream's snapshot
         chunks = channel.unary_stream("/dqlite.v1.Admin/Snapshot")(b"", timeout=30)
         assert sum(map(len, chunks)) > 1000
-        assert "read again" in pb.QueryResponse.FromString(list(stream)[-1]).error.message
+        assert "retry the query" in pb.QueryResponse.FromString(list(stream)[-1]).error.message
 
 
 @pytest.mark.long

@@ -162,11 +162,11 @@ MUTANTS: Final = (
         within="Database._inject",
         old="""
             if self.has_uncommitted_frames:
-                raise InvariantBroken(detail="pages arrive on top of speculation")
+                raise InvariantBroken(detail="replicated pages arrived while the WAL has uncommitted frames")
         """,
         new="""
             if False:
-                raise InvariantBroken(detail="pages arrive on top of speculation")
+                raise InvariantBroken(detail="replicated pages arrived while the WAL has uncommitted frames")
         """,
         slip="the caller is trusted to have rolled back",
         breaks='invariant "exact prefix": a page image is valid only on its exact log prefix',

@@ -1,4 +1,4 @@
-"""``Connection.restore`` on real servers: sources, progress, leader changes and older releases."""
+"""``Connection.restore`` on real servers: sources, progress, leader changes and older versions."""
 
 from __future__ import annotations
 
@@ -139,13 +139,13 @@ def test_a_member_of_an_older_release_applies_a_restore_but_cannot_lead_one(comm
         older, *upgraded = cluster.start().members
         with closing(connect(cluster.endpoints, "app")) as connection:
             connection.executescript(SMALL)
-            with pytest.raises(dqlite_py.OperationalError, match=r"server.*older release"):
+            with pytest.raises(dqlite_py.OperationalError, match=r"server.*older version"):
                 connection.restore(path)
         for member in upgraded:
             restart_as(cluster, member, CURRENT_SERVER)
         with closing(connect(cluster.endpoints, "app")) as connection:
             cluster.move_leader_to(older)
-            with pytest.raises(dqlite_py.OperationalError, match=r"leader.*older release"):
+            with pytest.raises(dqlite_py.OperationalError, match=r"leader.*older version"):
                 connection.restore(path)
             cluster.move_leader_to(upgraded[0])
             connection.restore(path)

@@ -19,7 +19,7 @@ from tests.sql.test_sql_service import COUNT, play_sql
 KEYS_OFF = pb.Connection(foreign_keys=False)
 LOOSE = pb.Connection(foreign_keys=True, recursive_triggers=True)
 DECLARES = "CREATE TABLE c(t REFERENCES t ON DELETE CASCADE)"
-OLDER = "a server of an older version"
+OLDER = "dqlite-py leader move"
 
 
 def calls_of(member: SimReplica) -> dict[str, Callable[[bytes], Awaitable[bytes]]]:

@@ -105,7 +105,7 @@ def test_an_index_is_replicated_and_changes_nothing_for_etcd(tmp_path: Path) -> 
 def test_creating_an_index_needs_root_space_and_a_single_statement(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
-        assert "one statement" in await change(leader, CREATE, CREATE)
+        assert "one index statement" in await change(leader, CREATE, CREATE)
         assert "CREATE INDEX name ON kv" in await change(leader, "DELETE FROM kv")
         talk = SimTransaction(leader)
         assert "use autocommit" in (await talk.begin(database="etcd")).error.message

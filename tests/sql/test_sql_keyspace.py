@@ -108,7 +108,7 @@ def test_etcds_internal_tables_are_not_accessible(tmp_path: Path) -> None:
         assert await query_keyspace(leader, "SELECT name FROM sqlite_schema") == []
         assert "readonly" in await query_keyspace(leader, "CREATE TABLE t(a)")
         assert "may not be modified" in await query_keyspace(leader, "DELETE FROM kv")
-        assert "one database" in await query_keyspace(leader, "ATTACH 'etcd.sqlite' AS x")
+        assert "ATTACH is not supported" in await query_keyspace(leader, "ATTACH 'etcd.sqlite' AS x")
 
     play_keys(tmp_path, scene)
 

@@ -304,6 +304,6 @@ def test_a_query_that_is_restarted_too_often_fails(
             assert rows == [20_000]
         else:
             assert head.error.name == "SQLITE_INTERRUPT"
-            assert "ask for less at once" in head.error.message
+            assert "select fewer rows" in head.error.message
 
     play_sql(tmp_path, scene)

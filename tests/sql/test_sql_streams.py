@@ -174,7 +174,7 @@ def test_a_stream_that_is_interrupted_after_sending_rows_ends_with_an_error(
         assert not responses[0].HasField("error")
         assert 0 < len(rows_of(responses)) < MANY
         assert responses[-1].error.name == "SQLITE_INTERRUPT"
-        assert "read again" in responses[-1].error.message
+        assert "retry the query" in responses[-1].error.message
         assert len(rows_of(await collect_responses(await member.sql.query(LOCAL, None)))) == MANY
 
     play_sql(tmp_path, scene)
@@ -203,7 +203,7 @@ def test_a_restarted_query_is_not_complete_just_because_its_first_run_was(
         responses = await collect_responses(await leader.sql.query(LOCAL, None))
         assert checks >= 5
         assert 0 < len(rows_of(responses)) < MANY
-        assert "read again" in responses[-1].error.message
+        assert "retry the query" in responses[-1].error.message
         cluster.network.heal()
         await asyncio.gather(lost, return_exceptions=True)
 

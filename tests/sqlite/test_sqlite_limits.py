@@ -237,7 +237,7 @@ def test_temporary_files_are_in_their_directory_and_fail_only_statements(
         assert refused.value.name == "SQLITE_FULL"
     free[0] = True
     monkeypatch.setattr(temporary_files, "MAX_TEMPORARY_BYTES", 2 << 20)
-    with pytest.raises(StatementError, match="too much room"):
+    with pytest.raises(StatementError, match="temporary files"):
         write(database, SORT)
     assert write(database, SORT.replace("8000", "100")).rows == [(100,)]
     database.close()

@@ -139,7 +139,7 @@ def test_the_write_lock_is_released_after_a_refusal(tmp_path: Path) -> None:
     batch = replicate(leader, [follower], MAKE).batch
     assert batch is not None
     follower._wal.page_images.pop()
-    with pytest.raises(Exception, match="WAL of"):
+    with pytest.raises(Exception, match="wal-index has"):
         inject_frames(follower._wal, follower._index, batch)
     assert follower._index.try_lock(WRITE_LOCK)
     follower._index.unlock(WRITE_LOCK)

@@ -133,7 +133,7 @@ def _metadata_value(name: bytes, value: bytes) -> str | bytes:
         first = value.split(b",", 1)[0]  # the first of several joined values
         missing = -len(first) % 4
         if missing and first.endswith(b"="):
-            raise binascii.Error("padded, but not enough")
+            raise binascii.Error("incomplete base64 padding")
         return base64.b64decode(first + b"=" * missing, validate=True)
     except binascii.Error:
         raise GrpcError(Code.INTERNAL, f"malformed binary metadata in header {name.decode('ascii')}") from None
@@ -618,7 +618,7 @@ class UnaryCall(SingleRequestCall):
                 self._host.schedule_flush()
                 await self._wait_until_drained()
         if left_bytes:
-            raise GrpcError(Code.INTERNAL, f"grpc: the response lacks {left_bytes} bytes")
+            raise GrpcError(Code.INTERNAL, f"grpc: the response is {left_bytes} bytes shorter than announced")
         self._send_status(Code.OK, "")
 
 

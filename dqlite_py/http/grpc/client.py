@@ -25,7 +25,7 @@ from dqlite_py.http.h2.hpack import HeaderBlockError, HeaderDecoder, HeaderEncod
 
 Metadata = Sequence[tuple[str, str]]
 
-HUNG_UP_MESSAGE = "the server hung up"
+HUNG_UP_MESSAGE = "the server closed the connection"
 NOT_GRPC_MESSAGE = "the server does not speak gRPC"
 MAX_MESSAGE_BYTES = 2**31 - 1
 MAX_UNARY_RESPONSE_BYTES = 1 << 20
@@ -272,7 +272,7 @@ class GrpcClientConnection:
         if not status.isdigit():
             http_status = self._fields.get(b":status", b"none").decode("ascii", "replace")
             code = Code.UNAVAILABLE if http_status in {"429", "502", "503", "504"} else Code.UNKNOWN
-            raise GrpcError(code, f"no answer of gRPC's, HTTP status {http_status}")
+            raise GrpcError(code, f"the response is not gRPC (HTTP status {http_status})")
         if int(status) != Code.OK:
             is_known = int(status) in Code.__members__.values()
             text = unquote(self._fields.get(b"grpc-message", b"").decode("ascii", "replace"))
@@ -310,7 +310,7 @@ class GrpcClientConnection:
             is_known = code in ErrorCode.__members__.values()
             self.was_reset = True
             status = STATUS_BY_RESET_CODE.get(ErrorCode(code), Code.INTERNAL) if is_known else Code.INTERNAL
-            self._end(status, f"the server gave the call up ({code})")
+            self._end(status, f"the server reset the stream ({code})")
 
     def on_settings(self, payload: bytes) -> None:
         """Apply the server's window and header table sizes, and acknowledge the SETTINGS frame."""
@@ -331,7 +331,7 @@ class GrpcClientConnection:
     def on_goaway(self, code: int) -> None:
         """Mark the connection as not reusable. The server may still finish the current call."""
         del code
-        self.is_reusable, self.close_reason = False, "the server leaves"
+        self.is_reusable, self.close_reason = False, "the server is shutting down"
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
         """Increase a send window, and send the request data that was waiting for it."""
@@ -415,5 +415,5 @@ async def call_unary(host: str, port: int, path: str, request: bytes, tls: ssl.S
         with suppress(OSError):
             await writer.wait_closed()
     if len(exchange.messages) != 1:
-        raise GrpcError(Code.INTERNAL, f"{len(exchange.messages)} messages for one request")
+        raise GrpcError(Code.INTERNAL, f"expected one response message, but received {len(exchange.messages)}")
     return exchange.messages[0]

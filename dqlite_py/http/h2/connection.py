@@ -79,7 +79,7 @@ class H2Connection:
         # A subset of the limiters below; see ``is_throttled``.
         self.depleted_limiters: set[FrameRateLimiter] = set()
         shared = (self.depleted_limiters, now_s)
-        self._empty_frames = FrameRateLimiter(limits.empty_frame_rate, "frames that carry nothing", *shared)
+        self._empty_frames = FrameRateLimiter(limits.empty_frame_rate, "empty frames", *shared)
         self._resets = FrameRateLimiter(limits.reset_rate, "reset streams", *shared)
         self._settings_frames = FrameRateLimiter(limits.settings_frame_rate, "SETTINGS frames", *shared)
         self._pings = PingPolicy(limits.min_ping_interval_s, limits.min_idle_ping_interval_s, limits.max_ping_strikes)
@@ -317,7 +317,7 @@ class H2Connection:
         """Check a DATA frame against flow control and content-length, and deliver it."""
         self._window -= flow_bytes
         if self._window < 0:
-            raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "more data than the window")
+            raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection's flow-control window")
         self._unacknowledged_bytes += flow_bytes
         if self._unacknowledged_bytes * 2 >= self._limits.connection_window_bytes:
             self._replenish_window()
@@ -329,7 +329,9 @@ class H2Connection:
             raise H2StreamError(stream_id, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
         stream.receive_window -= flow_bytes
         if stream.receive_window < 0:
-            raise H2StreamError(stream_id, ErrorCode.FLOW_CONTROL_ERROR, "more than the window")
+            raise H2StreamError(
+                stream_id, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream's flow-control window"
+            )
         if flow_bytes > len(data):
             self.acknowledge_data(stream, flow_bytes - len(data))
         if not data and not ended:
@@ -359,7 +361,7 @@ class H2Connection:
         except HeaderListTooLarge as error:
             # A moderate excess only resets the stream, below, once the stream's state is known.
             if error.size_bytes > HEADER_BOMB_FACTOR * error.max_bytes:
-                raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "a header bomb") from None
+                raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "the decoded header list is too large") from None
         except HeaderBlockError as error:
             raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, str(error)) from None
         stream = self.streams.get(stream_id)
@@ -485,7 +487,7 @@ class H2Connection:
 
     def _open(self, stream_id: int, fields: HeaderFields, *, ended: bool) -> None:
         if self._refuse_after is not None and stream_id > self._refuse_after:
-            raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "the server is leaving")
+            raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "the server is shutting down")
         if len(self.streams) >= self._limits.max_concurrent_streams:
             raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "too many streams")
         try:
@@ -506,7 +508,7 @@ class H2Connection:
         if stream.remote_ended:
             raise H2StreamError(stream.id, ErrorCode.STREAM_CLOSED, "HEADERS after END_STREAM")
         if not ended:
-            raise H2StreamError(stream.id, ErrorCode.PROTOCOL_ERROR, "trailers that end nothing")
+            raise H2StreamError(stream.id, ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
         try:
             self._heads.check_trailers(fields)
         except MalformedHeaders as error:
@@ -521,7 +523,7 @@ class H2Connection:
         if stream_id > self.last_stream_id or not stream_id & 1:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"{frame_type} on an idle stream")
         if frame_type == "HEADERS" and self._history.was_skipped(stream_id):
-            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "a stream out of turn")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "stream ID out of order")
         if self._history.was_reset(stream_id):
             self._empty_frames.charge(self.last_received_s)  # it crossed our RST_STREAM
             return

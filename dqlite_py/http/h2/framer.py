@@ -218,14 +218,14 @@ class FrameParser:
         if not stream_id:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
         if len(payload) != 5:
-            raise H2StreamError(stream_id, ErrorCode.FRAME_SIZE_ERROR, "PRIORITY of a broken size")
+            raise H2StreamError(stream_id, ErrorCode.FRAME_SIZE_ERROR, "PRIORITY with an invalid length")
         self._receiver.on_priority(stream_id, _read_stream_id(payload))
 
     def _rst_stream(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on stream 0")
         if len(payload) != 4:
-            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "RST_STREAM of a broken size")
+            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "RST_STREAM with an invalid length")
         self._receiver.on_reset(stream_id, frames.UINT32.unpack(payload)[0])
 
     def _settings(self, flags: int, stream_id: int, payload: bytes) -> None:
@@ -245,22 +245,22 @@ class FrameParser:
         if stream_id:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
-            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "PING of a broken size")
+            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "PING with an invalid length")
         self._receiver.on_ping(payload, acknowledges=bool(flags & frames.ACK))
 
     def _goaway(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "GOAWAY on a stream")
         if len(payload) < 8:
-            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY of a broken size")
+            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY with an invalid length")
         self._receiver.on_goaway(frames.UINT32.unpack_from(payload, 4)[0])
 
     def _window_update(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE of a broken size")
+            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE with an invalid length")
         increment = frames.UINT32.unpack(payload)[0] & frames.STREAM_ID_MASK
         if not increment:
-            reason = "WINDOW_UPDATE of nothing"
+            reason = "WINDOW_UPDATE with an increment of 0"
             if not stream_id:
                 raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, reason)
             raise H2StreamError(stream_id, ErrorCode.PROTOCOL_ERROR, reason)

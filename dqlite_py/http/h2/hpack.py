@@ -168,7 +168,7 @@ class HeaderDecoder:
         try:
             return self._decode(block)
         except IndexError:
-            raise HeaderBlockError("it ends early, or an index is beyond the tables") from None
+            raise HeaderBlockError("the header block is truncated, or an index is out of range") from None
         except huffman.HuffmanError as error:
             raise HeaderBlockError(str(error)) from None
 
@@ -216,7 +216,7 @@ class HeaderDecoder:
             if size_bytes == 0x1F:
                 size_bytes, position = _decode_integer(block, position, 0x1F)
             if size_bytes > self._limit_bytes:
-                raise HeaderBlockError("the dynamic table is made larger than allowed")
+                raise HeaderBlockError("a dynamic table size update exceeds the limit")
             self._capacity_bytes = size_bytes
             self._evict(size_bytes)
         return position

@@ -74,7 +74,7 @@ class _State(dict[int, "tuple[_State, bytes]"]):
         for shift in range(7, -1, -1):
             child = state.children[octet >> shift & 1]
             if child is None:
-                raise HuffmanError("the symbol that ends a string is inside of one")
+                raise HuffmanError("a Huffman string contains the EOS symbol")
             if isinstance(child, bytes):
                 text += child
                 state = self.root
@@ -122,7 +122,7 @@ def decode(data: bytes) -> bytes:
         state, text = state[octet]
         texts.append(text)
     if not state.may_end:
-        raise HuffmanError("the padding is wrong")
+        raise HuffmanError("invalid Huffman padding")
     return b"".join(texts)
 
 

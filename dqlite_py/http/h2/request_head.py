@@ -107,7 +107,7 @@ class RequestHeadParser:
         if name in _CONNECTION_SPECIFIC:
             raise MalformedHeaders("a connection-specific field")
         if name == b"te" and value.lower() != b"trailers":
-            raise MalformedHeaders("te says something else than trailers")
+            raise MalformedHeaders("te has a value other than trailers")
         if _BAD_VALUE.search(value):
             raise MalformedHeaders("a bad value of a field")
         if len(name) + len(value) <= MAX_CACHED_FIELD_BYTES:

@@ -74,7 +74,7 @@ def parse_settings(payload: bytes) -> Iterator[tuple[int, int]]:
     Raises H2ConnectionError for a value that is out of range. Unknown identifiers are yielded too.
     """
     if len(payload) % frames.SETTING_ENTRY.size:
-        raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a broken length")
+        raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS with an invalid length")
     for identifier, value in frames.SETTING_ENTRY.iter_unpack(payload):
         if identifier == ENABLE_PUSH and value > 1:
             raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "ENABLE_PUSH is neither 0 nor 1")
@@ -185,6 +185,6 @@ class LargeHeadersBudget:
             self._sizes = {one: size for one, size in self._sizes.items() if one in alive}
             self._bytes = sum(self._sizes.values())
         if self._bytes + size_bytes > self._max_bytes:
-            raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "too many large heads")
+            raise H2StreamError(stream_id, ErrorCode.REFUSED_STREAM, "too many large header blocks")
         self._sizes[stream_id] = size_bytes
         self._bytes += size_bytes

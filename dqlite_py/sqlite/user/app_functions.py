@@ -30,9 +30,9 @@ def _require_value(value: object) -> None:
             is_contiguous = view.c_contiguous
     except TypeError:
         kind = type(value).__name__
-        raise TypeError(f"a function in SQL can not return {kind!r}") from None
+        raise TypeError(f"a user-defined function cannot return a value of type {kind}") from None
     if not is_contiguous:
-        raise BufferError("a function in SQL can not return a buffer with gaps")
+        raise BufferError("a user-defined function cannot return a non-contiguous buffer")
 
 
 class AppFunctions:
@@ -118,7 +118,7 @@ class AppFunctions:
                 return result
             except Exception as error:
                 self.error = error
-                raise ValueError("a function of the program has failed") from error
+                raise ValueError("a user-defined function raised an exception") from error
 
         return called
 

@@ -54,15 +54,17 @@ _WRITE_PRAGMAS = (  # pragmas that change the database itself, or last for a tra
 )  # fmt: skip
 _JOURNAL_MODE_WAL = ("journal_mode", "wal")  # many programs set this, and it is always the case
 _ON: Final = frozenset(("1", "on", "true", "yes"))
-_ONE_REQUEST: Final = "a request is a transaction, over HTTP with `transaction` in its URL"
+_ONE_REQUEST: Final = (
+    "each request is one transaction. Use the driver's transactions, or add `transaction` to the HTTP URL"
+)
 NO_SAVEPOINTS_MESSAGE: Final = "savepoints need an interactive transaction"
 _ATTACH: Final = (
-    "ATTACH is not there, a statement sees one database: open a connection to each, or copy them "
-    "by backup() into files of sqlite3, which attaches them"
+    "ATTACH is not supported: open one connection per database, or copy the databases to local files "
+    "with backup() and attach those in sqlite3"
 )
 _TEMPORARIES: Final = (
-    "temporary tables, views, triggers and indexes are not there, any server may run the next "
-    "statement: use WITH, or a table that you drop"
+    "temporary tables, views, triggers and indexes are not supported, because any server may run the "
+    "next statement: use WITH, or a regular table that you drop afterwards"
 )
 
 
@@ -322,7 +324,7 @@ class Authorizer:
         # SQLite does not pass the new name of a renamed table.
         renames = operation == apsw.SQLITE_ALTER_TABLE and SERVER_TABLE_PREFIX in self.sql.lower()
         if renames or first.lower().startswith(SERVER_TABLE_PREFIX) or second.lower().startswith(SERVER_TABLE_PREFIX):
-            return f"tables whose names begin with {SERVER_TABLE_PREFIX} are the server's"
+            return f"table names that begin with {SERVER_TABLE_PREFIX} are reserved for the server"
         if operation == apsw.SQLITE_READ or operation == apsw.SQLITE_SELECT:
             return ""
         if operation in _WRITES:
@@ -339,7 +341,7 @@ class Authorizer:
                 return ""
             return _pragma_denial(name, argument)
         if operation == apsw.SQLITE_TRANSACTION:
-            return f"{first} is not a statement here: {_ONE_REQUEST}"
+            return f"{first} is not allowed in this request: {_ONE_REQUEST}"
         if operation == apsw.SQLITE_SAVEPOINT:
             return "" if self.allows_savepoints else NO_SAVEPOINTS_MESSAGE
         if operation in (apsw.SQLITE_ATTACH, apsw.SQLITE_DETACH):
@@ -349,7 +351,7 @@ class Authorizer:
         if operation in _TEMPORARY or database == "temp":
             return _TEMPORARIES
         if operation == apsw.SQLITE_CREATE_VTABLE and second.lower() not in _ALLOWED_MODULES:
-            return f"virtual tables of module {second} are not replicated"
+            return f"the virtual table module {second} is not supported on a replicated database"
         return ""
 
 
@@ -361,14 +363,14 @@ def schema_hash(connection: object) -> int:
 
 def _pragma_denial(name: str, argument: str) -> str:
     if name == "database_list":  # as a statement, ``rewrite_for_replication`` has replaced it
-        return "where the database lies is not for users; its schema is main"
+        return "the path of the database file is not available; the only schema is main"
     if name == "change_log":  # when it only reads, it was replaced too
-        return "PRAGMA change_log = ... is a request of its own, outside of a transaction"
+        return "PRAGMA change_log=... must be the only statement of its request, outside a transaction"
     if not argument or name in _QUERY_PRAGMAS or name in _WRITE_PRAGMAS or (name, argument) == _JOURNAL_MODE_WAL:
         return ""
     if name in _CONNECTION_PRAGMAS:
         over_http = f", or add `{name}={argument}` to the HTTP URL" if name == _CONNECTION_PRAGMAS[0] else ""
         return f"PRAGMA {name} is a connection setting: use the driver{over_http}"
     if name == "writable_schema":
-        return f"{name} is set by the server: POST the dump to /db/load, or use `.restore FILE`"
-    return f"PRAGMA {name} is unknown, or set by the server on a replicated database"
+        return f"PRAGMA {name} is not allowed: to load a dump, POST it to /db/load, or use `.restore FILE` in the shell"
+    return f"PRAGMA {name} is unknown, or cannot be changed on a replicated database"

@@ -108,7 +108,9 @@ class LinearTimeStringFunctions:
             self._check_stopped()
             members.update(characters[start : start + _CHUNK_CHARACTERS])
             if len(members) > _CHUNK_CHARACTERS:
-                raise apsw.TooBigError(f"a set has more than {_CHUNK_CHARACTERS} characters")
+                raise apsw.TooBigError(
+                    f"the character set argument has more than {_CHUNK_CHARACTERS} distinct characters"
+                )
         return members
 
     def _is_cheap(self, first: Any, second: Any, product_max: int) -> bool:
@@ -117,7 +119,7 @@ class LinearTimeStringFunctions:
 
     def _check_stopped(self) -> None:
         if self._caller.is_inline:  # this would block the event loop
-            raise apsw.SQLError("not on this connection")
+            raise apsw.SQLError("this function must run on a thread")
         if self._caller.should_stop():
             raise apsw.InterruptError("interrupted")
 
@@ -130,7 +132,9 @@ class LinearTimeStringFunctions:
         if values[0] is None or values[1] is None:
             return None
         if not self._is_cheap(values[0], values[1], product_max):
-            raise apsw.TooBigError(f"{name}(): its first two arguments are too large together")
+            raise apsw.TooBigError(
+                f"the first two arguments of {name}() are too large in combination: shorten one of them"
+            )
         if self._caller.should_stop():
             raise apsw.InterruptError("interrupted")
         if self._side_connection is None:

@@ -447,9 +447,14 @@ def parse_retention_pragma(sql: str) -> int | None:
     word = match[1].lower()
     retention_bytes = int(word) if word.isdecimal() and len(word) < _MAX_DIGITS else _WORDS.get(word, -1)
     if retention_bytes and retention_bytes < MIN_RETENTION_BYTES:
-        raise ValueError(f"PRAGMA change_log is ON, OFF, or how many bytes to keep, {MIN_RETENTION_BYTES} at least")
+        raise ValueError(
+            f"PRAGMA change_log must be ON, OFF, or the number of bytes to retain (at least {MIN_RETENTION_BYTES})"
+        )
     if retention_bytes and not HAS_PREUPDATE_HOOK:
-        raise ValueError("the leader's apsw can not tell of changes: install its wheel from PyPI")
+        raise ValueError(
+            "cannot enable PRAGMA change_log: the leader's apsw was built without the preupdate hook. "
+            "Install the apsw wheel from PyPI on every server"
+        )
     return retention_bytes
 
 

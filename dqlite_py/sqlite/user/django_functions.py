@@ -56,7 +56,7 @@ def _zone(name: str) -> tuple[Any, timedelta]:
     except (ZoneInfoNotFoundError, ValueError, OSError):  # OSError: the name is a directory
         fixed = _FIXED_ZONE.fullmatch(name)
         if fixed is None:
-            raise ValueError(f"the server knows no time zone {name!r}") from None
+            raise ValueError(f"the time zone {name!r} is unknown to the server") from None
         offset = timedelta(hours=int(fixed[3]), minutes=int(fixed[4] or 0))
         return ZoneInfo(fixed[1] or "UTC"), -offset if fixed[2] == "-" else offset
 
@@ -109,7 +109,7 @@ _TRUNCATIONS: Final[dict[str, Callable[[datetime], datetime]]] = {
 
 def _apply_lookup(kinds: dict[str, Callable[[Any], Any]], kind: str, at: Any) -> Any:
     if kind not in kinds:
-        raise ValueError(f"{kind!r} is none of {', '.join(kinds)}")
+        raise ValueError(f"unknown lookup {kind!r}: expected one of {', '.join(kinds)}")
     return None if at is None else kinds[kind](at)
 
 
@@ -179,7 +179,7 @@ def _datetime_arithmetic(sign: str, left: Any, right: Any) -> Any:
     sign = sign.strip()
     if sign in ("*", "/"):
         if not (isinstance(left, int | float) and isinstance(right, int | float)):
-            raise ValueError("only numbers are multiplied")  # Python would repeat a text
+            raise ValueError("only numbers can be multiplied or divided")  # Python would repeat a text
         return left * right if sign == "*" else left / right
     first, second = _parse_operand(left), _parse_operand(right)
     if first is None or second is None:
@@ -207,16 +207,16 @@ def _compile_pattern(pattern: bytes) -> Any:
     try:
         import re2
     except ImportError:
-        raise ValueError("the server needs the package google-re2 for it: pip install google-re2") from None
+        raise ValueError("REGEXP needs the package google-re2 on the server: pip install google-re2") from None
     if len(pattern) > _MAX_PATTERN_BYTES:
-        raise ValueError(f"a pattern can have {_MAX_PATTERN_BYTES} bytes")
+        raise ValueError(f"the pattern is longer than {_MAX_PATTERN_BYTES} bytes")
     re2.purge()  # clear re2's own cache
     options = re2.Options()
     options.max_mem, options.log_errors = _PATTERN_MEMORY_BYTES, False
     try:
         return re2.compile(pattern, options)
     except re2.error as error:
-        raise ValueError(f"{error.args[0].decode(errors='replace')}, by the rules of RE2") from None
+        raise ValueError(f"invalid RE2 pattern: {error.args[0].decode(errors='replace')}") from None
 
 
 def _regexp_function(caller: FunctionContext) -> Callable[[Any, Any], bool]:
@@ -224,12 +224,12 @@ def _regexp_function(caller: FunctionContext) -> Callable[[Any, Any], bool]:
 
     def search(pattern: Any, text: Any) -> bool:
         if caller.is_inline:  # this would block the event loop
-            raise apsw.SQLError("not on this connection")
+            raise apsw.SQLError("this function must run on a thread")
         if caller.should_stop():
             raise apsw.InterruptError("interrupted")
         data = text if isinstance(text, bytes) else str(text).encode()
         if len(data) > MAX_REGEXP_TEXT_BYTES:
-            raise ValueError(f"a text of {len(data)} bytes is too long, {MAX_REGEXP_TEXT_BYTES} may be")
+            raise ValueError(f"the text has {len(data)} bytes, but REGEXP accepts at most {MAX_REGEXP_TEXT_BYTES}")
         compiled = _compile_pattern(_text(pattern).encode())
         if compiled.programsize * len(data) > _MAX_SEARCH_STEPS:
             raise ValueError(f"the pattern is too complex for a text of {len(data)} bytes")

@@ -116,13 +116,13 @@ class FunctionArgumentLimits(NamedTuple):
         """
         if message == "string or blob too big" and self.max_value_bytes < MAX_VALUE_BYTES:
             return (
-                f"{message}: values and rows can have {self.max_value_bytes} bytes in a statement "
-                "with a long or computed pattern, full-text query, JSON patch or polygon. "
-                "Bind a shorter one as a parameter"
+                f"{message}: values and rows are limited to {self.max_value_bytes} bytes in a statement with a "
+                "long or computed pattern, full-text query, JSON patch or polygon. Bind a shorter one as a "
+                "parameter"
             )
         if message == "LIKE or GLOB pattern too complex":
             limit_bytes = self.max_pattern_bytes
-            return f"{message}: it can have {limit_bytes} bytes here. Bind it as a parameter"
+            return f"{message}: the limit for this statement is {limit_bytes} bytes. Bind the pattern as a parameter"
         return message
 
 

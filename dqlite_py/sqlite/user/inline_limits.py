@@ -102,4 +102,4 @@ class InlineLimits:
 
 
 def _refuse(*_values: object) -> NoReturn:
-    raise apsw.SQLError("not on this connection")
+    raise apsw.SQLError("this function must run on a thread")

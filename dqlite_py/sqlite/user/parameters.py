@@ -166,10 +166,10 @@ class PositionalStatement:
         names, count = self._numbering.names, self._numbering.count
         if isinstance(parameters, Mapping) and parameters:
             if len(names) < count:
-                raise ValueError("the statement has a parameter without a name")
+                raise ValueError("the values are named, but the statement has an unnamed parameter")
             return [parameters[names[number][1:]] for number in self._sources]
         if len(parameters) != count:
-            raise ValueError(f"the statement has {count}, and {len(parameters)} were supplied")
+            raise ValueError(f"the statement has {count} parameters, but {len(parameters)} values were supplied")
         return [parameters[number - 1] for number in self._sources]
 
     def restore_parameter_names(self, text: str) -> str:

@@ -238,7 +238,7 @@ def _sizes(session: Connection, table: str) -> tuple[int, int]:
 def _reindex(session: Connection, index: VersionDependentIndex, *, fits: bool) -> str:
     """Rebuild an index. Return the reason if that fails, otherwise an empty string."""
     if not fits:
-        return "it is too large to be filled anew on the way"
+        return "the index is too large to rebuild automatically"
     try:
         session.execute(f"REINDEX {quote_identifier(index.name)}")
     except (apsw.ConstraintError, apsw.SQLError) as error:
@@ -268,7 +268,7 @@ def _recompute_stored_columns(
     all_bytes, row_bytes = _sizes(session, table)
     size_bytes = min(all_bytes, rows * row_bytes)
     if size_bytes > max_bytes:
-        return 0, "columns that are stored are too many to be computed anew on the way"
+        return 0, "the stored generated columns are too large to recompute automatically"
     with views_disabled(session):
         ((without_rowid,),) = session.execute(
             "SELECT wr FROM pragma_table_list WHERE schema = 'main' AND name = ?", (table,)

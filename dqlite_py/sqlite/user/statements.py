@@ -63,17 +63,19 @@ SQLITE_ABORT_ROLLBACK: Final = apsw.SQLITE_ABORT_ROLLBACK
 # Statements that report how many rows they changed.
 _COUNTED: Final = statement_pattern(r"(?:insert|update|delete|replace|with)\b")
 _VACUUMS: Final = statement_pattern(r"vacuum\b")
-_SEVERAL: Final = "more than one statement: each goes in a string of its own"
+_SEVERAL: Final = "more than one statement in a string: send each statement separately"
 _VACUUM_INTO: Final = (
-    "VACUUM INTO would write a file on the server: .backup FILE in 'dqlite-py sql', or backup() of "
-    "a connection, writes one where you are"
+    "VACUUM INTO is not supported, because it would write a file on the server: for a local copy, "
+    "use `.backup FILE` in `dqlite-py sql`, or Connection.backup()"
 )
 _SIZED: Final = (str, bytes)
 _REFUSALS: Final = (apsw.Error, ValueError, KeyError, MemoryError, OverflowError, RecursionError)
 _DROPS: Final = statement_pattern(r"drop\s+table\b")
 _DROPS_ANY: Final = statement_pattern(r"drop\b")
 _STATEMENT_TOO_DEEP: Final = "the subqueries of the statement are nested too deeply: split it"
-_SCHEMA_TOO_DEEP: Final = "the views, triggers or generated columns of the schema are nested too deeply: drop some"
+_SCHEMA_TOO_DEEP: Final = (
+    "the views, triggers or generated columns of the schema are nested too deeply: drop or simplify some of them"
+)
 _DEFERS: Final = "defer_foreign_keys"
 _SHADOW: Final = """SELECT 1 FROM pragma_table_list
     WHERE schema = 'main' AND type = 'shadow' AND name = ? COLLATE NOCASE"""
@@ -94,6 +96,7 @@ class StatementError(RequestRefused):
     """
 
     FIELDS = ("code", "message", "statement", "offset")
+    MESSAGE = "{message}"
     code: int
     message: str
     statement: int  # its index in the request, from 0
@@ -265,7 +268,7 @@ class StatementRunner:
         try:
             return [positional.positional_values(parameters) for parameters in runs or [()]]
         except ValueError as error:
-            raise self._error(apsw.SQLITE_RANGE, f"parameters do not fit: {error}") from error
+            raise self._error(apsw.SQLITE_RANGE, f"cannot bind parameters: {error}") from error
 
     def _execute(
         self,
@@ -446,9 +449,11 @@ class StatementRunner:
         """
         for reserved in (SERVER_TABLE_PREFIX, SQLITE_TABLE_PREFIX):
             if table.lower().startswith(reserved):
-                raise self._error(apsw.SQLITE_AUTH, f"tables named {reserved}... are the server's")
+                raise self._error(
+                    apsw.SQLITE_AUTH, f"table names that begin with {reserved} are reserved for the server"
+                )
         if self._is_shadow(table):  # damage to a shadow table would surface only at COMMIT
-            raise self._error(apsw.SQLITE_AUTH, f"{table} belongs to a virtual table")
+            raise self._error(apsw.SQLITE_AUTH, f"cannot write to {table}: it is a shadow table of a virtual table")
         try:
             with self._connection.blob_open("main", table, column, rowid, True) as blob:
                 blob.seek(offset)
@@ -538,7 +543,9 @@ class StatementRunner:
             if self._authorizer.table_access.is_savepoint and not self._authorizer.allows_savepoints:
                 raise self._error(apsw.SQLITE_AUTH, NO_SAVEPOINTS_MESSAGE)
             if cursor.description and not self._may_return_rows:
-                raise self._error(apsw.SQLITE_AUTH, "rows are for users who may read the database")
+                raise self._error(
+                    apsw.SQLITE_AUTH, "the statement returns rows, but this user has no read permission on the database"
+                )
             if self._undoes_each and not cursor.is_readonly:
                 self._run_internal("SAVEPOINT statement")
                 self._in_savepoint = True
@@ -602,7 +609,7 @@ class StatementRunner:
 
     def result_too_large_error(self) -> StatementError:
         """Return the error for a result that exceeds the size limit."""
-        return self._error(apsw.SQLITE_TOOBIG, "the result is too large: ask for fewer rows")
+        return self._error(apsw.SQLITE_TOOBIG, "the result is too large: select fewer rows")
 
     def _should_stop(self) -> bool:
         self._late = self._late or self._is_late()
@@ -623,9 +630,9 @@ class StatementRunner:
         """Return the exception to raise for an error that occurred while running a statement."""
         if isinstance(error, apsw.BindingsError):
             detail = " ".join(str(error).partition("  Current offset")[0].split())
-            return self._error(apsw.SQLITE_RANGE, f"parameters do not fit: {detail}")
+            return self._error(apsw.SQLITE_RANGE, f"cannot bind parameters: {detail}")
         if isinstance(error, KeyError):
-            why = f"parameters do not fit: there is no value for :{error.args[0]}"
+            why = f"cannot bind parameters: no value was supplied for :{error.args[0]}"
             return self._error(apsw.SQLITE_RANGE, why)
         # The lowered limits of a stopped statement can cause any error.
         reason = None if self._execution is None else self._execution.stop_reason
