@@ -21,7 +21,7 @@ from jepsen.client import EtcdClient, RpcFailed
 from jepsen.workloads.session import TIMEOUT_S, Aborted, Session
 from jepsen.workloads.sql import SETUP_TIMEOUT_S, Rows, SharedDatabase, to_python
 
-UNKNOWN_OUTCOME_PREFIX: Final = "nobody knows"
+UNKNOWN_OUTCOME_PREFIXES: Final = ("outcome unknown", "nobody knows")  # the second is that of 0.2.0
 EXISTS: Final = "already exists"
 ENABLE_CHANGE_LOG: Final = "PRAGMA change_log=ON"
 
@@ -109,7 +109,7 @@ class HttpDatabase(SharedDatabase):
         for result in results:
             if "error" in result:
                 text = str(result["error"])
-                raise (RpcFailed("UNKNOWN", text) if text.startswith(UNKNOWN_OUTCOME_PREFIX) else Aborted(text))
+                raise (RpcFailed("UNKNOWN", text) if text.startswith(UNKNOWN_OUTCOME_PREFIXES) else Aborted(text))
         return [result.get("values", []) for result in results]
 
     @contextmanager
@@ -123,7 +123,7 @@ class HttpDatabase(SharedDatabase):
                 raise Aborted(f"{refused.code}: {refused.read().decode()}") from None
         except (OSError, HTTPException) as error:
             if isinstance(getattr(error, "reason", None), ConnectionRefusedError):
-                raise Aborted("nobody listens") from None
+                raise Aborted("connection refused") from None
             raise RpcFailed("UNKNOWN", repr(error)) from None
         with response:
             yield response

@@ -55,7 +55,7 @@ def lose_two(cluster: Cluster) -> tuple[ServerProcess, WriteOutcomes, int]:
     survivor.wait_log(b"--cluster-reset")
     assert b"member remove" not in survivor.log()
     answer = send_request(survivor.address.client, "/leader")
-    assert (answer.status, answer.error) == (503, "there is no leader at the moment")
+    assert (answer.status, "no leader" in answer.error) == (503, True)
     survivor.terminate()
     return survivor, writers.told, revision
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import pytest
 
+from dqlite_py.api.sql_http.error_messages import OUTCOME_UNKNOWN_PREFIX
 from tests.kit.memory import peak_bytes, reset_peak
 from tests.kit.processes import Cluster, eventually, run
 from tests.kit.requirements import MOUNTS, requires
@@ -217,7 +218,7 @@ def test_loads_are_atomic_while_the_leader_changes(cluster: Cluster, database: s
             response = send_request(chance.choice(cluster.endpoints), url, chance.choice(bodies))
         before, after = state, [[count, number, number]]
         state = query_rows(cluster.wait_leader().address.client, database, query)
-        if "nobody knows" in response.text:
+        if OUTCOME_UNKNOWN_PREFIX in response.text:
             assert state in (before, after)
         else:
             assert state == (after if response.status == 200 and loaded(response) else before)

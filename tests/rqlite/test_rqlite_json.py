@@ -90,7 +90,7 @@ def test_an_invalid_body_is_refused_in_one_line(body: bytes) -> None:
 
 
 def test_values_in_a_nested_list_are_refused_with_a_hint() -> None:
-    with pytest.raises(GrpcError, match="beside the statement"):
+    with pytest.raises(GrpcError, match="from 0 to 255"):
         parse_statements(b'[["INSERT INTO t VALUES (?, ?)", ["lamp", 3]]]')
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
-from dqlite_py.api.sql_http.response import OUTCOME_UNKNOWN_MESSAGE
+from dqlite_py.api.sql_http.error_messages import OUTCOME_UNKNOWN_PREFIX
 from dqlite_py.api.sql_http.scripts import LEFT_OPEN_MESSAGE
 from tests.kit.processes import Cluster, eventually
 from tests.rqlite.http_client import HttpResponse, send_request
@@ -193,7 +193,7 @@ def allowed_images(model: Model, response: HttpResponse) -> list[bytes]:
             assert {name: result.get(name) for name in expected} == expected
     if not faults:
         return [model.commits[-1][1]]
-    unknown = [at for at in faults if results[at]["error"].startswith(OUTCOME_UNKNOWN_MESSAGE)]
+    unknown = [at for at in faults if results[at]["error"].startswith(OUTCOME_UNKNOWN_PREFIX)]
     before = [image for at, image in model.commits if at < first_fault]
     return [before[-1], *(image for at, image in model.commits if at in {first_fault, *unknown})]
 

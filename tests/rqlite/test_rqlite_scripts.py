@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dqlite_py import sqltext
-from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE
+from dqlite_py.api.sql_http.error_messages import NOT_RUN_PREFIX
 from jepsen.nodes import released
 from tests.kit.processes import Cluster
 from tests.kit.released import released_server, runs_as
@@ -86,7 +86,7 @@ def test_nothing_runs_after_a_commit_that_failed(send: Send) -> None:
     body = ["BEGIN", "INSERT INTO child VALUES (9)", "COMMIT", "DELETE FROM t"]
     errors = [one["error"] for one in send("execute", body, "foreign_keys").results]
     assert ["FOREIGN KEY" in error for error in errors] == [True, True, True, False]
-    assert errors[3].startswith(NOT_RUN_MESSAGE)
+    assert errors[3].startswith(NOT_RUN_PREFIX)
     atomic = ["DELETE FROM t WHERE a = 1", "SELECT 1; INSERT INTO child VALUES (9)"]
     assert failed(send("execute", atomic, "foreign_keys&transaction")) == [False, True]
     assert column(send) == [1, 2, 3]

@@ -6,8 +6,9 @@ import asyncio
 from typing import Any
 
 from dqlite_py.api.error_codes import Code
+from dqlite_py.api.sql_http.error_messages import NOT_RUN_PREFIX, OUTCOME_UNKNOWN_PREFIX
 from dqlite_py.api.sql_http.options import UrlOptions
-from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE, OUTCOME_UNKNOWN_MESSAGE, BufferedResponse, ResultsWriter
+from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
 from dqlite_py.api.sql_http.statements import HttpStatementRunner
 from dqlite_py.errors import LeaderChanged
 from dqlite_py.http.grpc.service import GrpcError
@@ -40,4 +41,4 @@ def test_each_statement_has_a_result_when_the_outcome_is_unknown() -> None:
     assert batch_sizes == [2, 1]
     assert first == second == {"rows_affected": 1}
     prefixes = [one["error"].partition(": ")[0] for one in others]
-    assert prefixes == [OUTCOME_UNKNOWN_MESSAGE, NOT_RUN_MESSAGE, NOT_RUN_MESSAGE]
+    assert prefixes == [OUTCOME_UNKNOWN_PREFIX, NOT_RUN_PREFIX, NOT_RUN_PREFIX]

@@ -7,13 +7,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Any
 
+from dqlite_py.api.sql_http.error_messages import ENDED_EARLY_MESSAGE
 from dqlite_py.api.sql_http.statements import InProcessRpcCaller
 from dqlite_py.errors import TransactionEnded
 from dqlite_py.http.grpc.service import Code, GrpcError
-
-ENDED_EARLY_MESSAGE: Final = "the server rolled the transaction back, and nothing was committed: retry"
 
 
 class InProcessBidiCall:

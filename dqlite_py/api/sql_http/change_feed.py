@@ -12,9 +12,9 @@ import msgpack
 from dqlite_py.api.dispatch import CallInstrumentation
 from dqlite_py.api.http_auth import HttpAuthenticator
 from dqlite_py.api.routes import CallContext, Route
+from dqlite_py.api.sql_http.error_messages import failure_reason
 from dqlite_py.api.sql_http.json_codec import JsonWriter
 from dqlite_py.api.sql_http.options import DEFAULT_DATABASE
-from dqlite_py.api.sql_http.response import strip_error_prefix
 from dqlite_py.api.web import MAX_PAGE_BODY_BYTES
 from dqlite_py.auth.refusals import AuthOldRevision, InvalidAuthToken, UserEmpty
 from dqlite_py.errors import DqliteError, NotRead
@@ -47,10 +47,10 @@ class ChangeFeedHandler:
         """Serve one request. Raises GrpcError if the feed cannot be started."""
         await request.read(MAX_PAGE_BODY_BYTES)
         if request.method != "GET":
-            raise GrpcError(Code.UNIMPLEMENTED, f"{CHANGES_URL_PATH} takes GET")
+            raise GrpcError(Code.UNIMPLEMENTED, f"method not allowed: {CHANGES_URL_PATH} accepts only GET")
         params = parse_qs(request.query, keep_blank_values=True)
         if unknown := params.keys() - QUERY_PARAMETERS:
-            reason = f"{min(unknown)} is not known here: there are {', '.join(QUERY_PARAMETERS)}"
+            reason = f"unknown option {min(unknown)!r}: {CHANGES_URL_PATH} accepts {', '.join(QUERY_PARAMETERS)}"
             raise GrpcError(Code.INVALID_ARGUMENT, reason)
         since = request.headers.get("last-event-id", "")  # sent by a browser that reconnects
         changes_request = pb.ChangesRequest(
@@ -71,7 +71,7 @@ class ChangeFeedHandler:
             # A stalled client would not read a final line.
             if isinstance(refused.__cause__, NotRead):
                 raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, refused.text) from refused
-            await feed_writer.end(strip_error_prefix(refused.text), is_retryable=is_retryable)
+            await feed_writer.end(failure_reason(refused), is_retryable=is_retryable)
 
     async def _follow(self, request: WebRequest, changes_request: pb.ChangesRequest, feed_writer: _FeedWriter) -> None:
         """Authenticate the HTTP client, and stream the database's row changes to it.

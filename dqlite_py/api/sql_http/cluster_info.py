@@ -43,7 +43,9 @@ async def find_leader(run: InProcessRpcCaller) -> NodeInfo:
     for node in await list_nodes(run):
         if node["leader"]:
             return node
-    raise GrpcError(Code.UNAVAILABLE, "there is no leader at the moment")
+    raise GrpcError(
+        Code.UNAVAILABLE, "the cluster has no leader: retry, or run `dqlite-py status --cluster` if this persists"
+    )
 
 
 async def node_status(run: InProcessRpcCaller) -> NodeInfo:

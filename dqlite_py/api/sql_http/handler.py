@@ -115,7 +115,7 @@ class SqlHttpHandler:
             else:
                 await self._dispatch(request, buffered)
         except BodyTooLarge as error:
-            await buffered.send_error(413, f"{error}: send less at once")
+            await buffered.send_error(413, f"{error}: split the request, or raise --max-request-bytes")
         except GrpcError as refused:
             await buffered.send_refusal(refused)
         except DqliteError as error:
@@ -127,7 +127,7 @@ class SqlHttpHandler:
         endpoint, methods = self._find_endpoint(request.path), ALLOWED_METHODS[request.path]
         if request.method not in methods.split(", "):
             is_step_down = (request.method, request.path) == ("POST", "/leader")
-            text = STEP_DOWN_MESSAGE if is_step_down else f"{request.path} takes {methods}"
+            text = STEP_DOWN_MESSAGE if is_step_down else f"method not allowed: {request.path} accepts only {methods}"
             await response.send_error(405, text, [("allow", methods)])
             return
         options = UrlOptions.parse(request.query, endpoint.options)
@@ -160,7 +160,7 @@ class SqlHttpHandler:
         if path in UNIMPLEMENTED_PATH_HINTS:
             raise GrpcError(Code.UNIMPLEMENTED, f"{path} is not implemented: {UNIMPLEMENTED_PATH_HINTS[path]}")
         known = ", ".join((*self._endpoints, change_feed.CHANGES_URL_PATH))
-        raise GrpcError(Code.NOT_FOUND, f"there is no such path, but {known}")
+        raise GrpcError(Code.NOT_FOUND, f"unknown path: the SQL endpoints are {known}")
 
     # --- statements -----------------------------------------------------------------------------
     async def _execute(self, context: _RequestContext) -> None:
@@ -203,16 +203,20 @@ class SqlHttpHandler:
     async def _query(self, context: _RequestContext) -> None:
         if context.request.method == "POST":
             if "q" in context.options.params:
-                raise GrpcError(Code.INVALID_ARGUMENT, "q is for GET: send the query in the body")
+                raise GrpcError(
+                    Code.INVALID_ARGUMENT, "the option q applies only to GET: with POST, send the query in the body"
+                )
             strings, is_script = await self._read_body(context)
         elif context.options.is_enabled("create"):
             # Following a link must not create a database.
-            raise GrpcError(Code.INVALID_ARGUMENT, "a database is made by POST")
+            raise GrpcError(
+                Code.INVALID_ARGUMENT, "the option create applies only to POST: a GET request cannot create a database"
+            )
         elif query := context.options.params.get("q"):
             strings = [pb.Statement(sql=query)]
             is_script = script_parser.needs_script_runner(strings)
         else:
-            raise GrpcError(Code.INVALID_ARGUMENT, "say what to read, as in /db/query?q=SELECT+1")
+            raise GrpcError(Code.INVALID_ARGUMENT, "missing query: add the option q, as in /db/query?q=SELECT+1")
         await _confirm_leader(context)
         if is_script:
             await _respond_to_read_script(context, strings)

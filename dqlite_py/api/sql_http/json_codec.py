@@ -29,8 +29,8 @@ from dqlite_py.transaction_control import parse_transaction_control
 INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 NO_STATEMENTS_MESSAGE: Final = 'send a JSON array of statements: ["SELECT 1"], or [["SELECT ?", 1]] with values'
 INVALID_BLOB_MESSAGE: Final = (
-    "a list among the values is a blob, numbers from 0 to 255; "
-    'other values stand beside the statement: ["SELECT ?, ?", 1, "a"]'
+    "an array parameter is a blob and must contain integers from 0 to 255; list other parameters "
+    'directly after the statement: ["SELECT ?, ?", 1, "a"]'
 )
 _HEX_BLOB: Final = re.compile(r"\s*+[xX]'([0-9a-fA-F]*+)'\s*+")
 _TYPES: Final = {int: "integer", float: "real", str: "text", bytes: "blob"}
@@ -69,7 +69,7 @@ def parse_statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Sta
     except RecursionError:
         raise _invalid_argument("the JSON is nested too deeply") from None
     except ValueError as error:
-        raise _invalid_argument(f"the body is no JSON: {error}") from None
+        raise _invalid_argument(f"the body is not valid JSON: {error}") from None
     if not isinstance(items, list) or not (items or may_be_empty):
         raise _invalid_argument(NO_STATEMENTS_MESSAGE)
     parsed = pb.ExecuteRequest().statements
@@ -77,7 +77,7 @@ def parse_statements(body: bytes, may_be_empty: bool = False) -> Sequence[pb.Sta
         for item in items:
             _fill_statement(parsed.add(), item)
     except UnicodeEncodeError:
-        raise _invalid_argument("a text has half a surrogate pair, which UTF-8 can not hold") from None
+        raise _invalid_argument("a string contains an unpaired surrogate, which UTF-8 cannot encode") from None
     return parsed
 
 
@@ -163,18 +163,18 @@ def _set_value(message: pb.Value, value: Any) -> None:
         except (TypeError, ValueError):
             raise _invalid_argument(INVALID_BLOB_MESSAGE) from None
     else:
-        raise _invalid_argument("a value is null, a number, a text, true, false or a list of bytes")
+        raise _invalid_argument("a parameter must be null, a number, a string, true, false or an array of bytes")
 
 
 def _real(value: float) -> float:
     try:
         return float(value)
     except OverflowError:
-        raise _invalid_argument("a number is too large") from None
+        raise _invalid_argument("a numeric parameter is too large for a 64-bit float") from None
 
 
 def _reject_constant(word: str) -> Any:
-    raise ValueError(f"{word} is no JSON")
+    raise ValueError(f"{word} is not a JSON value")
 
 
 _DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant)

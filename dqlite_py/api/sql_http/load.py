@@ -18,13 +18,9 @@ from typing import IO, Final
 from dqlite_py import inserts, sqltext
 from dqlite_py.api.sql_http import bidi_call
 from dqlite_py.api.sql_http.backup import copy_database_to_temp_file
+from dqlite_py.api.sql_http.error_messages import outcome_unknown_message
 from dqlite_py.api.sql_http.options import UrlOptions
-from dqlite_py.api.sql_http.response import (
-    OUTCOME_UNKNOWN_MESSAGE,
-    ResultsWriter,
-    is_outcome_unknown,
-    strip_error_prefix,
-)
+from dqlite_py.api.sql_http.response import ResultsWriter, is_outcome_unknown
 from dqlite_py.api.sql_http.script_parser import (
     FOREIGN_KEYS_PRAGMA_PATTERN,
     ScriptStep,
@@ -66,7 +62,7 @@ MEMORY_LIMIT_MESSAGE: Final = (
     "Nothing was loaded: send a SQLite database file instead"
 )
 TOO_MANY_LOADS_MESSAGE: Final = (
-    "other loads with long statements use the available memory. Nothing was loaded: retry later"
+    "other loads with long statements are using the available memory. Nothing was loaded: retry later"
 )
 CONCURRENT_WRITE_MESSAGE: Final = (
     "another client wrote to the database during the load. Nothing was loaded: pause other writers and retry"
@@ -217,9 +213,7 @@ class DatabaseLoader:
                 response = await stream.exchange(commit)
             except GrpcError as refused:
                 if is_outcome_unknown(refused):
-                    raise GrpcError(
-                        refused.code, f"{OUTCOME_UNKNOWN_MESSAGE}: {strip_error_prefix(refused.text)}"
-                    ) from refused
+                    raise GrpcError(refused.code, outcome_unknown_message(refused)) from refused
                 raise
         _require_accepted(response)
         self._results.observe_version(response.version)

@@ -67,7 +67,7 @@ class UrlOptions:
             for name, value in parse_qsl(query, keep_blank_values=True, errors="strict"):
                 params.setdefault(name, value)
         except ValueError:
-            raise GrpcError(Code.INVALID_ARGUMENT, "the URL's query is not UTF-8") from None
+            raise GrpcError(Code.INVALID_ARGUMENT, "the URL's query string is not valid UTF-8") from None
         _check_names(params, supported)
         _check_values(params)
         consistency, staleness_ms = pb.LINEARIZABLE, _duration_ms(params, "freshness")
@@ -116,7 +116,7 @@ def _check_names(params: Mapping[str, str], supported: frozenset[str]) -> None:
     options.)
     """
     if "db" in params:
-        raise GrpcError(Code.INVALID_ARGUMENT, "a database is named by database=NAME, not db")
+        raise GrpcError(Code.INVALID_ARGUMENT, "the option db is not supported: select the database with database=NAME")
     for name in params:
         if name not in supported:
             suggestion = nearest(name, sorted(supported))
@@ -142,5 +142,5 @@ def _duration_ms(params: Mapping[str, str], name: str) -> int:
     """Return an option's Go duration, such as 1m30s, in milliseconds; 0 if the option is absent."""
     seconds = parse_unsigned_duration_s(params.get(name, "0"))
     if seconds is None:
-        raise GrpcError(Code.INVALID_ARGUMENT, f"{name} is a duration, such as 500ms or 1m30s")
+        raise GrpcError(Code.INVALID_ARGUMENT, f"{name} must be a duration, such as 500ms or 1m30s")
     return max(1, round(min(seconds * 1000, _MAX_DURATION_MS))) if seconds else 0

@@ -21,7 +21,7 @@ ALLOWED_METHODS: Final = {
 }
 # rqlite's other endpoints, and what to use instead.
 UNIMPLEMENTED_PATH_HINTS: Final = {
-    "/db/sql": "statements are never rewritten here",
+    "/db/sql": "this server never rewrites statements",
     "/snapshot": "the Raft log is compacted automatically; for a backup use /db/backup",
     "/reap": "old snapshots are removed automatically",
     "/remove": "run `dqlite-py member remove`",

@@ -10,11 +10,12 @@ from typing import Any, Final
 
 from dqlite_py.api.error_codes import Code
 from dqlite_py.api.gateway import HTTP_STATUS_BY_CODE
+from dqlite_py.api.sql_http.error_messages import not_run_message, outcome_unknown_message, refusal_message
 from dqlite_py.api.sql_http.json_codec import RowsWriter, expand_blob_arrays, get_json_writer
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.web import JSON_CONTENT_TYPE, Headers
-from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied, UserEmpty
-from dqlite_py.errors import OutcomeUnknown, RequestTimeout
+from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
+from dqlite_py.errors import OutcomeUnknown
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.web import BodyReadError, WebResponse
 from dqlite_py.pb import sql_pb2 as pb
@@ -23,11 +24,9 @@ JSON_UTF8_CONTENT_TYPE: Final = f"{JSON_CONTENT_TYPE}; charset=utf-8"
 JSON_HEADERS: Final = [("content-type", JSON_UTF8_CONTENT_TYPE)]
 FLUSH_THRESHOLD_BYTES: Final = 64 << 10  # a shorter response is sent in one write
 RESULTS_PER_TIME_SLICE: Final = 1000  # then the writer yields to the event loop
-NOT_RUN_MESSAGE: Final = "this has not happened"
-OUTCOME_UNKNOWN_MESSAGE: Final = "nobody knows whether this has happened, look before you send it again"
 BASIC_AUTH_CHALLENGE: Final = ("www-authenticate", 'Basic realm="dqlite"')
 MISSING_PARAMETERS_MESSAGE: Final = (
-    'the statement wants values, which stand behind it in a list of its own: [["SELECT ?", 1]]'
+    'the statement has parameters but no values: put the statement and its values in one array, as in [["SELECT ?", 1]]'
 )
 _APSW_NO_BINDINGS_SUFFIX: Final = "but you didn't supply any!"
 _PRIMARY_CODE_MASK: Final = 0xFF  # extracts SQLite's primary code from an extended code
@@ -103,26 +102,16 @@ class BufferedResponse:
         if self.has_started:
             raise BodyReadError(HTTPStatus.SERVICE_UNAVAILABLE, refused.text)  # aborts the response
         cause = refused.__cause__
-        text = strip_error_prefix(refused.text)
         status = HTTP_STATUS_BY_CODE.get(refused.code, HTTPStatus.INTERNAL_SERVER_ERROR)
         if isinstance(cause, AuthRefusal) and not isinstance(cause, PermissionDenied):
             status = HTTPStatus.UNAUTHORIZED  # credentials are missing or wrong
-        if isinstance(cause, UserEmpty):
-            text += ": send a name and a password, as by curl -u NAME:PASSWORD"
-        if isinstance(cause, RequestTimeout):
-            text += ": `dqlite-py status --cluster` tells whether servers are missing"
         headers = [BASIC_AUTH_CHALLENGE] if status == HTTPStatus.UNAUTHORIZED else []
-        await self.send_error(int(status), text, headers)
+        await self.send_error(int(status), refusal_message(refused), headers)
 
 
 def is_outcome_unknown(refused: GrpcError) -> bool:
     """Return whether a write that ended with this status may have been committed."""
     return refused.code is Code.DEADLINE_EXCEEDED or isinstance(refused.__cause__, OutcomeUnknown)
-
-
-def strip_error_prefix(text: str) -> str:
-    """Remove the "etcdserver: " or "dqlite: " prefix of a gRPC error message."""
-    return text.removeprefix("etcdserver: ").removeprefix("dqlite: ")
 
 
 class ResultsWriter:
@@ -230,11 +219,10 @@ class ResultsWriter:
         is_unknown = self.writes_in_flight and is_outcome_unknown(refused)
         if not (is_unknown or self.has_written or self._response.has_started):
             raise refused
-        text = strip_error_prefix(refused.text)
         in_flight_end = self._count + self.writes_in_flight if is_unknown else 0
         while self._count < max(count, 1):
-            prefix = OUTCOME_UNKNOWN_MESSAGE if self._count < in_flight_end else NOT_RUN_MESSAGE
-            await self.add_result(self.error_fields(f"{prefix}: {text}" if is_unknown else text))
+            describe = outcome_unknown_message if self._count < in_flight_end else not_run_message
+            await self.add_result(self.error_fields(describe(refused)))
         await self.end()
 
     def error_fields(self, text: str) -> dict[str, Any]:

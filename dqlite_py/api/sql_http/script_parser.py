@@ -125,7 +125,9 @@ def _with_shared_values(parts: list[str], values: Sequence[pb.Value]) -> Iterato
     """
     counts = [parse_placeholders(sql)[0] for sql in parts]
     if sum(counts) != len(values):
-        message = f"parameters do not fit: {sum(counts)} placeholders, but {len(values)} values"
+        message = (
+            f"cannot bind parameters: the string has {sum(counts)} placeholders, but {len(values)} values were supplied"
+        )
         begin = next(filter(BEGIN_PATTERN.match, parts), "")
         yield ScriptStep(begin, ends_string=True, error=statement_error(message, SQLITE_RANGE))
         return

@@ -17,8 +17,9 @@ from typing import Final, NamedTuple
 
 from dqlite_py import sqltext
 from dqlite_py.api.sql_http import bidi_call, script_parser
+from dqlite_py.api.sql_http.error_messages import NOT_RUN_PREFIX
 from dqlite_py.api.sql_http.options import UrlOptions
-from dqlite_py.api.sql_http.response import NOT_RUN_MESSAGE, ResultsWriter
+from dqlite_py.api.sql_http.response import ResultsWriter
 from dqlite_py.api.sql_http.script_parser import ScriptStep, TransactionNesting
 from dqlite_py.api.sql_http.statements import (
     READ_ONLY_KEYWORDS,
@@ -49,7 +50,7 @@ LEFT_OPEN_MESSAGE: Final = (
 ROLLED_BACK_MESSAGE: Final = "rolled back, because the transaction failed: {0}"
 URL_TRANSACTION_MESSAGE: Final = "{0}: remove {1} from the request, or `transaction` from its URL"
 RESULTS_TOO_LARGE_MESSAGE: Final = (
-    f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: ask for fewer rows"
+    f"the results of the transaction exceed {MAX_BUFFERED_RESULT_BYTES >> 20} MiB: select fewer rows"
 )
 DB_TIMEOUT_MESSAGE: Final = "interrupted: the transaction took longer than db_timeout"
 CANNOT_QUALIFY_MESSAGE: Final = (
@@ -216,7 +217,7 @@ class HttpScriptRunner:
             await self._flush_buffered()
 
     async def _fail_the_rest(self) -> None:
-        not_run = script_parser.statement_error(f"{NOT_RUN_MESSAGE}: an earlier transaction failed", SQLITE_ABORT)
+        not_run = script_parser.statement_error(f"{NOT_RUN_PREFIX}: an earlier transaction failed", SQLITE_ABORT)
         while await self._steps.peek() is not None:
             await self._steps.skip_rest_of_sql_string()
             await self._results.add_error(not_run)

@@ -13,9 +13,10 @@ import msgpack
 
 from dqlite_py import sqltext
 from dqlite_py.api.error_codes import Code
+from dqlite_py.api.sql_http.error_messages import failure_reason
 from dqlite_py.api.sql_http.json_codec import RowsWriter
 from dqlite_py.api.sql_http.options import UrlOptions
-from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter, strip_error_prefix
+from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
 from dqlite_py.errors import DatabaseExists, DatabaseNotFound
 from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
@@ -42,10 +43,14 @@ ROWS_PER_TIME_SLICE: Final = 1000  # then the encoder yields to the event loop
 STATEMENTS_PER_TIME_SLICE: Final = 1000
 SMALL_BATCH_SIZE: Final = 64
 DRY_RUN_TIMEOUT_S: Final = 0.3  # see ``try_request_on_empty_database``
-NO_TRANSACTION_MESSAGE: Final = "queries of this database have no transaction: ask without it"
-READ_ONLY_ENDPOINT_MESSAGE: Final = "this writes, and /db/query only reads: send it to /db/execute"
-NO_DATABASE_MESSAGE: Final = "there is no such database; with `create` in the URL it is made"
-CREATE_DENIED_MESSAGE: Final = "there is no database {0}, and only root makes one: `dqlite-py sql {0} --create`"
+NO_TRANSACTION_MESSAGE: Final = (
+    "the database etcd does not support transactions: send single queries without the option `transaction`"
+)
+READ_ONLY_ENDPOINT_MESSAGE: Final = "/db/query is read-only, but this statement writes: send it to /db/execute"
+NO_DATABASE_MESSAGE: Final = "no such database: check the name, or POST with the option `create` to create it"
+CREATE_DENIED_MESSAGE: Final = (
+    "no such database: {0}. Only root can create it: run `dqlite-py sql {0} --create` as root"
+)
 
 
 class InProcessRpcCaller(Protocol):
@@ -302,7 +307,7 @@ class HttpStatementRunner:
             except GrpcError as refused:
                 if not rows.has_started:
                     raise
-                rows.stream_error = strip_error_prefix(refused.text)
+                rows.stream_error = f"the result is incomplete: {failure_reason(refused)}"
             if rows.error is None:
                 await rows.end(self._results.timing_fields(started_s))
                 return True
