@@ -8,7 +8,7 @@ from tests.differential.accepted_types import AcceptedDifference
 from tests.differential.methods import METHODS, NOT_COMPARED
 from tests.differential.responses import SINCE_3_6, TYPE_ONLY_FIELDS
 
-HEAD = """# Where this server differs from etcd
+HEAD = """# Differences from etcd
 
 This list is generated from the tables that the comparison uses (in `tests/differential`).
 docs/etcd-compatibility.md describes the differences that matter to users. `make diff` sends the same random
@@ -20,7 +20,7 @@ break clients of the older one. It reports its version as etcd 3.6.
 """
 
 NOT_EQUAL = """
-## What cannot be equal
+## Values that are not compared exactly
 
 - Cluster IDs, member IDs and Raft terms. Lease IDs that the server chooses are compared by order.
 - The split of events into watch responses. Each watcher's events are compared as one list. No
@@ -43,52 +43,54 @@ The fuzzer sends only membership changes that fail. `tests/integration` tests th
 
 ### Adding a voter
 - etcd: It is a voter immediately. A single server stops writing until the second has started.
-- Here: `member list` and the response show it as a learner. The leader promotes it automatically
+- dqlite-py: `member list` and the response show it as a learner. The leader promotes it automatically
   when it has started and caught up.
 - Why: The quorum never counts a member that is not running, so adding one never blocks writes.
 
 ### Adding several members that have not started
 - etcd: Fails with `not enough started members` if there would be too many, and with `unhealthy
   cluster` while a member is down.
-- Here: Up to 32 may be pending. It fails with `unhealthy cluster` only without a quorum.
+- dqlite-py: Up to 32 may be pending. It fails with `unhealthy cluster` only without a quorum.
 - Why: They do not count yet. A replacement can be added while the member that it replaces is down.
 
 ### --max-learners
 - etcd: Limits all learners.
-- Here: Limits only those of `member add --learner`, which stay learners until `member promote`.
+- dqlite-py: Limits only those of `member add --learner`, which stay learners until `member promote`.
 - Why: The others are promoted automatically, and a joining server should not wait for another.
 
 ### Promoting a learner
 - etcd: The learner needs 90 % of the leader's log.
-- Here: Within an election timeout, it must reach the end that the log had at the time of the call.
+- dqlite-py: Within an election timeout, it must reach the end that the log had at the time of the call.
 - Why: The last tenth of a long log may take minutes, and writes might have to wait for it.
 
 ### Removing a voter
 - etcd: Counts the other members that have started.
-- Here: Also counts those that are reachable, and fails with `unhealthy cluster` without a quorum.
+- dqlite-py: Also counts those that are reachable, and fails with `unhealthy cluster` without a quorum.
 - Why: With one of three members down, removing another would lose the quorum.
 
 ### A server that joins with a token and never starts
 - etcd: There are no tokens. A member that an operator added stays until an operator removes it.
-- Here: The same applies to `member add`. A server that joined with the token is removed if it has
+- dqlite-py: The same applies to `member add`. A server that joined with the token is removed if it has
   never served and has been unreachable for 5 minutes.
 - Why: No operator knows about it. It does not block other servers in the meantime.
 
 ### Cluster IDs
 - etcd: Derived from the first members' peer URLs and `--initial-cluster-token`. A cluster that is
   bootstrapped again on the same machines has the same ID.
-- Here: Random for each new cluster.
+- dqlite-py: Random for each new cluster.
 - Why: IDs are unique, so a server never mistakes another cluster for its own.
 """
 
 ETCDCTL = """
 ## etcdctl
-`tests/conformance/test_etcdctl_matrix.py` runs every command of etcdctl 3.5.1 and 3.7.3 with every
-option it has here and on the etcd of its version, in the forms `simple`, `json`, `fields` and
-`table`, and requires equal output and exit codes. Ids, times and addresses are left out, and of
-`endpoint status` the version, sizes, Raft term and indexes. `member update` is not run on a
-learner, because 3.5.1 then turns it into a voter.
-Not compared:
+
+`tests/conformance/test_etcdctl_matrix.py` runs every command and option of etcdctl 3.5.1 and 3.7.3
+against this server and against the matching etcd version. It requires equal exit codes, and equal
+output in the formats `simple`, `json`, `fields` and `table`. The comparison ignores IDs, times and
+addresses. For `endpoint status`, it also ignores the version, sizes, Raft term and indexes.
+`member update` is not run on a learner, because etcd 3.5.1 would turn it into a voter.
+
+These commands are not compared:
 """
 
 
@@ -101,7 +103,7 @@ def page() -> str:
     for call, fields in sorted(TYPE_ONLY_FIELDS.items()):
         lines.append(f"- {call}: {_listed(fields)} are server-specific; only the type is compared.")
     for call, fields in sorted(SINCE_3_6.items()):
-        lines.append(f"- {call}: {_listed(fields)} came with 3.6: compared with 3.7.3 only.")
+        lines.append(f"- {call}: {_listed(fields)} were added in etcd 3.6, so they are compared with 3.7.3 only.")
     for call, why in sorted(NOT_COMPARED.items()):
         lines.append(f"- {call} is not compared: {why}.")
     lines += [MEMBERS.rstrip(), ETCDCTL.rstrip()]
@@ -116,7 +118,7 @@ def _entry(one: AcceptedDifference) -> list[str]:
         f"### {one.name[0].upper()}{one.name[1:]}",
         f"- Calls: {calls}",
         f"- etcd {' and '.join(one.versions)}: {one.etcd}",
-        f"- Here: {one.ours}",
+        f"- dqlite-py: {one.ours}",
         f"- Why: {one.reason}",
         "",
     ]
