@@ -141,8 +141,8 @@ def make_newer_catalogue(path: Path) -> None:
 
 
 DAMAGES = {
-    "segment flipped": Damage(segment, lambda p: flip(p, 20_000), "below the sync watermark"),
-    "segment cut": Damage(segment, lambda p: os.truncate(p, 20_000), "bytes long instead of"),
+    "segment flipped": Damage(segment, lambda p: flip(p, 20_000), "synced data"),
+    "segment cut": Damage(segment, lambda p: os.truncate(p, 20_000), "bytes instead of"),
     "segment newer": Damage(segment, make_newer_segment, "docs/upgrading.md"),
     "log gone": Damage(lambda d: d / "raft", shutil.rmtree, "missing"),
     "identity flipped": Damage(lambda d: d / "identity.json", lambda p: flip(p, 30), "checksum"),
