@@ -87,7 +87,7 @@ class LogArchiver:
             self._health.archive_failures += 1
             self._health.archive_error = error.reason
             fields = {"folder": self._destination.location, "reason": error.reason}
-            log.error("changes not archived", extra=fields)
+            log.error("cannot archive changes; retrying", extra=fields)
             self._upload_at_s = self._clock.now_s() + min(MAX_RETRY_DELAY_S, self._interval_s)
             self._list_at_s = 0.0
 
@@ -153,9 +153,9 @@ class LogArchiver:
         if self._builder is None and not self._has_written:
             try:
                 for name in storage.remove_unfinished_writes(location, is_own):
-                    log.info("unfinished backup deleted", extra={"path": os.path.join(location, name)})
+                    log.info("incomplete backup file deleted", extra={"path": os.path.join(location, name)})
             except SnapshotRefused as error:  # the scheduler's check reports a missing permission
-                log.warning("unfinished backups not deleted", extra={"reason": error.reason})
+                log.warning("cannot delete incomplete backup files", extra={"reason": error.reason})
         inventory = self._lister.list()
         timeline = inventory.timeline(cluster_id)
         progress: dict[str, tuple[int, int]] = {}
@@ -253,7 +253,7 @@ class LogArchiver:
     def _skip_gap(self, last: int) -> None:
         applied = self._replica.applied_index
         fields = {"folder": self._destination.location, "after": last, "through": applied}
-        log.warning("changes left the log before they were archived", extra=fields)
+        log.warning("the archive has a gap: log entries were compacted before they were archived", extra=fields)
         self._start_after(applied, self._fingerprint(applied), None)
         self._upload_at_s = self._list_at_s = 0.0
 

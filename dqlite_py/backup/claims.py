@@ -78,7 +78,9 @@ class UploadClaim:
                 try:
                     await self._renew()
                 except SnapshotRefused as error:
-                    log.warning("backup claim not renewed", extra={"reason": error.reason})
+                    log.warning(
+                        "cannot renew the upload claim in the backup destination", extra={"reason": error.reason}
+                    )
             return running.result()
         finally:
             running.cancel()
@@ -122,4 +124,4 @@ class UploadClaim:
         try:
             await run_in_backup_thread(lambda _: storage.unlink(os.path.join(self._place, name)))
         except SnapshotRefused as error:
-            log.warning("backup claim not removed", extra={"reason": error.reason})
+            log.warning("cannot remove the upload claim from the backup destination", extra={"reason": error.reason})

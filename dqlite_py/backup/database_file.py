@@ -22,7 +22,7 @@ T = TypeVar("T")
 MAX_DUMP_STATEMENT_BYTES: Final = 2 * MAX_VALUE_BYTES + (1 << 20)  # the largest row, in hexadecimal
 WRITABLE_SCHEMA_PRAGMA: Final = statement_pattern(r"pragma\s+writable_schema\s*=\s*(\w+)\s*;?")
 _PROGRESS_STEPS: Final = 20_000
-_TOO_EXPENSIVE: Final = "it takes too much time or memory: download the database file instead"
+_TOO_EXPENSIVE: Final = "the operation exceeds the time or memory limit: download the database file instead"
 _TOKEN_BYTES: Final = 64  # of memory, about, to analyze one token of a statement
 
 
@@ -159,7 +159,7 @@ def _load_schema(connection: apsw.Connection) -> None:
     guard.limits.supervise_internal_work(None)
     try:
         if schema_text_bytes(connection) > STATEMENT_SUPERVISOR.max_schema_bytes:
-            raise _too_big(f"the schema has more than {STATEMENT_SUPERVISOR.max_schema_bytes >> 20} MiB")
+            raise _too_big(f"the schema is larger than {STATEMENT_SUPERVISOR.max_schema_bytes >> 20} MiB")
         guard.refresh_schema(connection)
     except MemoryError:
         raise _too_big("the schema needs too much memory") from None

@@ -57,8 +57,8 @@ def _library() -> Any:
         import pyrage
     except ImportError:
         raise SnapshotRefused(
-            reason="encrypted backups need the package pyrage: install the extra encryption "
-            "(`pip install '.[encryption]'` in the source directory)"
+            reason="encrypted backups need the package pyrage: run `pip install '.[encryption]'` in a clone of "
+            "dqlite_py"
         ) from None
     return pyrage
 
@@ -80,7 +80,7 @@ def parse_recipients(text: str) -> AgeRecipients:
         else:
             keys += _recipients_in(item)
     if not keys:
-        raise SnapshotRefused(reason=f"the list of recipients {text!r} contains no public key")
+        raise SnapshotRefused(reason=f"the list of recipients '{text}' contains no public key")
     return AgeRecipients(dict.fromkeys(keys))
 
 
@@ -96,8 +96,8 @@ def _recipients_in(path: str) -> list[str]:
 def _refuse_private_key(text: str, what: str) -> None:
     if _PRIVATE_KEY.search(text):
         raise SnapshotRefused(
-            reason=f"{what} contains a private key: keep that off the servers, and give its "
-            "public key instead (`age-keygen -y KEY_FILE` prints it)"
+            reason=f"{what} contains a private key: keep it off the servers, and pass its public key instead "
+            "(`age-keygen -y KEY_FILE` prints it)"
         )
 
 
@@ -106,8 +106,8 @@ def _validated(key: str, what: str) -> str:
         _recipient(key)
     except _library().RecipientError as error:
         raise SnapshotRefused(
-            reason=f"{what} is not a valid public key ({error}): give a key from `age-keygen` "
-            "(age1...), or an ssh-ed25519 or ssh-rsa key"
+            reason=f"{what} is not a valid public key ({error}): use a key from `age-keygen` (age1...), or an "
+            "ssh-ed25519 or ssh-rsa key"
         ) from None
     return key
 

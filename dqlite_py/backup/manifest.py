@@ -92,15 +92,18 @@ class SnapshotManifest:
         try:
             fields = json.loads(text)
             if fields["format"] > MANIFEST_FORMAT:
-                raise ValueError(f"its format is {fields['format']}, this version reads up to {MANIFEST_FORMAT}")
+                raise ValueError(
+                    f"it has format {fields['format']}, but this version reads up to format "
+                    f"{MANIFEST_FORMAT}; use a newer version"
+                )
             origin = _origin_from_fields(fields)
             numbers = int(fields["revision"]), int(fields["compact_revision"])
             databases = tuple(map(_database_from_fields, fields["databases"]))
         except _MALFORMED as error:
-            raise ValueError("its manifest is none of a snapshot") from error
+            raise ValueError("its manifest.json is not a valid snapshot manifest") from error
         names = [one.name for one in databases]
         if names[:1] != [PRIMARY_DATABASE] or len(set(names)) < len(names):
-            raise ValueError("its manifest does not name etcd's database and each other one once")
+            raise ValueError("its manifest does not list the etcd database first, or lists a database twice")
         return cls(origin, *numbers, databases)
 
 

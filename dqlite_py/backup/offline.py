@@ -60,7 +60,7 @@ _COPIED: Final = (
 )
 _FAILURES: Final = {
     CopyRefused: "the disk has too little free space for temporary files",
-    TimeoutError: "its keyspace is damaged or missing",
+    TimeoutError: "its etcd database is damaged or missing",
 }
 _THREAD_JOIN_S: Final = 5.0
 _OPEN_TIMEOUT_S: Final = 60.0  # a damaged keyspace would wait forever for another member's copy
@@ -76,7 +76,7 @@ def save_offline_snapshot(
     ``product`` is the version of this program. Raises DataDirInUse, SnapshotRefused, CorruptFile.
     """
     if not DataDir.has_identity(OsDisk(), data_dir):
-        raise SnapshotRefused(reason=f"{data_dir} has no member's data: check --data-dir")
+        raise SnapshotRefused(reason=f"{data_dir} is not the data directory of a member: check --data-dir")
     parent = "" if s3.is_s3_url(path) else os.path.dirname(path) or "."
     try:
         with scratch.temporary_directory(parent) as copy:
@@ -156,7 +156,9 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
     identity = datadir.identity
     assert identity is not None
     if any(one.id == identity.member_id and one.is_witness for one in members):
-        raise SnapshotRefused(reason=f"{original} is a witness's, which has no data: use a server's")
+        raise SnapshotRefused(
+            reason=f"{original} belongs to a witness, which stores no databases: use the data directory of a server"
+        )
     is_alone = [one.id for one in members if not one.is_learner] == [identity.member_id]
     with closing(RaftStorage.open(disk, datadir.raft_path, manifest, create=False)) as storage:
         state = storage.initial_state()[0]
@@ -164,7 +166,7 @@ def _prepare(datadir: DataDir, original: str, product: str, written_s: float) ->
         commit = storage.last_index() if is_alone else state.commit
         storage.write((AppendBatch([], HardState(state.term, state.vote, commit)),))
     if commit <= 1 and not catalog.databases:
-        raise SnapshotRefused(reason=f"{original} never received any data: use another member's")
+        raise SnapshotRefused(reason=f"{original} never received any data: use the data directory of another server")
     # Under an id that is not a member's, the replica never campaigns and so appends nothing.
     observer = ids.derive_added_member_id((), 0, (*catalog.removed_member_ids, *(one.id for one in members)))
     datadir.identity = replace(identity, member_id=observer)

@@ -83,7 +83,7 @@ class LogReplayer:
         """
         is_new = change.log_index > self._base.index
         if is_new and change.term < self._position[1]:
-            raise SnapshotRefused(reason=f"entry {change.log_index} belongs to another history")
+            raise SnapshotRefused(reason=f"log entry {change.log_index} belongs to another history")
         if change.data is not None:
             self.revision = self.etcd_revision_after_entry(change)
             self._apply_content(change.log_index, entries.decode(change.data), is_new)
@@ -170,7 +170,8 @@ class LogReplayer:
             for number, image in batch.pages:
                 if not image:
                     raise SnapshotRefused(
-                        reason=f"page {number} of {source.name} is not the one that the next change was made on"
+                        reason=f"page {number} of database {source.name} differs from the page that the next "
+                        "change expects"
                     )
                 file.seek((number - 1) * page_size)
                 file.write(image)

@@ -80,9 +80,9 @@ class RevisionBump:
 
     def __post_init__(self) -> None:
         if bool(self.amount) != self.mark_compacted:
-            raise SnapshotRefused(reason="--bump-revision and --mark-compacted belong together")
+            raise SnapshotRefused(reason="--bump-revision and --mark-compacted must be used together")
         if not 0 <= self.amount <= MAX_REVISION_BUMP:
-            raise SnapshotRefused(reason=f"--bump-revision: choose 1 to {MAX_REVISION_BUMP}")
+            raise SnapshotRefused(reason=f"--bump-revision must be between 1 and {MAX_REVISION_BUMP}")
 
 
 NO_REVISION_BUMP: Final = RevisionBump()
@@ -197,7 +197,10 @@ def stage_snapshot(
 def _require_free_space(archive: SnapshotFileReader, directory: str, disk: Disk) -> None:
     needed_bytes = sum(one.size_bytes for one in archive.manifest.databases)
     if disk.free_bytes(directory) < needed_bytes:
-        raise SnapshotRefused(reason=f"{directory} has no room for the {needed_bytes} bytes of {archive.path}")
+        raise SnapshotRefused(
+            reason=f"not enough disk space in {directory} to restore {archive.path}: {(needed_bytes >> 20) + 1} MiB "
+            "needed. Free some space and retry."
+        )
 
 
 def _unpack(
@@ -212,7 +215,7 @@ def _unpack(
     archive.extract(database, path, tick)
     with open(path, "rb") as file:
         page_size = page_size_from_header(file.read(DATABASE_HEADER_BYTES))
-    assert page_size, "it was looked at while it was unpacked"
+    assert page_size, "the header was validated during extraction"
     return replace(record, page_size=page_size)
 
 
@@ -252,7 +255,7 @@ def _reset_keyspace(path: str, revisions: RevisionBump) -> int:
                 compacted = store.get_meta(session, store.META_COMPACT_REVISION, store.NEVER_COMPACTED)
                 compaction.set_compact_revision(session, newest, compacted, newest)
     except apsw.Error as error:
-        raise SnapshotRefused(reason=f"{path} is no keyspace of etcd's: {error}") from error
+        raise SnapshotRefused(reason=f"{path} is not a valid etcd database: {error}") from error
     return newest
 
 
@@ -305,12 +308,13 @@ def restore_data_dir(
     ``data_dir`` is a mount point or is not empty. Raises DiskFailed on an I/O error.
     """
     if os.path.lexists(data_dir) and not _is_empty(data_dir):
-        raise SnapshotRefused(reason=f"{data_dir} is not empty: name a --data-dir that is new, nothing is overwritten")
+        raise SnapshotRefused(
+            reason=f"{data_dir} is not empty, and a restore never overwrites data: pass a new directory as --data-dir"
+        )
     if os.path.ismount(data_dir):
         raise SnapshotRefused(
-            reason=f"{data_dir} is a file system of its own, which can not be put in place whole: "
-            f"start its server with --cluster-init --restore {source.path}, or "
-            " name a folder in it"
+            reason=f"{data_dir} is a mount point, which cannot be replaced atomically: pass a subdirectory as "
+            f"--data-dir, or start the server with --cluster-init --restore {source.path}"
         )
     unfinished = os.path.normpath(data_dir) + UNFINISHED_SUFFIX
     DataDir.open(disk, unfinished).close()  # fails while another restore holds the lock

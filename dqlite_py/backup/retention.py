@@ -133,8 +133,8 @@ def _reason_to_keep_segments(inventory: BackupInventory) -> str:
         is_automatic = file.series.startswith((f"{snapshot_names.SCHEDULED_PREFIX}-", f"{snapshot_names.BASE_PREFIX}-"))
         if is_automatic or isinstance(error, KeyRequired):
             return (
-                "archived changes are kept, because it is unknown which of them a snapshot needs: "
-                f"{error.reason}. If it is damaged, run `dqlite-py snapshot delete`"
+                "archived changes are not deleted, because an unreadable snapshot may need them: "
+                f"{error.reason}. If the snapshot is damaged, remove it with `dqlite-py snapshot delete`"
             )
     return ""
 
@@ -165,7 +165,7 @@ def prune_destination(
         if inventory.is_forked(timeline.cluster_id) or timeline.out_of_order_snapshot():
             warn(
                 f"timeline {timeline.cluster_id:x} is not pruned, because the times of its backups "
-                "contradict their order. Choose the ones to remove with `snapshot delete`"
+                "contradict their order. Remove unwanted snapshots with `dqlite-py snapshot delete`."
             )
             continue
         to_delete: list[ListedSnapshot] = []

@@ -52,7 +52,7 @@ def write_snapshot_at(
         last = index_at_time(reader, target.unix_s, warn)
     parent = "" if s3.is_s3_url(path) else os.path.dirname(path) or "."
     with (
-        storage.translate_os_errors(f"{path} cannot be written"),
+        storage.translate_os_errors(f"cannot write {path}"),
         _best_state(reader, target, last, is_lenient, parent, tick) as state,
     ):
         origin = state.origin
@@ -77,15 +77,14 @@ def _require_known_end(
     """
     if inventory.is_forked(timeline.cluster_id):
         raise SnapshotRefused(
-            reason=f"{inventory.location} has an abandoned history of timeline "
-            f"{timeline.cluster_id:x}, because a data directory was replaced by an older copy. "
-            "Name a time or a snapshot file"
+            reason=f"{inventory.location} has an abandoned history of timeline {timeline.cluster_id:x}, because "
+            "a data directory was replaced by an older copy. Specify a time or a snapshot file"
         )
     if (snapshot := timeline.out_of_order_snapshot()) is not None:
         raise SnapshotRefused(
-            reason=f"{snapshot.file.path} is the latest backup by its time, but older ones have "
-            "more changes: a clock was wrong, or a data directory was replaced by an older copy. "
-            "Name a time or a snapshot file"
+            reason=f"{snapshot.file.path} has the latest time, but earlier backups contain more changes: a clock "
+            "was wrong, or a data directory was replaced by an older copy. Specify a time or a snapshot "
+            "file"
         )
     if target.timeline is None and not timeline.parent_and_branch_index[0]:
         # This may be an empty cluster, founded after the disk of the real one was lost.

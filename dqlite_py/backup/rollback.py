@@ -162,7 +162,7 @@ def load_restore_record(datadir: DataDir) -> InPlaceRestoreRecord | None:
         return InPlaceRestoreRecord(cluster_id, fields["aside"], fields["request"], fields["report"], fields["done"])
     except (ValueError, KeyError, TypeError) as error:
         path = f"{datadir.path}/{ROLLBACK_FILE}"
-        raise CorruptFile(path=path, detail="its content is wrong") from error
+        raise CorruptFile(path=path, detail="a field is missing or invalid") from error
 
 
 def delete_restore_record(datadir: DataDir) -> None:

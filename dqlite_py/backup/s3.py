@@ -21,8 +21,8 @@ from typing import Any, Final
 
 SCHEME: Final = "s3://"
 MISSING_BOTO3_MESSAGE: Final = (
-    "S3 support needs the package boto3: install the extra s3 (`pip install '.[s3]'` in the "
-    "source directory), or run install.sh again with the bucket in --snapshot-dir"
+    "S3 support needs the package boto3: run `pip install '.[s3]'` in a clone of dqlite_py, or run "
+    "install.sh again with the bucket in --snapshot-dir"
 )
 _CONNECT_TIMEOUT_S: Final = 5
 _READ_TIMEOUT_S: Final = 30  # without any progress; a slow transfer may take longer
@@ -41,7 +41,7 @@ _IAM_ACTIONS: Final = {
     "ListMultipartUploads": "s3:ListBucketMultipartUploads",
     "ListObjectsV2": "s3:ListBucket",
 }
-_NOT_S3: Final = "the response is not that of an S3 service; check AWS_ENDPOINT_URL_S3"
+_NOT_S3: Final = "the endpoint did not respond like an S3 service; check AWS_ENDPOINT_URL_S3"
 _REQUIRED_FIELDS: Final = {
     "put_object": "ETag",
     "upload_part": "ETag",

@@ -44,8 +44,8 @@ def _write(
         kept_bytes = SMALLEST_FLOORS.temporary_bytes
         if free_bytes < size_bytes + kept_bytes:
             raise SnapshotRefused(
-                reason=f"{directory} has no room: {free_bytes} bytes are free, but a snapshot "
-                f"needs up to {size_bytes} and leaves {kept_bytes >> 20} MiB free"
+                reason=f"not enough disk space in {directory} for a snapshot: {free_bytes >> 20} MiB free, but "
+                f"it needs up to {(size_bytes >> 20) + 1} MiB plus a reserve of {kept_bytes >> 20} MiB"
             )
     return snapshot_file.write_snapshot(path, origin, sources, tick, recipients)
 

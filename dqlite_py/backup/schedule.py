@@ -90,7 +90,7 @@ class SnapshotScheduler:
         self._failures_in_a_row += 1
         self._health.snapshot_failures += 1
         self._health.snapshot_error = reason
-        log.error("no snapshot saved", extra={"folder": self._destination.location, "reason": reason})
+        log.error("cannot save a snapshot; retrying", extra={"folder": self._destination.location, "reason": reason})
 
     async def _wait(self, retry_at_s: float | None) -> None:
         """Sleep until it is time for the next attempt to save a snapshot.
@@ -169,7 +169,7 @@ class SnapshotScheduler:
         storage.create_destination(location)
         storage.probe_destination(location)
         for name in storage.remove_unfinished_writes(location, is_own):
-            log.info("unfinished backup deleted", extra={"path": os.path.join(location, name)})
+            log.info("incomplete backup file deleted", extra={"path": os.path.join(location, name)})
 
     async def _list(self) -> tuple[BackupInventory, Timeline]:
         inventory = await run_in_backup_thread(lambda _: self._lister.list())
@@ -271,4 +271,4 @@ class SnapshotScheduler:
             self._health.retention_failures += 1
             self._health.retention_error = error.reason
             fields = {"folder": inventory.location, "reason": error.reason}
-            log.error("expired backups not deleted", extra=fields)
+            log.error("cannot delete expired backups", extra=fields)

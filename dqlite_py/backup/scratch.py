@@ -29,8 +29,8 @@ def temporary_directory(parent: str = "", size_bytes: int = 0) -> Iterator[str]:
     _remove_abandoned(parent or temporary)
     if not parent and shutil.disk_usage(temporary).free < size_bytes:
         raise SnapshotRefused(
-            reason=f"{temporary} has no room for temporary files of {(size_bytes >> 20) + 1} MiB: "
-            "make some, or name another folder by the variable TMPDIR"
+            reason=f"not enough disk space in {temporary} for {(size_bytes >> 20) + 1} MiB of temporary files: "
+            "free some space, or set TMPDIR to another directory"
         )
     parent = parent or temporary
     made = tempfile.mkdtemp(prefix=".", dir=parent)

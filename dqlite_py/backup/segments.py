@@ -156,7 +156,7 @@ def read_segment(location: str, segment: ArchiveSegment, identities: AgeIdentiti
             raise SnapshotRefused(reason=f"{path} has format {version}, but this version reads up to {SEGMENT_FORMAT}")
         changes = [ArchivedEntry(*row) for row in rows]
     except (ValueError, TypeError) as error:
-        raise SnapshotRefused(reason=f"{path} is not an archive of changes") from error
+        raise SnapshotRefused(reason=f"{path} is not a valid file of archived changes") from error
     indexes = [change.log_index for change in changes]
     is_complete = len(indexes) == segment.last_index + 1 - segment.first_index and all(
         index == expected for expected, index in enumerate(indexes, segment.first_index)

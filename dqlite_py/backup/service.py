@@ -79,7 +79,7 @@ class BackupService:
         _, unfinished = await asyncio.wait(self._archiving, timeout=timeout_s)
         for task in unfinished:
             fields = {"folder": self._archiving[task], "reason": "the destination is too slow"}
-            log.error("the last changes were not archived before the stop", extra=fields)
+            log.error("cannot archive the last changes before shutdown", extra=fields)
 
     def _retain_log(self) -> None:
         self._replica.retain_log_after(min(a.archived_index for a in self._archivers))

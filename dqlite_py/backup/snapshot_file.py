@@ -126,7 +126,7 @@ def require_valid_database(header: bytes, size_bytes: int, what: str) -> None:
     """Raise SnapshotRefused unless ``header`` and the size fit a complete database in WAL mode."""
     page_bytes = page_size_from_header(header)
     if page_bytes is None or page_count_from_header(header) * page_bytes != size_bytes:
-        raise SnapshotRefused(reason=f"{what} is no whole SQLite database in WAL format")
+        raise SnapshotRefused(reason=f"{what} is not a complete SQLite database in WAL mode")
 
 
 def _revisions(path: str) -> tuple[int, int]:
@@ -140,7 +140,7 @@ def _revisions(path: str) -> tuple[int, int]:
             compacted = store.get_meta(session, store.META_COMPACT_REVISION, 0)
             return store.current_revision(session), max(0, compacted)
     except apsw.Error as error:
-        raise SnapshotRefused(reason=f"{path} is no keyspace of etcd's: {error}") from error
+        raise SnapshotRefused(reason=f"{path} is not a valid etcd database: {error}") from error
 
 
 # --- writing --------------------------------------------------------------------------------------
@@ -265,7 +265,9 @@ def _verified_manifest(path: str, stream: ZipStreamVerifier) -> SnapshotManifest
         member = members.get(database.zip_entry_name)
         expected = database.size_bytes, database.sha256
         if member is None or (member.size_bytes, member.sha256) != expected:
-            raise _refused(path, f"{database.zip_entry_name} is not what was saved")
+            raise _refused(
+                path, f"{database.zip_entry_name} is damaged: its size or checksum does not match the manifest"
+            )
         require_valid_database(member.prefix, member.size_bytes, f"{path}: {database.zip_entry_name}")
     return manifest
 
@@ -278,14 +280,14 @@ def snapshot_chunks(origin: SnapshotOrigin, databases: Sequence[DatabaseSource])
     """
     ordered = sorted(databases, key=lambda source: (source.name != PRIMARY_DATABASE, source.name))
     if not ordered or ordered[0].name != PRIMARY_DATABASE:
-        raise SnapshotRefused(reason="a snapshot needs etcd's database")
+        raise SnapshotRefused(reason="a snapshot must include the etcd database")
     modified_time = max(_EARLIEST_ZIP_TIME, time.gmtime(origin.unix_time_s)[:6])
     import zipfile  # imported lazily, because it takes a megabyte of memory
 
     output, saved = _ZipOutputBuffer(), []
     with zipfile.ZipFile(cast(Any, output), "w") as archive:
         for source in ordered:
-            with storage.translate_os_errors(f"{source.path} can not be read"), open(source.path, "rb") as file:
+            with storage.translate_os_errors(f"cannot read {source.path}"), open(source.path, "rb") as file:
                 described, digest = _describe(source, file), sha256()
                 entry = _entry(described.zip_entry_name, described.size_bytes, modified_time)
                 with archive.open(entry, "w") as packed:
@@ -314,7 +316,9 @@ def _describe(source: DatabaseSource, file: IO[bytes]) -> ManifestDatabaseEntry:
     file.seek(0)
     require_valid_database(header, size_bytes, source.path)
     if any(os.path.exists(source.path + ending) for ending in ("-wal", "-journal")):
-        raise SnapshotRefused(reason=f"{source.path} is in use, or was not closed: SQLite has to")
+        raise SnapshotRefused(
+            reason=f"{source.path} has a WAL or journal file: it is in use, or was not closed cleanly"
+        )
     settings = source.quota_bytes, source.creation_index
     return ManifestDatabaseEntry(source.name, size_bytes, "", enforces_foreign_keys(header), *settings)
 
@@ -375,7 +379,7 @@ def verify_stored_snapshot(path: str) -> None:
             archive.verify()
     except _Encrypted as encrypted:
         if _read_sidecar(path, encrypted).sha256 != _digest_of(path, ignore_progress):
-            raise _refused(path, "it is damaged: its SHA-256 differs from its sidecar's") from None
+            raise _refused(path, "it is damaged: its SHA-256 does not match its sidecar file") from None
 
 
 def delete_snapshot(path: str) -> None:
@@ -421,11 +425,11 @@ def _chunks_of(path: str, file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _refused(path: str, why: str) -> SnapshotRefused:
-    return SnapshotRefused(reason=f"{path} can not be used: {why}")
+    return SnapshotRefused(reason=f"cannot use {path}: {why}")
 
 
 def _damaged(path: str, error: Exception) -> SnapshotRefused:
-    return _refused(path, f"it is damaged, cut off, or no ZIP file ({error})")
+    return _refused(path, f"it is damaged, truncated, or not a ZIP file ({error})")
 
 
 # --- reading --------------------------------------------------------------------------------------
@@ -518,7 +522,7 @@ class SnapshotFileReader:
         called for each megabyte. On failure, removes the file and raises SnapshotRefused.
         """
         chunks = _with_ticks(self._chunks(database), tick)
-        with storage.translate_os_errors(f"{path} can not be written"):
+        with storage.translate_os_errors(f"cannot write {path}"):
             file = storage.create_private_file(path)
             try:
                 with file:
@@ -568,13 +572,12 @@ class SnapshotFileReader:
 
         if prefix.startswith(_BOLT_MAGIC, _BOLT_MAGIC_OFFSET):
             raise self._refused(
-                f"it is a file of etcd's: `dqlite-py import etcd {self.path} "
-                f"NEW{SNAPSHOT_SUFFIX}` makes a snapshot for these servers of it"
+                f"it is an etcd snapshot; convert it with `dqlite-py import etcd {self.path} NEW{SNAPSHOT_SUFFIX}`"
             )
         is_bare = prefix.startswith(SQLITE_MAGIC)
         if is_bare and (self.is_encrypted or s3.is_s3_url(self.path)):
             step = "decrypt it with `age -d`" if self.is_encrypted else "download it"
-            raise self._refused(f"a bare database must be a plain local file; {step} first")
+            raise self._refused(f"a file from `etcdctl snapshot save` must be local and unencrypted; {step} first")
         with self._translate_errors():
             self._file: Any = _BareDatabase(self._raw_file) if is_bare else zipfile.ZipFile(self._raw_file)
         return self._synthesize_manifest() if is_bare else self._read_manifest()
@@ -586,8 +589,8 @@ class SnapshotFileReader:
         size_bytes, digest = self._file.file_size, self._file.digest()
         if size_bytes % 512 or len(digest) != 2 * sha256().digest_size:
             raise self._refused(
-                "it is a database, but not from `etcdctl snapshot save`; of k3s's, "
-                f"`dqlite-py import kine {self.path} NEW.zip` makes a snapshot"
+                "it is a SQLite database, not a snapshot; if it is k3s's state.db, convert it with "
+                f"`dqlite-py import kine {self.path} NEW.zip`"
             )
         etcd = ManifestDatabaseEntry(PRIMARY_DATABASE, size_bytes, digest, foreign_keys=False)
         origin = SnapshotOrigin("", cluster_id=0, index=0, term=0, unix_time_s=self._file.saved_s)
@@ -599,11 +602,11 @@ class SnapshotFileReader:
                 entry = self._file.getinfo(MANIFEST_NAME)
             except KeyError:
                 raise self._refused(
-                    "it has no manifest.json, so it is no snapshot; if it is a compressed etcd "
+                    "it has no manifest.json, so it is not a snapshot; if it is a compressed etcd "
                     "snapshot from k3s, convert it with `dqlite-py import etcd`"
                 ) from None
             if entry.file_size > _MANIFEST_BYTES_MAX:
-                raise self._refused("its manifest is too long")
+                raise self._refused(f"its manifest is larger than {_MANIFEST_BYTES_MAX >> 20} MiB")
             text = self._file.read(entry)
         try:
             return SnapshotManifest.from_json(text)
@@ -627,7 +630,7 @@ class SnapshotFileReader:
                     digest.update(chunk)
                     yield chunk
         if left_bytes or digest.hexdigest() != database.sha256:
-            raise self._refused(f"{member} is not what was saved")
+            raise self._refused(f"{member} is damaged: its size or checksum does not match the manifest")
         require_valid_database(header, database.size_bytes, f"{self.path}: {member}")
 
     @contextmanager

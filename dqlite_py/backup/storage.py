@@ -115,14 +115,14 @@ def create_destination(location: str) -> None:
     """Create a destination directory, private to its owner, unless it exists or is a bucket."""
     require_supported_location(location)
     if not s3.is_s3_url(location):
-        with _using_directory(location, "created"):
+        with _using_directory(location, "create"):
             os.makedirs(location, mode=0o700, exist_ok=True)
 
 
 def list_files(location: str) -> list[tuple[str, int]]:
     """Return the name and size of each file in a destination. A missing directory is empty."""
     require_supported_location(location)
-    with _using_directory(location, "read"):
+    with _using_directory(location, "list the files in"):
         if s3.is_s3_url(location):
             return s3.list_objects(location)
         files = []
@@ -152,7 +152,7 @@ def remove_unfinished_writes(location: str, is_own: Callable[[str], bool]) -> li
         for name in sorted(names)
         if (final := _final_name(name, names)) and is_own(final.removesuffix(SIDECAR_SUFFIX))
     ]
-    with _using_directory(location, "cleaned up"):
+    with _using_directory(location, "delete incomplete files in"):
         if not s3.is_s3_url(location):
             return sorted({final for name, final in leftovers if _remove_idle(location, name, final)})
         for name, _ in leftovers:
@@ -228,7 +228,7 @@ def _probe(location: str) -> None:
         finally:
             unlink(path)
         if s3.is_s3_url(location):
-            with _using_directory(location, "used for multipart uploads"):
+            with _using_directory(location, "make multipart uploads to"):
                 s3.abort_upload(path, s3.start_upload(path))
                 s3.unfinished_uploads(location)
     except SnapshotRefused as error:
@@ -243,9 +243,9 @@ def _using_directory(location: str, action: str) -> Iterator[None]:
     try:
         yield
     except (FileExistsError, NotADirectoryError) as error:
-        raise SnapshotRefused(reason=f"{location} is a file, or below one: name a folder") from error
+        raise SnapshotRefused(reason=f"{location} is not a directory: it, or one of its parents, is a file") from error
     except OSError as error:
-        raise SnapshotRefused(reason=f"{location} can not be {action}: {error.strerror}") from error
+        raise SnapshotRefused(reason=f"cannot {action} {location}: {error.strerror}") from error
 
 
 # --- reading and deleting -------------------------------------------------------------------------
@@ -291,7 +291,7 @@ def translate_read_errors(path: str) -> Iterator[None]:
         yield
     except OSError as error:
         kind = FileMissing if isinstance(error, FileNotFoundError) else SnapshotRefused
-        raise kind(reason=f"{path} can not be used: {error.strerror}") from error
+        raise kind(reason=f"cannot read {path}: {error.strerror}") from error
 
 
 def unlink(path: str) -> None:
@@ -319,7 +319,7 @@ def open_atomic_writer(path: str, verify: Callable[[str], None] = lambda _: None
     """
     require_supported_location(path)
     upload = s3.open_upload(path) if s3.is_s3_url(path) else _replacing(path, verify)
-    with translate_os_errors(f"{path} can not be written"), upload as write:
+    with translate_os_errors(f"cannot write {path}"), upload as write:
         yield write
 
 
@@ -359,7 +359,7 @@ def _locked(path: str) -> Iterator[bool]:
                 raise
             is_held, is_exclusive = True, False
         if not is_held:
-            raise _BeingWritten(reason=f"{path} is being written by another process: try again")
+            raise _BeingWritten(reason=f"{path} is being written by another process: retry when it has finished")
         try:
             yield is_exclusive
         finally:

@@ -39,11 +39,11 @@ def parse_time(text: str) -> float:
         unix_s, other_s = moment.timestamp(), moment.replace(fold=1).timestamp()
         format_time(to_ms(unix_s))
     except (ValueError, OverflowError, OSError):
-        raise ValueError(f"invalid time {text!r}: expected one such as 2026-06-01 14:02") from None
+        raise ValueError(f"invalid time '{text}': use a format such as 2026-06-01 14:02") from None
     if unix_s != other_s:
         raise ValueError(
-            f"{text!r} is ambiguous, because daylight saving time changes then: add the offset "
-            "from UTC, as in 2026-10-25 02:30+02:00"
+            f"'{text}' is ambiguous, because daylight saving time changes then: add the offset from UTC, "
+            "as in 2026-10-25 02:30+02:00"
         )
     return unix_s
 
@@ -76,7 +76,7 @@ def choose_timeline(inventory: BackupInventory, target: RecoveryTarget) -> Timel
     else:
         candidates = [one for one in timelines if _was_running(one, target.unix_s)]
         if not candidates:
-            raise unrecoverable_time_error(location, timelines, target.unix_s, "no cluster was archived then")
+            raise unrecoverable_time_error(location, timelines, target.unix_s, "no backup covers that time")
     if len(candidates) > 1:
         raise SnapshotRefused(
             reason=f"{location} has backups of several clusters: {_format_timelines(candidates)}. "
@@ -266,7 +266,7 @@ def _index_by_archive_times(reader: TimelineReader, unix_s: float) -> int | None
 def _why_uncovered(reader: TimelineReader, unix_s: float) -> str:
     timeline = reader.timeline
     if reader.failures:
-        return "a file that it needs cannot be used"
+        return "a required backup file cannot be read"
     if not timeline.segments:
         return "it has only snapshots, and no archived changes (--snapshot-changes)"
     lifetime = timeline.backup_time_span()

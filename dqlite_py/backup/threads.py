@@ -51,4 +51,5 @@ async def run_in_backup_thread(work: Callable[[Callable[[], None]], T], stall_ti
     # Whatever a destination or its library does, it must not end the server.
     if not isinstance(error, OSError):
         log.error("unexpected error in a backup operation", exc_info=error)
-    raise SnapshotRefused(reason=f"{type(error).__name__}: {error}") from error
+    detail = error.strerror if isinstance(error, OSError) and error.strerror else str(error) or "unexpected error"
+    raise SnapshotRefused(reason=f"the backup operation failed: {detail}") from error

@@ -82,7 +82,7 @@ def _restore(reader: TimelineReader, base: ListedSnapshot, last: int, following:
                 return f"the changes after entry {state.origin.index} are missing"
             is_comparable = following is not None and following.origin.index == last
             if following and is_comparable and following.summary.revision != state.revision:
-                return f"its changes lead to another revision than {following.file.name} has"
+                return f"replaying its changes ends at a revision that differs from that of {following.file.name}"
             return next(filter(None, map(_damage_in, state.sources)), "")
     except OSError as error:
         raise SnapshotRefused(

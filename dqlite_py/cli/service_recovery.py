@@ -106,7 +106,9 @@ def _exclusive() -> Iterator[int]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise StartRefused(reason="another reset, restore or rejoin is still running; wait for it to end") from None
+            raise StartRefused(
+                reason="another reset, restore or rejoin is still running; wait for it to finish"
+            ) from None
         yield file.fileno()
 
 
@@ -156,7 +158,7 @@ def _run(words: Sequence[str], environment: Mapping[str, str], lock: int) -> str
     except OSError as error:
         raise StartRefused(reason=f"cannot run {words[0]}: {error.strerror}") from None
     if done.returncode < 0:
-        raise click.ClickException(f"signal {-done.returncode} ended the server; repeat the command")
+        raise click.ClickException(f"the server was killed by signal {-done.returncode}; repeat the command")
     if done.returncode:
         raise click.exceptions.Exit(done.returncode)
     return done.stdout
@@ -221,7 +223,7 @@ def _joining_settings(unit: SystemdUnit, server: str) -> ServerConfig:
     if config.join.server and wanted <= {*config.join.server}:
         return config
     if is_generated:
-        raise StartRefused(reason="name the server that was reset or restored with --server URL")
+        raise StartRefused(reason="pass --server URL with the client URL of the server that was reset or restored")
     raise StartRefused(
         reason=f"in {_settings_file(unit) or 'the ExecStart= of ' + SERVICE_NAME}, set `server` to "
         f"{server or 'the URL of the recovered server'} and remove `cluster-init`; then repeat "
@@ -236,7 +238,9 @@ def _require_other_cluster(config: ServerConfig) -> None:
     differ from the id in this server's data directory. Raises StartRefused if a check fails.
     """
     if not config.join.token:
-        raise StartRefused(reason="joining needs the cluster's token; set `token-file`")
+        raise StartRefused(
+            reason="cannot rejoin without the cluster's join token: set `token-file` in the service's settings"
+        )
     token, files = ClusterToken.parse(config.join.token), join_tls_files(config.security)
     cluster_id = asyncio.run(fetch_cluster_id(config.join.server, token, files))
     unlocked = DataDir(OsDisk(), config.member.data_dir, release=lambda: None)  # it may be in use

@@ -59,7 +59,10 @@ OutputRow = dict[str, Any]
 
 @click.group("snapshot", cls=SuggestingGroup)
 def command() -> None:
-    """Back up and restore a whole cluster."""
+    """Back up and restore a cluster.
+
+    A snapshot is one file with all etcd keys and SQL databases. See docs/backup.md.
+    """
 
 
 command.add_command(restore_command)
@@ -68,8 +71,13 @@ command.add_command(restore_command)
 # --- saving ---------------------------------------------------------------------------------------
 @command.command("save")
 @click.argument("path", required=False)
-@click.option("--name", default=ON_DEMAND_PREFIX, show_default=True, help="The prefix of the file name.")
-@click.option("--data-dir", default="", metavar="DIR", help="Read the data of a stopped server instead.")
+@click.option("--name", default=ON_DEMAND_PREFIX, show_default=True, help="Prefix of the generated file name.")
+@click.option(
+    "--data-dir",
+    default="",
+    metavar="DIR",
+    help="Read the data directory of a stopped server, instead of connecting to one.",
+)
 @DIRECTORY_OPTION
 @RECIPIENT_OPTION
 @connection_and_output_options
@@ -83,16 +91,22 @@ def save_command(
     tls: ClientTlsOptions,
     output: str,
 ) -> None:
-    """Save all databases as they are at one moment, and verify the file.
+    """Save a consistent snapshot of the whole cluster, and verify it.
 
-    An existing PATH is replaced. Without PATH, the file is NAME-MEMBER-UNIXTIME.zip in --dir. Any
-    member can serve the request, and writes continue meanwhile.
+    An existing file at PATH is replaced. Without PATH, the snapshot is saved in --dir as
+    NAME-MEMBER-UNIXTIME.zip. Any server can serve the request, and writes are not blocked.
+
+    \b
+    Examples:
+      dqlite-py snapshot save before-upgrade.zip
+      dqlite-py snapshot save --dir s3://backups/edge
+      dqlite-py snapshot save rescued.zip --data-dir /var/lib/dqlite-py/data
     """
     given = click.get_current_context().get_parameter_source("directory")
     if path is not None and given is ParameterSource.COMMANDLINE:
-        raise click.UsageError("--dir is for a file without PATH: write the folder into PATH")
+        raise click.UsageError("PATH and --dir cannot be used together: include the directory in PATH, or omit PATH")
     if path is not None and os.path.isdir(path):
-        raise click.UsageError(f"{path} is a folder: write --dir {path}, or a file's name behind it")
+        raise click.UsageError(f"{path} is a directory: use --dir {path}, or add a file name to the path")
     _require_writable(path or directory, recipients)
     if data_dir:
         path = path or _new_path(directory, name, OFFLINE_MEMBER_NAME, recipients)
@@ -114,7 +128,7 @@ def save_command(
 def _require_writable(path: str, recipients: AgeRecipients) -> None:
     storage.require_usable_location(path)
     if path.endswith(encryption.ENCRYPTED_SUFFIX) and not recipients:
-        raise click.UsageError(f"{path} would not be encrypted: pass --recipient, or use a name without .age")
+        raise click.UsageError(f"{path} ends in .age but would not be encrypted: pass --recipient, or use another name")
 
 
 def _save_offline(data_dir: str, path: str, recipients: AgeRecipients) -> SnapshotManifest:
@@ -162,7 +176,7 @@ def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
             shown_s = time.monotonic()
             click.echo(f"\r{received_bytes >> 20} MiB saved", nl=False, err=True)
     if at_terminal:
-        click.echo(f"\r{received_bytes >> 20} MiB saved; reading them back", err=True)
+        click.echo(f"\r{received_bytes >> 20} MiB saved; verifying the snapshot", err=True)
 
 
 @command.command("rewind")
@@ -175,16 +189,24 @@ def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
 def write_past_snapshot_command(
     path: str, point: RecoveryTarget, directory: str, identities: AgeIdentities, recipients: AgeRecipients, output: str
 ) -> None:
-    """Write a snapshot of a past moment (point-in-time recovery), without a server.
+    """Build a snapshot of a past time or revision (point-in-time recovery).
 
-    Replays the changes that servers archived with --snapshot-changes on an earlier snapshot.
-    Without --until and --revision, the result is the last archived state. If the exact point is
-    not recoverable, the command fails and names the nearest points that are. An existing PATH is
-    replaced.
+    The command restores an earlier snapshot from --dir and replays the changes that the servers
+    archived with --snapshot-changes. It needs no running server. The result is written to PATH, and
+    replaces an existing file.
+
+    Without --until or --revision, the result is the last archived state. If the exact point is not
+    recoverable, the command fails and names the nearest points that are.
+
+    \b
+    Example:
+      dqlite-py snapshot rewind past.zip --dir backup --until '2026-06-01 14:02'
     """
     _require_writable(path, recipients)
     if os.path.isdir(path):
-        raise click.UsageError(f"{path} is a directory: PATH is the new file, --dir the backups")
+        raise click.UsageError(
+            f"{path} is a directory: PATH must name the new snapshot file, and --dir the backup directory"
+        )
     manifest = write_snapshot_at(directory, point, path, warn=warn, identities=identities, recipients=recipients)
     _print_written(path, manifest, recipients, output)
 
@@ -211,8 +233,8 @@ def _print_written(path: str, manifest: SnapshotManifest, recipients: AgeRecipie
     _print([_row(path, storage.file_size(path), summary)], output)
     if manifest.origin.stale:
         warn(
-            f"{path} is stale: its member was stopped or could not confirm the leader, so other "
-            "members may have committed later writes"
+            f"{path} is stale: its server was stopped or had no quorum, so the snapshot may lack writes "
+            "that other members committed"
         )
 
 
@@ -230,16 +252,23 @@ def _print(rows: Sequence[OutputRow], output: str) -> None:
 @command.command("list")
 @click.argument("place", default="", metavar="[DIR]")
 @DIRECTORY_OPTION
-@click.option("--verify", is_flag=True, help="Read every snapshot, and show which are damaged.")
+@click.option("--verify", is_flag=True, help="Read every snapshot in full, and report checksum errors.")
 @click.option("--windows", is_flag=True, help="List only the recoverable windows.")
 @OUTPUT_OPTION
 def list_command(place: str, directory: str, verify: bool, windows: bool, output: str) -> None:
-    """List the snapshots, the newest first, and the recoverable windows of each timeline.
+    """List snapshots and recoverable time windows.
 
-    JSON output is one list: the snapshots, or with --windows the windows.
+    Snapshots are listed newest first. The JSON output contains either the snapshots or, with
+    --windows, the windows.
+
+    \b
+    Example:
+      dqlite-py snapshot list --dir /mnt/backup
     """
     if verify and windows:
-        raise click.UsageError("--verify reads snapshots; `snapshot verify` checks the windows")
+        raise click.UsageError(
+            "--verify and --windows cannot be used together; to check the windows, run `dqlite-py snapshot verify`"
+        )
     inventory = _inventory(place or directory)
     if windows:
         _print_windows(inventory, output)
@@ -253,7 +282,10 @@ def list_command(place: str, directory: str, verify: bool, windows: bool, output
         _print_windows(inventory, output)
     for timeline in timelines:
         if timeline.segments and timeline.lacks_base_snapshot():
-            warn(f"the newest changes of timeline {timeline.cluster_id:x} have no base snapshot")
+            warn(
+                f"the newest archived changes of timeline {timeline.cluster_id:x} are not recoverable, "
+                "because they have no base snapshot"
+            )
 
 
 def _inventory(place: str, identities: AgeIdentities = NO_IDENTITIES) -> BackupInventory:
@@ -263,12 +295,11 @@ def _inventory(place: str, identities: AgeIdentities = NO_IDENTITIES) -> BackupI
     """
     if os.path.isfile(place):
         status = f"`dqlite-py snapshot status {printable(place)}`"
-        raise SnapshotRefused(reason=f"{printable(place)} is a file: name a folder, or inspect it with {status}")
+        raise SnapshotRefused(reason=f"{printable(place)} is a file, not a backup directory: inspect it with {status}")
     inventory = BackupLister(place, identities).list()
     if not inventory.unreadable and not any(True for _ in inventory.snapshots()):
         click.echo(
-            f"no snapshots in {printable(place)}: --dir names another folder; "
-            "only files called NAME-MEMBER-UNIXTIME.zip are looked at",
+            f"no snapshots in {printable(place)}: check --dir. Only files named NAME-MEMBER-UNIXTIME.zip are listed.",
             err=True,
         )
     return inventory
@@ -320,10 +351,15 @@ def _window_rows(inventory: BackupInventory) -> list[OutputRow]:
 @IDENTITY_OPTION
 @OUTPUT_OPTION
 def verify_command(place: str, directory: str, timeline: int | None, identities: AgeIdentities, output: str) -> None:
-    """Prove that the backups are recoverable; exit code 1 if any is not, or if there are none.
+    """Test-restore the backups to verify that they are recoverable.
 
-    Restores every snapshot into a temporary directory, replays the archived changes up to the next
-    one, and runs SQLite's integrity check on the result.
+    The command restores each snapshot into a temporary directory, replays the archived changes up
+    to the next snapshot, and runs SQLite's integrity check. It exits with code 1 if a check fails
+    or if there are no backups.
+
+    \b
+    Example:
+      dqlite-py snapshot verify --dir s3://backups/edge --identity key.txt
     """
     inventory = _inventory(place or directory, identities)
     timelines = list(inventory.timelines.values())
@@ -348,9 +384,10 @@ def verify_command(place: str, directory: str, timeline: int | None, identities:
 @IDENTITY_OPTION
 @OUTPUT_OPTION
 def status_command(path: str, directory: str, identities: AgeIdentities, output: str) -> None:
-    """Read a whole snapshot and show its contents; exit code 1 if it is damaged.
+    """Verify the checksums of one snapshot, and show its contents.
 
-    FILE is a path, or a name that `list` shows.
+    FILE is a path, or the name of a snapshot in --dir. The command exits with code 1 if the
+    snapshot is damaged.
     """
     path = resolve_snapshot_path(path, directory)
     with SnapshotFileReader(path, identities) as opened:
@@ -367,7 +404,8 @@ def status_command(path: str, directory: str, identities: AgeIdentities, output:
     if output == "json":
         click.echo(json.dumps(row, indent=2))
         return
-    _print([row | {"databases": len(manifest.databases)}], output)
+    table_row = {"verified" if key == "whole" else key: value for key, value in row.items()}
+    _print([table_row | {"databases": len(manifest.databases)}], output)
     click.echo()
     print_table(row["databases"])
 
@@ -380,21 +418,26 @@ def status_command(path: str, directory: str, identities: AgeIdentities, output:
     type=click.IntRange(min=1),
     default=DEFAULT_RETENTION,
     show_default=True,
-    help="How many snapshots of each name, member and timeline are kept.",
+    help="Number of snapshots to keep for each name, member and timeline.",
 )
 @click.option(
     "--max-age",
     default="0s",
     metavar="DURATION",
-    help="Also delete snapshots older than this, such as 720h, except the newest.",
+    help="Also delete snapshots older than this, such as 720h. The newest is always kept.",
 )
-@click.option("--name", default="", help="Only snapshots whose names begin so.  [default: all]")
+@click.option("--name", default="", help="Prune only snapshots whose names start with this prefix.  [default: all]")
 @DIRECTORY_OPTION
 def prune_command(count: int, max_age: str, name: str, directory: str) -> None:
-    """Delete expired snapshots, and the archived changes that precede the remaining ones.
+    """Delete expired snapshots and archived changes.
 
-    The newest good snapshot of each timeline is always kept, and so is any file that cannot be
-    identified as a backup.
+    Archived changes expire when they are older than every remaining snapshot. The newest good
+    snapshot of each timeline is always kept, and so is any file that cannot be identified as a
+    backup.
+
+    \b
+    Example:
+      dqlite-py snapshot prune --dir /mnt/backup --retention 3 --max-age 720h
     """
     policy = RetentionPolicy(count, parsing.duration_parser()("max-age", max_age))
     retention.prune_destination(_inventory(directory), name, policy, time.time(), _print_deleted, warn)
@@ -404,12 +447,15 @@ def prune_command(count: int, max_age: str, name: str, directory: str) -> None:
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @DIRECTORY_OPTION
 def delete_command(names: Sequence[str], directory: str) -> None:
-    """Delete snapshots by their names."""
+    """Delete snapshots by name.
+
+    Each NAME is a file name in --dir, as shown by `dqlite-py snapshot list`.
+    """
     present = {found.name: found for found in snapshot_names.list_snapshots(directory)}
     if unknown := [name for name in names if name not in present]:
         raise SnapshotRefused(
-            reason=f"{printable(directory)} has no snapshot {printable(unknown[0])}: "
-            "`dqlite-py snapshot list` shows them; nothing was deleted"
+            reason=f"{printable(directory)} has no snapshot {printable(unknown[0])}, so nothing was deleted. Run "
+            "`dqlite-py snapshot list` to see the names."
         )
     for name in dict.fromkeys(names):
         snapshot_file.delete_snapshot(present[name].path)

@@ -23,7 +23,7 @@ DIRECTORY_OPTION = click.option(
     show_default=True,
     envvar="DQLITE_PY_SNAPSHOT_DIR",
     metavar="DIR",
-    help="The directory or s3://BUCKET/PREFIX that has the backups.",
+    help="Backup directory, or s3://BUCKET/PREFIX.",
 )
 OUTPUT_OPTION = click.option(
     "-o",
@@ -34,7 +34,7 @@ OUTPUT_OPTION = click.option(
     type=click.Choice(["table", "json"]),
     default="table",
     show_default=True,
-    help="How to print.",
+    help="Output format.",
 )
 IDENTITY_OPTION = click.option(
     "--identity",
@@ -44,7 +44,7 @@ IDENTITY_OPTION = click.option(
     type=click.Path(),
     metavar="FILE",
     callback=lambda _context, _parameter, paths: load_identities(paths),
-    help="A file with the age private key for encrypted backups.",
+    help="File with the age private key for encrypted backups. Can be repeated.",
 )
 RECIPIENT_OPTION = click.option(
     "--recipient",
@@ -53,20 +53,20 @@ RECIPIENT_OPTION = click.option(
     envvar="DQLITE_PY_SNAPSHOT_RECIPIENTS",
     metavar="KEY|FILE",
     callback=lambda _context, _parameter, values: _recipients(values),
-    help="Encrypt the snapshot to this age public key, or to the keys in this file.",
+    help="Encrypt the snapshot to this age public key, or to the keys in this file. Can be repeated.",
 )
 _UNTIL_OPTION = click.option(
     "--until",
     metavar="TIME",
     callback=lambda _context, _parameter, text: _time(text),
-    help="Recover this time, such as '2026-06-01 14:02'; local unless it has an offset.",
+    help="Recover the state at this time, such as '2026-06-01 14:02'. The time is local unless it has an offset.",
 )
-_REVISION_OPTION = click.option("--revision", type=click.IntRange(1), help="Recover this revision of etcd's keys.")
+_REVISION_OPTION = click.option("--revision", type=click.IntRange(1), help="Recover the state at this etcd revision.")
 TIMELINE_OPTION = click.option(
     "--timeline",
     metavar="ID",
     callback=lambda _context, _parameter, text: _timeline(text),
-    help="The cluster id, if the directory has backups of several clusters.",
+    help="Cluster id to use, if the directory has backups of several clusters.",
 )
 
 
@@ -100,7 +100,7 @@ def _timeline(text: str | None) -> int | None:
         return None if text is None else int(text, 16)
     except ValueError:
         raise click.UsageError(
-            f"--timeline: {text!r} is not a cluster id; `dqlite-py snapshot list` shows them"
+            f"--timeline: '{printable(str(text))}' is not a cluster id; run `dqlite-py snapshot list` to see the ids"
         ) from None
 
 
@@ -118,7 +118,7 @@ def resolve_snapshot_path(path: str, directory: str) -> str:
     place = os.path.join(directory, path)
     if not s3.is_s3_url(place) and not os.path.exists(place):
         raise SnapshotRefused(
-            reason=f"there is no {printable(place)}: --dir names the folder of the snapshots, and "
-            "`dqlite-py snapshot list` shows what is in it"
+            reason=f"{printable(place)} does not exist: check the name and --dir, or run `dqlite-py snapshot "
+            "list` to see the snapshots"
         )
     return place

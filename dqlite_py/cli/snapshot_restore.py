@@ -43,26 +43,40 @@ _USER_OBJECTS: Final = "SELECT 1 FROM sqlite_schema WHERE tbl_name NOT GLOB '_dq
 
 @click.command("restore")
 @click.argument("path", metavar="SOURCE")
-@click.option("--data-dir", default="", metavar="DIR", help="Make this the data of a new cluster.")
-@click.option("--name", default="default", show_default=True, help="Name of its first member.")
+@click.option(
+    "--data-dir", default="", metavar="DIR", help="Create this data directory for the first member of a new cluster."
+)
+@click.option("--name", default="default", show_default=True, help="Name of the new cluster's first member.")
 @click.option(
     "--initial-advertise-peer-urls",
     "peer_urls",
     default="",
     metavar="URLS",
-    help="Where others will reach that member; its server may say it as well.",
+    help="Peer URLs of that member. They can also be set when its server starts.",
 )
-@click.option("--token", default="", envvar="DQLITE_PY_TOKEN", help="Secret of the new cluster.")
-@click.option("--token-file", default="", metavar="FILE", help="File that holds the token.")
+@click.option("--token", default="", envvar="DQLITE_PY_TOKEN", help="Join token of the new cluster.")
+@click.option("--token-file", default="", metavar="FILE", help="File that contains the join token.")
 @click.option(
     "--bump-revision",
     type=click.IntRange(0, MAX_REVISION_BUMP),
     default=0,
-    help="Added to the newest revision, so that it is one that nobody has seen.",
+    help="Add this amount to the etcd revision, so that no revision is used twice. Requires --mark-compacted.",
 )
-@click.option("--mark-compacted", is_flag=True, help="Make the old cluster's watchers list again.")
-@click.option("--database", default="", metavar="NAME", help="Put this SQL database back instead.")
-@click.option("--as", "target", default="", metavar="NAME", help="Put it under a new name.")
+@click.option(
+    "--mark-compacted",
+    is_flag=True,
+    help="Mark the history as compacted, so that watchers list their keys again. Requires --bump-revision.",
+)
+@click.option(
+    "--database", default="", metavar="NAME", help="Restore only this SQL database, into the running cluster."
+)
+@click.option(
+    "--as",
+    "target",
+    default="",
+    metavar="NAME",
+    help="Restore the database under this name, which must be new or an empty database.",
+)
 @recovery_target_options
 @IDENTITY_OPTION
 @DIRECTORY_OPTION
@@ -82,11 +96,18 @@ def restore_command(
 ) -> None:
     """Restore a cluster, or one SQL database, from a backup.
 
-    With --data-dir no server is needed: the directory becomes that of the first member of a new
-    cluster, which `dqlite-py server --data-dir DIR` starts and others join. With --database the
-    running cluster at --endpoints gets that database back, all of it or nothing. SOURCE is a
-    snapshot's path or its name in `list`, or a backup directory or bucket, of which the newest good
-    state is taken unless --until or --revision names another.
+    SOURCE is a snapshot file, the name of a snapshot in --dir, a backup directory, or
+    s3://BUCKET/PREFIX. From a directory or bucket, the newest undamaged state is restored unless
+    --until or --revision selects an earlier one.
+
+    With --database, the command atomically replaces that SQL database in the running cluster at
+    --endpoints. With --data-dir, it needs no server and creates the data directory of a new
+    cluster's first member. To roll an existing cluster back, see docs/disaster-recovery.md.
+
+    \b
+    Examples:
+      dqlite-py snapshot restore backup.zip --database shop --as shop_before
+      dqlite-py snapshot restore backup.zip --data-dir n1.dqlite --name n1
     """
     if bool(data_dir) == bool(database):
         raise click.UsageError(
@@ -96,13 +117,13 @@ def restore_command(
     backup = RestoreSource(resolve_snapshot_path(path, directory), point, options.pop("identities"), warn)
     if database:
         if bump_revision or mark_compacted:
-            raise click.UsageError("--bump-revision and --mark-compacted belong to --data-dir")
+            raise click.UsageError("--bump-revision and --mark-compacted apply only with --data-dir")
         targets = parse_endpoints(endpoints, tls)
         with backup.open_snapshot(None) as opened:
             _restore_database(opened, backup.path, database, target or database, targets)
         return
     if target:
-        raise click.UsageError("--as belongs to --database")
+        raise click.UsageError("--as applies only with --database")
     _restore_cluster(backup, data_dir, RevisionBump(bump_revision, mark_compacted), options)
 
 
@@ -118,8 +139,8 @@ def _restore_cluster(backup: RestoreSource, data_dir: str, revisions: RevisionBu
         beginning = create_single_member_cluster(config, secrets.token_bytes)
         restore_data_dir(backup, config.member.data_dir, OsDisk(), beginning, revisions)
     click.echo(
-        f"{printable(data_dir)} is the first member's of a new cluster. It is started by\n\n"
-        f"dqlite-py server --data-dir {printable(data_dir)}"
+        f"Restored the backup into {printable(data_dir)}. Start the first server of the new cluster "
+        f"with:\n\ndqlite-py server --data-dir {printable(data_dir)}"
     )
 
 
@@ -134,10 +155,10 @@ def _restore_database(
     by_name = {one.name: one for one in opened.manifest.databases if one.name != PRIMARY_DATABASE}
     if database not in by_name:
         names = ", ".join(map(printable, by_name))
-        has = f"but {names}" if names else "which has etcd's keys alone"
+        has = f"it contains: {names}" if names else "it contains only etcd keys"
         if database == PRIMARY_DATABASE:
-            has += ": keys come back with a new cluster, by --data-dir"
-        raise SnapshotRefused(reason=f"no SQL database {printable(database)} in {printable(path)}, {has}")
+            has += "; to restore the etcd keys, create a new cluster with --data-dir"
+        raise SnapshotRefused(reason=f"no SQL database {printable(database)} in {printable(path)}; {has}")
     saved = by_name[database]
     with scratch.temporary_directory(size_bytes=saved.size_bytes) as place:
         unpacked = os.path.join(place, "database.sqlite")
@@ -148,7 +169,7 @@ def _restore_database(
                 ((enforces,),) = connection.execute("PRAGMA foreign_keys")
         except Error as error:
             raise explain_driver_error(str(error), targets[0]) from None
-    click.echo(f"database {printable(target)} is as it was when the snapshot was made")
+    click.echo(f"restored database {printable(target)}")
     if saved.foreign_keys != bool(enforces):
         was, switch = ("enforced", "ON") if saved.foreign_keys else ("not enforced", "OFF")
         click.echo(
@@ -179,8 +200,8 @@ def _upload(connection: Connection, path: str, saved: ManifestDatabaseEntry, tar
     is_empty = not existing or not connection.execute(_USER_OBJECTS).fetchall()
     if not is_empty and name != saved.name:
         raise SnapshotRefused(
-            reason=f"there is a database {printable(name)}: name another with --as, or "
-            f"drop it by `dqlite-py sql -c '.drop {printable(name)}'`"
+            reason=f"database {printable(name)} already exists and is not empty: choose another name with --as, "
+            f"or drop it with `dqlite-py sql -c '.drop {printable(name)}'`"
         )
     with open_immutable(path) as source:
         ((log_bytes,),) = source.execute(change_log.RETENTION_QUERY)
@@ -192,7 +213,7 @@ def _upload(connection: Connection, path: str, saved: ManifestDatabaseEntry, tar
         if is_empty:
             _apply_settings(connection, saved.quota_bytes if fits else 0, log_bytes)
         with click.progressbar(
-            length=saved.size_bytes, label="restored", file=sys.stderr, hidden=not sys.stderr.isatty()
+            length=saved.size_bytes, label="restoring", file=sys.stderr, hidden=not sys.stderr.isatty()
         ) as bar:
             connection.restore(path, lambda done: bar.update(done - bar.pos))
     except BaseException:
@@ -204,9 +225,9 @@ def _upload(connection: Connection, path: str, saved: ManifestDatabaseEntry, tar
         _apply_settings(connection, saved.quota_bytes, log_bytes)
     except Error as error:
         raise SnapshotRefused(
-            reason=f"the content of {printable(name)} is restored, but its settings are not "
-            f"({error}). It had a quota of {saved.quota_bytes} bytes, and PRAGMA change_log was "
-            f"{log_bytes}"
+            reason=f"the content of {printable(name)} was restored, but its settings could not be applied "
+            f"({error}). Set them manually: the quota was {saved.quota_bytes} bytes, and PRAGMA "
+            f"change_log was {log_bytes}."
         ) from error
 
 

@@ -42,18 +42,25 @@ _IDENTITY: Final = click.option(
     type=click.Path(readable=False),
     metavar="FILE",
     envvar="DQLITE_PY_SNAPSHOT_IDENTITY",
-    help="File with the age private key of an encrypted snapshot. May be repeated.",
+    help="File with the age private key for an encrypted snapshot. Can be repeated.",
 )
 
 
 @click.group("import", cls=SuggestingGroup)
 def import_command() -> None:
-    """Make a snapshot of what k3s, etcd or MicroK8s keeps, for a new cluster."""
+    """Import the data of k3s, etcd or MicroK8s into a snapshot.
+
+    The source is only read. Start a new cluster from the snapshot with `dqlite-py server
+    --cluster-init --restore SNAPSHOT.ZIP`. See docs/migration.md.
+    """
 
 
 @click.group("export", cls=SuggestingGroup)
 def export_command() -> None:
-    """Make a file for k3s or etcd of a snapshot."""
+    """Convert a snapshot for use by k3s or etcd.
+
+    SQL databases are not exported. See docs/migration.md.
+    """
 
 
 @contextmanager
@@ -76,21 +83,29 @@ def _warn(message: str) -> None:
 @import_command.command("kine")
 @click.argument("source", metavar="STATE.DB|ENDPOINT")
 @click.argument("snapshot", metavar="SNAPSHOT.ZIP")
-@click.option("--datastore-cafile", default="", metavar="FILE", help="As k3s has it.")
-@click.option("--datastore-certfile", default="", metavar="FILE", help="As k3s has it.")
-@click.option("--datastore-keyfile", default="", metavar="FILE", help="As k3s has it.")
+@click.option("--datastore-cafile", default="", metavar="FILE", help="CA certificate of the datastore, as for k3s.")
+@click.option("--datastore-certfile", default="", metavar="FILE", help="Client certificate, as for k3s.")
+@click.option(
+    "--datastore-keyfile", default="", metavar="FILE", help="Private key of the client certificate, as for k3s."
+)
 def import_kine(
     source: str, snapshot: str, datastore_cafile: str, datastore_certfile: str, datastore_keyfile: str
 ) -> None:
-    """Make a snapshot of k3s's database, which may be in use and is not changed.
+    """Import k3s's SQLite, PostgreSQL or MySQL datastore.
 
-    It is /var/lib/rancher/k3s/server/db/state.db, or what k3s has as --datastore-endpoint:
-    postgres://USER:PASSWORD@HOST/DATABASE, mysql://USER:PASSWORD@tcp(HOST:PORT)/DATABASE,
-    sqlite://PATH, or the URLs of an etcd or of a running kine.
+    The source is the file /var/lib/rancher/k3s/server/db/state.db, or the value of k3s's
+    --datastore-endpoint: a postgres://, mysql:// or sqlite:// URL, or the URLs of an etcd or of a
+    running kine. The source is only read, and may be in use.
+
+    \b
+    Examples:
+      dqlite-py import kine /var/lib/rancher/k3s/server/db/state.db k3s.zip
+      dqlite-py import kine 'postgres://USER:PASSWORD@HOST/DATABASE' k3s.zip
+      dqlite-py import kine 'mysql://USER:PASSWORD@tcp(HOST:3306)/DB' k3s.zip
     """
     tls = DatastoreTlsFiles(datastore_cafile, datastore_certfile, datastore_keyfile)
     if bool(tls.certfile) != bool(tls.keyfile):
-        raise click.UsageError("--datastore-certfile and --datastore-keyfile belong together")
+        raise click.UsageError("--datastore-certfile and --datastore-keyfile must be used together")
     with keyspace.temp_directory_for_output(snapshot) as directory:
         if source.startswith(ETCD_SCHEMES):
             summary = _import_from_server(source, ClientTlsOptions(tls.cafile, tls.certfile, tls.keyfile), directory)
@@ -124,7 +139,7 @@ def _import_table(source: AbstractContextManager[kine.KineTable], directory: str
     with (
         source as table,
         keyspace.create_keyspace(directory) as session,
-        _progress(2 * table.row_count, "imported") as on_progress,
+        _progress(2 * table.row_count, "importing") as on_progress,
     ):
         return kine.import_table(table, session, on_progress)
 
@@ -132,16 +147,21 @@ def _import_table(source: AbstractContextManager[kine.KineTable], directory: str
 @import_command.command("dqlite")
 @click.argument("source", metavar="DIRECTORY|ADDRESS|DUMP")
 @click.argument("snapshot", metavar="SNAPSHOT.ZIP")
-@click.option("--cert", default="", metavar="FILE", help="dqlite's cluster.crt, for TLS.")
-@click.option("--key", default="", metavar="FILE", help="dqlite's cluster.key, for TLS.")
+@click.option("--cert", default="", metavar="FILE", help="TLS certificate of the dqlite cluster (cluster.crt).")
+@click.option("--key", default="", metavar="FILE", help="Private key of that certificate (cluster.key).")
 def import_dqlite(source: str, snapshot: str, cert: str, key: str) -> None:
-    """Make a snapshot of MicroK8s's database in Canonical's dqlite, which is not changed.
+    """Import MicroK8s's datastore from Canonical's dqlite.
 
-    Name the data directory of a running node, /var/snap/microk8s/current/var/kubernetes/backend;
-    or servers as HOST:PORT, separated by commas; or the file that the dqlite shell's .dump wrote.
+    The source is the dqlite data directory of a running node, a comma-separated list of HOST:PORT
+    addresses, or the file that the dqlite shell's .dump command wrote. The source is only read.
+
+    \b
+    Examples:
+      cd /var/snap/microk8s/current/var/kubernetes
+      dqlite-py import dqlite backend /root/microk8s.zip
     """
     if bool(cert) != bool(key):
-        raise click.UsageError("--cert and --key belong together")
+        raise click.UsageError("--cert and --key must be used together")
     with keyspace.temp_directory_for_output(snapshot) as directory:
         summary = _import_table(_dqlite(source, cert, key, directory), directory)
         keyspace.save_snapshot(directory, snapshot)
@@ -154,7 +174,7 @@ def _dqlite(source: str, cert: str, key: str, directory: str) -> AbstractContext
     elif _is_server(source):
         cluster = microk8s.DqliteConnectionSettings([address.strip() for address in source.split(",")])
     elif cert:
-        raise click.UsageError(f"{source} is neither a directory nor HOST:PORT, as --cert requires")
+        raise click.UsageError(f"--cert requires a directory or HOST:PORT as the source, but {source} is neither")
     else:
         return microk8s.open_dump(source, directory)
     if cert:
@@ -165,13 +185,23 @@ def _dqlite(source: str, cert: str, key: str, directory: str) -> AbstractContext
 @import_command.command("etcd")
 @click.argument("source", metavar="SNAPSHOT.DB|URL")
 @click.argument("snapshot", metavar="SNAPSHOT.ZIP")
-@click.option("--skip-hash-check", is_flag=True, help="Take a file from a data directory.")
-@click.option("--follow", is_flag=True, help="Add each change at URL, until Ctrl-C is pressed.")
+@click.option(
+    "--skip-hash-check",
+    is_flag=True,
+    help="Accept a file without a checksum, such as member/snap/db of a stopped etcd.",
+)
+@click.option("--follow", is_flag=True, help="Keep importing changes from the running etcd until Ctrl-C is pressed.")
 @connection_options
 def import_etcd(source: str, snapshot: str, skip_hash_check: bool, follow: bool, tls: ClientTlsOptions) -> None:
-    """Make a snapshot from a running etcd, or from an etcd snapshot.
+    """Import a running etcd, or an etcd snapshot file.
 
     The file comes from `etcdctl snapshot save` or `k3s etcd-snapshot save`, and may be zipped.
+    Keys, history, leases, users and roles are imported.
+
+    \b
+    Examples:
+      dqlite-py import etcd snapshot.db etcd.zip
+      dqlite-py import etcd http://10.0.0.4:2379 etcd.zip --follow
     """
     if follow and not _is_server(source):
         raise click.UsageError("--follow needs the URL of a running server")
@@ -204,7 +234,9 @@ def _import_from_server(
         if refusal.cause != _KINE_HAS_NO_SNAPSHOTS:
             raise
         if follow:
-            raise click.ClickException(f"{target} is kine, which cannot be followed") from None
+            raise click.ClickException(
+                f"{target} is kine, which does not support --follow: import without that option"
+            ) from None
         return _import_listing(target, directory)
     opened = etcd_file.open_snapshot(path, urls, skip_hash_check=skip_hash_check)
     return _import_etcd_snapshot(opened, directory, followed=target if follow else None)
@@ -214,7 +246,7 @@ def _import_listing(target: ServerTarget, directory: str) -> KeyspaceSummary:
     with ServerConnection(target) as server:
         list_keys = partial(server.call, timeout_s=LIST_TIMEOUT_S)
         path = kine_listing.download_keys(str(target), list_keys, directory)
-    _warn(f"{target} is kine, which serves no snapshots: all keys are imported, but no history")
+    _warn(f"{target} is kine, which does not support snapshots: all keys are imported, but no history")
     return _import_table(kine_sqlite.open_table(path, directory), directory)
 
 
@@ -227,7 +259,7 @@ def _import_etcd_snapshot(
     are imported too, until the user presses Ctrl-C.
     """
     with keyspace.create_keyspace(directory) as session:
-        with source as bolt, _progress(2 * etcd_file.count_changes(bolt), "imported") as on_progress:
+        with source as bolt, _progress(2 * etcd_file.count_changes(bolt), "importing") as on_progress:
             compact_revision = etcd_file.import_keyspace(bolt, session, on_progress, _warn)
         if followed is not None:
             _follow(followed, EtcdWatchImporter(session, compact_revision))
@@ -254,7 +286,7 @@ def _download_snapshot(target: ServerTarget, directory: str) -> str:
     with ServerConnection(target) as server, open(path, "wb") as file:
         chunks = server.call_streaming(rpc_pb2.SnapshotRequest())
         first = next(chunks, rpc_pb2.SnapshotResponse())
-        with _progress(len(first.blob) + first.remaining_bytes, "downloaded") as on_progress:
+        with _progress(len(first.blob) + first.remaining_bytes, "downloading") as on_progress:
             for chunk in chain((first,), chunks):
                 on_progress(file.write(chunk.blob))
     return path
@@ -266,7 +298,7 @@ def _follow(target: ServerTarget, follower: EtcdWatchImporter) -> None:
     Then copy any remaining changes, up to that server's current revision.
     """
     click.echo(
-        f"following {target} from revision {follower.revision}: let nothing write to it any more, then press Ctrl-C",
+        f"following {target} from revision {follower.revision}: stop all clients that write to it, then press Ctrl-C",
         err=True,
     )
     with suppress(KeyboardInterrupt):
@@ -274,14 +306,15 @@ def _follow(target: ServerTarget, follower: EtcdWatchImporter) -> None:
             try:
                 _watch_until(target, follower, sys.maxsize)
             except ServerCallFailed as gone:  # it may be restarting
-                click.echo(f"{escape_controls(gone.format_message())}; trying again", err=True)
+                click.echo(f"{escape_controls(gone.format_message())}; retrying", err=True)
                 time.sleep(RETRY_DELAY_S)
     try:
         newest = call_on_new_connection(target, rpc_pb2.RangeRequest(key=b"\0"))
         _watch_until(target, follower, newest.header.revision)
     except ServerCallFailed:
         click.echo(
-            f"{target} does not answer: whether it has changes after revision {follower.revision} is not known",
+            f"{target} is unreachable: the import ends at revision {follower.revision}, and any later "
+            "changes are missing",
             err=True,
         )
 
@@ -297,7 +330,8 @@ def _watch_until(target: ServerTarget, follower: EtcdWatchImporter, revision: in
             for response in server.call_streaming(rpc_pb2.WatchRequest(create_request=create)):
                 if response.canceled:
                     raise click.ClickException(
-                        f"{target} has compacted what comes after revision {follower.revision}: begin anew"
+                        f"{target} has compacted the changes after revision {follower.revision} before "
+                        "they were imported: restart the import"
                     )
                 for lease in follower.unknown_leases(response.events):
                     ttl_s = server.call(rpc_pb2.LeaseTimeToLiveRequest(ID=lease)).grantedTTL
@@ -327,11 +361,18 @@ def _print_summary(snapshot: str, summary: KeyspaceSummary) -> None:
 @click.argument("target", metavar="STATE.DB")
 @_IDENTITY
 def export_kine(snapshot: str, target: str, identity_files: tuple[str, ...]) -> None:
-    """Write a snapshot's keys as a database for k3s, to be put in the place of its own."""
+    """Export the etcd keys of a snapshot as a SQLite database for k3s.
+
+    The result replaces k3s's state.db. Users and roles are not exported.
+
+    \b
+    Example:
+      dqlite-py export kine backup.zip state.db
+    """
     with (
         keyspace.temp_directory_for_output(target) as directory,
         keyspace.open_keyspace_from_snapshot(snapshot, directory, identity_files) as session,
-        _progress(2 * keyspace.count_changes(session), "exported") as on_progress,
+        _progress(2 * keyspace.count_changes(session), "exporting") as on_progress,
     ):
         rows = kine_sqlite.export_keyspace(session, directory, target, on_progress)
     click.echo(f"{target}: {rows} rows")
@@ -342,11 +383,17 @@ def export_kine(snapshot: str, target: str, identity_files: tuple[str, ...]) -> 
 @click.argument("target", metavar="SNAPSHOT.DB")
 @_IDENTITY
 def export_etcd(snapshot: str, target: str, identity_files: tuple[str, ...]) -> None:
-    """Write a snapshot's keys, leases and users for `etcdutl snapshot restore`."""
+    """Export the keys, leases and users of a snapshot as an etcd snapshot.
+
+    \b
+    Examples:
+      dqlite-py export etcd backup.zip snapshot.db
+      etcdutl snapshot restore snapshot.db --data-dir restored.etcd
+    """
     with (
         keyspace.temp_directory_for_output(target) as directory,
         keyspace.open_keyspace_from_snapshot(snapshot, directory, identity_files) as session,
-        _progress(2 * keyspace.count_changes(session), "exported") as on_progress,
+        _progress(2 * keyspace.count_changes(session), "exporting") as on_progress,
     ):
         summary = keyspace.summarize(session)
         etcd_file.export_keyspace(session, directory, target, on_progress, _warn)

@@ -72,7 +72,7 @@ class BoltReader:
         starts = (0, *(1 << power for power in range(9, 17)))
         metas = [meta for start in starts if (meta := self._meta(start)) is not None]
         if not metas:
-            raise DamagedBolt("it does not begin as a bbolt file does")
+            raise DamagedBolt("it has no valid bbolt header")
         self._newest = max(metas, key=lambda meta: meta.transaction)
         self._buckets = dict(self._elements(self._newest.root, _BUCKET_ELEMENT))
 
@@ -85,7 +85,7 @@ class BoltReader:
         if header is None:
             return iter(())
         if len(header) < _BUCKET.size:
-            raise DamagedBolt(f"bucket {name.decode(errors='replace')} is cut off")
+            raise DamagedBolt(f"bucket {name.decode(errors='replace')} is truncated")
         root, _ = _BUCKET.unpack_from(header)
         return self._elements(root) if root else _leaf_elements(header[_BUCKET.size :], 0)
 
@@ -119,7 +119,7 @@ class BoltReader:
             left -= 1
             page, kind_of_page = self._page(number)
             if left < 0 or len(waiting) > _DEPTH_MAX:
-                raise DamagedBolt(f"page {number} is part of itself")
+                raise DamagedBolt(f"page {number} is part of a cycle")
             if kind_of_page & _IS_BRANCH:
                 waiting.append(_children(page))
                 continue
@@ -133,15 +133,15 @@ class BoltReader:
         page_bytes = self._newest.page_bytes
         start = number * page_bytes
         if not 2 <= number < self._newest.pages:
-            raise DamagedBolt(f"page {number} can not be")
+            raise DamagedBolt(f"page number {number} is out of range")
         page = os.pread(self._descriptor, page_bytes, start)
         if len(page) < page_bytes:
-            raise DamagedBolt(f"page {number} is not there: the file is cut off")
+            raise DamagedBolt(f"page {number} is missing: the file is truncated")
         stored_number, kind, _, further = _HEADER.unpack_from(page)
         if stored_number != number or not kind & (_IS_BRANCH | _IS_LEAF):
-            raise DamagedBolt(f"page {number} is another one")
+            raise DamagedBolt(f"page {number} has an invalid header")
         if number + further >= self._newest.pages:
-            raise DamagedBolt(f"page {number} goes on behind the last one")
+            raise DamagedBolt(f"page {number} extends beyond the end of the file")
         if further:
             page += os.pread(self._descriptor, further * page_bytes, start + page_bytes)
         return page, kind
@@ -150,7 +150,7 @@ class BoltReader:
 def _children(page: bytes) -> Iterator[int]:
     count = _HEADER.unpack_from(page)[2]
     if _HEADER.size + count * _BRANCH.size > len(page):
-        raise DamagedBolt("a page names more pages than it has room for")
+        raise DamagedBolt("a branch page has more children than fit in it")
     elements = _BRANCH.iter_unpack(page[_HEADER.size : _HEADER.size + count * _BRANCH.size])
     return (number for _, _, number in elements)
 
@@ -163,7 +163,7 @@ def _leaf_elements(page: bytes, kind: int) -> Iterator[tuple[bytes, bytes]]:
     count = _HEADER.unpack_from(page)[2] if len(page) >= _HEADER.size else 0
     end = _HEADER.size + count * _LEAF.size
     if end > len(page):
-        raise DamagedBolt("a page has more elements than it has room for")
+        raise DamagedBolt("a leaf page has more elements than fit in it")
     at = _HEADER.size
     for element_kind, distance, key_bytes, value_bytes in _LEAF.iter_unpack(page[at:end]):
         begins = at + distance

@@ -142,6 +142,6 @@ class DqliteClient:
         data = b""
         while b"\0" not in data:
             if len(data) > _MAX_TEXT_BYTES:
-                raise DqliteFailure("the response contains a text without an end")
+                raise DqliteFailure("the response contains an unterminated string")
             data += self._read(_WORD.size)
         return " ".join(data.partition(b"\0")[0].decode(errors="replace").split())

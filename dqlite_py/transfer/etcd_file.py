@@ -115,7 +115,7 @@ def _open(path: str, name: str) -> IO[bytes]:
     try:
         return open(path, "rb")
     except OSError as error:
-        raise TransferRefused(reason=f"{name} can not be used: {error.strerror}") from error
+        raise TransferRefused(reason=f"cannot read {name}: {error.strerror}") from error
 
 
 @contextmanager
@@ -130,17 +130,17 @@ def open_snapshot(path: str, name: str = "", *, skip_hash_check: bool = False) -
         head = file.read(len(snapshot_file.SQLITE_MAGIC))
         if head == snapshot_file.SQLITE_MAGIC:
             remedy = (
-                "`dqlite-py import kine` takes k3s's"
+                "if it is k3s's state.db, use `dqlite-py import kine`"
                 if name == path
-                else "what these servers have is saved by `dqlite-py snapshot save`"
+                else "to back up a dqlite-py server, use `dqlite-py snapshot save`"
             )
-            raise TransferRefused(reason=f"{name} gives a SQLite database, no snapshot of etcd's: {remedy}")
+            raise TransferRefused(reason=f"{name} provides a SQLite database, not an etcd snapshot: {remedy}")
         if not skip_hash_check:
             _verify(name, file)
         try:
             yield BoltReader(file)
         except (DamagedBolt, DecodeError, struct.error) as error:
-            raise TransferRefused(reason=f"{name} is no snapshot of etcd's, or damaged: {error}") from error
+            raise TransferRefused(reason=f"{name} is damaged or is not an etcd snapshot: {error}") from error
 
 
 def _verify(name: str, file: IO[bytes]) -> None:
@@ -148,8 +148,8 @@ def _verify(name: str, file: IO[bytes]) -> None:
     size_bytes = os.fstat(file.fileno()).st_size
     if size_bytes % _BLOCK_BYTES != _DIGEST_BYTES:
         raise TransferRefused(
-            reason=f"{name} does not end in a digest: it is cut off, or was copied from a data "
-            "directory; take it as it is with --skip-hash-check"
+            reason=f"{name} does not end with a checksum, so it may be truncated. If it was copied from an etcd "
+            "data directory, pass --skip-hash-check."
         )
     file.seek(0)
     digest, left = sha256(), size_bytes - _DIGEST_BYTES
@@ -158,7 +158,9 @@ def _verify(name: str, file: IO[bytes]) -> None:
         digest.update(chunk)
         left -= len(chunk)
     if file.read() != digest.digest():
-        raise TransferRefused(reason=f"{name} is not what was saved: its digest differs")
+        raise TransferRefused(
+            reason=f"{name} is damaged: its checksum does not match; copy it again or use another snapshot"
+        )
 
 
 def count_changes(bolt: BoltReader) -> int:
@@ -176,7 +178,7 @@ def import_keyspace(
     compacted. The caller passes that to ``keyspace.finish_import``.
     """
     if b"key" not in bolt:
-        raise DamagedBolt("it has no keys")
+        raise DamagedBolt("it has no bucket named key")
     with session:
         for _, packed in bolt.bucket(b"lease"):
             lease = lease_pb2.Lease.FromString(packed)
@@ -196,7 +198,7 @@ def _changes(bolt: BoltReader) -> Iterator[KeyChange]:
     for name, packed in bolt.bucket(b"key"):
         main, _, sub = _REVISION.unpack_from(name)
         if main >= keyspace.REVISION_LIMIT or sub >= store.SUB_REVISION_LIMIT:
-            raise DamagedBolt(f"revision {main}.{sub} can not be")
+            raise DamagedBolt(f"revision {main}.{sub} is out of range")
         is_deletion = name[_REVISION.size :] == _TOMBSTONE
         yield change_from_key_value(kv_pb2.KeyValue.FromString(packed), main, sub, is_deletion=is_deletion)
 

@@ -85,7 +85,7 @@ def temp_directory_for_output(path: str) -> Iterator[str]:
     if "://" in path:
         raise TransferRefused(reason="the output must be a local file, not a URL")
     if os.path.lexists(path):
-        raise TransferRefused(reason=f"{path} is there already: name a new file")
+        raise TransferRefused(reason=f"{path} already exists: choose another name for the output file")
     beside = os.path.dirname(path) or "."
     try:
         with temporary_directory(beside) as name:
@@ -96,7 +96,7 @@ def temp_directory_for_output(path: str) -> Iterator[str]:
         while isinstance(cause.__context__, apsw.Error):
             cause = cause.__context__
         detail = cause.strerror if isinstance(cause, OSError) else cause
-        raise TransferRefused(reason=f"{path} can not be written: {detail}") from error
+        raise TransferRefused(reason=f"cannot write {path}: {detail}") from error
 
 
 # --- import ---------------------------------------------------------------------------------------
@@ -147,13 +147,13 @@ def verify_changes(session: apsw.Connection, expected: Iterable[KeyChange], on_p
     for change in expected:
         if next(stored, None) != change:
             revision = change.id >> store.MAIN_REVISION_SHIFT
-            raise TransferRefused(reason=f"revision {revision} was not stored as it is: try again")
+            raise TransferRefused(reason=f"verification failed: revision {revision} differs from the source; retry")
         count += 1
         if not count % _ROWS:
             on_progress(_ROWS)
     on_progress(count % _ROWS)
     if next(stored, None) is not None:
-        raise TransferRefused(reason="more was stored than there is: try again")
+        raise TransferRefused(reason="verification failed: the copy has more changes than the source; retry")
 
 
 def finish_import(session: apsw.Connection, revision: int, compact_revision: int) -> KeyspaceSummary:

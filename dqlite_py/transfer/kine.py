@@ -75,7 +75,8 @@ def require_known_columns(name: str, columns: Collection[str]) -> None:
     """Raise TransferRefused unless the table has exactly kine's known columns."""
     if strange := set(columns) ^ set(COLUMNS):
         raise TransferRefused(
-            reason=f"{name}: the layout of its table kine is not known; what differs: " + ", ".join(sorted(strange))
+            reason=f"{name}: the table kine has an unknown layout; missing or unexpected columns: "
+            + ", ".join(sorted(strange))
         )
 
 
@@ -88,8 +89,8 @@ def import_table(table: KineTable, session: apsw.Connection, on_progress: Progre
     """
     if not 0 <= table.compact_revision <= table.revision < keyspace.REVISION_LIMIT:
         raise TransferRefused(
-            reason=f"{table.name}: its revisions can not be: newest {table.revision}, "
-            f"compacted {table.compact_revision}"
+            reason=f"{table.name} has invalid revisions: current revision {table.revision}, compact revision "
+            f"{table.compact_revision}"
         )
     keyspace.insert_changes(session, _RowConverter(table, session).convert(), on_progress)
     keyspace.verify_changes(session, _RowConverter(table, session).convert(), on_progress)
@@ -197,7 +198,10 @@ def split_multi_key_revisions(session: apsw.Connection) -> int:
       keeps its revision, and each of the others gets a new revision after the current one.
     """
     if store.find_latest_key_row(session, APISERVER_COMPACT_KEY, store.UNBOUNDED_ID, with_value=False) is not None:
-        raise TransferRefused(reason=f"kine keeps {APISERVER_COMPACT_KEY.decode()} for itself: delete that key")
+        raise TransferRefused(
+            reason=f"cannot export the key {APISERVER_COMPACT_KEY.decode()}, because kine reserves it: delete the "
+            "key and save a new snapshot"
+        )
     compact_revision = max(0, store.get_meta(session, store.META_COMPACT_REVISION, 0))
     compact_revision = max(compact_revision, _first(session, _TOGETHER))
     # The newest change may be compacted away, and the revision must not decrease.

@@ -50,7 +50,7 @@ class _ServerTable:
             cursor.execute(_COLUMNS.format(schema=schema))
             columns = [row[0].lower() for row in cursor.fetchall()]
             if not columns:
-                raise TransferRefused(reason=f"{name} is no database of kine's: it has no table kine")
+                raise TransferRefused(reason=f"{name} is not a k3s datastore: it has no table kine")
             require_known_columns(name, columns)
             cursor.execute(REVISIONS_QUERY)
             self.row_count, revision, compact_revision = cursor.fetchone()
@@ -90,7 +90,7 @@ def open_table(endpoint: str, tls: DatastoreTlsFiles) -> Iterator[_ServerTable]:
                 yield _ServerTable(server.name, connection, row_name, schema, unbuffered)
     except driver.Error as error:
         cause = " ".join(str(error.args[-1] if error.args else error).split())
-        raise TransferRefused(reason=f"{server.name} can not be read: {cause}") from error
+        raise TransferRefused(reason=f"cannot read {server.name}: {cause}") from error
 
 
 def _driver(module: str, extra: str) -> Any:

@@ -84,8 +84,8 @@ class SqliteKineTable:
 
 def _without_table(name: str, tables: set[str]) -> str:
     if "key_value" in tables:
-        return f"{name} is of k3s before 0.10: let a later k3s open it once"
-    return f"{name} is no database of kine's: it has no table kine"
+        return f"{name} was written by k3s before 0.10: start a later k3s on it once, then retry"
+    return f"{name} is not a k3s datastore: it has no table kine"
 
 
 @contextmanager
@@ -117,20 +117,20 @@ def translate_errors(path: str) -> Iterator[None]:
     except apsw.FullError:
         raise  # concerns the copy, not the source
     except apsw.NotADBError as error:
-        why = f"{path} is no SQLite database"
+        why = f"{path} is not a SQLite database"
         if etcd_file.is_snapshot(path):
-            why += ", but one of etcd's: `dqlite-py import etcd` takes its snapshots"
+            why += ", but an etcd snapshot: use `dqlite-py import etcd`"
         elif zipfile.is_zipfile(path):
-            why += ", but a ZIP file. A snapshot needs no import: `dqlite-py server --restore FILE`"
+            why += ", but a ZIP file. A dqlite-py snapshot needs no import: use `dqlite-py server --restore FILE`"
         raise TransferRefused(reason=why) from error
     except apsw.CorruptError as error:
         raise TransferRefused(reason=f"{path} is damaged: {error}") from error
     except apsw.Error as error:
-        raise TransferRefused(reason=f"{path} can not be used: {error}") from error
+        raise TransferRefused(reason=f"cannot read {path}: {error}") from error
     except OSError as error:
         if error.errno in NO_SPACE_ERRNOS:
             raise
-        raise TransferRefused(reason=f"{path} can not be used: {error.strerror}") from error
+        raise TransferRefused(reason=f"cannot read {path}: {error.strerror}") from error
 
 
 def copy_database(path: str, directory: str) -> str:
@@ -143,7 +143,7 @@ def copy_database(path: str, directory: str) -> str:
                 storage.write_with_periodic_sync(target, iter(partial(source.read, _CHUNK_BYTES), b""))
     after = os.stat(path)
     if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
-        raise TransferRefused(reason=f"{path} was written to while it was read: try again")
+        raise TransferRefused(reason=f"{path} was modified while it was being read: retry")
     return copy
 
 
@@ -179,7 +179,7 @@ def _write(
     for row, old_value in rows():
         stored = next(connection.execute(_STORED, (row.id,)), None)
         if stored != (*row, old_value):
-            raise TransferRefused(reason=f"revision {row.id} was not stored as it is: try again")
+            raise TransferRefused(reason=f"verification failed: revision {row.id} differs from the source; retry")
         on_progress(1)
         count += 1
     return count

@@ -48,14 +48,14 @@ def read_connection_settings(directory: str) -> DqliteConnectionSettings:
             addresses = [str(member["Address"]) for member in yaml.safe_load(file)]
     except OSError as error:
         raise TransferRefused(
-            reason=f"cannot read {path}: {error.strerror}. "
-            f"Name dqlite's data directory, which is {BACKEND_DIR} for MicroK8s, and run as root"
+            reason=f"cannot read {path}: {error.strerror}. Pass dqlite's data directory, which is {BACKEND_DIR} "
+            "for MicroK8s, and run as root"
         ) from error
     except (yaml.YAMLError, TypeError, KeyError, ValueError):
         addresses = []
     if not addresses:
         raise TransferRefused(
-            reason=f"{path} is not a list of dqlite servers. Name a server instead, as HOST:PORT with --cert and --key"
+            reason=f"{path} is not a list of dqlite servers. Pass a server instead, as HOST:PORT with --cert and --key"
         )
     cert, key = (os.path.join(directory, name) for name in ("cluster.crt", "cluster.key"))
     return (
@@ -108,7 +108,8 @@ def open_dump(path: str, directory: str) -> Iterator[SqliteKineTable]:
         copy = kine_sqlite.copy_database(path, directory)
     if not os.path.exists(f"{copy}-wal"):
         raise TransferRefused(
-            reason=f"{path}-wal is missing. A dqlite dump is two files, and that one has the newest changes; copy both"
+            reason=f"{path}-wal is missing. A dqlite dump consists of two files, and the WAL has the newest "
+            "changes; copy both"
         )
     with _open_dump_copy(copy, path) as table:
         yield table
@@ -169,7 +170,7 @@ def _find_leader(addresses: Sequence[str], tls: ssl.SSLContext | None) -> str:
             with connect(address, tls) as client:
                 if leader := client.leader():
                     return leader
-            failures.append(f"{address}: it knows no leader")
+            failures.append(f"{address}: no leader is known")
         except DqliteFailure as error:
             failures.append(f"{address}: {error}")
     advice = "" if tls else ". If it uses TLS, as in MicroK8s, pass --cert and --key"
