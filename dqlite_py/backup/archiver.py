@@ -87,7 +87,8 @@ class LogArchiver:
             self._health.archive_failures += 1
             self._health.archive_error = error.reason
             fields = {"folder": self._destination.location, "reason": error.reason}
-            log.error("cannot archive changes; retrying", extra=fields)
+            message = "cannot archive changes before shutdown" if is_last else "cannot archive changes; retrying"
+            log.error(message, extra=fields)
             self._upload_at_s = self._clock.now_s() + min(MAX_RETRY_DELAY_S, self._interval_s)
             self._list_at_s = 0.0
 

@@ -243,7 +243,7 @@ def _using_directory(location: str, action: str) -> Iterator[None]:
     try:
         yield
     except (FileExistsError, NotADirectoryError) as error:
-        raise SnapshotRefused(reason=f"{location} is not a directory: it, or one of its parents, is a file") from error
+        raise SnapshotRefused(reason=f"{location} is a file, or has a file as its parent: use a directory") from error
     except OSError as error:
         raise SnapshotRefused(reason=f"cannot {action} {location}: {error.strerror}") from error
 

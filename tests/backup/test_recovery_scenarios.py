@@ -102,7 +102,7 @@ def test_an_encrypted_mirror_gets_the_last_changes_while_the_primary_fails(
         until = moment_between_writes()
         put(member, "last")
         stop(member)
-        assert b"changes not archived" in member.log()
+        assert b"cannot archive changes" in member.log()
     assert not any(b"secret value" in path.read_bytes() for path in operator.place.iterdir())
     assert {path.suffix for path in operator.place.glob("*.changes*")} == {".age"}
     identity = f"--identity={key_file}"
@@ -213,7 +213,7 @@ def test_a_bucket_that_never_responds_does_not_prevent_a_stop(tmp_path: Path) ->
         with silent.accept()[0]:
             put(member, "accepted")
             stop(member)
-        assert b"the last changes were not archived before the stop" in member.log()
+        assert b"cannot archive the last changes" in member.log()
 
 
 # --- three members --------------------------------------------------------------------------------

@@ -119,7 +119,7 @@ def test_a_truncated_file_is_refused(saved: Path) -> None:
     data = saved.read_bytes()
     for length in (0, 10, len(data) // 2, len(data) - 1):
         saved.write_bytes(data[:length])
-        assert "cut off" in refusal(saved)
+        assert "truncated" in refusal(saved)
 
 
 def test_a_changed_byte_is_detected(saved: Path) -> None:
@@ -143,9 +143,9 @@ def test_a_substituted_database_is_refused(saved: Path, tmp_path: Path) -> None:
     ("manifest", "reason"),
     [
         (None, "no manifest.json"),
-        ("[]", "none of a snapshot"),
+        ("[]", "not a valid snapshot manifest"),
         ("{", "Expecting"),
-        ('{"format": 2}', "its format is 2"),
+        ('{"format": 2}', "format 2"),
     ],
 )
 def test_a_foreign_file_is_refused(tmp_path: Path, manifest: str | None, reason: str) -> None:
@@ -219,10 +219,10 @@ def test_a_damaged_file_of_etcdctl_is_refused(tmp_path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[6000] ^= 1
     path.write_bytes(data)
-    assert "is not what was saved" in refusal(path)
+    assert "does not match the manifest" in refusal(path)
     for length in (20, 4096, len(data) - 32, len(data) - 1):
         path.write_bytes(data[:length])
-        assert "can not be used" in refusal(path)
+        assert f"cannot use {path}" in refusal(path)
 
 
 def test_an_arbitrary_database_is_refused(tmp_path: Path) -> None:
@@ -301,7 +301,7 @@ def test_the_temporary_file_of_a_killed_process_is_reused(saved: Path) -> None:
 def test_a_time_that_cannot_be_displayed_is_refused(saved: Path, time_s: str) -> None:
     with SnapshotFileReader(str(saved)) as opened:
         fields = json.loads(opened.manifest.to_json())
-    with pytest.raises(ValueError, match=r"none of a snapshot|NaN|year"):
+    with pytest.raises(ValueError, match=r"not a valid snapshot manifest|NaN|year"):
         SnapshotManifest.from_json(json.dumps(fields | {"unix_time": float(time_s)}))
 
 

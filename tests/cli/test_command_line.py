@@ -63,8 +63,8 @@ def test_a_file_given_as_the_snapshot_directory_is_refused(tmp_path: Path, capsy
     file.touch()
     for arguments, remedy in (
         (["list", str(file)], f"`dqlite-py snapshot status {file}`"),
-        (["list", f"--dir={file}"], "name a folder"),
-        (["prune", f"--dir={file}/edge"], "name a folder"),
+        (["list", f"--dir={file}"], "not a backup directory"),
+        (["prune", f"--dir={file}/edge"], "use a directory"),
     ):
         assert main(["snapshot", *arguments]) == 1
         (told,) = capsys.readouterr().err.splitlines()

@@ -79,7 +79,7 @@ def repeated(text: str, count: int) -> str:
 @pytest.mark.parametrize(
     ("dump", "message"),
     [
-        (written_view(f"'SELECT 1 IN (' || {repeated('1,', 600_000)} || '1)'"), "schema has more"),
+        (written_view(f"'SELECT 1 IN (' || {repeated('1,', 600_000)} || '1)'"), "schema is larger"),
         (written_view(f"'SELECT 1 IN (' || {repeated('1,', 400_000)} || '1)'"), "memory"),
         (written_view(f"{repeated('SELECT 1 UNION ', 5000)} || 'VALUES(1)'"), "too deeply"),
         ([f"SELECT 1 IN ({'1,' * 2_200_000}1)"], "tokens: split it"),

@@ -75,7 +75,7 @@ BAD_ZIPS = {
     "contains no etcd snapshot": zipped({"notes.txt": b"text"}),
     "contains 2 etcd snapshots": zipped({"a": snapshot(), "b": snapshot()}),
     "needs no import": zipped({"manifest.json": b"{}"}),
-    "does not end in a digest": zipped({NAME: snapshot()[:9000]}),
+    "--skip-hash-check": zipped({NAME: snapshot()[:9000]}),
     "cannot unpack": zipped({NAME: snapshot()})[:-30],
 }
 

@@ -118,11 +118,11 @@ def test_a_damaged_snapshot_is_refused_in_one_line(saved, tmp_path, capsys) -> N
     middle = len(whole) // 2
     changed = whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :]
     files = {
-        "changed": (changed, "is not what was saved: its digest differs"),
-        "cut": (whole[:middle], "does not end in a digest"),
-        "empty": (b"", "does not end in a digest"),
-        "text": (b"text\n" * 1000, "does not end in a digest"),
-        "sqlite": (b"SQLite format 3\0".ljust(4096), "`dqlite-py import kine` takes k3s's"),
+        "changed": (changed, "checksum does not match"),
+        "cut": (whole[:middle], "--skip-hash-check"),
+        "empty": (b"", "--skip-hash-check"),
+        "text": (b"text\n" * 1000, "--skip-hash-check"),
+        "sqlite": (b"SQLite format 3\0".ljust(4096), "`dqlite-py import kine`"),
         "zip": (b"PK\3\4".ljust(4096), "cannot unpack"),
     }
     out = tmp_path / "out.zip"

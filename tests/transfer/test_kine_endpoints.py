@@ -85,7 +85,7 @@ def test_a_relative_sqlite_path_is_below_the_directory_of_k3s() -> None:
     [
         ("nats://user:secret@127.0.0.1", "kine.sock"),
         ("postgres://user:secret/x@127.0.0.1/", "percent-encoded"),
-        ("postgres://user@/k3s?host={}&password=a@secret", "can not be read"),
+        ("postgres://user@/k3s?host={}&password=a@secret", "cannot read postgres://"),
         ("mysql://user:secret@127.0.0.1:3306/k3s", "tcp(HOST:PORT)"),
         ("mysql://user:secret@tcp(127.0.0.1:port)/", "invalid host or port"),
         ("mysql://user:secret@unix({}/none)/?tls=custom", "tls=custom"),

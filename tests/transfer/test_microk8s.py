@@ -186,7 +186,7 @@ def test_a_dump_that_breaks_off_is_refused_in_one_line(filled, tmp_path, capsys)
     ("response", "message"),
     [
         (b"HTTP/1.1 400 Bad Request\r\n\r\n", "not in dqlite's protocol"),
-        (leader_response(""), "it knows no leader"),
+        (leader_response(""), "no leader is known"),
         (b"", "pass --cert and --key"),
     ],
 )

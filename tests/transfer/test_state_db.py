@@ -218,13 +218,13 @@ def test_a_file_that_is_not_a_kine_database_is_refused_in_one_line(played, tmp_p
     made("early.db", "CREATE TABLE key_value(id)")
     made("strange.db", "CREATE TABLE kine(id INTEGER PRIMARY KEY, name, created, deleted, flags)")
     expected = {
-        "text.db": "is no SQLite database",
-        "etcd.db": "`dqlite-py import etcd` takes its snapshots",
+        "text.db": "not a SQLite database",
+        "etcd.db": "`dqlite-py import etcd`",
         "cut.db": "is damaged",
         "empty.db": "has no table kine",
         "other.db": "has no table kine",
-        "early.db": "is of k3s before 0.10: let a later k3s open it once",
-        "strange.db": "layout of its table kine is not known; what differs: create_revision, flags",
+        "early.db": "k3s before 0.10",
+        "strange.db": "columns: create_revision, flags",
         "absent.db": "No such file or directory",
     }
     for name, text in expected.items():
@@ -234,7 +234,7 @@ def test_a_file_that_is_not_a_kine_database_is_refused_in_one_line(played, tmp_p
 
     out.write_text("mine")
     line = refusal(["import", "kine", str(tmp_path / "state.db"), str(out)], capsys)
-    assert "new file" in line
+    assert "already exists" in line
     assert out.read_text() == "mine"
 
 
@@ -255,7 +255,7 @@ def test_a_full_disk_is_one_line_and_leaves_nothing(played, tmp_path, capsys) ->
             ["export", "etcd", str(whole)],
         ):
             line = refusal([*arguments, str(small / "out")], capsys)
-            assert "can not be written: " in line, arguments
+            assert "cannot write " in line, arguments
             assert list(small.iterdir()) == [], arguments
     finally:
         subprocess.run(["umount", "--lazy", str(small)], check=True)
