@@ -11,8 +11,8 @@ import io
 import os
 import shutil
 import subprocess
-import tarfile
 import tempfile
+import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -35,14 +35,15 @@ def source(commit: str = FIRST) -> Path:
     if place.exists():
         return place
     archive = subprocess.run(
-        ["git", "-C", str(REPOSITORY), "archive", commit, "dqlite_py"], capture_output=True, check=False
+        ["git", "-C", str(REPOSITORY), "archive", "--format=zip", commit, "dqlite_py"], capture_output=True, check=False
     )
     if archive.returncode != 0:
         raise NotInClone(f"the released commit {commit} is not in this clone (a shallow one?)")
     cache.mkdir(parents=True, exist_ok=True)
     scratch = Path(tempfile.mkdtemp(prefix="released-", dir=cache))
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(scratch, filter="data")
+    # Not a tar file: extracting one safely needs filters, which Debian 12's Python lacks.
+    with zipfile.ZipFile(io.BytesIO(archive.stdout)) as files:
+        files.extractall(scratch)
     compileall.compile_dir(str(scratch), quiet=2)
     try:
         scratch.rename(place)

@@ -69,7 +69,9 @@ def django_tests_directory() -> Path:
             subprocess.run(command, check=True)
             (packed,) = Path(place).glob("*.tar.gz")
             with tarfile.open(packed) as archive:
-                archive.extractall(directory.parent, filter="data")
+                # Debian 12's Python has no filters, and ignores this attribute.
+                archive.extraction_filter = getattr(tarfile, "data_filter", None)
+                archive.extractall(directory.parent)
     return directory / "tests"
 
 
