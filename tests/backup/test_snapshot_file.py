@@ -249,7 +249,9 @@ def test_snapshot_status_shows_the_contents(saved: Path, capsys: pytest.CaptureF
     told = found["time"], found["revision"], found["compact_revision"], found["whole"]
     assert told == ("2023-11-14T22:13:20Z", 5, 3, True)
     assert main(["snapshot", "status", str(saved)]) == 0
-    assert "2023-11-14T22:13:20Z" in capsys.readouterr().out
+    table = capsys.readouterr().out
+    assert "2023-11-14T22:13:20Z" in table
+    assert "verified" in table
     data = bytearray(saved.read_bytes())
     data[len(data) // 2] ^= 1
     saved.write_bytes(data)
