@@ -25,6 +25,10 @@ TOKEN = "the-first-token-of-the-cluster-0123456789"
 JOIN = f"--server https://10.0.0.1:2379 --token {TOKEN}"
 NO_WAIT = "INSTALL_DQLITE_PY_SKIP_START=true INSTALL_DQLITE_PY_PROGRAM=/opt/dqlite-py sh install.sh"
 PUT = "curl -sf --cacert /etc/dqlite-py/ca.crt --cert {0}.crt --key {0}.key {1}/v3/kv/put -d '{2}'"
+ETCDCTL = (
+    "etcdctl --endpoints https://localhost:2379 --cacert /etc/dqlite-py/ca.crt "
+    "--cert /etc/dqlite-py/client.crt --key /etc/dqlite-py/client.key"
+)
 
 
 @pytest.fixture
@@ -133,6 +137,10 @@ def test_users_reset_and_rejoin_work_with_a_random_ca(machines: list[SystemdMach
     assert not can_write(witness, "/etc/dqlite-py/server")
     type_section("Give an application access", machines, "multi-tenancy.md")
     type_section("Certificates for users", machines)
+    first.check_output(f"{ETCDCTL} user delete client")
+    assert "permission denied" in first.run(f"{ETCDCTL} get /registry/").stderr
+    type_section("Recover from a lockout", machines, "multi-tenancy.md")
+    assert can_write(first, "/etc/dqlite-py/client")
     type_section("Rotating the CA", machines)
     for machine in (second, witness):
         machine.check_output("systemctl stop dqlite-py")
