@@ -95,7 +95,7 @@ def test_a_ca_that_does_not_match_the_pin_is_refused(world: TlsFixture) -> None:
     token = ClusterToken.parse(SHORT.with_ca_pin(world.other.path.read_bytes()))
     with pytest.raises(StartRefused, match="CA hash"):
         trusted(files, world.ca.path.read_bytes(), token)
-    with pytest.raises(StartRefused, match="authority"):
+    with pytest.raises(StartRefused, match="/cacerts"):
         trusted(files, b"", token)
 
 

@@ -36,12 +36,12 @@ PAGES_WITH_OWN_TESTS = {
 def select_pages(names: str) -> list[Path]:
     """Return the pages with these comma-separated file names, or all pages if there are none.
 
-    Raises ValueError if a name is not that of a page in ``docs/``.
+    Raises ValueError if a name is neither README.md nor that of a page in ``docs/``.
     """
-    pages = sorted(DOCS.glob("*.md"))
+    pages = [REPOSITORY / "README.md", *sorted(DOCS.glob("*.md"))]
     wanted = {name.strip() for name in names.split(",")} - {""}
     if unknown := wanted - {page.name for page in pages}:
-        raise ValueError(f"DOCS_PAGES names pages that are not in docs/: {', '.join(sorted(unknown))}")
+        raise ValueError(f"DOCS_PAGES names unknown pages: {', '.join(sorted(unknown))}")
     return [page for page in pages if not wanted or page.name in wanted]
 
 
@@ -103,7 +103,7 @@ def test_an_optional_block_has_its_program(block: CodeBlock) -> None:
 
 def test_pages_can_be_selected_by_name() -> None:
     assert select_pages("sql.md, backup.md") == [DOCS / "backup.md", DOCS / "sql.md"]
-    assert select_pages("") == sorted(DOCS.glob("*.md"))
+    assert {*select_pages("")} == {REPOSITORY / "README.md", *DOCS.glob("*.md")}
     with pytest.raises(ValueError, match=r"missing\.md"):
         select_pages("sql.md,missing.md")
 

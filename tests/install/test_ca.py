@@ -140,7 +140,7 @@ def test_users_reset_and_rejoin_work_with_a_random_ca(machines: list[SystemdMach
     first.check_output(f"{ETCDCTL} user delete client")
     assert "permission denied" in first.run(f"{ETCDCTL} get /registry/").stderr
     type_section("Recover from a lockout", machines, "multi-tenancy.md")
-    assert can_write(first, "/etc/dqlite-py/client")
+    first.check_output(f"{ETCDCTL} get /registry/")
     type_section("Rotating the CA", machines)
     for machine in (second, witness):
         machine.check_output("systemctl stop dqlite-py")

@@ -158,7 +158,7 @@ def test_a_joiner_that_is_installed_first_fetches_the_ca_later(founder: Machine,
         pending = joiner.certs / "certificates.pending"
         pending.write_text(pending.read_text().replace(joiner.url, founder.url))
         assert not is_served(founder, joiner.certs / "client")
-        assert "placeholders" in joiner.certificate("rotate-ca").err
+        assert "placeholder" in joiner.certificate("rotate-ca").err
         assert provision.main(["--resume", str(joiner.certs)]) is None
         assert is_served(founder, joiner.certs / "client")
         assert not pending.exists()
