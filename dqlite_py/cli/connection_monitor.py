@@ -126,4 +126,4 @@ def _describe_obstacles(targets: Sequence[ServerTarget], diagnoses: list[Failure
 
 def _print_waiting(targets: Sequence[ServerTarget]) -> None:
     names = ", ".join(map(str, targets))
-    click.echo(f"dqlite-py: no answer from {names} yet, still trying", err=True)
+    click.echo(f"dqlite-py: no response from {names} yet, still trying", err=True)

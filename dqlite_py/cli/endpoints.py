@@ -55,7 +55,7 @@ class ClientTlsOptions:
 
     def __post_init__(self) -> None:
         if bool(self.cert) != bool(self.key):
-            raise click.UsageError("--cert and --key belong together")
+            raise click.UsageError("--cert and --key must be used together")
 
     @property
     def is_configured(self) -> bool:
@@ -147,7 +147,7 @@ class ServerTarget:
         host = host.strip("[]")
         with connect_tls(host, int(port), context) as shown:
             der = shown.getpeercert(binary_form=True)
-        assert der is not None, "a server without certificate does not speak TLS"
+        assert der is not None, "a TLS server always presents a certificate"
         pem = ssl.DER_cert_to_PEM_cert(der)
         # getpeercert() returns the parsed fields only for a verified certificate.
         trusting = client_context_for_bundle(pem, files)
@@ -162,7 +162,7 @@ def _name_in(certificate: Any) -> str:
     for kind, name in (certificate or {}).get("subjectAltName", ()):
         if kind in {"DNS", "IP Address"}:
             return str(name).replace("*", "any", 1)
-    raise UntrustedServer("the server's certificate names no host")
+    raise UntrustedServer("the server's certificate has no host name or IP address")
 
 
 # --- options --------------------------------------------------------------------------------------
@@ -175,7 +175,7 @@ _USER_OPTION = click.option(
     default="",
     metavar="NAME[:PASSWORD]",
     envvar="DQLITE_PY_USER",
-    help="Who calls, where users are asked for; the password is asked for if not given.",
+    help="User to log in as, if authentication is enabled. Prompts for the password if it is omitted.",
 )
 
 
@@ -185,7 +185,12 @@ def connection_and_output_options(function: F) -> F:
     The command receives the arguments ``endpoints``, ``tls`` and ``output``.
     """
     output: Any = click.option(
-        "-o", "--output", type=click.Choice(["table", "json"]), default="table", show_default=True, help="How to print."
+        "-o",
+        "--output",
+        type=click.Choice(["table", "json"]),
+        default="table",
+        show_default=True,
+        help="Output format.",
     )
     return connection_options(output(function))  # type: ignore[no-any-return]
 
@@ -208,23 +213,24 @@ def connection_options(function: F) -> F:
 
     decorated: Any = with_tls
     for flag, text in (
-        ("--key", "PEM key of --cert."),
-        ("--cert", "PEM certificate shown to servers."),
-        ("--cacert", "PEM authorities that servers' certificates must be of."),
+        ("--key", "Private key for --cert, in PEM."),
+        ("--cert", "Client certificate, in PEM."),
+        ("--cacert", "CA bundle that verifies the servers' certificates, in PEM."),
     ):
         variable = f"DQLITE_PY_{flag.strip('-').upper()}"
         option = click.option(flag, default="", metavar="FILE", envvar=variable, help=text)
         decorated = option(decorated)
     decorated = _USER_OPTION(decorated)
-    decorated = click.option("--insecure-skip-tls-verify", is_flag=True, help="Accept any certificate; for tests.")(
-        decorated
-    )
+    decorated = click.option(
+        "--insecure-skip-tls-verify", is_flag=True, help="Accept any server certificate. For testing only."
+    )(decorated)
     return click.option(  # type: ignore[no-any-return]
         "--endpoints",
         default=DEFAULT_ENDPOINT,
+        metavar="URL[,URL]",
         show_default=True,
         envvar="DQLITE_PY_ENDPOINTS",
-        help="Client URLs of servers, separated by commas.",
+        help="Comma-separated client URLs of the servers.",
     )(decorated)
 
 
@@ -242,7 +248,7 @@ def _prompt_for_password() -> str:
             password = sys.stdin.readline().rstrip("\n")
     if not password:
         raise click.ClickException(
-            "there is no terminal to ask for the password: write --user NAME:PASSWORD, or set DQLITE_PY_USER to that"
+            "cannot prompt for a password without a terminal; pass NAME:PASSWORD in --user or DQLITE_PY_USER"
         )
     return password
 
@@ -286,10 +292,10 @@ def parse_endpoints(text: str, tls: ClientTlsOptions = NO_TLS) -> list[ServerTar
             endpoint = Endpoint.parse("endpoints", url)
         except InvalidSetting:
             flag = "--endpoints: " if has_endpoints_option() else ""
-            raise click.UsageError(f"{flag}{part!r} is not http[s]://host:port") from None
+            raise click.UsageError(f"{flag}{part!r} is not of the form http[s]://host:port") from None
         targets.append(ServerTarget(endpoint.address, tls if endpoint.uses_tls else None, endpoint.is_unix))
     if not targets:
-        raise click.UsageError("--endpoints: at least one is needed")
+        raise click.UsageError("--endpoints: at least one URL is required")
     return targets
 
 
@@ -298,7 +304,7 @@ def parse_member_id(text: str) -> int:
     try:
         member_id = int(text, 16)
     except ValueError:
-        raise click.UsageError(f"{text!r} is not a member id in hexadecimal") from None
+        raise click.UsageError(f"{text!r} is not a hexadecimal member ID") from None
     if not 0 < member_id < 2**64:
-        raise click.UsageError(f"{text!r} is not a member id")
+        raise click.UsageError(f"{text!r} is not a valid member ID")
     return member_id

@@ -81,7 +81,7 @@ def _remedy(word: str, options: Sequence[str], is_switch: Mapping[str, bool]) ->
     if word.partition("=")[0] in is_switch:
         return f"; write --{word}"
     if value.endswith(",") or word.startswith(","):
-        return f"; write the list behind --{name} without spaces"
+        return f"; write the value of --{name} without spaces"
     return ""
 
 

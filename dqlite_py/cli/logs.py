@@ -85,7 +85,7 @@ def reopen_logs() -> None:
         try:
             handler.reopen()
         except OSError as error:
-            log.error("a log file can not be opened anew", extra={"reason": str(error)})
+            log.error("cannot reopen a log file; still writing to the old one", extra={"reason": str(error)})
 
 
 def flush_logs() -> bool:
@@ -121,7 +121,7 @@ def _handler(place: str) -> logging.Handler:
     try:
         return NonBlockingLogHandler(path=place)
     except OSError as error:
-        raise InvalidSetting(setting="log-outputs", reason=f"{place}: {error.strerror}") from None
+        raise InvalidSetting(setting="log-outputs", reason=f"cannot open {place}: {error.strerror}") from None
 
 
 # --- writing lines --------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class NonBlockingLogHandler(logging.Handler):
 
     def __init__(self, descriptor: int = -1, path: str = "") -> None:
         super().__init__()
-        assert self.lock is not None, "logging gives every handler one"
+        assert self.lock is not None, "logging.Handler creates a lock"
         # logging holds this lock around ``emit``, and reinitializes it after a fork.
         self._changed = threading.Condition(self.lock)
         self._path = path

@@ -22,8 +22,9 @@ EXIT_USAGE = 2
 
 # See decision 3 in docs/decisions: a member that only caught up may have forgotten a vote.
 CORRUPTION_ADVICE: Final = (
-    "if other members have the data, remove this one ('member remove'), empty the data directory "
-    "and join again with --server; otherwise put back a copy of the whole directory"
+    "if the other members have a quorum, run `dqlite-py member remove` for this member, move its "
+    "data directory away, and join again with --server. Otherwise restore a backup; see "
+    "docs/disaster-recovery.md"
 )
 
 
@@ -88,7 +89,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # Python flushes standard output at exit, which would fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), STDOUT)
         if error.errno in OUTPUT_ERRNOS:  # a closed pipe needs no message
-            print_error(f"the output can not be written: {error.strerror}")
+            print_error(f"cannot write the output: {error.strerror}")
         return EXIT_FAILURE
 
 

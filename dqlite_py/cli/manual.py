@@ -80,10 +80,17 @@ def render_pages(command: click.Command, name: str, parent: click.Context | None
 
 
 @click.command(cls=SuggestingCommand)
-@click.argument("folder", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path))
+@click.argument(
+    "folder", metavar="DIRECTORY", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path)
+)
 @click.pass_context
 def manual(ctx: click.Context, folder: Path) -> None:
-    """Write a page for `man` of each command into FOLDER, such as /usr/local/share/man/man1."""
+    """Write the man pages of all commands.
+
+    \b
+    Example:
+      dqlite-py manual /usr/local/share/man/man1
+    """
     root = ctx.find_root()
     for text in render_pages(root.command, root.info_name or "dqlite-py", None):
         name = text.split(maxsplit=2)[1].replace(r"\-", "-").lower()
@@ -94,7 +101,9 @@ def manual(ctx: click.Context, folder: Path) -> None:
 @click.argument("shell", type=click.Choice(SHELLS))
 @click.pass_context
 def completion(ctx: click.Context, shell: str) -> None:
-    """Print what lets a shell complete commands, flags and file names.
+    """Print a shell completion script.
+
+    To enable completion, add the line for your shell to its startup file:
 
     \b
     eval "$(dqlite-py completion bash)"          in ~/.bashrc

@@ -21,7 +21,10 @@ from dqlite_py.system.escaping import printable
 WRAP_COLUMNS = 80
 MAX_WORD_COLUMNS = 74  # on an indented line that ends with a backslash
 PEER_URLS_OPTION = click.option(
-    "--peer-urls", required=True, metavar="URL[,URL]", help="Where the other members reach it, as http://10.0.0.4:2380."
+    "--peer-urls",
+    required=True,
+    metavar="URL[,URL]",
+    help="Peer URLs at which the other members connect to this member, such as http://10.0.0.4:2380.",
 )
 
 
@@ -40,19 +43,23 @@ def list_command(endpoints: str, tls: ClientTlsOptions, output: str) -> None:
 @command.command("add")
 @click.argument("name")
 @PEER_URLS_OPTION
-@click.option("--learner", is_flag=True, help="Let it have no vote until `member promote`.")
+@click.option("--learner", is_flag=True, help="Keep the member a non-voting learner until `dqlite-py member promote`.")
 @connection_and_output_options
 def add_command(name: str, peer_urls: str, learner: bool, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
-    """Add a member, and print how to start its server.
+    """Add a member, and print the command that starts its server.
 
-    Not needed for a server that joins by --server URL --token TOKEN: that adds itself.
+    A server that starts with --server URL --token TOKEN adds itself, and does not need this command.
+
+    \b
+    Example:
+      dqlite-py member add n4 --peer-urls http://10.0.0.4:2380
     """
     target, members = fetch_members(parse_endpoints(endpoints, tls))
     for member in members:
         if member.name == name:
             raise CallRefused(
-                f"{printable(name)} is a member already ({member.ID:x}): choose another name, or "
-                f"`dqlite-py member remove {member.ID:x}` first"
+                f"a member named {printable(name)} already exists (ID {member.ID:x}). Choose another name or, "
+                f"to replace that member, first run `dqlite-py member remove {member.ID:x}`"
             )
     # A change is never retried on another endpoint, because it may have succeeded without a
     # response. So send it to the server that has just responded.
@@ -61,15 +68,18 @@ def add_command(name: str, peer_urls: str, learner: bool, endpoints: str, tls: C
     if output == "json":
         print_rows([{**member_row(response.member), "name": name, "server_flags": flags}], output)
         return
-    click.echo(f"Added {printable(name)} as member {response.member.ID:x}. It is started by\n")
+    click.echo(f"Added {printable(name)} as member {response.member.ID:x}. Start its server with:\n")
     click.echo(format_server_command(flags))
     secure = response.member.peerURLs[0].startswith("https")
     own = "certificates and --listen-client-urls" if secure else "--listen-client-urls"
-    vote = f"by `dqlite-py member promote {response.member.ID:x}`" if learner else "by itself"
+    vote = (
+        f", promote it with `dqlite-py member promote {response.member.ID:x}`"
+        if learner
+        else ", it becomes a voter automatically"
+    )
     _explain(
-        f"with an empty data directory, its own {own}, and the TOKEN that `dqlite-py token "
-        "--data-dir DIR` prints on the machine of a member, DIR being that member's. Once it has "
-        f"caught up it becomes a voter {vote}."
+        f"Use an empty data directory, and add the server's own {own}. To get TOKEN, run `dqlite-py "
+        f"token --data-dir DIR` on an existing member. When the new member has caught up{vote}."
     )
 
 
@@ -78,15 +88,23 @@ def add_command(name: str, peer_urls: str, learner: bool, endpoints: str, tls: C
 @PEER_URLS_OPTION
 @connection_and_output_options
 def update_command(member: str, peer_urls: str, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
-    """Tell the others where they reach a member from now on."""
+    """Change a member's peer URLs.
+
+    The other members connect to this member at the new URLs. The command does not reconfigure the
+    member's own server, which must listen there (--listen-peer-urls).
+
+    \b
+    Example:
+      dqlite-py member update n3 --peer-urls http://10.0.0.9:2380
+    """
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
     urls = _urls(peer_urls)
     response = call_on_new_connection(target, rpc_pb2.MemberUpdateRequest(ID=entry.ID, peerURLs=urls))
     _print(
         response.members,
         output,
-        f"The others reach {_name(entry)} at {','.join(urls)} from now on: its server has to "
-        "listen there (--listen-peer-urls).",
+        f"Changed the peer URLs of {_name(entry)} to {','.join(urls)}. Make sure that its server "
+        "listens there (--listen-peer-urls).",
     )
 
 
@@ -94,17 +112,22 @@ def update_command(member: str, peer_urls: str, endpoints: str, tls: ClientTlsOp
 @click.argument("member", metavar="ID|NAME")
 @connection_and_output_options
 def remove_command(member: str, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
-    """Remove a member for good.
+    """Remove a member permanently.
 
-    Its server stops, and its data directory becomes unusable.
+    The member's server stops, and can join again only with an empty data directory. A member that
+    has never started has no name; use its ID from `dqlite-py member list`.
+
+    \b
+    Example:
+      dqlite-py member remove n3
     """
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
     response = call_on_new_connection(target, rpc_pb2.MemberRemoveRequest(ID=entry.ID))
     _print(
         response.members,
         output,
-        f"{_name(entry)} is removed: its server stops, and can join again with an empty data "
-        f"directory only. {describe_fault_tolerance(response.members)}",
+        f"Removed {_name(entry)}. Its server stops, and needs an empty data directory to join again. "
+        f"{describe_fault_tolerance(response.members)}",
     )
 
 
@@ -112,14 +135,15 @@ def remove_command(member: str, endpoints: str, tls: ClientTlsOptions, output: s
 @click.argument("member", metavar="ID|NAME")
 @connection_and_output_options
 def promote_command(member: str, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
-    """Make a learner a voter.
+    """Promote a learner to a voter.
 
-    Members that were added without --learner become voters by themselves once they have caught up.
+    This is needed only for a member that was added with --learner. Other new members become voters
+    automatically when they have caught up.
     """
     target, entry = find_member(parse_endpoints(endpoints, tls), member)
     response = call_on_new_connection(target, rpc_pb2.MemberPromoteRequest(ID=entry.ID))
     tolerance = describe_fault_tolerance(response.members)
-    _print(response.members, output, f"{_name(entry)} votes from now on. {tolerance}")
+    _print(response.members, output, f"Promoted {_name(entry)} to a voter. {tolerance}")
 
 
 def membership_role(member: rpc_pb2.Member) -> str:
@@ -148,7 +172,7 @@ def describe_fault_tolerance(members: Sequence[rpc_pb2.Member]) -> str:
     """Return a sentence that states how many of the voters may fail without losing the quorum."""
     voters = sum(not one.isLearner for one in members)
     spare = (voters - 1) // 2 or "none"
-    return f"{voters} voter{'s' * (voters != 1)} now, of which {spare} may be down."
+    return f"The cluster has {voters} voter{'s' * (voters != 1)}, of which {spare} may be down."
 
 
 def server_flags_for(name: str, added: rpc_pb2.MemberAddResponse) -> list[str]:
@@ -233,20 +257,27 @@ def _table_row(member: rpc_pb2.Member) -> dict[str, Any]:
 # --- dqlite-py leader -----------------------------------------------------------------------------
 @click.group("leader", cls=SuggestingGroup)
 def leader_command() -> None:
-    """Move leadership."""
+    """Transfer leadership."""
 
 
 @leader_command.command("move")
 @click.argument("successor", metavar="[ID|NAME]", required=False)
 @connection_and_output_options
 def move_leader_command(successor: str | None, endpoints: str, tls: ClientTlsOptions, output: str) -> None:
-    """Make this member the leader; if none is named, the one that has caught up most."""
+    """Transfer leadership to another member.
+
+    Without an argument, the most up-to-date voter becomes the leader.
+
+    \b
+    Example:
+      dqlite-py leader move n2
+    """
     targets = parse_endpoints(endpoints, tls)
     wanted = None if successor is None else find_member(targets, successor)[1].ID
     view = survey_cluster(targets, tls, all_members=True)
     leading = next((one for one in view.reports if one.is_leader), None)
     if leading is None:
-        raise CallRefused(f"there is no leader that can be reached: {RUN_STATUS_ADVICE}")
+        raise CallRefused(f"cannot reach a leader: {RUN_STATUS_ADVICE}")
     target = best_successor(view, leading.member_id) if wanted is None else wanted
     call_on_new_connection(leading.target, rpc_pb2.MoveLeaderRequest(targetID=target))
     if output == "json":
@@ -263,5 +294,5 @@ def best_successor(view: ClusterView, leader_id: int) -> int:
         if one.member_id != leader_id and not one.status.isLearner
     }
     if not voters:
-        raise CallRefused(f"no other voter can be reached: {RUN_STATUS_ADVICE}")
+        raise CallRefused(f"cannot reach another voter: {RUN_STATUS_ADVICE}")
     return max(voters, key=lambda member_id: voters[member_id])

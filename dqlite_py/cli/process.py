@@ -64,7 +64,7 @@ def run_server(config_file: str | None = None, check_config: str | None = None, 
             echo(f"{notice.setting} has no effect: {notice.reason}", err=True)
         for fault in probe_destinations(config):
             echo(f"warning: {fault}", err=True)
-        echo("The settings are in order.")
+        echo("The configuration is valid.")
         return 0
     recovers = config.reset.reset_and_exit or config.reset.reset_and_serve or config.join.restore
     with as_owner_of(config.member.data_dir) if recovers else nullcontext():
@@ -150,7 +150,7 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
 def _log_failure(task: asyncio.Future[None]) -> None:
     """Log the error of a background task. The server keeps running without that task."""
     if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("a background task of the server has failed", exc_info=error)
+        log.error("background task failed", exc_info=error)
 
 
 async def _exit_despite_statements(stop: asyncio.Event) -> None:
@@ -187,12 +187,11 @@ def reload_settings(given: Mapping[str, Any], path: str | None, before: Mapping[
         require_valid_backup_settings(load(given, os.environ, now))
     except InvalidSetting as error:
         wrong = {"setting": error.setting, "reason": error.reason}
-        log.error("the settings would be refused at the next start", extra=wrong)
+        log.error("invalid configuration; the server keeps running, but would fail to restart", extra=wrong)
         return
     changed = [name for name in sorted({*before, *now}) if before.get(name) != now.get(name)]
     log.info(
-        "reloaded: log files are open anew, certificates are read at each connection, "
-        "all else takes effect at a restart",
+        "reloaded: log files were reopened. Certificates reload automatically; other changes require a restart",
         extra={"changed_since_start": ",".join(changed) or "nothing"},
     )
 
@@ -284,15 +283,15 @@ class ServerProcess:
         if self._server is None:
             if DataDir.has_identity(OsDisk(), self._config.member.data_dir):
                 return "replaying the log"
-            return "founding or joining a cluster"
+            return "creating or joining a cluster"
         replica = self._server.replica
         member = f"member {replica.member_id:x}"
         if replica.is_learner:
-            return f"{member} catches up as a learner"
+            return f"{member} is catching up as a learner"
         if not replica.leader_id:
-            return f"{member} waits for a leader"
+            return f"{member} is waiting for a leader"
         role = "leader" if replica.is_leader else "follower"
-        return f"{member} serves as {role}, {len(replica.members())} members"
+        return f"{member} is serving as {role}, {len(replica.members())} members"
 
     def revision_and_range_request_count(self) -> tuple[int, int] | None:
         """Return the current revision of the etcd keys, and this server's count of range requests.
@@ -317,10 +316,10 @@ class ServerProcess:
     def _on_stop_signal(self, number: int) -> None:
         if self.stop.is_set():
             name = signal.Signals(number).name
-            log.warning("asked to stop again: ending at once", extra={"signal": name})
+            log.warning("received a second signal; exiting immediately", extra={"signal": name})
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
-        log.info("asked to stop", extra={"signal": signal.Signals(number).name})
+        log.info("received signal; shutting down", extra={"signal": signal.Signals(number).name})
         self.stop.set()
         self._notify_systemd()
 

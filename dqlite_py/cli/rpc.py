@@ -157,7 +157,7 @@ def find_member(targets: list[ServerTarget], text: str) -> tuple[ServerTarget, r
         try:
             parse_member_id(text)
         except click.UsageError:
-            unknown = f"no member can be asked who {text!r} is: {error}"
+            unknown = f"cannot look up member {text!r}: {error}"
             raise click.UsageError(unknown) from None
         raise
     matches = [one for one in members if one.name == text]
@@ -168,5 +168,5 @@ def find_member(targets: list[ServerTarget], text: str) -> tuple[ServerTarget, r
         return target, matches[0]
     listed = ", ".join(f"{one.ID:x} ({printable(one.name) or 'not started'})" for one in matches or members)
     if matches:
-        raise CallRefused(f"{printable(text)} is the name or id of several members: {listed}")
-    raise CallRefused(f"{printable(text)} is none of {listed}: etcdserver: member not found")
+        raise CallRefused(f"{printable(text)} matches several members: {listed}. Use the ID of one")
+    raise CallRefused(f"{printable(text)}: etcdserver: member not found. The members are {listed}")

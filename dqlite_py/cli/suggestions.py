@@ -149,7 +149,7 @@ class SuggestingGroup(click.Group):
                 raise
             command = next((one for one in args if one in self.list_commands(ctx)), "COMMAND")
             example = f"`{ctx.command_path} {command} {error.option_name}`"
-            reason = f"Option {error.option_name} stands behind the command, as in {example}."
+            reason = f"Option {error.option_name} must come after the command, as in {example}."
             raise click.UsageError(reason, ctx) from None
 
     def resolve_command(
@@ -163,9 +163,9 @@ class SuggestingGroup(click.Group):
         if ctx.parent is None:  # an alias takes precedence over a similar spelling
             suggestion = COMMAND_ALIASES.get(word, suggestion)
         known = self.list_commands(ctx)
-        remedy = f" There are {', '.join(known)}." if len(known) < MAX_LISTED_COMMANDS else ""
+        remedy = f" Available commands: {', '.join(known)}." if len(known) < MAX_LISTED_COMMANDS else ""
         if suggestion:
             remedy = f" Did you mean `{ctx.command_path} {suggestion}`?"
         if ctx.parent is None and word in ETCDCTL_COMMANDS:
-            remedy = f" `etcdctl {word}` works with these servers."
+            remedy = f" Use `etcdctl {word}`, which works with dqlite-py servers."
         raise click.UsageError(f"No such command {word!r}.{remedy}", ctx)

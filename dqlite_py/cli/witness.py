@@ -62,7 +62,7 @@ async def _run(config: ServerConfig) -> int:
         memory.trim_heap()
 
     def on_stop_signal(number: signal.Signals) -> None:
-        log.info("asked to stop", extra={"signal": number.name})
+        log.info("received signal; shutting down", extra={"signal": number.name})
         stop.set()
 
     loop = asyncio.get_running_loop()

@@ -70,7 +70,7 @@ def _optional_cluster_id(name: str, value: Any) -> int | None:
     try:
         return int(text, 16) if text else None
     except ValueError:
-        reason = f"{text!r} is not a cluster id; `dqlite-py snapshot list` shows them"
+        reason = f"{text!r} is not a cluster ID; `dqlite-py snapshot list` shows the IDs"
         raise InvalidSetting(setting=name, reason=reason) from None
 
 
@@ -123,10 +123,10 @@ class ResetConfig:
 
     def __post_init__(self) -> None:
         if self.restore_path and not self.reset_and_exit:
-            raise InvalidSetting(setting="cluster-reset-restore-path", reason="it requires --cluster-reset")
+            raise InvalidSetting(setting="cluster-reset-restore-path", reason="requires --cluster-reset")
         if self.ignored_members and not (self.reset_and_exit or self.reset_and_serve):
             raise InvalidSetting(
-                setting="cluster-reset-ignore", reason="it requires --cluster-reset or --force-new-cluster"
+                setting="cluster-reset-ignore", reason="requires --cluster-reset or --force-new-cluster"
             )
         if self.reset_and_exit and self.reset_and_serve:
-            raise InvalidSetting(setting="cluster-reset", reason="give this or --force-new-cluster, not both")
+            raise InvalidSetting(setting="cluster-reset", reason="cannot be combined with --force-new-cluster")

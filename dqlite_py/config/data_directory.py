@@ -21,7 +21,7 @@ MIN_FREE_BYTES = 18 << 20  # for a new member: two log segments and a little mor
 SLOW_DISK_WARNING_S = 5.0
 PATH_CHECK_TIMEOUT_S = 1.0
 MEMBER_FILE_NAMES = ("LOCK", "identity.json", "manifest", "token", "raft", "db", "pki")
-OTHER_DIRECTORY_ADVICE = "name another directory"
+OTHER_DIRECTORY_ADVICE = "choose another directory"
 PEER_URLS_FILE = "peer-urls.json"
 """The peer URLs that the member advertised at its last start. Only a hint: it may be missing."""
 
@@ -46,7 +46,7 @@ def resolve_data_directory(path: str) -> str:
     Creates nothing. Raises InvalidSetting if a server running as this user could not store its data
     there. Logs a warning if the disk does not respond.
     """
-    silent = Timer(SLOW_DISK_WARNING_S, log.warning, (f"the disk of {path} does not answer; still waiting",))
+    silent = Timer(SLOW_DISK_WARNING_S, log.warning, (f"the disk that holds {path} is not responding; still waiting",))
     silent.daemon = True
     silent.start()
     try:
@@ -73,7 +73,7 @@ def reject_file_as_snapshot_directory(path: str, setting: str = "snapshot-dir") 
     looking.start()
     looking.join(PATH_CHECK_TIMEOUT_S)
     if files:
-        reason = f"{files[0]} is a file, not a directory; name another directory"
+        reason = f"{files[0]} is a file, not a directory; choose another directory"
         raise InvalidSetting(setting=setting, reason=reason)
 
 
@@ -90,7 +90,7 @@ def _require_usable(path: str) -> str:
         except FileNotFoundError:
             existing = os.path.dirname(existing)
         except OSError as error:
-            raise _refused(f"{existing}: {error.strerror}") from None
+            raise _refused(f"cannot access {existing}: {error.strerror}") from None
     if not stat.S_ISDIR(mode):
         raise _refused(f"{existing} is a file, not a directory")
     _require_writable(existing)
@@ -109,7 +109,10 @@ def _require_free_space(path: str) -> None:
     room = os.statvfs(path)
     free_bytes = room.f_bavail * room.f_frsize
     if free_bytes < MIN_FREE_BYTES:
-        raise _refused(f"{path} has {free_bytes >> 20} MiB left and a new member takes {MIN_FREE_BYTES >> 20}")
+        raise _refused(
+            f"not enough disk space in {path} ({free_bytes >> 20} MiB free, {MIN_FREE_BYTES >> 20} MiB "
+            "needed for a new member)"
+        )
 
 
 def _require_no_dangling_link(path: str) -> None:
@@ -123,7 +126,8 @@ def _require_no_dangling_link(path: str) -> None:
         if os.path.islink(link) and not os.path.exists(link):
             raise InvalidSetting(
                 setting="data-dir",
-                reason=f"{link} leads to {os.readlink(link)}, which is not there; mount its disk, or remove the link",
+                reason=f"{link} is a symbolic link to {os.readlink(link)}, which does not exist; mount its disk, or "
+                "remove the link",
             )
         link = os.path.dirname(link)
 
@@ -132,9 +136,9 @@ def _require_writable(path: str, remedy: str = OTHER_DIRECTORY_ADVICE) -> None:
     if not os.path.lexists(path) or os.access(path, os.W_OK):
         return
     if os.statvfs(path).f_flag & os.ST_RDONLY:
-        raise _refused(f"{path} is on a file system that is mounted read-only")
+        raise _refused(f"{path} is on a read-only file system")
     owner, own = os.stat(path).st_uid, os.geteuid()
-    raise _refused(f"{path} belongs to user {owner}, and user {own} may not write to it", remedy)
+    raise _refused(f"{path} is not writable by user {own} (its owner is user {owner})", remedy)
 
 
 def _refused(reason: str, remedy: str = OTHER_DIRECTORY_ADVICE) -> InvalidSetting:

@@ -39,7 +39,7 @@ class Endpoint:
         scheme, separator, rest = url.partition("://")
         if separator and scheme in UNIX_SCHEMES and scheme in schemes:
             if not rest or not rest.isprintable():
-                raise InvalidSetting(setting=setting, reason=f"{url!r} names no socket file")
+                raise InvalidSetting(setting=setting, reason=f"{url!r} has no valid socket path")
             return cls(scheme, "", 0, rest)
         try:
             parts = urlsplit(url)
@@ -55,7 +55,7 @@ class Endpoint:
             forms += [f"{one}://path" for one in UNIX_SCHEMES if one in schemes]
             raise InvalidSetting(setting=setting, reason=f"{url!r} is not of the form {' or '.join(forms)}")
         if parts.path not in {"", "/"} or parts.query or parts.fragment or parts.username:
-            raise InvalidSetting(setting=setting, reason=f"{url!r} has more than host and port")
+            raise InvalidSetting(setting=setting, reason=f"{url!r} must not have a path, query or user name")
         return cls(parts.scheme, parts.hostname, port)
 
     @property

@@ -53,25 +53,23 @@ def _all(names: Iterable[str], reason: str, *, refused: bool = False) -> tuple[U
     return tuple(_text(name, "", reason, refused=refused) for name in names)
 
 
-_BBOLT = "the store is SQLite"
-_BATCHES = "a batch is committed as soon as the one before it is on its way"
-NO_DISCOVERY_REASON = "there is no discovery: a server joins by --server URL and --token"
-_NO_V2 = "there is no v2 store and no v2 API"
-_NO_PROXY = "there is no proxy"
-_NO_TRACES = "no traces are made"
-_LEASES = "a new leader grants every lease its whole time again"
-_COMPARE = "--corrupt-check-time compares members"
-_OWN_TIMES = "connections between members have timeouts of their own"
+_BBOLT = "the storage engine is SQLite, not bbolt"
+_BATCHES = "writes are batched automatically"
+NO_DISCOVERY_REASON = "discovery is not supported; join with --server URL --token TOKEN"
+_NO_V2 = "the v2 store and the v2 API are not supported"
+_NO_PROXY = "proxy mode is not supported"
+_NO_TRACES = "distributed tracing is not supported"
+_LEASES = "leases are not checkpointed; a new leader resets each lease to its full TTL"
+_COMPARE = "use --corrupt-check-time to compare the members' data"
+_OWN_TIMES = "peer connections have built-in timeouts"
 
 UNSUPPORTED_FLAGS: tuple[UnsupportedFlag, ...] = (
     # Member
-    _text("wal-dir", "", "the log is kept in the data directory"),
-    _switch(
-        "initial-election-tick-advance", True, "a member that reaches a majority at its start always campaigns soon"
-    ),
-    UnsupportedFlag("max-snapshots", _number, 5, "no snapshot files are kept"),
-    UnsupportedFlag("max-wals", _number, 5, "the log is trimmed whenever the database files are whole"),
-    _switch("memory-mlock", False, "the database is read through the system's page cache"),
+    _text("wal-dir", "", "the Raft log is always stored in the data directory"),
+    _switch("initial-election-tick-advance", True, "a starting member that reaches a majority always campaigns early"),
+    UnsupportedFlag("max-snapshots", _number, 5, "the server keeps no Raft snapshot files"),
+    UnsupportedFlag("max-wals", _number, 5, "the Raft log is trimmed after each checkpoint"),
+    _switch("memory-mlock", False, "databases are read through the operating system's page cache"),
     UnsupportedFlag("backend-bbolt-freelist-type", parsing.choice_parser(("map", "array")), "map", _BBOLT),
     _time("backend-batch-interval", "0s", _BATCHES),
     UnsupportedFlag("backend-batch-limit", _number, 0, _BATCHES),
@@ -100,7 +98,7 @@ UNSUPPORTED_FLAGS: tuple[UnsupportedFlag, ...] = (
     _time("discovery-keepalive-timeout", "6s", NO_DISCOVERY_REASON),
     _switch("discovery-insecure-transport", True, NO_DISCOVERY_REASON),
     _switch("discovery-insecure-skip-tls-verify", False, NO_DISCOVERY_REASON),
-    _switch("strict-reconfig-check", True, "changes that would cost the quorum are always refused"),
+    _switch("strict-reconfig-check", True, "membership changes that would lose the quorum are always rejected"),
     _switch("enable-v2", False, _NO_V2),
     _text("enable-v2v3", "", _NO_V2),
     UnsupportedFlag(
@@ -119,16 +117,16 @@ UNSUPPORTED_FLAGS: tuple[UnsupportedFlag, ...] = (
     _switch(
         "peer-skip-client-san-verification",
         False,
-        "a peer's certificate is not compared with the address that it comes from",
+        "a peer's certificate is never checked against its source address",
     ),
     # Logging and tracing
-    _switch("enable-pprof", False, "Go's profiles do not exist here; py-spy attaches to a process"),
-    _switch("disable-log-sampling", False, "every line is logged"),
-    _switch("enable-log-rotation", False, "let logrotate move the file and send SIGHUP"),
+    _switch("enable-pprof", False, "pprof is not available in Python; use py-spy to profile the process"),
+    _switch("disable-log-sampling", False, "logs are never sampled"),
+    _switch("enable-log-rotation", False, "log rotation is not built in; use logrotate and send SIGHUP"),
     _text(
         "log-rotation-config-json",
         '{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}',
-        "let logrotate move the file and send SIGHUP",
+        "log rotation is not built in; use logrotate and send SIGHUP",
     ),
     _switch("enable-distributed-tracing", False, _NO_TRACES),
     _text("distributed-tracing-address", "localhost:4317", _NO_TRACES),
@@ -138,18 +136,18 @@ UNSUPPORTED_FLAGS: tuple[UnsupportedFlag, ...] = (
     # Features
     _switch("compact-hash-check-enabled", False, _COMPARE),
     _time("compact-hash-check-time", "1m", _COMPARE),
-    UnsupportedFlag("compaction-batch-limit", _number, 1000, "steps of a compaction have a fixed size"),
-    _time("compaction-sleep-interval", "10ms", "steps of a compaction have a fixed pause"),
+    UnsupportedFlag("compaction-batch-limit", _number, 1000, "the compaction batch size is fixed"),
+    _time("compaction-sleep-interval", "10ms", "the pause between compaction batches is fixed"),
     _switch("enable-lease-checkpoint", False, _LEASES),
     _switch("enable-lease-checkpoint-persist", False, _LEASES),
     _switch("txn-mode-write-with-shared-buffer", True, _BBOLT),
-    UnsupportedFlag("bootstrap-defrag-threshold-megabytes", _number, 0, "nothing is done at the start"),
-    _switch("stop-grpc-service-on-defrag", False, "defragmentation stops nobody"),
-    _time("downgrade-check-time", "5s", "there are no downgrades to watch"),
-    _switch("set-member-localaddr", False, "the system chooses the address that peers see"),
-    _time("wait-cluster-ready-timeout", "5s", "clients are served as soon as there is a store"),
+    UnsupportedFlag("bootstrap-defrag-threshold-megabytes", _number, 0, "the server does not defragment at startup"),
+    _switch("stop-grpc-service-on-defrag", False, "the server keeps serving requests during defragmentation"),
+    _time("downgrade-check-time", "5s", "etcd's downgrade procedure is not supported"),
+    _switch("set-member-localaddr", False, "the operating system chooses the source address of peer connections"),
+    _time("wait-cluster-ready-timeout", "5s", "the client port opens as soon as the server's data is loaded"),
     # Unsafe options
-    _switch("unsafe-no-fsync", False, "data is always made durable before it is acknowledged"),
+    _switch("unsafe-no-fsync", False, "writes are always synced to disk before they are acknowledged"),
 )
 
 FORMERLY_EXPERIMENTAL_FLAGS = frozenset(
@@ -197,13 +195,13 @@ ALL_ALPHA, ALL_BETA = "AllAlpha", "AllBeta"
 # By gate: etcd's default, and why another value has no effect here.
 IGNORED_GATES: Mapping[str, tuple[bool, str]] = {
     "CompactHashCheck": (False, _COMPARE),
-    "FastLeaseKeepAlive": (True, "renewals do not wait for what is applied"),
+    "FastLeaseKeepAlive": (True, "lease renewals never wait for the applied index"),
     "LeaseCheckpoint": (False, _LEASES),
     "LeaseCheckpointPersist": (False, _LEASES),
-    "PriorityRequest": (False, "no request is put before others"),
-    "SetMemberLocalAddr": (False, "the system chooses the address that peers see"),
-    "StopGRPCServiceOnDefrag": (False, "defragmentation stops nobody"),
-    "TxnModeWriteWithSharedBuffer": (True, "the store is SQLite"),
+    "PriorityRequest": (False, "requests are not prioritized"),
+    "SetMemberLocalAddr": (False, "the operating system chooses the source address of peer connections"),
+    "StopGRPCServiceOnDefrag": (False, "the server keeps serving requests during defragmentation"),
+    "TxnModeWriteWithSharedBuffer": (True, _BBOLT),
 }
 # The gates that stand for a boolean flag. All of them are alpha gates.
 GATE_FLAGS: Mapping[str, str] = {"InitialCorruptCheck": "initial-corrupt-check"}

@@ -53,7 +53,7 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
     sources = SettingSources(flags, environ, file)
     if isinstance(file, SettingsFile) and file.is_blank and sources.find("data-dir") is None:
         # A file truncated by a full disk would bootstrap a new cluster in the default directory.
-        raise file.error_at("there is no setting in it; for the defaults leave --config-file out")
+        raise file.error_at("the file contains no settings. To use the defaults, omit --config-file")
     values = {one.name: sources.value(one) for one in SETTINGS}
     gates = dict(values["feature-gates"])
     values.update(flags_set_by_gates(gates))
@@ -90,7 +90,7 @@ def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[In
         reason = "a witness serves no clients"
         given = [sources.find("listen-client-urls"), sources.find("advertise-client-urls")]
     else:
-        reason, given = "only a witness (--witness) has it", [sources.find("witness-log-mib")]
+        reason, given = "it applies only with --witness", [sources.find("witness-log-mib")]
     return [IneffectiveSettingNotice(one.source, reason) for one in given if one is not None]
 
 
@@ -215,7 +215,7 @@ def _advertised_urls(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the peer and client URLs that this server advertises."""
     for setting in ("listen-client-urls", "listen-peer-urls"):
         if not values[setting]:
-            raise InvalidSetting(setting=setting, reason="at least one URL is needed")
+            raise InvalidSetting(setting=setting, reason="at least one URL is required")
     peer_urls = _advertised(values, "initial-advertise-peer-urls", "listen-peer-urls")
     if not values["advertise-client-urls"]:
         clients = _client_urls_at_peer_host(peer_urls, values["listen-client-urls"])
@@ -264,20 +264,25 @@ def _advertised(values: Mapping[str, Any], setting: str, listened: str) -> tuple
 
 def _wildcard_error(url: str, values: Mapping[str, Any], setting: str) -> InvalidSetting:
     if values[setting]:
-        reason = f"{url} can not be reached by others, name a real address"
+        reason = f"other members cannot connect to {url}; use a routable address of this machine"
         return InvalidSetting(setting=setting, reason=reason)
     listed, name = dict(values["initial-cluster"]), values["name"]
     if len(listed) > 1 and name not in listed:  # the address would have come from that list
-        reason = f"{name} is none of {', '.join(listed)} in --initial-cluster"
+        reason = f"{name} is not listed in --initial-cluster, which has {', '.join(listed)}"
         return InvalidSetting(setting="name", reason=reason)
     example = str(replace(Endpoint.parse(setting, url), host="ADDRESS"))
-    reason = f"is needed, as {example} with a real address: others can not reach {url}"
+    reason = (
+        f"required, because other machines cannot connect to {url}. Set it to {example}, with a "
+        "routable address of this machine"
+    )
     return InvalidSetting(setting=setting, reason=reason)
 
 
 def _wildcard_notices(values: Mapping[str, Any]) -> list[IneffectiveSettingNotice]:
     return [
-        IneffectiveSettingNotice(f"--{setting}", f"others can not reach {url}: name an address of this machine")
+        IneffectiveSettingNotice(
+            f"--{setting}", f"other machines cannot connect to {url}; use a routable address of this machine"
+        )
         for setting in ("advertise-client-urls", "initial-advertise-peer-urls")
         for url in values[setting]
         if Endpoint.parse(setting, url).is_wildcard
@@ -288,7 +293,7 @@ def _token(values: Mapping[str, Any]) -> str:
     """Return the cluster's secret from ``--token`` or ``--token-file``."""
     token, path = values["token"], values["token-file"]
     if path and token:
-        raise InvalidSetting(setting="token-file", reason="give --token or --token-file, not both")
+        raise InvalidSetting(setting="token-file", reason="cannot be combined with --token")
     return read_token(path) if path else str(token)
 
 
@@ -298,7 +303,7 @@ def read_token(path: str) -> str:
         with open(path, "rb") as file:
             data = file.read(MAX_TOKEN_FILE_BYTES)
     except OSError as error:
-        raise InvalidSetting(setting="token-file", reason=f"{path}: {error.strerror}") from None
+        raise InvalidSetting(setting="token-file", reason=f"cannot read {path}: {error.strerror}") from None
     lines = [line.strip() for line in _decoded(path, data).splitlines()]
     content = [line for line in lines if line]
     if len(content) == 2 and TOKEN_CHECKSUM_LINE.fullmatch(content[1]):  # a member's own token file
@@ -306,10 +311,10 @@ def read_token(path: str) -> str:
     if not content:  # the secret may not be provisioned yet, so do not generate one
         raise InvalidSetting(setting="token-file", reason=f"{path} is empty")
     if len(content) > 1:
-        reason = f"{path} has {len(content)} lines; a token is one"
+        reason = f"{path} has {len(content)} lines, but must contain only the token"
         raise InvalidSetting(setting="token-file", reason=reason)
     if not content[0].isascii():
-        reason = f"{path} is not a token file: there are other characters than ASCII in it"
+        reason = f"{path} is not a token file: it contains non-ASCII characters"
         raise InvalidSetting(setting="token-file", reason=reason)
     return content[0]
 
@@ -346,7 +351,7 @@ def _require_consistent_tls(side: TlsConfig, port: TlsFlagWording, urls: Sequenc
     if side.allowed_names and side.allowed_hosts:
         raise InvalidSetting(
             setting="peer-cert-allowed-cn",
-            reason="names are compared, or host names (--peer-cert-allowed-hostname), not both",
+            reason="cannot be combined with --peer-cert-allowed-hostname",
         )
     if (side.allowed_names or side.allowed_hosts) and not side.verifies_clients:
         kind = "cn" if side.allowed_names else "hostname"

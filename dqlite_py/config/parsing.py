@@ -31,6 +31,15 @@ MAX_NAME_LENGTH = 128
 MAX_INTEGER = 2**63 - 1  # the limit of etcd's flags, and of the messages that carry some of them
 
 
+def _describe(value: Any) -> str:
+    """Describe an invalid value for an error message, in the terms of a settings file."""
+    if isinstance(value, str):
+        return repr(value)
+    if isinstance(value, list | tuple | dict):
+        return "a mapping" if isinstance(value, dict) else "a list"
+    return "an empty value" if value is None else str(value).lower()
+
+
 def parse_text(setting: str, value: Any) -> str:
     """Parse the value of a text setting. An integer from a settings file is converted to text.
 
@@ -41,7 +50,7 @@ def parse_text(setting: str, value: Any) -> str:
         return str(value)
     if not isinstance(value, str) or "\0" in value or any("\ud800" <= one <= "\udfff" for one in value):
         hint = "; put it in quotes" if isinstance(value, bool | float) else ""
-        raise InvalidSetting(setting=setting, reason=f"{value!r} is not text{hint}")
+        raise InvalidSetting(setting=setting, reason=f"expected a string, but got {_describe(value)}{hint}")
     return value
 
 
@@ -75,7 +84,7 @@ def parse_bool(setting: str, value: Any) -> bool:
     """Parse a boolean, such as true, false, 1, 0, on or off."""
     word = str(value).strip().lower()
     if word not in _SWITCH_WORDS:
-        raise InvalidSetting(setting=setting, reason=f"{value!r} is neither true nor false")
+        raise InvalidSetting(setting=setting, reason=f"expected true or false, but got {_describe(value)}")
     return _SWITCH_WORDS[word]
 
 
@@ -89,11 +98,13 @@ def parse_log_outputs(setting: str, value: Any) -> tuple[str, ...]:
     """Parse the list of log outputs. As in etcd, ``default`` cannot be combined with others."""
     places = parse_names(setting, value)
     if len(set(places)) != len(places) or not places:
-        raise InvalidSetting(setting=setting, reason="name at least one place, and none twice")
+        raise InvalidSetting(setting=setting, reason="requires at least one output, and no duplicates")
     if "default" in places and len(places) > 1:
         raise InvalidSetting(setting=setting, reason='multi logoutput for "default" is not supported yet')
     if "systemd/journal" in places:
-        raise InvalidSetting(setting=setting, reason="the journal takes what a service writes to stderr; say so")
+        raise InvalidSetting(
+            setting=setting, reason="systemd/journal is not supported; use stderr, which systemd sends to the journal"
+        )
     return places
 
 
@@ -152,7 +163,7 @@ def integer_parser(low: int | None, high: int = MAX_INTEGER, *, zero: int = 0) -
                 raise ValueError(value)
             number = _to_int(value)
         except (TypeError, ValueError):
-            raise InvalidSetting(setting=setting, reason=f"{value!r} is not a whole number") from None
+            raise InvalidSetting(setting=setting, reason=f"{_describe(value)} is not a whole number") from None
         if zero and not number:
             return zero
         least = -MAX_INTEGER if low is None else low
@@ -261,10 +272,11 @@ def parse_cron(setting: str, value: Any) -> str:
             if len(schedule.split()) != 5 or next(CronSim(schedule, datetime.now()), None) is None:
                 raise CronSimError
         except CronSimError as error:
+            detail = f" ({error})" if str(error) else ""
             raise InvalidSetting(
                 setting=setting,
-                reason=f"{schedule!r} is no schedule of cron's: minute hour day month weekday, as "
-                f"'0 */12 * * *', or @daily{f' ({error})' if str(error) else ''}",
+                reason=f"{schedule!r} is not a valid cron schedule{detail}; use five fields (minute hour day month "
+                "weekday) such as '0 */12 * * *', or @daily",
             ) from None
     return schedule
 
@@ -282,10 +294,13 @@ def duration_parser(low_s: float = 0.0, *, zero_s: float = 0.0) -> Callable[[str
             parsed = parse_duration_s(value)
         elif isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**63:
             if 0 < value < MIN_UNITLESS_NANOSECONDS:
-                raise InvalidSetting(setting=setting, reason=f"{value} would be nanoseconds; write {value}s")
+                raise InvalidSetting(
+                    setting=setting,
+                    reason=f"{value} has no unit and would mean nanoseconds; write {value}s for seconds",
+                )
             parsed = value / NANOSECONDS_PER_SECOND
         if parsed is None:
-            raise InvalidSetting(setting=setting, reason=f"{value!r} is not a duration such as 90s or 1h30m")
+            raise InvalidSetting(setting=setting, reason=f"{_describe(value)} is not a duration such as 90s or 1h30m")
         if zero_s and not parsed:
             return zero_s
         if parsed < low_s:
@@ -372,7 +387,9 @@ def parse_auth_token(setting: str, value: Any) -> JwtConfig | None:
     for option in options:
         name, equals, chosen = option.partition("=")
         if not equals or "=" in chosen or name in given:
-            raise InvalidSetting(setting=setting, reason=f"{option!r} is not a single option NAME=VALUE")
+            raise InvalidSetting(
+                setting=setting, reason=f"{option!r} is malformed or repeated; write each option once, as NAME=VALUE"
+            )
         given[name] = chosen
     return _jwt(setting, given)
 
@@ -380,13 +397,16 @@ def parse_auth_token(setting: str, value: Any) -> JwtConfig | None:
 def _jwt(setting: str, given: dict[str, str]) -> JwtConfig:
     unknown = sorted(set(given) - {"sign-method", "pub-key", "priv-key", "ttl"})
     if unknown:
-        raise InvalidSetting(setting=setting, reason=f"there is no option {unknown[0]!r}")
+        raise InvalidSetting(
+            setting=setting,
+            reason=f"unknown option {unknown[0]!r}; the options are sign-method, pub-key, priv-key and ttl",
+        )
     method = given.get("sign-method", "")
     if method not in SIGN_METHODS:
         raise InvalidSetting(setting=setting, reason=f"sign-method must be one of {', '.join(SIGN_METHODS)}")
     public, private = given.get("pub-key", ""), given.get("priv-key", "")
     if not private and (not public or method.startswith("HS")):
-        raise InvalidSetting(setting=setting, reason="a key is missing: give priv-key")
+        raise InvalidSetting(setting=setting, reason="no signing key is set; add priv-key=FILE")
     ttl_s = parse_duration_s(given["ttl"]) if given.get("ttl") else DEFAULT_JWT_TTL_S
     if ttl_s is None or ttl_s <= 0:
         raise InvalidSetting(setting=setting, reason=f"ttl={given['ttl']} is not a duration such as 5m")

@@ -246,17 +246,21 @@ class JoinConfig:
         if self.witness and (self.cluster_init or self.restore):
             raise InvalidSetting(
                 setting="witness",
-                reason="a witness founds no cluster: start the two servers, then the witness with "
+                reason="a witness cannot create a cluster. Start the two servers first, then start the witness with "
                 "--server URL --token TOKEN",
             )
         if self.restore and (self.server or len(self.initial_cluster) > 1 or self.requires_existing_cluster):
             raise InvalidSetting(
                 setting="restore",
-                reason="one server begins with the snapshot, by --cluster-init and without others "
-                "in --initial-cluster; the others join it with --server URL --token TOKEN",
+                reason="only the first server of a new cluster can restore a backup. Start it with --cluster-init "
+                "and no other servers in --initial-cluster, then join the others with --server URL --token "
+                "TOKEN",
             )
         if self.cluster_init and self.server:
-            raise InvalidSetting(setting="cluster-init", reason="start a cluster or join one (--server), not both")
+            raise InvalidSetting(
+                setting="cluster-init",
+                reason="cannot be combined with --server: a server either creates a cluster or joins one",
+            )
 
     @property
     def requires_existing_cluster(self) -> bool:
@@ -469,8 +473,8 @@ class TlsFlagWording:
         return replace(template, name=name, help_text=summary)
 
 
-CLIENT_TLS_PORT = TlsFlagWording("client", "", "clients", "the server that is joined through")
-PEER_TLS_PORT = TlsFlagWording("peer", "peer-", "members", "members that are dialled")
+CLIENT_TLS_PORT = TlsFlagWording("client", "", "clients", "the --server being joined")
+PEER_TLS_PORT = TlsFlagWording("peer", "peer-", "members", "other members when connecting to them")
 
 
 @dataclass(frozen=True, slots=True)
@@ -557,7 +561,9 @@ class SecurityConfig:
                 setting="tls-min-version", reason=f"min version ({low}) is greater than max version ({high})"
             )
         if self.ciphers and low == "TLS1.3":
-            raise InvalidSetting(setting="cipher-suites", reason="cipher suites can not be configured with only TLS1.3")
+            raise InvalidSetting(
+                setting="cipher-suites", reason="cipher suites cannot be configured when only TLS1.3 is enabled"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -615,11 +621,13 @@ class ServerConfig:
         restores = bool(join.restore or reset.restore_path)
         if self.restore.given_flag_names and not restores:
             raise InvalidSetting(
-                setting=self.restore.given_flag_names[0], reason="it requires --restore or --cluster-reset-restore-path"
+                setting=self.restore.given_flag_names[0], reason="requires --restore or --cluster-reset-restore-path"
             )
         if bool(join.bump_revision) != join.mark_compacted or (join.bump_revision and not restores):
             raise InvalidSetting(
-                setting="bump-revision", reason="--restore, --bump-revision and --mark-compacted belong together"
+                setting="bump-revision",
+                reason="--bump-revision and --mark-compacted must be used together, and require --restore or "
+                "--cluster-reset-restore-path",
             )
 
 

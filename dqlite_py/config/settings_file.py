@@ -84,7 +84,7 @@ def read_config_file(path: str) -> dict[str, Any]:
     except MalformedSettingsFile as error:
         raise settings.error_at(str(error), error.line) from None
     except RecursionError:
-        raise settings.error_at("it is nested too deeply") from None
+        raise settings.error_at("the file is nested too deeply") from None
     _flatten(settings, entries or [])
     settings.is_blank = entries is None or bool(settings.notices and not settings)
     return settings
@@ -98,12 +98,12 @@ def _flatten(settings: SettingsFile, entries: list[SettingsEntry]) -> None:
             value = entry.value
             if value and _is_table(value):
                 if name not in _TABLES:
-                    raise settings.error_at(f"{entry.key} takes a value, not a table", entry.line)
+                    raise settings.error_at(f"{entry.key} must be a value, not a mapping", entry.line)
                 value = {one.key: one.value for one in value}
             settings.add_setting(name, value, entry.key, entry.line)
         elif entry.value is not None:
             if not _is_table(entry.value):
-                raise settings.error_at(f"{entry.key} is no table of settings", entry.line)
+                raise settings.error_at(f"{entry.key} must be a mapping of settings", entry.line)
             for key, inner in _settings(settings, entry.value, section):
                 settings.add_setting(section[key], inner.value, inner.key, inner.line)
 
@@ -148,8 +148,8 @@ def _ignored(
     suggestion = nearest(entry.key, known)
     hint = f"; did you mean {suggestion}?" if suggestion else ""
     if suggestion in critical:
-        raise settings.error_at(f"there is no setting {entry.key!r}{hint}", entry.line)
-    return IneffectiveSettingNotice(place, f"there is no such setting{hint}")
+        raise settings.error_at(f"unknown setting {entry.key!r}{hint}", entry.line)
+    return IneffectiveSettingNotice(place, f"unknown setting{hint}")
 
 
 # --- decoding and parsing -------------------------------------------------------------------------
@@ -187,9 +187,12 @@ def decode_text(data: bytes) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
-        raise MalformedSettingsFile("is not UTF-8; save the file as UTF-8", line) from None
+        raise MalformedSettingsFile("invalid encoding; save the file as UTF-8", line) from None
     if "\0" in text:  # typical of a file that was damaged by a power loss
-        raise MalformedSettingsFile("holds zeros and no text", text.count("\n", 0, text.index("\0")) + 1)
+        raise MalformedSettingsFile(
+            "the file contains zero bytes, so it is damaged or is not a text file",
+            text.count("\n", 0, text.index("\0")) + 1,
+        )
     # Text from web pages has non-breaking spaces, and old editors end lines with CR.
     return text.replace("\u00a0", " ").replace("\r\n", "\n").replace("\r", "\n")
 
@@ -251,7 +254,9 @@ def yaml_entries(text: str) -> list[SettingsEntry] | None:
         if node is None:
             return None
         if not isinstance(node, yaml.MappingNode):
-            raise MalformedSettingsFile("is no table of settings", node.start_mark.line + 1)
+            raise MalformedSettingsFile(
+                "the file must contain a mapping of settings, such as `name: n1`", node.start_mark.line + 1
+            )
         return _of_yaml(loader, node)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
@@ -266,8 +271,8 @@ def yaml_entries(text: str) -> list[SettingsEntry] | None:
 
 def _explain_yaml_error(problem: str) -> str:
     if r"'\t'" in problem:
-        return "a tab begins the line; indent with spaces"
-    return f"this is no YAML: {problem}"
+        return "the line is indented with a tab; use spaces"
+    return f"invalid YAML: {problem}"
 
 
 def _pairs(loader: _Loader, node: yaml.MappingNode) -> list[tuple[yaml.Node, yaml.Node]]:
@@ -287,11 +292,11 @@ def _of_yaml(loader: _Loader, node: yaml.MappingNode) -> list[SettingsEntry]:
     for key, value in _pairs(loader, node):
         line = key.start_mark.line + 1
         if not isinstance(key, yaml.ScalarNode):
-            raise MalformedSettingsFile("a key must be a name", line)
+            raise MalformedSettingsFile("a key must be a string", line)
         if isinstance(value, yaml.MappingNode):
             entries.append(SettingsEntry(key.value, _of_yaml(loader, value), line))
             continue
         if isinstance(value, yaml.ScalarNode) and value.value.startswith(_CURLY_QUOTES):
-            raise MalformedSettingsFile(f"{key.value}: these quotes are none of YAML's; use \"", line)
+            raise MalformedSettingsFile(f'{key.value}: the value has typographic quotes; use straight quotes (")', line)
         entries.append(SettingsEntry(key.value, loader.construct_object(value, deep=True), line))
     return entries

@@ -52,7 +52,7 @@ class SettingsFile(dict[str, Any]):
         """Add the setting found at ``line``. Raises InvalidSetting if it is a duplicate."""
         if flag in self:
             earlier, _ = self._locations[flag]
-            raise self.error_at(f"{key!r} is given in line {earlier} already", line)
+            raise self.error_at(f"duplicate key {key!r}, first set in line {earlier}", line)
         self[flag] = value
         self._locations[flag] = (line, key)
 
@@ -104,7 +104,7 @@ class SettingSources:
         variables = [UnparsedSettingValue(one, self._environ[one]) for one in self._set_variables(name)]
         if flags:
             for shadowed in variables:
-                notice = IneffectiveSettingNotice(shadowed.source, f"{flags[0].source} is given")
+                notice = IneffectiveSettingNotice(shadowed.source, f"{flags[0].source} overrides it")
                 if notice not in self.notices:
                     self.notices.append(notice)
         candidates = flags or variables
@@ -143,7 +143,9 @@ class SettingSources:
     def _warn_of_overridden(self) -> None:
         given = [f"--{name}" for name in self._flags if name not in RECOVERY_ONLY_FLAGS]
         given += [one for name in flag_names() for one in self._set_variables(name)]
-        self.notices += [IneffectiveSettingNotice(one, "--config-file stands alone") for one in given]
+        self.notices += [
+            IneffectiveSettingNotice(one, "--config-file replaces all flags and environment variables") for one in given
+        ]
 
     def _warn_of_unknown(self) -> None:
         names = [name for env_name in flag_names() for name in flag_aliases(env_name)]
@@ -156,7 +158,7 @@ class SettingSources:
                 hint = f"; did you mean {env_variable_name(meant, prefix)}?" if meant else ""
                 # Other DQLITE_PY_ variables may be meant for the client commands.
                 if hint or prefix == ETCD_ENV_PREFIX:
-                    self.notices.append(IneffectiveSettingNotice(env_name, f"there is no such setting{hint}"))
+                    self.notices.append(IneffectiveSettingNotice(env_name, f"unknown setting{hint}"))
 
 
 def normalize_name(name: str) -> str:

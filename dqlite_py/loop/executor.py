@@ -67,7 +67,7 @@ def run_in_daemon_thread(work: Callable[[], T], name: str) -> asyncio.Future[T]:
         try:
             complete = partial(future.set_result, work())
         except StopIteration as error:  # a future rejects it, and would then never complete
-            complete = partial(future.set_exception, RuntimeError(f"work raised {error!r}"))
+            complete = partial(future.set_exception, RuntimeError(f"the offloaded function raised {error!r}"))
         except Exception as error:
             complete = partial(future.set_exception, error)
         with suppress(RuntimeError):  # the loop has closed, so the result is not needed

@@ -21,7 +21,7 @@ def require_valid_backup_settings(config: ServerConfig) -> None:
     """Raise InvalidSetting for backup settings that cannot work. Contacts no destination."""
     snapshots = config.snapshots
     if snapshots.max_age_s and not snapshots.schedule:
-        reason = "it applies to scheduled snapshots: add --snapshot-schedule, or remove it"
+        reason = "applies only to scheduled snapshots; add --snapshot-schedule, or remove this setting"
         raise InvalidSetting(setting="snapshot-max-age", reason=reason)
     for name, value in (("mirror", snapshots.mirror), ("recipients", snapshots.recipients)):
         if value and not _makes_backups(config):
@@ -31,7 +31,7 @@ def require_valid_backup_settings(config: ServerConfig) -> None:
         with _validating(setting):
             (storage.require_usable_location if _makes_backups(config) else storage.require_supported_location)(place)
     if snapshots.mirror and storage.is_same_location(*_destinations(config).values()):
-        reason = f"{snapshots.mirror} is already the primary destination: name a different one"
+        reason = f"{snapshots.mirror} is already the primary destination; choose a different one"
         raise InvalidSetting(setting="snapshot-mirror", reason=reason)
     with _validating("snapshot-recipients"):
         encryption.parse_recipients(snapshots.recipients)
@@ -51,7 +51,7 @@ def probe_destinations(config: ServerConfig) -> list[str]:
             storage.probe_destination(place)
         except FileMissing as error:
             if setting == "snapshot-mirror" or config.snapshots.directory:
-                advice = "The server will create it; if it belongs on another disk, mount that"
+                advice = "The server will create it. If it belongs on another disk, mount that disk first"
                 faults.append(f"--{setting}: {error.reason}. {advice}")
         except SnapshotRefused as error:
             advice = "The server will start, but its backups will fail until this is fixed"

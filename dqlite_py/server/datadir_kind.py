@@ -14,13 +14,19 @@ def require_datadir_kind(datadir: DataDir, *, witness: bool) -> None:
         return
     member, directory = f"{datadir.identity.member_id:x}", datadir.path
     steps = (
-        f"`dqlite-py member remove {member}` on another member, empty the directory, and start "
-        "again with --server URL --token TOKEN"
+        f"run `dqlite-py member remove {member}` on another member, empty the directory, and start "
+        "with --server URL --token TOKEN"
     )
     if witness:
-        reason = f"{directory} is a server's: leave out --witness; to make a witness of it, {steps}"
+        reason = (
+            f"data directory {directory} belongs to a server; start it without --witness. To convert it "
+            f"to a witness, {steps}"
+        )
     else:
-        reason = f"{directory} is a witness's: start it with --witness; to make a server of it, {steps}"
+        reason = (
+            f"data directory {directory} belongs to a witness; start it with --witness. To convert it to "
+            f"a server, {steps}"
+        )
     raise StartRefused(reason=reason)
 
 

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-IMPORT_FAILED_MESSAGE = "{0} can not be loaded: restart this server if its program was upgraded"
+IMPORT_FAILED_MESSAGE = "cannot load {0}: restart this server if its program was upgraded"
 
 
 class LazySqlHttpHandler(PathHandler):
@@ -76,7 +76,7 @@ class LazySqlHttpHandler(PathHandler):
             try:
                 handler_class = await asyncio.shield(self._loading)
             except ImportError as error:
-                log.error("SQL over HTTP can not be loaded", extra={"reason": str(error)})
+                log.error("cannot load SQL over HTTP", extra={"reason": str(error)})
                 raise BodyReadError(503, IMPORT_FAILED_MESSAGE.format(error.name)) from error
             finally:
                 if self._loading is not None and self._loading.done():
@@ -183,7 +183,7 @@ class ServerPorts:
             if own.metrics_port_required:
                 raise
             # As with etcd, a second server on one machine must start without a flag for this port.
-            log.warning("no metrics port", extra={"reason": error.reason})
+            log.warning("metrics port disabled", extra={"reason": error.reason})
 
     async def open_for_clients(self, tasks: asyncio.TaskGroup) -> None:
         """Start serving clients. Raises StartRefused if an address cannot be bound."""
@@ -209,4 +209,4 @@ def _endpoints(urls: tuple[str, ...]) -> list[Endpoint]:
 
 
 def _call_failed(path: str, error: BaseException) -> None:
-    log.error("a call failed in a way it should not", exc_info=error, extra={"path": path})
+    log.error("internal error while handling a request", exc_info=error, extra={"path": path})

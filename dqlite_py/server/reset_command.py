@@ -35,11 +35,11 @@ def _report_lines(
     own = survivor.identity
     first = survivor.committed_index + 1
     kept = (
-        f"Found: {own.name} has the log up to index {survivor.last_index}, last written "
+        f"The Raft log of {own.name} ends at index {survivor.last_index} and was last written at "
         f"{format_utc(log_written_s)}. Writes that reached only other members are lost."
     )
     uncommitted = (
-        f"Entries from {first} on were not known to be committed. They are kept too, and count from now on."
+        (f"Entries from index {first} on were not known to be committed. They were kept and are now committed.")
         if first <= survivor.last_index
         else "All entries were known to be committed."
     )
@@ -47,10 +47,12 @@ def _report_lines(
     if missing := [
         f"{probe.label} at {probe.url} ({probe.error})" for probe in probes if probe.state is ProbeOutcome.UNREACHABLE
     ]:
-        lines.append(f"Missing, and members no more: {'; '.join(missing)}.")
+        lines.append(f"Removed unreachable members: {'; '.join(missing)}.")
     if running := [probe.label for probe in probes if probe.state is ProbeOutcome.RUNNING]:
-        lines.append(f"Running with no newer data, and no longer members: {', '.join(running)}. Stop them now.")
-    summary = f"Cluster {own.cluster_id:x} is {cluster_id:x} now, with {own.name} alone."
+        lines.append(
+            f"Removed members that are still running and have no newer data: {', '.join(running)}. Stop them now."
+        )
+    summary = f"Cluster {own.cluster_id:x} is now cluster {cluster_id:x}, with {own.name} as its only member."
     return [*lines, summary]
 
 
@@ -68,10 +70,10 @@ def require_member_data(config: ServerConfig, disk: Disk) -> None:
     directory, source = config.member.data_dir, config.reset.restore_path
     if DataDir.has_identity(disk, directory):
         return
-    remedy = "name the survivor's --data-dir"
+    remedy = "set --data-dir to the surviving member's directory"
     if source:
         remedy = f"check --data-dir, or, on a new machine, start with --cluster-init --restore {source}"
-    raise StartRefused(reason=f"{directory} has no member's data, so there is nothing to reset; {remedy}")
+    raise StartRefused(reason=f"{directory} contains no member data, so there is nothing to reset; {remedy}")
 
 
 async def reset_if_safe(
@@ -87,7 +89,8 @@ async def reset_if_safe(
         survivor = resets.read_surviving_member_state(datadir, disk)
     if all(member.is_learner for member in survivor.other_members):
         raise StartRefused(
-            reason=f"{survivor.identity.name} is the only voter of its cluster already; start it as usual"
+            reason=f"{survivor.identity.name} is already the only voter of its cluster, so no reset is needed; "
+            "start it as usual"
         )
     probes = await probe_other_members(config, datadir, survivor.other_members, token, security)
     if objection := reset_refusal_reason(survivor, probes):
@@ -112,7 +115,7 @@ async def probe_other_members(
     if unknown := [name for name in config.reset.ignored_members if name not in ids]:
         raise InvalidSetting(
             setting="cluster-reset-ignore",
-            reason=f"{unknown[0]} is not the name or id of another member of this cluster",
+            reason=f"{unknown[0]} is not the name or ID of another member of this cluster",
         )
     ignored = {ids[name] for name in config.reset.ignored_members}
     own_problems = "".join(

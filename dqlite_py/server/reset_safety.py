@@ -64,7 +64,7 @@ class MemberProbeResult:
 
 def member_label(member: Member) -> str:
     """Return a member's name and id, for messages."""
-    return f"{member.name or 'without a name'} ({member.id:x})"
+    return f"{member.name or 'unnamed member'} ({member.id:x})"
 
 
 class MemberProber:

@@ -151,7 +151,7 @@ def _describe_data(source: str, manifest: SnapshotManifest, staged: StagedDataba
 def _describe_cluster(datadir: DataDir, cluster_id: int, others: Sequence[Member], saved_name: str) -> Iterator[str]:
     old = datadir.identity
     assert old is not None
-    yield f"Cluster {old.cluster_id:x} is {cluster_id:x} now, with {old.name} as its only member."
+    yield (f"Cluster {old.cluster_id:x} is now cluster {cluster_id:x}, with {old.name} as its only member.")
     if others:
         yield f"No longer members: {', '.join(map(member_label, others))}."
     yield (f"The previous data is kept in {datadir.path}/{saved_name}. Delete it when you no longer need it.")

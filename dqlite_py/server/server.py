@@ -84,7 +84,7 @@ async def _build_and_run(
 ) -> int:
     """Build the server's components in dependency order, and run the server."""
     if config.join.witness:
-        raise StartRefused(reason="a witness is a process of its own: `dqlite-py server --witness`")
+        raise StartRefused(reason="a witness cannot be embedded; run it with `dqlite-py server --witness`")
     membership = await open_or_join_cluster(config, disk, counters.count_tls_failure, stop)
     workers = ThreadWorkerFactory(asyncio.get_running_loop())
     network = TcpNetwork(membership.tls.peer_tls, reuse_port=config.serving.reuse_port)
@@ -198,7 +198,7 @@ class Server:
             with preserve_log_mtime(self.membership.datadir.raft_path):
                 await self.replica.close()
         except DqliteError as error:
-            log.error("not closed in good order", extra={"reason": str(error)})
+            log.error("error during shutdown", extra={"reason": str(error)})
 
     async def _serve(self, stop: asyncio.Event, listening: asyncio.Event, tasks: asyncio.TaskGroup) -> int:
         await listening.wait()
@@ -252,7 +252,7 @@ class Server:
             },
         )
         if self.config.member.serves_only_local_clients:
-            log.info("serves clients on this machine only: --listen-client-urls lets others in")
+            log.info("serving clients on this machine only; set --listen-client-urls to accept remote clients")
         await self._publish_addresses()
 
     async def _try_publish(self) -> bool:
@@ -272,7 +272,9 @@ class Server:
         except Fatal:
             raise
         except DqliteError as error:
-            log.debug("not published yet", extra={"reason": grpc_status_of(error)[1]})
+            log.debug(
+                "cannot publish the member's name and URLs yet; retrying", extra={"reason": grpc_status_of(error)[1]}
+            )
             return False
         return not replica.is_learner or record.stays_learner
 
@@ -289,7 +291,7 @@ class Server:
             except Fatal:
                 raise
             except DqliteError as error:
-                log.debug("addresses not published yet", extra={"reason": grpc_status_of(error)[1]})
+                log.debug("cannot publish the peer URLs yet; retrying", extra={"reason": grpc_status_of(error)[1]})
             await asyncio.sleep(ADDRESS_PUBLISH_RETRY_S)
 
     async def _log_while_not_ready(self) -> None:
@@ -323,9 +325,9 @@ class Server:
             async with asyncio.timeout(LEADERSHIP_TRANSFER_TIMEOUT_S):
                 await replica.transfer_leadership(0)
         except TimeoutError:
-            log.warning("leadership not handed over", extra={"reason": "timed out"})
+            log.warning("cannot transfer leadership before stopping", extra={"reason": "timed out"})
         except DqliteError as error:
-            log.warning("leadership not handed over", extra={"reason": grpc_status_of(error)[1]})
+            log.warning("cannot transfer leadership before stopping", extra={"reason": grpc_status_of(error)[1]})
 
 
 def first_leaf_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:

@@ -272,6 +272,7 @@ class ServerServices:
         """
         if self._config.maintenance.initial_corrupt_check and await self._corruption.differs_from_peers():
             raise StartRefused(
-                reason="the data of this member differs from that of others; compare "
-                "`etcdctl endpoint hashkv`, remove the member that is wrong and join it anew"
+                reason="the initial corruption check failed: this member's data differs from that of other members. "
+                "Find the member that differs with `etcdctl endpoint hashkv`, remove it, and join it again "
+                "with an empty data directory"
             )

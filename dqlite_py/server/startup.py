@@ -104,10 +104,10 @@ def _ignored_flag_message(flag: str) -> str:
     """
     if flag == "--server":  # see ``config.loading``
         return (
-            "nobody is joined anew: the data directory belongs to a cluster; the flag still says "
-            "where this member listens and is reached, unless its peer URLs are given"
+            "not joining again: the data directory already belongs to a cluster. The flag still "
+            "determines this member's peer URLs, unless they are set explicitly"
         )
-    return "flag ignored: the data directory belongs to a cluster"
+    return "flag ignored: the data directory already belongs to a cluster"
 
 
 async def join_as_witness(config: ServerConfig, disk: Disk) -> None:
@@ -117,7 +117,9 @@ async def join_as_witness(config: ServerConfig, disk: Disk) -> None:
     Raises StartRefused or InvalidSetting if the witness cannot join.
     """
     if config.reset.reset_and_serve or config.reset.reset_and_exit:
-        raise StartRefused(reason="a witness has no data that a cluster could be made of")
+        raise StartRefused(
+            reason="cannot reset the cluster from a witness, which stores no databases. Run the reset on a server"
+        )
     (await open_or_join_cluster(config, disk)).datadir.close()
 
 
@@ -163,11 +165,11 @@ async def reset_cluster(config: ServerConfig, disk: Disk) -> list[str]:
             token, security = _stored_token(datadir), load_server_tls(config, datadir, disk)
             return [*await roll_back_to_backup(config, datadir, disk, token, security), *_next_steps(directory)]
         if was_interrupted:
-            return ["The reset that was cut short is complete.", *_next_steps(directory)]
+            return ["Completed the interrupted reset.", *_next_steps(directory)]
         if resets.has_reset_flag(datadir):
             raise StartRefused(
-                reason="the cluster was reset already; start this server without --cluster-reset. "
-                f"To reset it again all the same, remove {directory}/{RESET_FLAG_FILE} before"
+                reason="the cluster has already been reset; start this server without --cluster-reset. To reset it "
+                f"again, first delete {directory}/{RESET_FLAG_FILE}"
             )
         security = load_server_tls(config, datadir, disk)
         report = await reset_if_safe(config, datadir, disk, _stored_token(datadir), security)
@@ -189,7 +191,7 @@ async def _force_new_cluster(
 ) -> None:
     """Apply ``--force-new-cluster``: reset the cluster, unless an earlier start already did."""
     if resets.has_reset_flag(datadir):
-        why = "it was done at an earlier start; leave the flag out"
+        why = "the cluster was already reset at an earlier start; remove the flag"
         log.warning("flag ignored", extra={"flag": "--force-new-cluster", "reason": why})
         return
     from dqlite_py.server.reset_command import reset_if_safe
@@ -220,7 +222,7 @@ async def _first_start(
     if staged is not None and state.manifest.index:
         state = restore.initial_state_with_databases(state, staged)
     elif staged is not None:
-        log.warning("snapshot not used: the cluster is there and lets this server back in")
+        log.warning("--restore ignored: the cluster still exists, and this server is rejoining it")
         disk.rmtree(staged.directory)
     store_datadir_kind(datadir, witness=config.join.witness)
     initial_state.store_initial_state(datadir, disk, state)
@@ -272,7 +274,7 @@ async def _cancel_on_stop(stop: asyncio.Event | None, work: Coroutine[Any, Any, 
 def _log_first_start(state: InitialState) -> None:
     identity = state.identity
     log.info(
-        "cluster founded" if state.manifest.index else "joined a cluster",
+        "created a cluster" if state.manifest.index else "joined a cluster",
         extra={"cluster": f"{identity.cluster_id:x}", "member": f"{identity.member_id:x}"},
     )
 
@@ -299,7 +301,7 @@ def _stored_token(datadir: DataDir) -> ClusterToken:
     if token.former is not None:
         audit.log_event("token.rotate")
         log.warning(
-            "the former secret is accepted too",
-            extra={"remedy": "once all members have the new one, run `dqlite-py token forget`"},
+            "token rotation is unfinished: the previous token is still accepted",
+            extra={"remedy": "once all members have the new token, run `dqlite-py token forget`"},
         )
     return token

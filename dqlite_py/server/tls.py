@@ -65,7 +65,7 @@ class ClientCaBundle:
             try:
                 self._bundle = find_ca_bundle(self._files)
             except ValueError as error:  # the files are being renewed
-                log.warning("the authority can not be told", extra={"reason": str(error)})
+                log.warning("cannot reload the CA bundle; using the previous one", extra={"reason": str(error)})
             self._seen = current
         return self._bundle
 
@@ -107,7 +107,7 @@ def load_server_tls(
     """
     own, settings = config.member, config.security
     for line in ineffective_setting_warnings(settings, own.listen_client_urls, own.listen_peer_urls):
-        log.warning("settings without effect", extra={"reason": line})
+        log.warning("a TLS setting has no effect", extra={"reason": line})
     policy = _policy(settings)
     refusals = {
         port: HandshakeLimiter(port, partial(on_tls_failure, port) if on_tls_failure else None)
@@ -135,7 +135,9 @@ def load_server_tls(
     try:
         renewal.store_ca_bundle()
     except DiskFull as error:  # it is retried while the server runs
-        log.warning("`dqlite-py token` may name an outdated CA", extra={"reason": str(error)})
+        log.warning(
+            "cannot store the CA bundle; `dqlite-py token` may print an outdated CA hash", extra={"reason": str(error)}
+        )
     renewal.expiry_monitor.log_problems()
     signing = _load_signing_keys(config.authentication.jwt)
     return ServerTls(clients, authority, peers, join_tls_files(settings), renewal, signing, enrollment)
@@ -291,7 +293,7 @@ def _load_signing_keys(settings: JwtConfig | None) -> SigningKeys | None:
         private, public = map(_read_file, (settings.private_key_file, settings.public_key_file))
         return load_signing_keys(settings.sign_method, private, public)
     except OSError as error:
-        reason = f"{error.filename}: {error.strerror}"
+        reason = f"cannot read {error.filename}: {error.strerror}"
     except InvalidSigningKey as error:
         reason = str(error)
     raise StartRefused(reason=f"--auth-token: {reason}")

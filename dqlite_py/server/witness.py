@@ -159,7 +159,7 @@ async def _become_ready(witness: Witness, ready: Callable[[], None]) -> None:
         except Fatal:
             raise
         except DqliteError as error:
-            log.debug("addresses not published yet", extra={"reason": str(error)})
+            log.debug("cannot publish the peer URLs yet; retrying", extra={"reason": str(error)})
         await asyncio.sleep(ADDRESS_PUBLISH_RETRY_S)
 
 
@@ -171,14 +171,16 @@ JSON_CONTENT_TYPE: Final = "application/json"
 TEXT_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 HEALTH_REASON_BY_COVERAGE: Final = {
     True: "",
-    False: "a server lacks more than this witness keeps: do not stop the other one",
-    None: "a server has not told what it has, and may lack more than this witness keeps: see that "
-    "both run, and do not stop the one that leads before the other has caught up",
+    False: "a server has fallen behind the log that this witness retains; keep the other server running "
+    "until it has caught up",
+    None: "a server has not reported its log position, and may have fallen behind the log that this "
+    "witness retains; make sure that both servers are running, and keep the leader running until "
+    "the other has caught up",
 }
 
 ROOT_PAGE_TEXT: Final = (
-    "This is a witness. The status page is on a server's port for metrics. Here are /health, "
-    "/livez, /readyz, /metrics and /version.\n"
+    "This is a witness. It serves /health, /livez, /readyz, /metrics and /version. For the "
+    "status page, open the metrics port of a server.\n"
 )
 
 
@@ -202,10 +204,10 @@ class WitnessHealthServer:
                 try:
                     sockets = await listen_at(endpoint.host, endpoint.port)
                 except OSError as error:
-                    reason = f"cannot listen at {url}: {error.strerror}"
+                    reason = f"cannot listen on {url}: {error.strerror}"
                     if own.metrics_port_required:
                         raise StartRefused(reason=f"{reason}; choose another --listen-metrics-urls") from None
-                    log.warning("no metrics port", extra={"reason": reason})
+                    log.warning("metrics port disabled", extra={"reason": reason})
                     continue
                 for sock in sockets:
                     tls = security.client_context if endpoint.uses_tls else None
@@ -236,7 +238,7 @@ class WitnessHealthServer:
     def _response(self, method: str, path: str) -> bytes:
         status, kind, body = self.render_page(path)
         if method not in ("GET", "HEAD"):
-            status, kind, body = ("405 Method Not Allowed", TEXT_CONTENT_TYPE, "GET is all that is served here\n")
+            status, kind, body = ("405 Method Not Allowed", TEXT_CONTENT_TYPE, "only GET and HEAD are allowed\n")
         content = body.encode()
         header = (
             f"HTTP/1.1 {status}\r\ncontent-type: {kind}\r\ncontent-length: {len(content)}\r\nconnection: close\r\n\r\n"
@@ -257,7 +259,7 @@ class WitnessHealthServer:
         if path not in ("/health", "/readyz"):
             return "404 Not Found", TEXT_CONTENT_TYPE, "404 page not found\n"
         votes = witness.is_voter and witness.raft.leader_id
-        reason = "" if votes else "RAFT NO LEADER" if witness.is_voter else "it does not vote yet"
+        reason = "" if votes else "RAFT NO LEADER" if witness.is_voter else "the witness is not a voter yet"
         status = "200 OK" if votes else "503 Service Unavailable"
         if path == "/readyz":
             return status, TEXT_CONTENT_TYPE, f"{reason or 'ok'}\n"

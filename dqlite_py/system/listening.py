@@ -52,7 +52,7 @@ async def listen_at(
         except OSError as error:
             if port or not left or error.errno != errno.EADDRINUSE:
                 raise
-    raise AssertionError("the last try returns or raises")
+    raise AssertionError("the last attempt must return or raise")
 
 
 async def _resolve(host: str, port: int, all_addresses: Collection[tuple[str, int]]) -> list[_SocketAddress]:
@@ -171,8 +171,8 @@ async def require_addresses_free(addresses: Sequence[ListenAddress], *, reuse_po
 def _remedy(address: ListenAddress, error: OSError | ValueError) -> str:
     """Return why the server cannot listen on an address, and what the operator can do."""
     if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
-        own = " or, if --initial-cluster has it, --name" if address.setting == PEER_URLS_SETTING else ""
+        own = " or, if the address comes from --initial-cluster, --name" if address.setting == PEER_URLS_SETTING else ""
         return f"this machine has no such address; correct --{address.setting}{own}"
     in_use = isinstance(error, OSError) and error.errno == errno.EADDRINUSE
-    other = "stop what listens there, perhaps this very server, or " if in_use else ""
+    other = "stop the process that uses the port (this server may already be running), or " if in_use else ""
     return f"{describe_socket_error(error)}; {other}choose another --{address.setting}"

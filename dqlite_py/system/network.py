@@ -77,7 +77,7 @@ class TcpStream(asyncio.Protocol):
         while len(buffer) < length:
             if self._ended:
                 raise ConnectionResetError(self._close_reason)
-            assert self._reader is None, "two coroutines read one stream"
+            assert self._reader is None, "concurrent reads on one stream"
             self._needed_bytes = length
             self._set_reading(wanted=True)
             self._reader = self._loop.create_future()
@@ -103,7 +103,7 @@ class TcpStream(asyncio.Protocol):
 
         Raises ConnectionError when the stream ends. An exception from ``take`` propagates.
         """
-        assert self._reader is None, "two coroutines read one stream"
+        assert self._reader is None, "concurrent reads on one stream"
         reader = self._reader = self._loop.create_future()
         unread, self._buffer = bytes(self._buffer), bytearray()
         self._on_data = take
@@ -215,7 +215,7 @@ class TcpNetwork:
         except ValueError as error:
             raise ConnectionError(str(error)) from error
         if secure and self._tls is None:
-            raise ConnectionError(f"{address} asks for TLS, which is not set up here")
+            raise ConnectionError(f"{address} requires TLS, but this server has no peer certificate")
         context = self._tls.client_context if secure and self._tls is not None else None
         try:
             _, stream = await asyncio.get_running_loop().create_connection(
@@ -227,9 +227,9 @@ class TcpNetwork:
                 ssl_handshake_timeout=None if context is None else TLS_HANDSHAKE_TIMEOUT_S,
             )
         except ssl.SSLError as error:
-            raise TlsFailed(f"TLS with {address}: {describe_tls_error(error)}") from error
+            raise TlsFailed(f"TLS handshake with {address} failed: {describe_tls_error(error)}") from error
         except ValueError as error:  # an invalid host name, such as "a..b"
-            raise ConnectionError(f"{address!r} names no host: {error}") from error
+            raise ConnectionError(f"invalid host in {address!r}: {error}") from error
         return stream
 
     async def listen(
@@ -269,7 +269,7 @@ class _Listener:
         """Return the host and port of ``address``; raise StartRefused if it is not usable."""
         secure, rest = split_scheme(address)
         if secure and self._tls is None:
-            raise StartRefused(reason=f"cannot listen on {address}: TLS is not set up")
+            raise StartRefused(reason=f"cannot listen on {address}: no TLS certificate is configured")
         try:
             return parse_address(rest)
         except ValueError as error:

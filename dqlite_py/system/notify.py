@@ -44,7 +44,7 @@ class SystemdNotifier:
                 sender.sendto(message.encode(), self._address)
         except OSError as error:
             if not self._is_unreachable:
-                log.warning("the service manager can not be told", extra={"reason": str(error)})
+                log.warning("cannot notify systemd", extra={"reason": str(error)})
             self._is_unreachable = True
         else:
             self._is_unreachable = False

@@ -111,7 +111,7 @@ class DemoWatch:
         self._stream = stub(iter(self._requests.get, None), timeout=CALL_TIMEOUT_S)
         created = next(self._stream)
         if not created.created or created.canceled:
-            raise DemoFailed(f"the watch of {prefix} was refused: {created.cancel_reason}")
+            raise DemoFailed(f"cannot watch {prefix}: {created.cancel_reason}")
 
     def events(self, count: int) -> Iterator[kv_pb2.Event]:
         """Yield the next ``count`` events as they come, then close the watch."""
@@ -283,7 +283,7 @@ class DemoServer:
     def _format_log_tail(self) -> str:
         """Return the last lines that the server has logged since its start, for a message."""
         tail = "\n".join(self._new_log().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:])
-        return f"; its last log lines:\n{tail}" if tail else ", and has logged nothing"
+        return f"; its last log lines:\n{tail}" if tail else "; its log is empty"
 
     def _new_log(self) -> bytes:
         with self.layout.log_path.open("rb") as log:

@@ -42,11 +42,14 @@ SERVER_NAMES = ("n1", "n2", "n3")
 
 
 @click.command("demo", cls=SuggestingCommand)
-@click.option("--keep", is_flag=True, help="Leave the servers running at the end.")
+@click.option("--keep", is_flag=True, help="Leave the servers running, and print how to use and stop them.")
 def command(keep: bool) -> None:
-    """Start three servers here, show what they do, kill the leader, check that nothing is lost.
+    """Start three local servers and demonstrate a failover.
 
-    Exit code 1 if anything differs from what it must be. Listens on 127.0.0.1 only.
+    The demo exercises keys, watches, leases and transactions. It then kills the leader under load,
+    and checks that no acknowledged write is lost. It exits with code 1 if a check fails.
+
+    The servers listen only on 127.0.0.1, and store their data in a temporary directory.
     """
     console = Console()
     directory = Path(tempfile.mkdtemp(prefix="dqlite-py-demo-"))
@@ -58,18 +61,18 @@ def command(keep: bool) -> None:
     except BaseException as error:
         cluster.stop_all()
         if isinstance(error, DemoFailed):
-            console.print("\n[bold red]FAILED[/] the servers' logs are in", escape(str(directory)))
+            console.print("\n[bold red]FAILED.[/] The servers' logs are in", escape(str(directory)))
         else:
             shutil.rmtree(directory, ignore_errors=True)
         raise
-    console.print(f"\n[bold green]All of it held[/] in {time.monotonic() - began_s:.1f} s.")
+    console.print(f"\n[bold green]All checks passed[/] in {time.monotonic() - began_s:.1f} s.")
     if keep:
         print_usage_hints(cluster, console, directory)
         return
     codes = cluster.stop_all()
-    unclean = {name: code for name, code in codes.items() if code != 0}
+    unclean = ", ".join(f"{name} exited with {code}" for name, code in codes.items() if code != 0)
     if unclean:
-        raise DemoFailed(f"servers did not stop cleanly: {unclean}; their logs are in {directory}")
+        raise DemoFailed(f"servers did not stop cleanly: {unclean}. Their logs are in {directory}")
     shutil.rmtree(directory)
     console.print("The servers were stopped and their data removed.")
 
@@ -79,8 +82,8 @@ def print_usage_hints(cluster: DemoCluster, console: Console, directory: Path) -
     endpoints = ",".join(process.layout.client_address for process in cluster.processes)
     pids = " ".join(str(process.pid) for process in cluster.running)
     for line in (
-        f"The servers go on; data and logs are in {directory}",
-        f"  look:   dqlite-py status --endpoints {endpoints}",
+        f"The servers are still running. Their data and logs are in {directory}",
+        f"  status: dqlite-py status --endpoints {endpoints}",
         f"  use:    etcdctl --endpoints {endpoints} get --prefix demo/",
         f"  stop:   kill {pids}",
         f"  remove: rm -r {directory}",
@@ -146,22 +149,22 @@ class DemoTour:
             ]
             for line in table_lines(rows, self._console.width - STEP_INDENT):
                 self._print(line)
-            self._print(f"all three vote after {time.monotonic() - began_s:.1f} s")
+            self._print(f"all three are voters after {time.monotonic() - began_s:.1f} s")
 
     def write_and_read_across_servers(self) -> None:
         """Put a key through one server and read it through the other two."""
-        with self._step_section("Put through one server, read through the others"):
+        with self._step_section("Write a key on one server and read it on the others"):
             writer, *readers = self._cluster.processes
             writer.client.put("demo/greeting", "hello")
             self._print(f"{writer.name}: put demo/greeting = hello")
             for reader in readers:
                 value = reader.client.get("demo/greeting")
                 self._print(f"{reader.name}: get demo/greeting -> {value}")
-                expect(value == "hello", f"{reader.name} does not see the put")
+                expect(value == "hello", f"{reader.name} did not return the key that was written")
 
     def watch_across_servers(self) -> None:
         """Watch a prefix on the third server while writing to it through the first two."""
-        with self._step_section("Watch a prefix on one server while others write"):
+        with self._step_section("Watch a prefix on one server while writing through the others"):
             first, second, third = self._cluster.processes
             watch = third.client.watch("demo/watched/")
             first.client.put("demo/watched/a", "1")
@@ -175,11 +178,11 @@ class DemoTour:
                     f"{third.name}: revision {event.kv.mod_revision} {kind} "
                     f"{event.kv.key.decode()} {event.kv.value.decode()}"
                 )
-            expect(seen == [("PUT", "1"), ("PUT", "2"), ("DELETE", "")], "the events differ")
+            expect(seen == [("PUT", "1"), ("PUT", "2"), ("DELETE", "")], "the watch events do not match the writes")
 
     def let_a_lease_expire(self) -> None:
         """Attach a key to a lease and wait until the key expires."""
-        with self._step_section(f"Let a lease of {LEASE_TTL_S} s expire"):
+        with self._step_section(f"Attach a key to a {LEASE_TTL_S} s lease and wait for it to expire"):
             first, second, _ = self._cluster.processes
             watch = second.client.watch("demo/leased")
             granted_s = time.monotonic()
@@ -188,14 +191,14 @@ class DemoTour:
             self._print(f"{first.name}: put demo/leased with lease {lease:x}")
             kinds = [event.type for event in watch.events(2)]
             lived_s = time.monotonic() - granted_s
-            self._print(f"{second.name}: sees it deleted after {lived_s:.1f} s")
+            self._print(f"{second.name}: key deleted after {lived_s:.1f} s")
             expect(kinds == [0, 1], "the watch did not see a put and a delete")
             expect(lived_s >= LEASE_TTL_S, "the lease expired too early")
-            expect(second.client.get("demo/leased") is None, "the key is still there")
+            expect(second.client.get("demo/leased") is None, "the key still exists after its lease expired")
 
     def race_two_transactions(self) -> None:
         """Run the same compare-and-swap on two servers concurrently; exactly one must succeed."""
-        with self._step_section("Two transactions race: swap `free` for a name"):
+        with self._step_section("Run the same compare-and-swap on two servers; exactly one must succeed"):
             contenders = self._cluster.processes[:2]
             contenders[0].client.put("demo/lock", "free")
             won: dict[str, bool] = {}
@@ -209,16 +212,20 @@ class DemoTour:
             for thread in threads:
                 thread.join()
             for name in sorted(won):
-                self._print(f"{name}: {'succeeded' if won[name] else 'failed, as it must'}")
+                self._print(f"{name}: {'succeeded' if won[name] else 'failed, as expected'}")
             holder = self._cluster.processes[2].client.get("demo/lock")
             self._print(f"{self._cluster.processes[2].name}: get demo/lock -> {holder}")
             winners = [name for name, success in won.items() if success]
-            expect(len(won) == 2, "a transaction was not answered")
-            expect([holder] == winners, f"holder {holder}, but winners {winners}")
+            expect(len(won) == 2, "a transaction got no response")
+            expect(
+                [holder] == winners,
+                f"the lock is held by {holder or 'no server'}, but the swap succeeded on "
+                f"{', '.join(winners) or 'no server'}",
+            )
 
     def kill_the_leader_while_writing(self) -> tuple[DemoServer, LoadResult]:
         """Kill the leader during a write load. Return the killed server and the load's result."""
-        with self._step_section(f"{WRITER_COUNT} writers through all servers; SIGKILL to the leader amid it"):
+        with self._step_section(f"Kill the leader with SIGKILL while {WRITER_COUNT} clients are writing"):
             leader = wait_until("a leader is known", self._cluster.leader, bool)
             assert leader is not None
             with progress_bar(self._console) as advance:
@@ -229,23 +236,23 @@ class DemoTour:
             assert successor is not None
             self._print(
                 f"{len(outcome.acknowledged)} puts acknowledged ({outcome.puts_per_s:.0f}/s), "
-                f"{outcome.unknown_outcomes} got an error and may have happened"
+                f"{outcome.unknown_outcomes} with an unknown outcome"
             )
             self._print(
-                f"{leader.name}, the leader, was killed; {successor.name} leads now; no put was "
-                f"acknowledged for {outcome.failover_pause_s:.2f} s"
+                f"killed the leader {leader.name}; the new leader is {successor.name}; writes paused for "
+                f"{outcome.failover_pause_s:.2f} s"
             )
         return leader, outcome
 
     def verify_on_survivors(self, outcome: LoadResult) -> None:
         """Check that every running server has every acknowledged put."""
-        with self._step_section("Every acknowledged put must be on both survivors"):
+        with self._step_section("Check that both survivors have every acknowledged put"):
             for process in self._cluster.running:
                 self._verify(process, outcome, local=False)
 
     def restart_killed_server(self, dead: DemoServer, outcome: LoadResult) -> None:
         """Restart the killed server with the same command line and watch it catch up."""
-        with self._step_section(f"Restart {dead.name} with the same command line; it must catch up"):
+        with self._step_section(f"Restart {dead.name} with the same command and wait for it to catch up"):
             leader = self._cluster.leader()
             assert leader is not None
             goal = leader.client.status().raftAppliedIndex
@@ -262,7 +269,7 @@ class DemoTour:
 
     def verify_kv_hashes_match(self) -> None:
         """Check that all servers return the same HashKV, etcd's hash of all keys and their history."""
-        with self._step_section("The hash over all keys and their history must be equal"):
+        with self._step_section("Compare the hash of all keys and their history across the servers"):
             revision = self._cluster.processes[0].client.put("demo/end", "now").header.revision
             hashes = set()
             for process in self._cluster.processes:
@@ -277,7 +284,7 @@ class DemoTour:
 
         Each server checkpoints its files first.
         """
-        with self._step_section("SQLite's integrity check, and the database files byte by byte"):
+        with self._step_section("Run SQLite's integrity check and compare the database files across the servers"):
             request, servers = admin_pb2.CheckRequest(checkpoint=True), self._cluster.processes
             reports = wait_until(
                 "all servers have the same files",
@@ -300,7 +307,7 @@ class DemoTour:
             f"{process.name}: {len(outcome.acknowledged) - len(wrong)} of "
             f"{len(outcome.acknowledged)} acknowledged puts found"
         )
-        expect(not wrong, f"{process.name} lost {len(wrong)} puts, the first is {wrong[:1]}")
+        expect(not wrong, f"{process.name} lost {len(wrong)} puts, starting with {''.join(wrong[:1])}")
 
     @contextmanager
     def _step_section(self, text: str) -> Iterator[None]:
@@ -309,7 +316,7 @@ class DemoTour:
         try:
             yield
         except grpc.RpcError as error:
-            raise DemoFailed(f"a call failed: {format_rpc_error(error)}") from None
+            raise DemoFailed(f"a request failed: {format_rpc_error(error)}") from None
 
     def _print(self, text: str) -> None:
         self._console.print(f"{' ' * STEP_INDENT}{text}", highlight=False, markup=False, soft_wrap=True)
@@ -346,7 +353,7 @@ def wait_until(description: str, poll: Callable[[], T], is_done: Callable[[T], b
         except grpc.RpcError as error:
             problem = f": {format_rpc_error(error)}"
         if time.monotonic() > deadline_s:
-            raise DemoFailed(f"waited {WAIT_TIMEOUT_S:g} s in vain until {description}{problem}")
+            raise DemoFailed(f"timed out after {WAIT_TIMEOUT_S:g} s waiting until {description}{problem}")
         time.sleep(POLL_INTERVAL_S)
 
 
