@@ -15,24 +15,36 @@ from dqlite_py.cli.startup import relaxed_gc
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.system.escaping import escape_controls
 
-# Subcommands are imported on use, so that a server does not load tables and progress bars.
-COMMANDS = {
-    "certificate": ("dqlite_py.cli.certificate", "Issue certificates for users; replace the CA."),
-    "completion": ("dqlite_py.cli.manual:completion", "Print what completes commands in a shell."),
-    "demo": ("dqlite_py.cli.demo.tour", "Start three servers here and show what they do."),
-    "export": ("dqlite_py.cli.transfer:export_command", "Write a snapshot for k3s or etcd."),
-    "import": ("dqlite_py.cli.transfer:import_command", "Import from k3s, etcd or MicroK8s."),
-    "leader": ("dqlite_py.cli.members:leader_command", "Move leadership."),
-    "manual": ("dqlite_py.cli.manual:manual", "Write the manual pages of all commands."),
-    "member": ("dqlite_py.cli.members", "List, add, update, remove and promote members."),
-    "server": ("dqlite_py.cli.server", "Run a server."),
-    "service": ("dqlite_py.cli.service", "Have systemd keep a server running here."),
-    "snapshot": ("dqlite_py.cli.snapshot", "Save a whole cluster to a file, and have it back."),
-    "sql": ("dqlite_py.cli.shell.command", "Run SQL on a database of a cluster."),
-    "status": ("dqlite_py.cli.status", "Show the state of servers."),
-    "token": ("dqlite_py.cli.token", "Show or make the secret that new servers join with."),
-    "top": ("dqlite_py.cli.top", "Show a cluster and its last hour, live."),
+# Each subcommand's location and summary, under its heading in ``--help``. Subcommands are imported
+# on use, so that a server does not load tables and progress bars.
+COMMAND_SECTIONS = {
+    "Run servers": {
+        "server": ("dqlite_py.cli.server", "Run a server."),
+        "service": ("dqlite_py.cli.service", "Install or recover a server's systemd service."),
+        "demo": ("dqlite_py.cli.demo.tour", "Start three local servers and demonstrate a failover."),
+    },
+    "Manage a cluster": {
+        "status": ("dqlite_py.cli.status", "Show the state of the servers and report problems."),
+        "top": ("dqlite_py.cli.top", "Show a live view of the cluster."),
+        "member": ("dqlite_py.cli.members", "List, add, update, remove and promote members."),
+        "leader": ("dqlite_py.cli.members:leader_command", "Transfer leadership."),
+    },
+    "Work with data": {
+        "sql": ("dqlite_py.cli.shell.command", "Run SQL statements, or open an SQL shell."),
+        "snapshot": ("dqlite_py.cli.snapshot", "Back up and restore a cluster."),
+        "import": ("dqlite_py.cli.transfer:import_command", "Convert the data of k3s, etcd or MicroK8s to a snapshot."),
+        "export": ("dqlite_py.cli.transfer:export_command", "Convert a snapshot to a database for k3s or etcd."),
+    },
+    "Manage credentials": {
+        "token": ("dqlite_py.cli.token", "Show, generate or rotate the cluster token."),
+        "certificate": ("dqlite_py.cli.certificate", "Issue client certificates, or rotate the CA."),
+    },
+    "Set up the shell": {
+        "completion": ("dqlite_py.cli.manual:completion", "Print a shell completion script."),
+        "manual": ("dqlite_py.cli.manual:manual", "Write the man pages of all commands."),
+    },
 }
+COMMANDS = {name: entry for section in COMMAND_SECTIONS.values() for name, entry in section.items()}
 
 
 class LazyGroup(SuggestingGroup):
@@ -55,9 +67,11 @@ class LazyGroup(SuggestingGroup):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the subcommands for ``--help`` without importing them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, COMMANDS[name][1]) for name in self.list_commands(ctx)])
+        """List the subcommands by topic for ``--help``, without importing them."""
+        del ctx
+        for heading, section in COMMAND_SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name, summary) for name, (_, summary) in section.items()])
 
 
 def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) -> None:
@@ -78,7 +92,10 @@ def _show_version(ctx: click.Context, _option: click.Parameter, wanted: bool) ->
     help="Show the version and exit.",
 )
 def dqlite_py() -> None:
-    """Run a Raft-replicated SQLite that serves the etcd v3 API."""
+    """Run a Raft-replicated SQLite that serves the etcd v3 API and SQL.
+
+    Use `dqlite-py COMMAND --help` for the options of a command. To work with keys, use etcdctl.
+    """
 
 
 def run_command(arguments: Sequence[str] | None) -> int:

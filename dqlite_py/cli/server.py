@@ -9,7 +9,7 @@ import click
 
 from dqlite_py.cli.go_flags import WrongFlag, as_options, commands_flags, values
 from dqlite_py.cli.process import run_server
-from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, SETTINGS, UNSUPPORTED_FLAGS, flag_aliases, nearest
+from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, SETTINGS, UNSUPPORTED_FLAGS, Topic, flag_aliases, nearest
 from dqlite_py.version import PRODUCT_VERSION, SERVER_VERSION
 
 
@@ -22,27 +22,23 @@ def build_options() -> list[click.Parameter]:
         click.Option(
             ["--config-file"],
             metavar="FILE",
-            help="Settings as YAML, or TOML if named *.toml; keys are the flags' names.",
+            help="Read the settings from this YAML file, or TOML file if its name ends in .toml.",
         ),
-        click.Option(["--check-config"], metavar="[=BOOL]", help="Say whether the settings are in order, and exit."),
+        click.Option(["--check-config"], metavar="", help="Validate the configuration and exit."),
         click.Option(
             ["--version"],
             is_flag=True,
             is_eager=True,
             expose_value=False,
             callback=_show_version,
-            help="Show which etcd this server presents, and exit.",
+            help="Show the version in etcd's format and exit.",
         ),
     ]
     for setting in SETTINGS:
-        text = setting.help_text
-        if setting.default not in ("", None) and "[default" not in text:
-            default = "true" if setting.default is True else setting.default or "false"
-            text += f" [default: {default}]"
-        metavar = "[=BOOL]" if setting.is_switch else "SECRET" if setting.is_secret else "VALUE"
+        text = setting.help_text + (f" [default: {setting.shown_default}]" if setting.shown_default else "")
         for name in flag_aliases(setting.name):
-            shown = name == setting.name
-            parameters.append(click.Option([f"--{name}"], metavar=metavar, help=text, hidden=not shown))
+            is_alias = name != setting.name
+            parameters.append(click.Option([f"--{name}"], metavar=setting.placeholder, help=text, hidden=is_alias))
     served = {setting.name for setting in SETTINGS}
     others = [flag.name for flag in UNSUPPORTED_FLAGS if flag.name not in served]
     parameters += [click.Option([f"--{name}"], hidden=True) for other in others for name in flag_aliases(other)]
@@ -71,6 +67,17 @@ class ServerCommand(click.Command):
         """Return the click options, building them on first use."""
         self.params = self.params or build_options()
         return super().get_params(ctx)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the general options, and then the flags of the settings by topic."""
+        topics = {f"--{setting.name}": setting.topic for setting in SETTINGS}
+        rows: dict[Topic | None, list[tuple[str, str]]] = {topic: [] for topic in (None, *Topic)}
+        for option in self.get_params(ctx):
+            if record := option.get_help_record(ctx):
+                rows[topics.get(option.opts[0])].append((record[0].rstrip(), record[1]))
+        for topic, records in rows.items():
+            with formatter.section("Options" if topic is None else topic.value):
+                formatter.write_dl(records)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the flags of ``dqlite-py server``. Raises click.UsageError if they are invalid.
@@ -101,10 +108,18 @@ command = ServerCommand(
     context_settings={"help_option_names": ["-h", "--help"]},
     help=(
         "Run a server.\n\n"
-        f"Every flag has a variable {ENV_PREFIX}NAME, also {ETCD_ENV_PREFIX}NAME, and a key in "
-        "--config-file. A flag beats a variable; a file stands alone. On a data directory that "
-        "already belongs to a cluster, --cluster-init and --token are ignored, and "
-        "--server only says from which address the others are reached.\n\n"
-        "etcd's other flags are accepted and warned of, or refused: docs/flags.md lists them."
+        "\b\n"
+        "Create a cluster on 10.0.0.1, then join it from another machine:\n"
+        "  dqlite-py server --name n1 --cluster-init --token SECRET \\\n"
+        "    --listen-client-urls http://0.0.0.0:2379 \\\n"
+        "    --listen-peer-urls http://10.0.0.1:2380\n"
+        "  dqlite-py server --name n2 --server http://10.0.0.1:2379 --token SECRET \\\n"
+        "    --listen-client-urls http://0.0.0.0:2379\n\n"
+        "Use the same command for every start: a server that has data never creates or joins another cluster.\n\n"
+        f"Every setting also has environment variables, such as {ENV_PREFIX}DATA_DIR and {ETCD_ENV_PREFIX}DATA_DIR, "
+        "and a key in the configuration file. A flag overrides a variable, and a configuration file replaces both.\n\n"
+        "Separate the items of a list with commas. Write durations as 500ms, 30s or 1h30m. "
+        "Turn off a boolean flag with =false.\n\n"
+        "docs/flags.md also lists the etcd flags that are ignored or rejected."
     ),
 )

@@ -74,6 +74,7 @@ COMMAND_ALIASES: Final = {
     "stop": "",
     "update": "member update",
     "version": "--version",
+    "witness": "server --witness",
 }
 SQLITE3_DOT_ALIASES: Final = {  # commands of sqlite3's shell, and their equivalents here
     ".clone": ".backup",

@@ -12,7 +12,7 @@ imported only when needed, because YAML is slow to import.
 from __future__ import annotations
 
 from dqlite_py.config.backup_settings import SnapshotConfig
-from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, env_variable_name
+from dqlite_py.config.declaration import ENV_PREFIX, ETCD_ENV_PREFIX, Setting, Topic, env_variable_name
 from dqlite_py.config.endpoint import Endpoint
 from dqlite_py.config.etcd_flags import UNSUPPORTED_FLAGS, UnsupportedFlag, flag_aliases
 from dqlite_py.config.loading import DEFAULT_PEER_URLS, load
@@ -50,6 +50,7 @@ __all__ = [
     "Setting",
     "SnapshotConfig",
     "TlsConfig",
+    "Topic",
     "UnsupportedFlag",
     "env_variable_name",
     "flag_aliases",

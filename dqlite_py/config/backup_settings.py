@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from dqlite_py.config import parsing
-from dqlite_py.config.declaration import setting, switch_setting, text_setting
+from dqlite_py.config.declaration import Topic, setting, switch_setting, text_setting
 from dqlite_py.errors import InvalidSetting
 
 RECOVERY_ONLY_FLAGS: Final = frozenset(
@@ -30,34 +30,45 @@ RECOVERY_ONLY_FLAGS: Final = frozenset(
 class SnapshotConfig:
     """Settings for scheduled snapshots, and for archiving changes for point-in-time recovery."""
 
+    TOPIC: ClassVar[Topic] = Topic.BACKUPS
+
     schedule: str = setting(
         "snapshot-schedule",
         parsing.parse_cron,
         "",
-        "When to save a snapshot, local time: cron's five fields, as '0 */12 * * *', or @daily.",
+        "Save snapshots on this cron schedule, in local time, such as '0 */12 * * *' or @daily.",
+        placeholder="CRON",
     )
     retention: int = setting(
-        "snapshot-retention", parsing.integer_parser(1), 5, "How many scheduled snapshots are kept."
+        "snapshot-retention", parsing.integer_parser(1), 5, "Number of scheduled snapshots to keep.", placeholder="N"
     )
     max_age_s: float = setting(
         "snapshot-max-age",
         parsing.duration_parser(),
         "0s",
-        "Also delete scheduled snapshots older than this, except the newest; 0: no age limit.",
+        "Also delete scheduled snapshots older than this, except the newest. 0 means no age limit.",
+        placeholder="DURATION",
     )
     directory: str = text_setting(
-        "snapshot-dir", "Directory or s3://BUCKET/PREFIX for backups. [default: DATA_DIR-snapshots]"
+        "snapshot-dir",
+        "Directory or s3://BUCKET/PREFIX in which to store backups.",
+        placeholder="DIR",
+        default_text="DATA_DIR-snapshots",
     )
-    mirror: str = text_setting("snapshot-mirror", "A second directory or bucket that gets all backups.")
+    mirror: str = text_setting(
+        "snapshot-mirror", "Second directory or bucket that receives all backups.", placeholder="DIR"
+    )
     archive_interval_s: float = setting(
         "snapshot-changes",
         parsing.duration_parser(),
         "0s",
-        "Archive all changes at this interval, for point-in-time recovery; 0: do not archive.",
+        "Archive all changes at this interval, for point-in-time recovery. 0 disables archiving.",
+        placeholder="DURATION",
     )
     recipients: str = text_setting(
         "snapshot-recipients",
-        "Encrypt backups to these age public keys, separated by commas, or to those in this file.",
+        "Encrypt backups to these age public keys, or to the keys in this file.",
+        placeholder="KEYS",
     )
 
 
@@ -78,17 +89,26 @@ def _optional_cluster_id(name: str, value: Any) -> int | None:
 class RestoreConfig:
     """Settings that select which state of a backup is restored, and the key to decrypt it."""
 
+    TOPIC: ClassVar[Topic] = Topic.RECOVERY
+
     until: str = text_setting(
-        "restore-until", "Restore the state at this time, such as '2026-06-01 14:02'; local without an offset."
+        "restore-until",
+        "Restore the state at this time, such as '2026-06-01 14:02'. A time without a UTC offset is local.",
+        placeholder="TIME",
     )
-    revision: int | None = setting("restore-revision", _optional_revision, "", "Restore the state at this revision.")
+    revision: int | None = setting(
+        "restore-revision", _optional_revision, "", "Restore the state at this revision.", placeholder="N"
+    )
     timeline: int | None = setting(
         "restore-timeline",
         _optional_cluster_id,
         "",
-        "Restore this cluster id, if the directory has backups of several clusters.",
+        "Cluster ID to restore, if the source has backups of several clusters.",
+        placeholder="ID",
     )
-    identity_file: str = text_setting("restore-identity", "File with the age private key of an encrypted backup.")
+    identity_file: str = text_setting(
+        "restore-identity", "File with the age private key that decrypts the backup.", placeholder="FILE"
+    )
 
     @property
     def given_flag_names(self) -> list[str]:
@@ -106,19 +126,27 @@ class RestoreConfig:
 class ResetConfig:
     """Settings that turn a stopped member into a new cluster, with its own data or a backup's."""
 
+    TOPIC: ClassVar[Topic] = Topic.RECOVERY
+
     reset_and_exit: bool = switch_setting(
         "cluster-reset",
-        "After the loss of a majority: make a cluster of this member alone, say what was found, and exit.",
+        "Recover from quorum loss: make this member a single-member cluster, print a report, and exit.",
     )
-    reset_and_serve: bool = switch_setting("force-new-cluster", "The same as --cluster-reset, and go on serving.")
+    reset_and_serve: bool = switch_setting(
+        "force-new-cluster", "Reset the cluster as --cluster-reset does, and then start serving."
+    )
     restore_path: str = text_setting(
-        "cluster-reset-restore-path", "With --cluster-reset: roll back to this snapshot, backup directory or bucket."
+        "cluster-reset-restore-path",
+        "With --cluster-reset, roll the data back to this snapshot, backup directory or bucket.",
+        placeholder="SOURCE",
     )
     ignored_members: tuple[str, ...] = setting(
         "cluster-reset-ignore",
         parsing.parse_names,
         "",
-        "With a reset: lost members, by name or id, whose peer address another program now uses.",
+        "Names or IDs of members that a reset treats as lost, although another program now listens at their "
+        "peer address.",
+        placeholder="MEMBERS",
     )
 
     def __post_init__(self) -> None:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields, is_dataclass, replace
-from typing import Any
+from typing import Any, ClassVar
 
 from dqlite_py.config import parsing
 from dqlite_py.config.backup_settings import ResetConfig, RestoreConfig, SnapshotConfig
-from dqlite_py.config.declaration import Setting, setting, switch_setting, text_setting
+from dqlite_py.config.declaration import Setting, Topic, setting, switch_setting, text_setting
 from dqlite_py.config.endpoint import TCP_SCHEMES, Endpoint
 from dqlite_py.config.etcd_flags import parse_feature_gates
 from dqlite_py.config.parsing import JwtConfig
@@ -41,31 +41,49 @@ MAX_RETENTION_DIGITS = 18  # always fits in 64 bits
 class MemberConfig:
     """This member's name, data directory and URLs. URLs are normalized by ``Endpoint``."""
 
-    name: str = setting("name", parsing.parse_member_name, "default", "Human-readable name of this member.")
-    data_dir: str = text_setting("data-dir", "Directory of this member's data. [default: NAME.dqlite]")
+    TOPIC: ClassVar[Topic] = Topic.MEMBER
+
+    name: str = setting("name", parsing.parse_member_name, "default", "Name of this member.", placeholder="NAME")
+    data_dir: str = text_setting(
+        "data-dir", "Directory that stores this member's data.", placeholder="DIR", default_text="NAME.dqlite"
+    )
     listen_client_urls: tuple[str, ...] = setting(
-        "listen-client-urls", parsing.urls_parser(), "http://localhost:2379", "URLs to serve clients on."
+        "listen-client-urls",
+        parsing.urls_parser(),
+        "http://localhost:2379",
+        "URLs on which to listen for clients.",
+        placeholder="URLS",
     )
     advertise_client_urls: tuple[str, ...] = setting(
-        "advertise-client-urls", parsing.urls_parser(), "", "Client URLs told to others. [default: as listened on]"
+        "advertise-client-urls",
+        parsing.urls_parser(),
+        "",
+        "Client URLs to publish in the member list.",
+        placeholder="URLS",
+        default_text="derived from --listen-client-urls",
     )
     listen_peer_urls: tuple[str, ...] = setting(
         "listen-peer-urls",
         parsing.urls_parser(TCP_SCHEMES),
         "http://localhost:2380",
-        "URLs to serve members on. With others in --initial-cluster, this server's there.",
+        "URLs on which to listen for other members. If unset, they are derived from --initial-cluster or "
+        "--server where possible.",
+        placeholder="URLS",
     )
     advertise_peer_urls: tuple[str, ...] = setting(
         "initial-advertise-peer-urls",
         parsing.urls_parser(TCP_SCHEMES),
         "",
-        "Peer URLs told to other members. [default: as listened on]",
+        "Peer URLs at which other members connect to this one.",
+        placeholder="URLS",
+        default_text="derived from --initial-cluster, --server or --listen-peer-urls",
     )
     listen_metrics_urls: tuple[str, ...] = setting(
         "listen-metrics-urls",
         parsing.urls_parser(TCP_SCHEMES),
         "http://localhost:2381",
-        "URLs of /metrics, /health, /livez, /readyz, /version; empty: off.",
+        "URLs on which to serve metrics, health checks and the status page. An empty value disables them.",
+        placeholder="URLS",
         may_be_empty=True,
     )
     metrics_port_required: bool = True  # false for the default URL, whose port may be in use
@@ -87,33 +105,47 @@ class MemberConfig:
 class RaftConfig:
     """Raft settings: timeouts, log trimming, pre-vote and learners."""
 
+    TOPIC: ClassVar[Topic] = Topic.RAFT
+
     heartbeat_interval_ms: int = setting(
-        "heartbeat-interval", parsing.integer_parser(1, 10_000), 100, "Heartbeat interval in ms."
+        "heartbeat-interval",
+        parsing.integer_parser(1, 10_000),
+        100,
+        "Time between the leader's heartbeats, in milliseconds.",
+        placeholder="MS",
     )
     election_timeout_ms: int = setting(
         "election-timeout",
         parsing.integer_parser(10, ELECTION_TIMEOUT_MAX_MS),
         1000,
-        "Election timeout in ms, at least five heartbeat intervals. "
-        "Unless given, it grows where a majority is far away or the server is overloaded.",
+        "Time without a heartbeat after which a follower starts an election, in milliseconds; at least five "
+        "heartbeat intervals. If unset, it grows with the round-trip time and under overload.",
+        placeholder="MS",
     )
     snapshot_count: int = setting(
         "snapshot-count",
         parsing.integer_parser(1, zero=DEFAULT_SNAPSHOT_COUNT),
         DEFAULT_SNAPSHOT_COUNT,
-        "Applied entries between trims of the log; 0: 10000.",
+        "Number of applied entries after which the Raft log is trimmed.",
+        placeholder="N",
     )
     snapshot_catchup_entries: int = setting(
         "snapshot-catchup-entries",
         parsing.integer_parser(0),
         0,
-        "Entries that a trim leaves for members that are behind. [default: half --snapshot-count]",
+        "Number of log entries to retain for lagging members.",
+        placeholder="N",
+        default_text="half of --snapshot-count",
     )
     pre_vote: bool = setting(
-        "pre-vote", parsing.parse_bool, True, "Ask whether an election could be won before beginning one."
+        "pre-vote", parsing.parse_bool, True, "Check that an election can be won before starting it."
     )
     max_learners: int = setting(
-        "max-learners", parsing.integer_parser(1), 1, "Most learners that stay learners (member add --learner)."
+        "max-learners",
+        parsing.integer_parser(1),
+        1,
+        "Maximum number of learners added with `member add --learner`.",
+        placeholder="N",
     )
     adapts_to_rtt: bool = True  # the election timeout was not set, so it may grow
 
@@ -150,47 +182,66 @@ class RaftConfig:
 class LimitConfig:
     """Limits on the database size, on client requests and on SQL statements."""
 
+    TOPIC: ClassVar[Topic] = Topic.LIMITS
+
     quota_backend_bytes: int = setting(  # negative: no quota
         "quota-backend-bytes",
         parsing.integer_parser(None, zero=DEFAULT_QUOTA_BYTES),
         0,
-        "Database size in bytes beyond which it may not grow; 0: 2 GiB, negative: no limit.",
+        "Maximum size of the etcd keyspace. 0 selects the default, and a negative value removes the limit.",
+        placeholder="BYTES",
+        default_text="2 GiB",
     )
     max_request_bytes: int = setting(
-        "max-request-bytes", parsing.integer_parser(1024), 1_572_864, "Largest client request in bytes."
+        "max-request-bytes",
+        parsing.integer_parser(1024),
+        1_572_864,
+        "Maximum size of a client request.",
+        placeholder="BYTES",
     )
-    max_txn_ops: int = setting("max-txn-ops", parsing.integer_parser(1), 128, "Most operations in one transaction.")
+    max_txn_ops: int = setting(
+        "max-txn-ops",
+        parsing.integer_parser(1),
+        128,
+        "Maximum number of operations in an etcd transaction.",
+        placeholder="N",
+    )
     sql_statement_timeout_s: float = setting(
         "sql-statement-timeout",
         parsing.duration_parser(MIN_TIMEOUT_S),
         "5m",
-        "Processor time that the statements of an SQL request that writes may take.",
+        "Maximum CPU time for the statements of an SQL write request. Other writers wait meanwhile.",
+        placeholder="DURATION",
     )
     sql_query_timeout_s: float = setting(
         "sql-query-timeout",
         parsing.duration_parser(MIN_TIMEOUT_S),
         "30s",
-        "Processor time that an SQL query may take until its next row.",
+        "Maximum CPU time for an SQL query to produce its next row.",
+        placeholder="DURATION",
     )
     sql_min_cpu_percent: int = setting(
         "sql-min-cpu-percent",
         parsing.integer_parser(1, 100),
         5,
-        "Percentage of a CPU to which SQL may be throttled while etcd requests are being delayed; "
-        "100 disables the throttle.",
+        "Share of a CPU to which SQL may be throttled while etcd requests are being delayed. 100 disables the"
+        " throttle.",
+        placeholder="PERCENT",
     )
     sql_memory_bytes: int = setting(
         "sql-memory-limit",
         parsing.integer_or_zero_parser(16 << 20),
         0,
-        "Bytes of memory for all SQL statements together, at least 16 MiB; 0: an eighth of the "
-        "memory of the machine or the cgroup, at most 256 MiB.",
+        "Memory that all SQL statements share; at least 16 MiB.",
+        placeholder="BYTES",
+        default_text="an eighth of the machine's or cgroup's memory, at most 256 MiB",
     )
     sql_idle_timeout_s: float = setting(
         "sql-idle-timeout",
         parsing.duration_parser(MIN_TIMEOUT_S),
         "10s",
-        "Time that the client of an SQL transaction may think while others wait for it.",
+        "Maximum time that an SQL transaction may be idle while other writers wait for it.",
+        placeholder="DURATION",
     )
 
 
@@ -198,48 +249,77 @@ class LimitConfig:
 class JoinConfig:
     """Settings for bootstrapping or joining a cluster; ignored once the member has data."""
 
+    TOPIC: ClassVar[Topic] = Topic.CLUSTER
+
     initial_cluster: tuple[tuple[str, tuple[str, ...]], ...] = setting(  # names and peer URLs
         "initial-cluster",
         parsing.parse_named_urls,
         "",
-        "NAME=PEER_URL of every server that founds the cluster, as for etcd.",
+        "Names and peer URLs of all servers that create the cluster together.",
+        placeholder="NAME=URL,...",
     )
     cluster_state: str = setting(
         "initial-cluster-state",
         parsing.choice_parser(("new", "existing")),
         "new",
-        "existing: found no cluster, only join the members of --initial-cluster.",
+        "With existing, only join the members in --initial-cluster, and never create a cluster.",
+        placeholder="new|existing",
     )
     cluster_token: str = setting(
-        "initial-cluster-token", parsing.parse_text, "etcd-cluster", "Separates the ids of different clusters."
+        "initial-cluster-token",
+        parsing.parse_text,
+        "etcd-cluster",
+        "Text that gives clusters with the same members different IDs. It is not a secret; see --token.",
+        placeholder="TEXT",
     )
-    cluster_init: bool = switch_setting("cluster-init", "Start the first server of a cluster.")
+    cluster_init: bool = switch_setting("cluster-init", "Create a new cluster with this server as its first member.")
     server: tuple[str, ...] = setting(
-        "server", parsing.urls_parser(TCP_SCHEMES), "", "Client URLs of members of the cluster to join."
+        "server",
+        parsing.urls_parser(TCP_SCHEMES),
+        "",
+        "Join an existing cluster through any of these client URLs.",
+        placeholder="URLS",
     )
     token: str = text_setting(  # read from ``token_file`` if that is set
-        "token", "Secret shared by all members of a cluster.", is_secret=True
+        "token",
+        "Secret shared by all members. `dqlite-py token --generate` creates one.",
+        placeholder="SECRET",
+        is_secret=True,
     )
-    token_file: str = text_setting("token-file", "File that holds the token.")
-    restore: str = text_setting("restore", "Snapshot, backup directory or bucket that a new cluster starts from.")
+    token_file: str = text_setting(
+        "token-file", "Read the token from this file, which keeps it out of the process list.", placeholder="FILE"
+    )
+    restore: str = text_setting(
+        "restore",
+        "Create a new cluster from this snapshot, backup directory or bucket.",
+        placeholder="SOURCE",
+        topic=Topic.RECOVERY,
+    )
     bump_revision: int = setting(
         "bump-revision",
         parsing.integer_parser(0),
         0,
-        "With a restore: added to the newest revision, so that no client has seen the result.",
+        "Add this number to the restored revision, so that clients never see the revision decrease. Requires "
+        "--mark-compacted.",
+        placeholder="N",
+        topic=Topic.RECOVERY,
     )
     mark_compacted: bool = switch_setting(
-        "mark-compacted", "With --bump-revision: watchers of the old cluster are told to read anew."
+        "mark-compacted",
+        "Mark the revisions before the bump as compacted, so that watchers reload their data. Requires "
+        "--bump-revision.",
+        topic=Topic.RECOVERY,
     )
 
     witness: bool = switch_setting(
-        "witness", "Join two servers as the third that votes: without databases and clients."
+        "witness", "Join two servers as a witness, which votes but stores no databases and serves no clients."
     )
     witness_log_mib: int = setting(
         "witness-log-mib",
         parsing.integer_parser(16, 4096),
         256,
-        "With --witness: MiB of the log that are kept for a server that is away.",
+        "Amount of Raft log that a witness retains for a server that is down.",
+        placeholder="MIB",
     )
 
     def __post_init__(self) -> None:
@@ -275,51 +355,67 @@ class ServingConfig:
     A duration of ``math.inf`` disables the corresponding ping or timeout.
     """
 
+    TOPIC: ClassVar[Topic] = Topic.CLIENTS
+
     http_urls: tuple[str, ...] = setting(  # for HTTP pages and the JSON gateway, without gRPC
         "listen-client-http-urls",
         parsing.urls_parser(TCP_SCHEMES),
         "",
-        "URLs to serve HTTP on; the client URLs then serve gRPC alone.",
+        "Serve HTTP on these URLs, and only gRPC on --listen-client-urls.",
+        placeholder="URLS",
     )
     max_concurrent_streams: int = setting(
         "max-concurrent-streams",
         parsing.integer_parser(1, MAX_STREAMS),
         10_000,
-        "Most calls that one connection may have open.",
+        "Maximum number of concurrent requests and streams per connection.",
+        placeholder="N",
     )
     ping_min_interval_s: float = setting(
-        "grpc-keepalive-min-time", parsing.duration_parser(), "5s", "Clients that ping more often are disconnected."
+        "grpc-keepalive-min-time",
+        parsing.duration_parser(),
+        "5s",
+        "Minimum time between a client's pings. Clients that ping more often are disconnected.",
+        placeholder="DURATION",
     )
     ping_interval_s: float = setting(
         "grpc-keepalive-interval",
         parsing.duration_parser(zero_s=math.inf),
         "2h",
-        "Silence after which a client is asked for a sign of life; 0: never.",
+        "Idle time after which the server pings a client. 0 disables pings.",
+        placeholder="DURATION",
     )
     ping_timeout_s: float = setting(
         "grpc-keepalive-timeout",
         parsing.duration_parser(zero_s=math.inf),
         "20s",
-        "Time for that sign, after which the client is disconnected; 0: no limit.",
+        "Time to wait for the response to a ping before closing the connection. 0 means no limit.",
+        placeholder="DURATION",
     )
     reuse_port: bool = switch_setting("socket-reuse-port", "Set SO_REUSEPORT on listening sockets.")
     json_gateway: bool = setting(
-        "enable-grpc-gateway", parsing.parse_bool, True, "Serve the API as JSON over HTTP as well."
+        "enable-grpc-gateway", parsing.parse_bool, True, "Also serve the API as JSON over HTTP."
     )
     cors_origins: tuple[str, ...] = setting(
-        "cors", parsing.parse_names_or_wildcard, "*", "Web origins whose scripts may read answers; *: all."
+        "cors",
+        parsing.parse_names_or_wildcard,
+        "*",
+        "Origins that may make cross-origin requests from a browser. * allows all.",
+        placeholder="ORIGINS",
     )
     allowed_hosts: tuple[str, ...] = setting(
         "host-whitelist",
         parsing.parse_names_or_wildcard,
         "*",
-        "Host names that HTTP requests without TLS may be for; *: all.",
+        "Host names to accept in HTTP requests without TLS. * allows all.",
+        placeholder="HOSTS",
     )
     watch_progress_interval_s: float = setting(
         "watch-progress-notify-interval",
         parsing.duration_parser(0.001, zero_s=600.0),
         "10m",
-        "Time between progress notifications of watches; 0: 10m.",
+        "Time between the progress notifications of a watch.",
+        placeholder="DURATION",
     )
 
 
@@ -331,37 +427,53 @@ class ObservabilityConfig:
     disables that logging.
     """
 
-    log_level: str = setting("log-level", parsing.parse_log_level, "info", f"One of {', '.join(parsing.LOG_LEVELS)}.")
-    logger: str = setting("logger", parsing.choice_parser(("zap",)), "zap", "There is one, called as etcd's.")
+    TOPIC: ClassVar[Topic] = Topic.OBSERVABILITY
+
+    log_level: str = setting(
+        "log-level",
+        parsing.parse_log_level,
+        "info",
+        "Minimum level to log: debug, info, warning, error or critical.",
+        placeholder="LEVEL",
+    )
+    logger: str = setting(
+        "logger", parsing.choice_parser(("zap",)), "zap", "Accepted for compatibility with etcd.", placeholder="zap"
+    )
     log_format: str = setting(
         "log-format",
         parsing.choice_parser(LOG_FORMATS),
         LOG_FORMATS[0],
-        f"One of {', '.join(LOG_FORMATS)}; json has etcd's keys.",
+        "Format of log lines. json uses the same keys as etcd.",
+        placeholder="console|json",
     )
     log_outputs: tuple[str, ...] = setting(  # default, stderr, stdout, or a file's path
         "log-outputs",
         parsing.parse_log_outputs,
         "default",
-        "Where lines go: stderr (default), stdout, paths of files, separated by commas.",
+        "Log destinations: stderr, stdout or file paths.",
+        placeholder="OUTPUTS",
+        default_text="stderr",
     )
     metrics: str = setting(
         "metrics",
         parsing.choice_parser((BASIC_METRICS, EXTENSIVE_METRICS)),
         BASIC_METRICS,
-        "extensive: histograms of how long calls take.",
+        "Level of detail. extensive adds histograms of gRPC latency.",
+        placeholder="basic|extensive",
     )
     slow_apply_threshold_s: float = setting(
         "warning-apply-duration",
         parsing.duration_parser(zero_s=math.inf),
         "100ms",
-        "Applying committed entries that takes longer is logged and counted; 0: nothing is.",
+        "Log a warning if applying committed entries takes longer than this. 0 disables the warning.",
+        placeholder="DURATION",
     )
     slow_call_threshold_s: float = setting(
         "warning-unary-request-duration",
         parsing.duration_parser(zero_s=math.inf),
         "300ms",
-        "Calls that take longer are logged, ten a second at most, streams apart; 0: none is.",
+        "Log unary requests that take longer than this, at most ten per second. 0 disables the warning.",
+        placeholder="DURATION",
     )
 
     @property
@@ -377,45 +489,54 @@ class MaintenanceConfig:
     A retention, interval or rate of 0 disables the corresponding task.
     """
 
+    TOPIC: ClassVar[Topic] = Topic.MAINTENANCE
+
     feature_gates: tuple[tuple[str, bool], ...] = setting(
         "feature-gates",
         parse_feature_gates,
         "",
-        "etcd's gates as NAME=true,NAME=false; InitialCorruptCheck is honoured.",
+        "etcd's feature gates. Only InitialCorruptCheck has an effect.",
+        placeholder="NAME=BOOL,...",
     )
     compaction_mode: str = setting(
         "auto-compaction-mode",
         parsing.choice_parser((PERIODIC_COMPACTION, REVISION_COMPACTION)),
         PERIODIC_COMPACTION,
-        f"{PERIODIC_COMPACTION}: keep the history of a time; {REVISION_COMPACTION}: keep so many revisions.",
+        "Whether --auto-compaction-retention is a time or a number of revisions.",
+        placeholder="periodic|revision",
     )
     retention: str = setting(
         RETENTION_FLAG,
         parsing.parse_text,
         "0",
-        "History that is kept: hours or a duration such as 30m, or revisions; 0: all of it.",
+        "Key history to keep: hours or a duration such as 30m in periodic mode, or a number of revisions. 0 "
+        "keeps everything.",
+        placeholder="AMOUNT",
     )
     corrupt_check_interval_s: float = setting(
         "corrupt-check-time",
         parsing.duration_parser(),
         "0s",
-        "Time between comparisons of the members' data by the leader; 0: none.",
+        "Interval at which the leader compares the data of all members. 0 disables the check.",
+        placeholder="DURATION",
     )
     initial_corrupt_check: bool = switch_setting(
-        "initial-corrupt-check", "Compare this member's data with the others' before serving clients."
+        "initial-corrupt-check", "Compare this member's data with the other members' before serving clients."
     )
     page_check_mib_per_s: int = setting(
         "page-check-rate",
         parsing.integer_parser(0, 1024),
         4,
-        "MiB of database files that are checked a second, once a day, by their checksums; 0: none.",
+        "Speed of the daily verification of page checksums, in MiB/s. 0 disables it.",
+        placeholder="MIB",
     )
     downgrade_window_s: float = setting(
         "downgrade-window",
         parsing.duration_parser(),
         "1h",
-        "Time after the upgrade of the last server in which the older version can be put back. "
-        "Writes get no commit time stamps until it has passed.",
+        "Time after the last server is upgraded during which the cluster can be rolled back to the previous "
+        "version. Writes get no commit timestamps until it has passed.",
+        placeholder="DURATION",
     )
 
     def __post_init__(self) -> None:
@@ -470,7 +591,7 @@ class TlsFlagWording:
         words = {"port": self.name, "prefix": self.flag_prefix, "others": self.remote_label}
         words |= {"other": self.remote_label.removesuffix("s"), "dialled": self.dialed_label}
         name, summary = template.name.format(**words), template.help_text.format(**words)
-        return replace(template, name=name, help_text=summary)
+        return replace(template, name=name, help_text=summary, default_text=template.default_text.format(**words))
 
 
 CLIENT_TLS_PORT = TlsFlagWording("client", "", "clients", "the --server being joined")
@@ -481,30 +602,47 @@ PEER_TLS_PORT = TlsFlagWording("peer", "peer-", "members", "other members when c
 class TlsConfig:
     """The TLS settings of one port. Files are paths of PEM files, empty if not given."""
 
-    cert_file: str = text_setting("{prefix}cert-file", "PEM certificate to serve {others} with.")
-    key_file: str = text_setting("{prefix}key-file", "PEM key of that certificate.")
+    TOPIC: ClassVar[Topic] = Topic.TLS
+
+    cert_file: str = text_setting(
+        "{prefix}cert-file", "TLS certificate of the {port} port, in PEM.", placeholder="FILE"
+    )
+    key_file: str = text_setting("{prefix}key-file", "Private key for --{prefix}cert-file, in PEM.", placeholder="FILE")
     trusted_ca_file: str = text_setting(
-        "{prefix}trusted-ca-file", "PEM authorities whose certificates are accepted; {others} must show one."
+        "{prefix}trusted-ca-file",
+        "CA bundle that verifies the certificates of {others}, in PEM. Implies --{prefix}client-cert-auth.",
+        placeholder="FILE",
     )
-    client_cert_auth: bool = switch_setting("{prefix}client-cert-auth", "Refuse {others} without a certificate.")
-    auto_tls: bool = switch_setting("{prefix}auto-tls", "Serve {others} with a certificate of the server's own making.")
-    crl_file: str = text_setting("{port}-crl-file", "Lists of revoked certificates, as PEM or DER.")
+    client_cert_auth: bool = switch_setting(
+        "{prefix}client-cert-auth", "Require {others} to present a trusted certificate."
+    )
+    auto_tls: bool = switch_setting("{prefix}auto-tls", "Generate a self-signed certificate for the {port} port.")
+    crl_file: str = text_setting(
+        "{port}-crl-file", "Certificate revocation lists for the {port} port, in PEM or DER.", placeholder="FILE"
+    )
     client_cert_file: str = text_setting(  # instead of ``cert_file``
-        "{prefix}client-cert-file", "PEM certificate shown to {dialled}. [default: {prefix}cert-file]"
+        "{prefix}client-cert-file",
+        "Certificate to present to {dialled}, in PEM.",
+        placeholder="FILE",
+        default_text="--{prefix}cert-file",
     )
-    client_key_file: str = text_setting("{prefix}client-key-file", "PEM key of that certificate.")
+    client_key_file: str = text_setting(
+        "{prefix}client-key-file", "Private key for --{prefix}client-cert-file, in PEM.", placeholder="FILE"
+    )
     allowed_names: tuple[str, ...] = setting(  # empty: any
         "{port}-cert-allowed-cn",
         parsing.parse_names,
         "",
-        "Common names of which a {other}'s certificate must have one.",
+        "Accept only {other} certificates with one of these common names.",
+        placeholder="NAMES",
         only_for_port="peer",
     )
     allowed_hosts: tuple[str, ...] = setting(  # empty: any
         "{port}-cert-allowed-hostname",
         parsing.parse_names,
         "",
-        "Host names of which a {other}'s certificate must have one.",
+        "Accept only {other} certificates that are valid for one of these host names.",
+        placeholder="HOSTS",
     )
 
     @property
@@ -527,31 +665,39 @@ class TlsConfig:
 class SecurityConfig:
     """The TLS settings of the client and peer ports, and those that both share."""
 
+    TOPIC: ClassVar[Topic] = Topic.TLS
+
     client: TlsConfig = field(default=TlsConfig(), metadata={"port": CLIENT_TLS_PORT})
     peer: TlsConfig = field(default=TlsConfig(), metadata={"port": PEER_TLS_PORT})
     self_signed_years: int = setting(
         "self-signed-cert-validity",
         parsing.integer_parser(1, 100, zero=1),
         1,
-        "Years that certificates of --auto-tls and --peer-auto-tls last; 0: 1.",
+        "Validity of the certificates that --auto-tls and --peer-auto-tls generate.",
+        placeholder="YEARS",
     )
     min_version: str = setting(
         "tls-min-version",
         parsing.choice_parser(TLS_VERSIONS, empty=TLS_VERSIONS[0]),
         TLS_VERSIONS[0],
-        f"Oldest version spoken, one of {', '.join(TLS_VERSIONS)}.",
+        "Minimum TLS version.",
+        placeholder="TLS1.2|TLS1.3",
     )
     max_version: str = setting(
         "tls-max-version",
         parsing.choice_parser(TLS_VERSIONS, empty=""),
         "",
-        "Newest version spoken; empty: the newest there is.",
+        "Maximum TLS version.",
+        placeholder="TLS1.2|TLS1.3",
+        default_text="the newest available",
     )
     ciphers: tuple[str, ...] = setting(  # OpenSSL's names, for TLS 1.2; empty: OpenSSL's choice
         "cipher-suites",
         parsing.parse_cipher_suites,
         "",
-        "Cipher suites of TLS 1.2 by their IANA names, separated by commas.",
+        "Allowed TLS 1.2 cipher suites, by their IANA names.",
+        placeholder="NAMES",
+        default_text="OpenSSL's selection",
     )
 
     def __post_init__(self) -> None:
@@ -570,23 +716,28 @@ class SecurityConfig:
 class AuthConfig:
     """Settings for login tokens and password hashing."""
 
+    TOPIC: ClassVar[Topic] = Topic.AUTH
+
     jwt: JwtConfig | None = setting(  # None: simple tokens
         "auth-token",
         parsing.parse_auth_token,
         parsing.SIMPLE_TOKENS,
-        "Kind of tokens: simple, or jwt with ,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=5m",
+        "Type of login tokens: simple, or jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE,ttl=5m.",
+        placeholder="TYPE",
     )
     token_ttl_s: float = setting(
         "auth-token-ttl",
         parsing.integer_parser(1, zero=DEFAULT_TOKEN_TTL_S),
         DEFAULT_TOKEN_TTL_S,
-        "Seconds that a simple token lasts after its last use; 0: 300.",
+        "Lifetime of a simple token after its last use.",
+        placeholder="SECONDS",
     )
     bcrypt_cost: int = setting(
         "bcrypt-cost",
         parsing.integer_parser(MIN_BCRYPT_COST, MAX_BCRYPT_COST, zero=DEFAULT_BCRYPT_COST),
         DEFAULT_BCRYPT_COST,
-        "Cost of hashing a password; each step doubles it; 0: 10.",
+        "Cost of hashing a password, from 4 to 31. Each step doubles the time.",
+        placeholder="N",
     )
 
 
@@ -654,13 +805,17 @@ def _all_settings(config: Any, port: TlsFlagWording | None = None) -> Iterator[S
 def _declared(config: Any, port: TlsFlagWording | None) -> dict[str, Setting]:
     """Return the settings that the dataclass ``config`` declares, by field name.
 
-    Settings of nested dataclasses are not included.
+    Each has its topic filled in. Settings of nested dataclasses are not included.
     """
-    declared = {one.name: one.metadata.get("setting") for one in fields(config)}
+    declared = {
+        one.name: replace(declaration, topic=declaration.topic or config.TOPIC)
+        for one in fields(config)
+        if (declaration := one.metadata.get("setting")) is not None
+    }
     return {
         name: one if port is None else port.fill_setting_template(one)
         for name, one in declared.items()
-        if one is not None and (port is None or one.only_for_port in ("", port.name))
+        if port is None or one.only_for_port in ("", port.name)
     }
 
 

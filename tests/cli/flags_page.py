@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 from pathlib import Path
 
-from dqlite_py.config import SETTINGS, UNSUPPORTED_FLAGS, Setting, UnsupportedFlag, flag_aliases
-from dqlite_py.config.etcd_flags import FORMERLY_EXPERIMENTAL_FLAGS, IGNORED_GATES, KNOWN_GATES
-from dqlite_py.config.settings_file import SECTIONS
+from dqlite_py.config import SETTINGS, UNSUPPORTED_FLAGS, Setting, Topic, UnsupportedFlag, flag_aliases
+from dqlite_py.config.etcd_flags import IGNORED_GATES, KNOWN_GATES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "flags.md"
 
@@ -19,140 +19,93 @@ OWN = (
     *("restore", "bump-revision", "mark-compacted"),
     *("sql-statement-timeout", "sql-query-timeout", "sql-idle-timeout", "sql-memory-limit"),
     *("snapshot-schedule", "snapshot-retention", "snapshot-dir", "snapshot-changes"),
-    "downgrade-window",
+    *("snapshot-max-age", "snapshot-mirror", "snapshot-recipients"),
+    *("downgrade-window", "page-check-rate", "sql-min-cpu-percent", "witness", "witness-log-mib"),
 )
 
-# The supported flags whose default differs from etcd's, each with the reason.
+# etcd's default for each supported flag whose default differs here.
 OTHER_DEFAULTS = {
-    "data-dir": "etcd's is NAME.etcd; this is no etcd's data",
-    "listen-metrics-urls": "etcd's is none; here metrics have a port of their own from the start",
-    "advertise-client-urls": "etcd's is http://localhost:2379 and must be given with others",
-    "initial-advertise-peer-urls": "etcd's is http://localhost:2380",
-    "initial-cluster": "etcd's is default=http://localhost:2380",
-    "snapshot-count": "etcd 3.5's is 100000, 3.6's 10000",
-    "snapshot-catchup-entries": "etcd's is 5000",
-    "max-concurrent-streams": "etcd's is 4294967295; a connection's calls cost memory",
-    "log-format": "etcd's is json",
+    "data-dir": "NAME.etcd",
+    "listen-metrics-urls": "empty",
+    "advertise-client-urls": "http://localhost:2379",
+    "initial-advertise-peer-urls": "http://localhost:2380",
+    "initial-cluster": "default=http://localhost:2380",
+    "snapshot-count": "100000 in 3.5, and 10000 in 3.6",
+    "snapshot-catchup-entries": "5000",
+    "max-concurrent-streams": "4294967295",
+    "log-format": "json",
 }
 
-PAGE_HEADER = """# Flags, variables and the settings file
+PAGE_HEADER = """# Server flags
 
-[configuration.md](configuration.md) explains by topic the flags that are worth a thought, with a sample file.
-This is the whole list, written by `python -m tests.cli.flags_page`.
+This page lists every flag of `dqlite-py server`, grouped as in `--help`. [Configuration](configuration.md) explains
+environment variables, `--config-file` and `--check-config`. `python -m tests.cli.flags_page` generates this page.
 
-Every flag of etcd 3.5, 3.6 and 3.7 is accepted by `dqlite-py server`, written in any way that Go
-allows: `-name x`, `--name=x`, switches as `--pre-vote` or `--pre-vote=false`. The names of 3.5 with
-`experimental-` in front mean the same; if both are given the shorter wins. A wrong value of any
-flag is refused (exit code 2), also of one without effect.
-
-Where a value comes from:
-
-1. `--config-file` (or `DQLITE_PY_CONFIG_FILE`, `ETCD_CONFIG_FILE`): if there is one with a
-   setting, it stands alone, as etcd's does. A warning names each flag and variable that it
-   overrules. The flags of a reset or a restore are the exception: they take effect beside it.
-2. A flag.
-3. `DQLITE_PY_NAME`, and then `ETCD_NAME`: the flag's name in capitals, `_` for `-`. An empty one is
-   as good as none, but for `LISTEN_METRICS_URLS`, where it turns that port off. A variable that a
-   flag overrules is warned of (etcd 3.5 refuses to start then), and so is an `ETCD_` variable of no
-   flag, such as those that Kubernetes sets for a service called etcd.
-
-## The settings file
-
-The file is YAML, of which JSON is a part, or TOML if it is named `*.toml`, in UTF-8 or UTF-16. Its
-keys are the names of the flags; {sections} hold
-some of them under etcd's shorter keys. Case does not count, nor do `-` and `_`.
-
-| value | written as |
-|---|---|
-| list | a list, or text with commas |
-| number | a number or text; `8.5e+09`, as Helm writes it, is one |
-| duration | text (`5m`) or, as etcd has it, a whole number of nanoseconds, of 1000000 at least |
-| none | nothing, `null` or `~`: the default |
-
-A file without any setting leaves all to flags and variables. It is refused unless these say where
-the data is (`--data-dir`), since it may have been cut short and would found a new cluster. So are a
-key that is given twice, and a typo that would leave the data directory, the token or certificate
-authentication unset. Any other unknown key is ignored with a warning. The
-message names the file, the line, the key and what may be meant:
-
-```
-dqlite-py: --config-file: etcd.yml, line 3: there is no setting 'data-dri'; did you mean data-dir?
-```
-
-## Addresses and directories
-
-- A name such as `localhost` is listened at on every address that it has on this machine.
-  `http://0.0.0.0:2379` and `http://[::]:2379` both mean all addresses of IPv4 and IPv6, unless URLs
-  of the other family are given for the same port.
-- URLs to advertise default to those listened at. A server that listens to clients at every address
-  tells them the host of its peer URL. `0.0.0.0` and `[::]` must be asked for there, and are warned
-  of: other members and clients can not reach them.
-- With several servers in `--initial-cluster`, the peer URLs of this one need not be given again.
-- `--data-dir` may be relative, lead through links and have any characters, up to 480 bytes. A link
-  to what is not there is refused, since a disk may be missing.
+- A dagger (\u2020) marks a flag that etcd does not have.
+- Separate the items of a list with commas. Write durations as `500ms`, `30s` or `1h30m`.
+- etcd 3.5's names with the prefix `experimental-` are aliases. If both names are given, the one without the prefix
+  takes precedence.
+- An invalid value stops the server with exit code 2, even if the flag has no effect.
 """
 
-SUPPORTED_SECTION = """
-## Honoured
+TOPIC_SECTION = """
+## {heading}
 
-| flag | default | what it does |
+| Flag | Default | Description |
 |---|---|---|
 """
 
 UNSUPPORTED_SECTION = """
-## Without effect, or refused
+## Unsupported etcd flags
 
-With etcd's own default these are accepted in silence, because they ask for nothing. With another
-value one line says why they have no effect; those marked *refused* end the start.
+The server accepts these flags silently if they have etcd's default value. Any other value is ignored with a warning,
+or, for the flags marked **Rejected**, stops the server.
 
-| flag | etcd's default | |
+| Flag | etcd's default | Reason |
 |---|---|---|
 """
 
 PAGE_FOOTER = """
 ## Feature gates
 
-`--feature-gates` knows {gates}.
-With another value than etcd's default, those without effect are warned of:
+`--feature-gates` supports {gates}. The last is equivalent to `--initial-corrupt-check`.
+The following gates are accepted but have no effect, and a value other than etcd's default causes a warning:
 
 {ineffective}
 
-## Not as etcd has it
+## Other differences from etcd
 
-- **Starting a cluster.** With several servers in `--initial-cluster` all of them must be there, and
-  know each other by the same `--token` or by certificates; etcd needs a majority and no proof.
-  Otherwise start one with `--cluster-init` and the others with `--server URL --token TOKEN`, where
-  any member will do and several may be named. On a directory that belongs to a cluster none of
-  these founds or joins another, as with etcd's own.
-- **`--log-outputs`** takes no `systemd/journal`: a service's stderr goes there by itself.
-- **`--listen-client-http-urls`** leaves `/cacerts` on the client URLs, because joining servers know
-  no others.
-- **`etcd gateway`, `etcd grpc-proxy`** do not exist.
+- All servers in `--initial-cluster` must be running for the first start, and must authenticate each other with a
+  shared `--token` or with certificates. etcd needs only a majority, and no authentication.
+- `--log-outputs` does not accept `systemd/journal`. systemd sends a service's standard error to the journal.
+- With `--listen-client-http-urls`, `/cacerts` remains on the client URLs, where joining servers request it.
+- There is no equivalent of `etcd gateway` or `etcd grpc-proxy`.
 """
 
 
 def render_page() -> str:
     """Return the whole page."""
-    served = {setting.name for setting in SETTINGS}
-    *first, last = (f"`{name}`" for name in SECTIONS)
-    sections = f"{', '.join(first)} and {last}"
-    lines = [PAGE_HEADER.format(sections=sections), SUPPORTED_SECTION]
-    lines += [_honoured(one) for one in sorted(SETTINGS, key=lambda one: one.name)]
+    lines = [PAGE_HEADER]
+    for topic in Topic:
+        lines.append(TOPIC_SECTION.format(heading=topic.value))
+        lines += [_supported_row(setting) for setting in SETTINGS if setting.topic is topic]
     lines.append(UNSUPPORTED_SECTION)
-    others = [one for one in UNSUPPORTED_FLAGS if one.name not in served]
-    lines += [_unhonoured(one) for one in sorted(others, key=lambda one: one.name)]
+    lines += [_unsupported_row(flag) for flag in sorted(UNSUPPORTED_FLAGS, key=lambda flag: flag.name)]
     lines.append(
         PAGE_FOOTER.format(
-            gates=", ".join(f"`{name}`" for name in sorted(KNOWN_GATES)),
-            ineffective="\n".join(f"- `{name}`: {reason}" for name, (_, reason) in sorted(IGNORED_GATES.items())),
+            gates=", ".join(f"`{name}`" for name in sorted(KNOWN_GATES - IGNORED_GATES.keys())),
+            ineffective="\n".join(
+                f"- `{name}`: {_markdown(reason)}." for name, (_, reason) in sorted(IGNORED_GATES.items())
+            ),
         )
     )
     return "".join(lines)
 
 
-def _name(name: str) -> str:
-    older = f"<br>`--{flag_aliases(name)[1]}`" if name in FORMERLY_EXPERIMENTAL_FLAGS else ""
-    return f"`--{name}`{older}"
+def _markdown(text: str) -> str:
+    """Convert help text to Markdown: flags and cron schedules become code, and asterisks are escaped."""
+    code = re.sub(r"'(0 \*[^']*)'|(?<!\S)(--[a-z-]+(?![^`]*`))", lambda match: f"`{match[1] or match[2]}`", text)
+    return code.replace(". * ", ". `*` ")
 
 
 def _value(value: object) -> str:
@@ -161,18 +114,24 @@ def _value(value: object) -> str:
     return f"`{str(value).lower() if isinstance(value, bool) else value}`"
 
 
-def _honoured(setting: Setting) -> str:
-    text = setting.help_text.replace("|", "\\|")
-    if setting.name in OTHER_DEFAULTS:
-        text += f" ({OTHER_DEFAULTS[setting.name]})"
+def _supported_row(setting: Setting) -> str:
+    flag = f"`--{setting.name}` {setting.placeholder.replace('|', ' or ')}".rstrip()
     if setting.name in OWN:
-        text += " (not etcd's)"
-    return f"| {_name(setting.name)} | {_value(setting.default)} | {text} |\n"
+        flag += " \u2020"
+    text = _markdown(setting.help_text)
+    if setting.name in OTHER_DEFAULTS:
+        text += f" etcd's default is {OTHER_DEFAULTS[setting.name]}."
+    return f"| {flag} | {_markdown(setting.default_text) or _value(setting.default)} | {text}{_alias(setting.name)} |\n"
 
 
-def _unhonoured(flag: UnsupportedFlag) -> str:
-    text = f"*refused*: {flag.reason}" if flag.is_refused else flag.reason
-    return f"| {_name(flag.name)} | {_value(flag.default)} | {text} |\n"
+def _unsupported_row(flag: UnsupportedFlag) -> str:
+    reason = flag.reason if flag.reason.startswith(("etcd", "pprof")) else flag.reason[0].upper() + flag.reason[1:]
+    text = f"{'**Rejected.** ' if flag.is_refused else ''}{_markdown(reason)}.{_alias(flag.name)}"
+    return f"| `--{flag.name}` | {_value(flag.default)} | {text} |\n"
+
+
+def _alias(name: str) -> str:
+    return "".join(f" Alias: `--{alias}`." for alias in flag_aliases(name)[1:])
 
 
 def main() -> int:
