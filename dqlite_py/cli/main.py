@@ -9,34 +9,13 @@ import errno
 import os
 import sys
 from collections.abc import Sequence
-from typing import Final
 
+from dqlite_py.cli.failures import EXIT_FAILURE, print_error, report_failure
 from dqlite_py.cli.startup import COMPLETION_ENV_VARIABLE, relaxed_gc
-from dqlite_py.errors import CorruptFile, DqliteError, InvalidSetting, StartRefused
-from dqlite_py.system.escaping import escape_controls
+from dqlite_py.errors import DqliteError
 
 STDOUT = 1
 OUTPUT_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EIO}
-EXIT_FAILURE = 1
-EXIT_USAGE = 2
-
-# See decision 3 in docs/decisions: a member that only caught up may have forgotten a vote.
-CORRUPTION_ADVICE: Final = (
-    "if the other members have a quorum, run `dqlite-py member remove` for this member, move its "
-    "data directory away, and join again with --server. Otherwise restore a backup; see "
-    "docs/disaster-recovery.md"
-)
-
-
-def print_error(text: str, *, behind: str = "") -> None:
-    """Print a one-line error message on standard error, unless standard error is closed.
-
-    This function imports no module, because an upgrade may have replaced the package's files while
-    the server was running.
-    """
-    if sys.stderr is not None:  # otherwise print would use standard output
-        line = escape_controls(" ".join(text.split()))
-        print(f"{behind}dqlite-py: {line}", file=sys.stderr, flush=True)
 
 
 def parse_server_flags(words: Sequence[str]) -> dict[str, str] | None:
@@ -69,21 +48,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
             from dqlite_py.cli.process import run_server
         return run_server(**flags)
     except KeyboardInterrupt:
-        print_error("interrupted", behind="\n")  # start a new line after the terminal's ^C
-        return EXIT_FAILURE
-    except InvalidSetting as error:
-        print_error(f"--{error.setting}: {error.reason}")
-        return EXIT_USAGE
-    except StartRefused as error:
-        print_error(f"refused: {error.reason}")
-        return EXIT_FAILURE
-    except CorruptFile as error:
-        print_error(f"refused: {error.path}: {error.detail}; {CORRUPTION_ADVICE}")
+        print_error("interrupted", prefix="\n")  # start a new line after the terminal's ^C
         return EXIT_FAILURE
     except DqliteError as error:
-        print_error(str(error))
-        return EXIT_FAILURE
+        return report_failure(error)
     except OSError as error:
+        if error.filename is not None:  # a failed write to standard output has no file name
+            print_error(f"cannot access {error.filename}: {error.strerror}")
+            return EXIT_FAILURE
         if error.errno not in {*OUTPUT_ERRNOS, errno.EPIPE}:
             raise
         # Python flushes standard output at exit, which would fail again.

@@ -18,6 +18,7 @@ from contextlib import nullcontext
 from types import FunctionType
 from typing import Any
 
+from dqlite_py.cli.failures import log_task_failure
 from dqlite_py.cli.logs import STDERR, flush_logs, reopen_logs, set_up_logging
 from dqlite_py.config import ENV_PREFIX, ETCD_ENV_PREFIX, ServerConfig, load, parsing
 from dqlite_py.errors import DqliteError, Fatal, InvalidSetting, InvariantBroken, StartRefused
@@ -138,19 +139,13 @@ async def serve(config: ServerConfig, reload: Callable[[], None]) -> int:
     )
     tasks = [asyncio.ensure_future(one) for one in background]
     for task in tasks:
-        task.add_done_callback(_log_failure)
+        task.add_done_callback(log_task_failure)
     try:
         with run_watchdog(config.limits.sql_memory_bytes, owns_process=True):
             return await serve_until_stopped(process.stop, config, process.host)
     finally:
         for task in tasks:
             task.cancel()
-
-
-def _log_failure(task: asyncio.Future[None]) -> None:
-    """Log the error of a background task. The server keeps running without that task."""
-    if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("background task failed", exc_info=error)
 
 
 async def _exit_despite_statements(stop: asyncio.Event) -> None:

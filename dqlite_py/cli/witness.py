@@ -16,9 +16,10 @@ import sys
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
+from dqlite_py.cli.failures import log_task_failure, report_failure
 from dqlite_py.cli.logs import reopen_logs, set_up_logging
 from dqlite_py.config import ServerConfig, load
-from dqlite_py.errors import DqliteError, StartRefused
+from dqlite_py.errors import DqliteError
 from dqlite_py.server.witness import run_witness
 from dqlite_py.system import memory
 from dqlite_py.system.memory_file import memory_file
@@ -70,6 +71,8 @@ async def _run(config: ServerConfig) -> int:
         loop.add_signal_handler(number, on_stop_signal, number)
     loop.add_signal_handler(signal.SIGHUP, reopen_logs)
     tasks = [asyncio.ensure_future(one) for one in (report(), memory.trim_heap_periodically())]
+    for task in tasks:
+        task.add_done_callback(log_task_failure)
     try:
         return await run_witness(config, stop, ready)
     finally:
@@ -84,16 +87,12 @@ def main() -> int:
     """
     with os.fdopen(int(sys.argv[1]), "rb") as settings:
         flags, file = json.load(settings)
-    config = load(flags, os.environ, file)
-    set_up_logging(config.observability)
     try:
+        config = load(flags, os.environ, file)
+        set_up_logging(config.observability)
         return asyncio.run(_run(config))
-    except StartRefused as error:
-        reason = f"refused: {error.reason}"
     except DqliteError as error:
-        reason = str(error)
-    print(f"dqlite-py: {' '.join(reason.split())}", file=sys.stderr)
-    return 1
+        return report_failure(error)
 
 
 if __name__ == "__main__":

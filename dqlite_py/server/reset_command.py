@@ -34,8 +34,8 @@ def _report_lines(
     """
     own = survivor.identity
     first = survivor.committed_index + 1
-    kept = (
-        f"The Raft log of {own.name} ends at index {survivor.last_index} and was last written at "
+    kept = (  # jepsen/nemesis/disaster.py matches "has the log up to index N"
+        f"{own.name} has the log up to index {survivor.last_index}, last written at "
         f"{format_utc(log_written_s)}. Writes that reached only other members are lost."
     )
     uncommitted = (

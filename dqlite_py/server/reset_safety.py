@@ -232,7 +232,7 @@ def _majority_running_message(
     )
     if witness is not None and witness.log_extent is None:
         reason += (
-            ". If the witness logs that a server lacks more than it keeps, and the other server "
+            ". If the witness logs that it has discarded entries that a server needs, and the other server "
             "is permanently lost, stop the witness and repeat this command"
         )
     return reason

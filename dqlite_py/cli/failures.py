@@ -1,0 +1,54 @@
+"""Reporting of failures: one line on standard error for a fatal error, and a log line for a failed task.
+
+The server and the witness share this module, so it imports neither click nor the server.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from typing import TYPE_CHECKING, Final
+
+from dqlite_py.errors import CorruptFile, DqliteError, InvalidSetting
+from dqlite_py.system.escaping import escape_controls
+
+if TYPE_CHECKING:
+    import asyncio
+
+log = logging.getLogger(__name__)
+
+EXIT_FAILURE: Final = 1
+EXIT_USAGE: Final = 2
+
+# See decision 3 in docs/decisions: a member that only caught up may have forgotten a vote.
+CORRUPTION_ADVICE: Final = (
+    "If the other members have a quorum, run `dqlite-py member remove` for this member, move its "
+    "data directory away, and join again with --server. Otherwise restore a backup; see "
+    "docs/disaster-recovery.md"
+)
+
+
+def print_error(text: str, *, prefix: str = "") -> None:
+    """Print a one-line error message on standard error, unless standard error is closed.
+
+    This function imports no module, because an upgrade may have replaced the package's files while
+    the server was running.
+    """
+    if sys.stderr is not None:  # otherwise print would use standard output
+        line = escape_controls(" ".join(text.split()))
+        print(f"{prefix}dqlite-py: {line}", file=sys.stderr, flush=True)
+
+
+def report_failure(error: DqliteError) -> int:
+    """Print the error that ends the program as one line, and return the exit code."""
+    if isinstance(error, InvalidSetting):
+        print_error(f"--{error.setting}: {error.reason}")
+        return EXIT_USAGE
+    print_error(f"{error}. {CORRUPTION_ADVICE}" if isinstance(error, CorruptFile) else str(error))
+    return EXIT_FAILURE
+
+
+def log_task_failure(task: asyncio.Future[None]) -> None:
+    """Log the error of a finished background task, if any. The process keeps running without the task."""
+    if not task.cancelled() and (error := task.exception()) is not None:
+        log.error("background task failed", exc_info=error)
