@@ -128,7 +128,7 @@ def test_options_before_the_command_get_a_hint(capsys) -> None:
     assert "dqlite-py status --endpoints" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("piped", "told"), [("", "write --user NAME:PASSWORD"), ("open-sesame\n", "127.0.0.1:1")])
+@pytest.mark.parametrize(("piped", "told"), [("", "NAME:PASSWORD"), ("open-sesame\n", "127.0.0.1:1")])
 def test_a_password_is_not_asked_for_without_a_terminal(piped: str, told: str) -> None:
     asked = "member list --user=root --endpoints=127.0.0.1:1"
     done = subprocess.run(

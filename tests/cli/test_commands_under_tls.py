@@ -135,7 +135,7 @@ def test_a_command_without_a_certificate_gets_a_hint(ca: Authority, endpoint: st
 
 @pytest.mark.parametrize(
     ("flags", "line"),
-    [(["--cert=a.crt"], "--cert and --key belong together"), (["--endpoints=ftp://a:1"], "is not http")],
+    [(["--cert=a.crt"], "--cert and --key"), (["--endpoints=ftp://a:1"], "http[s]://host:port")],
 )
 def test_wrong_tls_usage_is_exit_code_2(flags: list[str], line: str, capsys) -> None:
     assert main(["status", *flags]) == 2

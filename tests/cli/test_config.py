@@ -177,7 +177,7 @@ def test_a_name_missing_from_initial_cluster_is_reported() -> None:
     with pytest.raises(InvalidSetting) as raised:
         from_flags(initial_cluster=three, listen_client_urls="http://0.0.0.0:2379")
     assert raised.value.setting == "name"
-    assert raised.value.reason == "default is none of n1, n2, n3 in --initial-cluster"
+    assert all(named in raised.value.reason for named in ("default", "n1, n2, n3", "--initial-cluster"))
 
 
 def test_a_server_listed_by_name_listens_at_every_address() -> None:

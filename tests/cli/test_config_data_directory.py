@@ -69,7 +69,7 @@ def test_a_link_to_a_missing_disk_is_refused(tmp_path: Path) -> None:
     link = tmp_path / "data"
     link.symlink_to(tmp_path / "disk" / "data")
     assert f"{tmp_path}/disk/data" in refusal(link)
-    assert "is not there" in refusal(link / "member")
+    assert f"{tmp_path}/disk/data" in refusal(link / "member")
 
 
 def test_a_path_that_is_not_a_directory_is_refused(tmp_path: Path) -> None:
@@ -84,11 +84,11 @@ def test_a_directory_of_another_user_is_refused(tmp_path: Path, monkeypatch) -> 
     closed = {str(tmp_path)}
     allowed = os.access
     monkeypatch.setattr(os, "access", lambda path, mode: path not in closed and allowed(path, mode))
-    assert "write" in refusal(tmp_path)
+    assert "not writable" in refusal(tmp_path)
     assert str(tmp_path) in refusal(tmp_path / "new")
     (tmp_path / "own" / "raft").mkdir(parents=True)
     closed = {str(tmp_path / "own" / "raft")}
-    assert "own/raft belongs to" in refusal(tmp_path / "own")
+    assert "own/raft is not writable" in refusal(tmp_path / "own")
 
 
 def test_only_a_new_member_needs_free_space(tmp_path: Path, monkeypatch) -> None:

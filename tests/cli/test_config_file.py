@@ -77,28 +77,28 @@ def test_a_file_means_the_same_however_it_was_saved(tmp_path: Path, content: str
 
 
 REFUSED = {
-    "": "there is no setting in it",
-    "\n# name: edge-1\n": "there is no setting in it",
-    "debug: false\n": "there is no setting in it",
-    "log-level: info\nnmae: b\n": "line 2: there is no setting 'nmae'; did you mean name?",
-    "name: a\ndata-dri: b\n": "line 2: there is no setting 'data-dri'; did you mean data-dir?",
-    "peer-transport-securty: {}\n": "line 1: there is no setting 'peer-transport-securty'",
-    "name: a\ndiscovery-config:\n  discovery-token: t\n": "line 2: discovery-config: there is no",
-    "name: a\n\nname: b\n": "line 3: 'name' is given in line 1 already",
-    "data-dir: a\ndata_dir: b\n": "line 2: 'data_dir' is given in line 1 already",
-    "name: a\nclient-transport-security:\n\tauto-tls: true\n": "line 3: a tab begins the line",
-    "name: [a, b]\n": "line 1: name: ['a', 'b'] is not text",
-    "name: true\n": "line 1: name: True is not text; put it in quotes",
-    "name: \u201cedge\u201d\n": "line 1: name: these quotes are none of YAML's",
+    "": "the file contains no settings",
+    "\n# name: edge-1\n": "the file contains no settings",
+    "debug: false\n": "the file contains no settings",
+    "log-level: info\nnmae: b\n": "line 2: unknown setting 'nmae'; did you mean name?",
+    "name: a\ndata-dri: b\n": "line 2: unknown setting 'data-dri'; did you mean data-dir?",
+    "peer-transport-securty: {}\n": "line 1: unknown setting 'peer-transport-securty'",
+    "name: a\ndiscovery-config:\n  discovery-token: t\n": "line 2: discovery-config: ",
+    "name: a\n\nname: b\n": "line 3: duplicate key 'name', first set in line 1",
+    "data-dir: a\ndata_dir: b\n": "line 2: duplicate key 'data_dir', first set in line 1",
+    "name: a\nclient-transport-security:\n\tauto-tls: true\n": "line 3: the line is indented with a tab",
+    "name: [a, b]\n": "line 1: name: expected a string, but got a list",
+    "name: true\n": "line 1: name: expected a string, but got true; put it in quotes",
+    "name: \u201cedge\u201d\n": "line 1: name: the value has typographic quotes",
     "name: a\nsnapshot-count: many\n": "line 2: snapshot-count: 'many' is not a whole number",
-    "snapshot-count:\n  a: 1\n": "line 1: snapshot-count takes a value, not a table",
-    "snapshot-count: !!python/name:os.system\n": "line 1: this is no YAML: could not determine",
-    "corrupt-check-time: 30\n": "line 1: corrupt-check-time: 30 would be nanoseconds; write 30s",
-    "peer-transport-security:\n  client-cert-aut: true\n": "line 2: there is no setting 'client-c",
-    "peer-transport-security:\n  auto-tls: maybe\n": "line 2: auto-tls: 'maybe' is neither",
+    "snapshot-count:\n  a: 1\n": "line 1: snapshot-count must be a value",
+    "snapshot-count: !!python/name:os.system\n": "line 1: invalid YAML: could not determine",
+    "corrupt-check-time: 30\n": "line 1: corrupt-check-time: 30 has no unit",
+    "peer-transport-security:\n  client-cert-aut: true\n": "line 2: unknown setting 'client-c",
+    "peer-transport-security:\n  auto-tls: maybe\n": "line 2: auto-tls: expected true or false, but got 'maybe'",
     "heartbeat-interval: 500\nelection-timeout: 600\n": "line 2: election-timeout: 600 ms must be",
-    "name: 'a\n": "line 2: this is no YAML: ",
-    "name\n": "line 1: is no table of settings",
+    "name: 'a\n": "line 2: invalid YAML: ",
+    "name\n": "line 1: the file must contain a mapping",
 }
 
 
@@ -115,8 +115,8 @@ IGNORED = {
     "advertise-peer-urls: http://127.0.0.1:2380\n": "is initial-advertise-peer-urls",
     "peer-transport-security: {peer-client-cert-auth: false}\n": "is client-cert-auth",
     "peer-transport-security: {ca-file: }\n": "is trusted-ca-file",
-    "socket-options: {linger: 1}\n": "there is no such setting",
-    "x-labels: {rack: [1, 2]}\n": "there is no such setting",
+    "socket-options: {linger: 1}\n": "unknown setting",
+    "x-labels: {rack: [1, 2]}\n": "unknown setting",
     "listen-peer-url: x\n": "did you mean listen-peer-urls?",
     "nmae: b\n": "did you mean name?",
 }
@@ -136,8 +136,8 @@ def test_a_file_that_is_not_text_is_refused(tmp_path: Path) -> None:
     message = refusal(path, b"name: a\n# f\xfcr\n")
     assert "line 2" in message
     assert "UTF-8" in message
-    assert "holds zeros" in refusal(path, bytes(4096))
-    assert "line 2: holds zeros" in refusal(path, b"name: a\n" + bytes(64))
+    assert "zero bytes" in refusal(path, bytes(4096))
+    assert "line 2: the file contains zero bytes" in refusal(path, b"name: a\n" + bytes(64))
 
 
 def test_an_unreadable_file_is_refused(tmp_path: Path) -> None:
@@ -150,7 +150,7 @@ def test_an_unreadable_file_is_refused(tmp_path: Path) -> None:
 def test_toml_errors_have_lines_too(tmp_path: Path) -> None:
     path = tmp_path / "a.toml"
     content = 'name = "a"\n[peer-transport-security]\n"auto-tls" = "maybe"\n'
-    assert refusal(path, content).startswith("line 3: auto-tls: 'maybe' is neither")
+    assert refusal(path, content).startswith("line 3: auto-tls: expected true or false, but got 'maybe'")
     assert refusal(path, 'name = "a"\nname = "b"\n').startswith("line 2: ")
     assert refusal(path, 'name = "a"\nx = \n').startswith("line 2: ")
     assert "--config-file" in refusal(path, "# all of it went\n")

@@ -76,7 +76,7 @@ def test_tls_settings_can_come_from_variables_and_files() -> None:
             "only TLS1.3",
         ),
         ("listen-peer-urls", {"listen_peer_urls": "unix://etcd.sock"}, "http://host:port"),
-        ("listen-client-urls", {"listen_client_urls": "unix://"}, "names no socket file"),
+        ("listen-client-urls", {"listen_client_urls": "unix://"}, "'unix://'"),
     ],
 )
 def test_contradictions_are_refused_by_the_settings_name(setting: str, flags: dict[str, object], line: str) -> None:

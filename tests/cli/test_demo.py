@@ -20,7 +20,7 @@ DEMO = (sys.executable, "-m", "dqlite_py", "demo")
 def test_the_demo_passes_and_leaves_nothing_behind(tmp_path) -> None:
     done = run(["env", f"TMPDIR={tmp_path}", *DEMO], timeout_s=80.0)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "All of it held" in done.stdout
+    assert "All checks passed" in done.stdout
     assert list(tmp_path.iterdir()) == []
 
 

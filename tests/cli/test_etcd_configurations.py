@@ -296,7 +296,7 @@ def test_a_member_with_peers_must_be_reachable() -> None:
         ("metrics", "all", "not one of basic, extensive"),
         ("log-outputs", "systemd/journal", "say so"),
         ("name", "a/b", "without '/'"),
-        ("proxy", "on", "there is no proxy"),
+        ("proxy", "on", "proxy mode"),
     ],
 )
 def test_an_unsupported_value_is_refused(setting: str, value: str, said: str) -> None:

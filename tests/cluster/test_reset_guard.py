@@ -87,4 +87,4 @@ def test_only_the_survivor_with_the_most_recent_log_is_reset() -> None:
             assert (code, "handshake fails: n3" in printed) == (1, True)
             ahead.command.append("--cluster-reset-ignore=n3")
             code, printed = reset(ahead)
-        assert (code, "Running with no newer data" in printed) == (0, True)
+        assert (code, "still running" in printed) == (0, True)

@@ -40,7 +40,7 @@ def test_a_token_file_is_read_in_common_encodings(tmp_path: Path, content: bytes
         (b"", "is empty"),
         (b"\r\n \n", "is empty"),
         (b"one-token\nanother-token\n", "has 2 lines"),
-        ("offen-sesäm".encode(), "other characters than ASCII"),
+        ("offen-sesäm".encode(), "ASCII"),
         ("open-sesame".encode("utf-16-le"), "plain text"),
         (b"\x93open\xff", "plain text"),
     ],

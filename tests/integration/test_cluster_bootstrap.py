@@ -114,7 +114,7 @@ def test_servers_bootstrap_one_cluster_in_any_start_order(cluster: Cluster, orde
 def test_a_server_that_lost_its_disk_is_refused_until_it_is_removed(cluster: Cluster) -> None:
     bring_up(*cluster.members)
     cluster.members[0].client.put(b"k", b"v")
-    founder = next(one for one in cluster.members if b"cluster founded" in one.log())
+    founder = next(one for one in cluster.members if b"created a cluster" in one.log())
     other, another = [one for one in cluster.members if one is not founder]
     for lost, asked in ((other, another), (founder, other)):
         comes_back_without_its_data(lost, asked)

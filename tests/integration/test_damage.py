@@ -127,7 +127,7 @@ class Damage:
 
     file: Callable[[Path], Path]
     do: Callable[[Path], object]
-    says: str = "put back a copy"
+    says: str = "dqlite-py member remove"
     after_replay: bool = False  # detected only after the member has taken part in an election
 
 

@@ -157,7 +157,7 @@ def test_a_request_that_needs_a_damaged_page_gets_the_reason(
         assert "docs/disaster-recovery.md" in reason
         assert server.wait_exit() == 1
         assert b"Traceback" not in server.log()
-        assert b"in a way it should not" not in server.log()
+        assert b"internal error while handling" not in server.log()
 
 
 def test_a_snapshot_succeeds_once_the_damaged_file_is_replaced(tmp_path: Path) -> None:
@@ -171,7 +171,7 @@ def test_a_snapshot_succeeds_once_the_damaged_file_is_replaced(tmp_path: Path) -
         victim.start()
         assert main(["snapshot", "save", str(tmp_path / "saved.zip"), *endpoint]) == 0
         assert b"database file damaged" in victim.log()
-        assert b"in a way it should not" not in victim.log()
+        assert b"internal error while handling" not in victim.log()
 
 
 def all_summed(server: ServerProcess) -> bool:

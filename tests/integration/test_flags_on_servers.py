@@ -76,7 +76,7 @@ def test_a_server_accepts_a_typical_etcd_command_line(tmp_path: Path, ports: Ite
         warned = {line["setting"] for line in written if "setting" in line}
         assert warned == {"--enable-v2", "--max-wals"}
         assert any(line["msg"] == "ready to serve client requests" for line in written)
-        assert any("serves clients on this machine only" in line["msg"] for line in written)
+        assert any("set --listen-client-urls" in line["msg"] for line in written)
         apart, shared = f"http://127.0.0.1:{http_port}", f"http://{server.address.client}"
         versions = json.loads(get(f"{apart}/version")[1])
         assert versions == {"etcdserver": "3.6.14", "etcdcluster": "3.6.0", "storage": "3.6.0"}
@@ -116,9 +116,9 @@ def test_the_sql_timeout_flags_interrupt_statements(tmp_path: Path) -> None:
         (["--initial-cluster=n1=http://127.0.0.1:1,n2=http://127.0.0.1:2"], 1, "--cluster-init"),
         (["--initial-cluster-state=existing"], 1, "--server URL"),
         (["--initial-cluster=other=http://127.0.0.1:1"], 2, "--name"),
-        (["--discovery=http://example.org/token"], 2, "there is no discovery"),
-        (["--force-new-cluster"], 1, "has no member's data"),
-        (["--cluster-reset"], 1, "has no member's data"),
+        (["--discovery=http://example.org/token"], 2, "--discovery: "),
+        (["--force-new-cluster"], 1, "--data-dir"),
+        (["--cluster-reset"], 1, "--data-dir"),
         (["--cluster-reset", "--force-new-cluster"], 2, "not both"),
         (["--log-outputs=/no/such/place"], 2, "No such file"),
         (["--max-wals=some"], 2, "not a whole number"),

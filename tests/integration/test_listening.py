@@ -82,7 +82,7 @@ def test_a_wildcard_address_covers_ipv4_and_ipv6(tmp_path: Path, host: str) -> N
         "--initial-cluster=default=http://0.0.0.0:2380",
     ]
     with served(tmp_path, *flags) as server:
-        assert b"others can not reach http://0.0.0.0:2379" in server.log()
+        assert b"cannot connect to http://0.0.0.0:2379" in server.log()
         assert unreachable(server, "127.0.0.1", "127.0.0.2", "::1") == ""
 
 

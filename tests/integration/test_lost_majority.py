@@ -67,7 +67,7 @@ def test_a_survivor_keeps_its_writes_and_old_members_rejoin_as_new_ones() -> Non
         code, printed = reset(survivor)
         assert code == 0, printed
         assert re.search(r"index \d+.* 20\d\d-", printed)
-        assert re.search(r"no more: n2 \(.*; n3 \(", printed)
+        assert re.search(r"unreachable members: n2 \(.*; n3 \(", printed)
         code, printed = reset(survivor)
         assert code == 1
         assert "--cluster-reset" in printed
@@ -127,7 +127,7 @@ def test_force_new_cluster_serves_and_happens_once() -> None:
         lost.address.data_dir.rename(lost.address.directory / "aside")
         lost.start()
         survivor.restart()  # like a service whose unit file still has the flag
-        assert b"leave the flag out" in survivor.log()
+        assert b"flag=--force-new-cluster" in survivor.log()
         assert len(survivor.client.members().members) == 2
         assert survivor.client.status().header.cluster_id == cluster_id
 
@@ -169,7 +169,7 @@ def test_an_uncommitted_removal_does_not_block_a_reset() -> None:
         survivor.terminate()
         code, printed = reset(survivor)
         assert code == 0, printed
-        assert "no more: n2 (" in printed
+        assert "unreachable members: n2 (" in printed
         survivor.start()
         survivor.client.put(b"after", b"the reset")
         assert survivor.client.get(b"k") == b"v"

@@ -72,7 +72,7 @@ def test_systemd_is_notified_of_readiness_liveness_reload_and_stop(cluster: Clus
     server.start(command=managed(server, manager.address, WATCHDOG_USEC="400000"))
     first = manager.until("READY")
     assert first["READY"] == "1"
-    eventually(lambda: "serves as leader, 1 members" in manager.next()["STATUS"], "its role")
+    eventually(lambda: "as leader, 1 members" in manager.next()["STATUS"], "its role")
     assert manager.until("WATCHDOG")["WATCHDOG"] == "1"
 
     asked_us = time.monotonic_ns() // 1000
@@ -130,7 +130,7 @@ def test_an_abstract_notify_socket_works_and_losing_it_is_harmless(cluster: Clus
     with closing(FakeSystemd(address)) as manager:
         server.start(command=managed(server, address, WATCHDOG_USEC="200000"))
         assert manager.until("READY")
-    server.wait_log(b"the service manager can not be told")
+    server.wait_log(b"cannot notify systemd")
     server.client.put(b"k", b"v")
     assert server.terminate() == 0
 
@@ -155,7 +155,7 @@ def test_a_reload_names_the_changed_settings_and_reopens_the_log(cluster: Cluste
     assert b"changed_since_start" not in moved.read_bytes()
     settings.write_text("snapshot-count: none\n")
     os.kill(server.pid, signal.SIGHUP)
-    server.wait_log(b"would be refused at the next start")
+    server.wait_log(b"setting=config-file")
     server.client.put(b"k", b"v")
 
 
@@ -176,7 +176,7 @@ def test_a_second_stop_signal_ends_a_server_immediately(cluster: Cluster) -> Non
     server.process.send_signal(signal.SIGINT)  # a repeated pending signal would be merged
     server.resume()
     assert server.wait_exit() in {-signal.SIGTERM, -signal.SIGINT}
-    assert b"asked to stop again" in server.log()
+    assert b"second signal" in server.log()
 
 
 def test_a_server_stops_when_its_terminal_closes(cluster: Cluster) -> None:

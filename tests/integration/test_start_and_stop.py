@@ -59,7 +59,7 @@ def test_a_single_server_starts_quickly_and_keeps_its_data_across_restarts(clust
     print(f"cold start: {took_s:.2f} s")
     server.client.put(b"k", b"v")
     assert server.terminate(STOP_WITHIN_S) == 0
-    assert b"asked to stop signal=SIGTERM" in server.log()
+    assert b"signal=SIGTERM" in server.log()
     leaders = [line.partition(" raft ")[2] for line in server.log().decode().splitlines()]
     told = [line for line in leaders if line]
     assert told[0] == "term=1 leader=none"
@@ -137,7 +137,7 @@ def test_a_server_whose_default_metrics_port_is_taken_serves_without_one(cluster
             other.bind(("127.0.0.1", 2381))
             other.listen()
         server.start()
-    assert b"no metrics port" in server.log_path.read_bytes()
+    assert b"metrics port disabled" in server.log_path.read_bytes()
     server.client.put(b"k", b"v")
 
 

@@ -61,7 +61,7 @@ def test_a_cluster_rotates_its_token_under_writes(tmp_path: Path) -> None:
                 # Repeating it changes nothing.
                 assert token(member, "rotate", f"--new-token={NEW}")[0] == 0
                 stop_and_start(member)
-                assert b"the former secret is accepted too" in member.log()
+                assert b"dqlite-py token forget" in member.log()
                 writers.wait_for(20)
             assert joins_with(cluster, newcomer, TOKEN)
             assert joins_with(cluster, newcomer, NEW)

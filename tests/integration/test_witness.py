@@ -153,13 +153,13 @@ def test_a_witness_restarts_on_its_data(site: WitnessCluster) -> None:
     site.witness.restart()
     eventually(lambda: "true" in site.page("/health"), "it is well")
     lines = [line for line in site.witness.log().splitlines() if b"--server" in line]
-    assert [b"the flag still says where this member listens" in line for line in lines] == [True]
+    assert [b"peer URLs" in line for line in lines] == [True]
 
 
 def test_a_witness_restarts_without_its_join_flags(site: WitnessCluster) -> None:
     joining = ("--server=", "--token=", "--listen-peer-urls=", "--initial-advertise-peer-urls=")
     assert site.witness.terminate() == 0
-    assert b"asked to stop" in site.witness.log()
+    assert b"signal=SIGTERM" in site.witness.log()
     site.witness.start(
         command=[word for word in site.witness.command if not word.startswith(joining)]
     )  # ready once the leader has reached it

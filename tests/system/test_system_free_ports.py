@@ -16,7 +16,7 @@ ELSEWHERE = "192.0.2.1"  # an address for documentation: no machine has it
     ("setting", "remedy"),
     [
         ("listen-client-urls", "correct --listen-client-urls"),
-        (PEER_URLS_SETTING, "correct --listen-peer-urls or, if --initial-cluster has it, --name"),
+        (PEER_URLS_SETTING, "correct --listen-peer-urls or, if the address comes from --initial-cluster, --name"),
     ],
 )
 def test_a_foreign_address_is_reported_as_not_on_this_machine(setting: str, remedy: str) -> None:

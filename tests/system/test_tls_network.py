@@ -156,7 +156,7 @@ def test_tls_and_plaintext_members_cannot_connect(run, ca: Authority) -> None:
 
 def test_https_without_certificates_is_refused_by_name(run) -> None:
     async def main() -> None:
-        with pytest.raises(ConnectionError, match=r"https://127\.0\.0\.1:1 asks for TLS"):
+        with pytest.raises(ConnectionError, match=r"https://127\.0\.0\.1:1 requires TLS"):
             await TcpNetwork().connect("https://127.0.0.1:1")
 
         async def accept(_stream: object) -> None:
