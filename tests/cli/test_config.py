@@ -102,7 +102,7 @@ def test_advertised_urls_follow_the_listened_ones() -> None:
 
 
 def test_wildcard_addresses_must_be_advertised_by_name() -> None:
-    with pytest.raises(InvalidSetting, match="as http://ADDRESS:2380 with a real address"):
+    with pytest.raises(InvalidSetting, match="http://ADDRESS:2380"):
         from_flags(listen_peer_urls="http://0.0.0.0:2380")
     config = from_flags(listen_peer_urls="http://0.0.0.0:2380", initial_advertise_peer_urls="http://h:2380")
     assert config.member.advertise_peer_urls == ("http://h:2380",)
@@ -246,7 +246,7 @@ def test_a_wrong_setting_is_refused_by_its_name(setting: str, value: object) -> 
 
 
 def test_founding_and_joining_exclude_each_other() -> None:
-    with pytest.raises(InvalidSetting, match="not both"):
+    with pytest.raises(InvalidSetting, match=r"cluster-init.*--server"):
         from_flags(cluster_init=True, server="http://127.0.0.1:1")
 
 
@@ -258,7 +258,7 @@ def test_token_file_is_read(tmp_path) -> None:
     path = tmp_path / "token"
     path.write_text("from-a-file\n")
     assert from_flags(token_file=str(path)).join.token == "from-a-file"
-    with pytest.raises(InvalidSetting, match="not both"):
+    with pytest.raises(InvalidSetting, match=r"token-file.*--token"):
         from_flags(token_file=str(path), token="another")
     with pytest.raises(InvalidSetting, match="No such file"):
         from_flags(token_file=str(tmp_path / "absent"))

@@ -294,7 +294,7 @@ def test_a_member_with_peers_must_be_reachable() -> None:
         ("corrupt-check-time", "-1s", "at least 0s"),  # or compare without a pause
         ("grpc-keepalive-interval", "-1s", "at least 0s"),
         ("metrics", "all", "not one of basic, extensive"),
-        ("log-outputs", "systemd/journal", "say so"),
+        ("log-outputs", "systemd/journal", "stderr"),
         ("name", "a/b", "without '/'"),
         ("proxy", "on", "proxy mode"),
     ],
