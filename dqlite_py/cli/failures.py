@@ -6,10 +6,11 @@ The server and the witness share this module, so it imports neither click nor th
 from __future__ import annotations
 
 import logging
+import re
 import sys
 from typing import TYPE_CHECKING, Final
 
-from dqlite_py.errors import CorruptFile, DqliteError, InvalidSetting
+from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, DqliteError, InvalidSetting
 from dqlite_py.system.escaping import escape_controls
 
 if TYPE_CHECKING:
@@ -19,6 +20,7 @@ log = logging.getLogger(__name__)
 
 EXIT_FAILURE: Final = 1
 EXIT_USAGE: Final = 2
+OS_ERROR_TEXT: Final = re.compile(r"\[Errno \d+\] (?P<reason>[^:]+)(?:: '(?P<path>[^']+)')?")  # str(OSError)
 
 # See decision 3 in docs/decisions: a member that only caught up may have forgotten a vote.
 CORRUPTION_ADVICE: Final = (
@@ -44,8 +46,22 @@ def report_failure(error: DqliteError) -> int:
     if isinstance(error, InvalidSetting):
         print_error(f"--{error.setting}: {error.reason}")
         return EXIT_USAGE
-    print_error(f"{error}. {CORRUPTION_ADVICE}" if isinstance(error, CorruptFile) else str(error))
+    if isinstance(error, CorruptFile):
+        print_error(f"{error}. {CORRUPTION_ADVICE}")
+    elif isinstance(error, DiskFailed):
+        print_error(_describe_disk_failure(error))
+    else:
+        print_error(str(error))
     return EXIT_FAILURE
+
+
+def _describe_disk_failure(error: DiskFailed) -> str:
+    """Describe a disk error without Python's notation, and name the file that the OS reported."""
+    path, detail = error.path, error.detail
+    if os_error := OS_ERROR_TEXT.fullmatch(detail):
+        path, detail = os_error["path"] or path, os_error["reason"]
+    text = str(type(error)(path=path, detail=detail))
+    return text if isinstance(error, DiskFull) else f"{text}. Check the permissions and the health of the disk"
 
 
 def log_task_failure(task: asyncio.Future[None]) -> None:

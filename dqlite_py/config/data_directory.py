@@ -22,6 +22,7 @@ SLOW_DISK_WARNING_S = 5.0
 PATH_CHECK_TIMEOUT_S = 1.0
 MEMBER_FILE_NAMES = ("LOCK", "identity.json", "manifest", "token", "raft", "db", "pki")
 OTHER_DIRECTORY_ADVICE = "choose another directory"
+OWNER_ADVICE = "run the server as the owner, or correct the ownership and permissions"
 PEER_URLS_FILE = "peer-urls.json"
 """The peer URLs that the member advertised at its last start. Only a hint: it may be missing."""
 
@@ -93,13 +94,15 @@ def _require_usable(path: str) -> str:
             raise _refused(f"cannot access {existing}: {error.strerror}") from None
     if not stat.S_ISDIR(mode):
         raise _refused(f"{existing} is a file, not a directory")
-    _require_writable(existing)
+    # In another directory, an existing member would start without its data.
+    is_member = has_member_data(real)
+    _require_writable(existing, OWNER_ADVICE if is_member else OTHER_DIRECTORY_ADVICE)
     if existing == real:
         own = os.geteuid()
         remedy = f"run `chown -R {own} {real}` as root" if os.stat(real).st_uid == own else OTHER_DIRECTORY_ADVICE
         for name in MEMBER_FILE_NAMES:
             _require_writable(os.path.join(real, name), remedy)
-    if not has_member_data(real):
+    if not is_member:
         _require_free_space(existing)
     return real
 
@@ -111,7 +114,8 @@ def _require_free_space(path: str) -> None:
     if free_bytes < MIN_FREE_BYTES:
         raise _refused(
             f"not enough disk space in {path} ({free_bytes >> 20} MiB free, {MIN_FREE_BYTES >> 20} MiB "
-            "needed for a new member)"
+            "needed for a new member)",
+            "free some space, or choose another directory",
         )
 
 
@@ -132,11 +136,11 @@ def _require_no_dangling_link(path: str) -> None:
         link = os.path.dirname(link)
 
 
-def _require_writable(path: str, remedy: str = OTHER_DIRECTORY_ADVICE) -> None:
+def _require_writable(path: str, remedy: str) -> None:
     if not os.path.lexists(path) or os.access(path, os.W_OK):
         return
     if os.statvfs(path).f_flag & os.ST_RDONLY:
-        raise _refused(f"{path} is on a read-only file system")
+        raise _refused(f"{path} is on a read-only file system", "check the disk, and mount it read-write")
     owner, own = os.stat(path).st_uid, os.geteuid()
     raise _refused(f"{path} is not writable by user {own} (its owner is user {owner})", remedy)
 

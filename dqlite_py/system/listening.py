@@ -162,13 +162,15 @@ async def require_addresses_free(addresses: Sequence[ListenAddress], *, reuse_po
             try:
                 sockets += await listen_at(host, port, all_addresses=all_addresses, reuse_port=reuse_port)
             except (OSError, ValueError) as error:
-                raise StartRefused(reason=f"cannot listen on {host}:{port}: {_remedy(address, error)}") from None
+                raise StartRefused(
+                    reason=f"cannot listen on {host}:{port}: {explain_listen_error(address, error)}"
+                ) from None
     finally:
         for one in sockets:
             one.close()
 
 
-def _remedy(address: ListenAddress, error: OSError | ValueError) -> str:
+def explain_listen_error(address: ListenAddress, error: OSError | ValueError) -> str:
     """Return why the server cannot listen on an address, and what the operator can do."""
     if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
         own = " or, if the address comes from --initial-cluster, --name" if address.setting == PEER_URLS_SETTING else ""

@@ -11,7 +11,14 @@ from typing import NoReturn, cast
 
 from dqlite_py.errors import StartRefused
 from dqlite_py.seams import TlsFailed
-from dqlite_py.system.listening import LISTEN_BACKLOG, describe_socket_error, listen_at, unmap_ipv4
+from dqlite_py.system.listening import (
+    LISTEN_BACKLOG,
+    PEER_URLS_SETTING,
+    ListenAddress,
+    explain_listen_error,
+    listen_at,
+    unmap_ipv4,
+)
 from dqlite_py.system.tls.contexts import describe_tls_error
 
 READ_BUFFER_BYTES = 1 << 20
@@ -286,7 +293,8 @@ class _Listener:
         try:
             sockets = await listen_at(*place, all_addresses=places, reuse_port=self._reuse_port)
         except (OSError, ValueError) as error:
-            raise StartRefused(reason=f"cannot listen on {address}: {describe_socket_error(error)}") from error
+            explanation = explain_listen_error(ListenAddress(*place, PEER_URLS_SETTING), error)
+            raise StartRefused(reason=f"cannot listen on {address}: {explanation}") from error
         for listener in sockets:
             server = await self._loop.create_server(
                 lambda: TcpStream(self._opened),

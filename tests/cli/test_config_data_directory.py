@@ -91,6 +91,13 @@ def test_a_directory_of_another_user_is_refused(tmp_path: Path, monkeypatch) -> 
     assert "own/raft is not writable" in refusal(tmp_path / "own")
 
 
+def test_an_existing_member_is_not_sent_to_another_directory(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(os, "access", lambda _path, _mode: False)
+    assert data_directory.OTHER_DIRECTORY_ADVICE in refusal(tmp_path)
+    (tmp_path / "identity.json").touch()
+    assert data_directory.OWNER_ADVICE in refusal(tmp_path)
+
+
 def test_only_a_new_member_needs_free_space(tmp_path: Path, monkeypatch) -> None:
     found = os.statvfs(tmp_path)
     full = os.statvfs_result((found.f_bsize, found.f_frsize, *found[2:4], 0, *found[5:]))

@@ -22,6 +22,7 @@ PATH = "/var/lib/n1/manifest"
     ("error", "exit_code", "named"),
     [
         (DiskFailed(path=PATH, detail="Input/output error"), 1, "Input/output error"),
+        (DiskFailed(path="/var/lib/n1", detail=str(OSError(errno.EACCES, "Permission denied", PATH))), 1, "denied"),
         (DiskFull(path=PATH, detail="No space left on device"), 1, "No space left on device"),
         (CorruptFile(path=PATH, detail="wrong checksum"), 1, "dqlite-py member remove"),
         (NewerFormat(path=PATH, found=17, supported=3), 1, "17"),
@@ -42,6 +43,7 @@ def test_a_server_that_fails_prints_one_line_without_a_repr(
     (line,) = capsys.readouterr().err.splitlines()
     assert PATH in line
     assert named in line
+    assert "Errno" not in line
     assert type(error).__name__ not in line
 
 

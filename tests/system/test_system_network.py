@@ -72,6 +72,7 @@ def test_an_address_in_use_or_unknown_refuses_to_start_in_one_line() -> None:
             await TcpNetwork().listen([address], accept)
         assert address in raised.value.reason
         assert "Address already in use" in raised.value.reason
+        assert "--listen-peer-urls" in raised.value.reason
         with pytest.raises(StartRefused, match="nonsense"):
             await TcpNetwork().listen(["nonsense"], accept)
         stop()
