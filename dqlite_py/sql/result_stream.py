@@ -254,7 +254,7 @@ class ResultStream:
         if self._file_bytes > MAX_SPOOL_BYTES:
             raise whole_request_error(
                 SQLITE_TOOBIG,
-                "the result is too large to buffer for a slow client: fetch the rows faster, or select fewer",
+                "the result is too large to buffer for a slow client: fetch the rows faster, or select fewer rows",
             )
         self._spool.append(data)
         self._put_files += 1

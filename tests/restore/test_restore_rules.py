@@ -206,7 +206,7 @@ def test_a_file_above_the_quota_is_refused(tmp_path: Path) -> None:
         await restore_successfully(leader, create_database_file(tmp_path / "small.db", SMALL))
         response = await restore(leader, of_size(tmp_path / "large.db", 60_000))
         assert response.error.name == "SQLITE_FULL"
-        assert "may have 50000" in response.error.message
+        assert "at most 50000" in response.error.message
         assert (await query(leader, ROWS))[0] == ["from the file"]
 
     play_restore(tmp_path, scene)

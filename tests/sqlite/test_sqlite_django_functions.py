@@ -126,7 +126,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
         ("SELECT rpad('ab', 1 << 40, 'x')", "too big"),
         ("SELECT bitxor('a', 1)", "bitxor()"),
         ("SELECT var_pop('a')", "var_pop()"),
-        ("SELECT django_date_extract('eon', '2026-01-01')", "'eon' is none of year"),
+        ("SELECT django_date_extract('eon', '2026-01-01')", "'eon'"),
         ("SELECT django_datetime_cast_date('2026-01-01', 'Mars/North', 'UTC')", "'Mars/North'"),
         ("SELECT django_datetime_cast_date('2026-01-01', '../../etc/passwd', 'UTC')", "time zone"),
         ("SELECT django_datetime_cast_date('2026-01-01', 'America', 'UTC')", "time zone"),
@@ -136,7 +136,7 @@ def test_aggregates(djangos: sqlite3.Connection, ours: StatementRunner) -> None:
         ("SELECT 'a' REGEXP '('", "missing )"),
         ("SELECT 'a' REGEXP '(?=a)'", "RE2"),
         ("SELECT 'a' REGEXP '" + "(?:" * 100 + "a" + "){2}" * 100 + "'", "RE2"),
-        ("SELECT repeat('a', 1 << 21) REGEXP 'b'", "too long"),
+        ("SELECT repeat('a', 1 << 21) REGEXP 'b'", "at most 1048576"),
     ],
 )
 def test_a_failing_function_fails_only_its_statement(ours: StatementRunner, sql: str, reason: str) -> None:

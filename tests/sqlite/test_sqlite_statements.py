@@ -479,7 +479,7 @@ def test_a_write_compiled_for_a_transaction_also_works_as_a_request(database: Da
 def test_a_missing_parameter_is_named_in_the_error(database: Database) -> None:
     with pytest.raises(StatementError, match=":size"):
         attempt(database, ("SELECT :size", {"siez": 1}))
-    with pytest.raises(StatementError, match=r"uses 1 and there are 2 supplied\.'"):
+    with pytest.raises(StatementError, match=r"uses 1 and there are 2 supplied\.$"):
         attempt(database, ("SELECT ?", (1, 2)))
 
 
