@@ -10,6 +10,7 @@ from typing import Any
 
 from dqlite_py.client.exceptions import OperationalError
 from dqlite_py.client.failover import FailoverClient
+from dqlite_py.client.server_errors import describe_failure
 from dqlite_py.client.transport import BACKUP_RPC, CallFailed
 from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier
@@ -31,9 +32,11 @@ async def download_database(servers: FailoverClient, name: str, write: Callable[
         try:
             response = await stream.receive()
         except CallFailed as failure:
-            raise OperationalError(f"the copy broke off: {failure.detail}") from None
+            raise OperationalError(
+                f"the download of database {name} was cut off: {describe_failure(failure)}"
+            ) from None
     if digest.digest() != expected:
-        raise OperationalError("the copy is damaged: its SHA-256 is not the one that was sent")
+        raise OperationalError(f"the download of database {name} does not match its SHA-256 checksum. Retry it")
 
 
 def drop_internal_tables(path: str) -> None:

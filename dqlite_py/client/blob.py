@@ -87,7 +87,9 @@ class AsyncBlob:
         """
         self._check_open()
         if self._readonly:
-            raise OperationalError("the blob is readonly", SQLITE_READONLY, "SQLITE_READONLY")
+            raise OperationalError(
+                "cannot write to a blob that was opened with readonly=True", SQLITE_READONLY, "SQLITE_READONLY"
+            )
         if self._position + len(data) > self._size:
             raise ValueError("data longer than blob length")
         if data:
@@ -100,7 +102,7 @@ class AsyncBlob:
         self._check_open()
         starts = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}
         if origin not in starts:
-            raise ValueError("'origin' is one of os.SEEK_SET, os.SEEK_CUR and os.SEEK_END")
+            raise ValueError("'origin' should be os.SEEK_SET, os.SEEK_CUR, or os.SEEK_END")
         start = starts[origin]
         if not 0 <= start + offset <= self._size:
             raise ValueError("offset out of blob range")
@@ -189,7 +191,9 @@ class Blob:
         positions = range(*position.indices(len(self)))
         data = bytes(memoryview(value))
         if len(data) != len(positions):
-            raise IndexError(f"a blob keeps its size: {len(positions)} bytes go there")
+            raise IndexError(
+                f"cannot resize a blob: the slice has {len(positions)} bytes, and the value has {len(data)}"
+            )
         if positions.step == 1 and positions:
             self._at_offset(positions[0], lambda: self.write(data))
             return

@@ -31,15 +31,15 @@ SQLITE_LIMITS: Final = (48 << 20, 4 << 20, 2000, 1000, 500, 250_000_000, 127, 0,
 
 def _unsupported(name: str, instead: str) -> Callable[..., Never]:
     def refuse(*_: Any, **__: Any) -> Never:
-        raise exceptions.NotSupportedError(f"{name}() is not there: {instead}")
+        raise exceptions.NotSupportedError(f"{name}() is not supported: {instead}")
 
     refuse.__doc__ = f"Raise NotSupportedError: {instead}."
     return refuse
 
 
-_USE_BACKUP_HINT = "backup() copies the database into one of sqlite3, which has it"
-_COMPUTE_HINT = f"select the values and compute with them here; or {_USE_BACKUP_HINT}"
-_PER_SERVER_HINT = "each server has its own"
+_USE_BACKUP_HINT = "copy the database into a sqlite3 connection with backup(), and use that"
+_COMPUTE_HINT = f"servers cannot run Python code. Compute the values in your program, or {_USE_BACKUP_HINT}"
+_PER_SERVER_HINT = "SQLite runs on the servers, which control its limits and options"
 
 
 class ConnectionProperties:
@@ -118,7 +118,10 @@ class Connection(ConnectionProperties):
         with self._lock:
             if self._is_waiting:  # re-entered by a signal handler or callback on this thread
                 work.close()
-                raise exceptions.ProgrammingError("the connection waits for a server: use another")
+                raise exceptions.ProgrammingError(
+                    "the connection is busy with another call on this thread: "
+                    "use a separate connection in callbacks and signal handlers"
+                )
             self._is_waiting = True
             try:
                 return run_blocking(work)
@@ -261,7 +264,7 @@ class Connection(ConnectionProperties):
         database is unchanged.
         """
         if self.in_transaction:
-            raise exceptions.ProgrammingError("a transaction is open: commit or roll back before")
+            raise exceptions.ProgrammingError("cannot restore inside a transaction: commit or roll back first")
         with temporary_database_copy(source) as path:
             self.run(self.session.restore(path, told))
 
@@ -296,7 +299,7 @@ class Connection(ConnectionProperties):
         del n
         if handler is not None:
             raise exceptions.NotSupportedError(
-                "set_progress_handler() is not there: interrupt() ends a statement, from any thread"
+                "set_progress_handler() is not supported: call interrupt() from another thread to stop a statement"
             )
 
     def set_authorizer(self, authorizer: Callable[..., int] | None) -> None:
@@ -307,8 +310,8 @@ class Connection(ConnectionProperties):
         """
         if authorizer is not None:
             raise exceptions.NotSupportedError(
-                "set_authorizer() is not there: the servers' users and roles say who may do what, "
-                "PRAGMA query_only=ON keeps this connection from writing"
+                "set_authorizer() is not supported: restrict access with the cluster's users and roles, "
+                "or make this connection read-only with PRAGMA query_only=ON"
             )
 
     def create_function(
@@ -346,16 +349,18 @@ class Connection(ConnectionProperties):
 
     def _app_functions(self, method: str) -> Any:
         if self.session.app_functions is None:
-            raise exceptions.NotSupportedError(f"{method}() is not there: {_COMPUTE_HINT}")
+            raise exceptions.NotSupportedError(f"{method}() is not supported: {_COMPUTE_HINT}")
         return self.session.app_functions
 
-    load_extension = _unsupported("load_extension", f"FTS5, R*Tree and JSON are there; or {_USE_BACKUP_HINT}")
-    enable_load_extension = _unsupported("enable_load_extension", "there are no extensions to load")
+    load_extension = _unsupported(
+        "load_extension", f"FTS5, R*Tree and JSON are built in. For others, {_USE_BACKUP_HINT}"
+    )
+    enable_load_extension = _unsupported("enable_load_extension", "servers cannot load extensions")
     setlimit = _unsupported("setlimit", _PER_SERVER_HINT)
     getconfig = _unsupported("getconfig", _PER_SERVER_HINT)
-    setconfig = _unsupported("setconfig", f"{_PER_SERVER_HINT}; PRAGMA foreign_keys is a connection's")
+    setconfig = _unsupported("setconfig", f"{_PER_SERVER_HINT}. Use PRAGMA foreign_keys to enforce foreign keys")
     serialize = _unsupported("serialize", _USE_BACKUP_HINT)
-    deserialize = _unsupported("deserialize", "executescript() takes what iterdump() gives")
+    deserialize = _unsupported("deserialize", "use restore() with a sqlite3 connection or a file")
 
     def interrupt(self) -> None:
         """Interrupt the running statement, which raises OperationalError. Any thread may call this.

@@ -190,7 +190,7 @@ def _select_objects(
     for name in names:
         matches = [name] if sqltext.fold_case(name) in existing else schema_names_matching(query, name)
         if with_dependents and not matches:
-            raise ProgrammingError(f"cannot dump {name!r}: no table has this name or pattern")
+            raise ProgrammingError(f"cannot dump {name!r}: no table matches this name or pattern")
         wanted.update(map(sqltext.fold_case, matches))
     return [entry for entry in schema if sqltext.fold_case(entry.table if with_dependents else entry.name) in wanted]
 

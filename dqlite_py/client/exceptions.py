@@ -116,8 +116,8 @@ def parse_request_too_large_error(text: str) -> DataError | None:
     if sizes is None:
         return None
     return DataError(
-        f"a statement and its values of {sizes[1]} bytes are too large, {sizes[2]} are allowed: "
-        "blobopen() writes a value in pieces, --max-request-bytes of the servers allows more",
+        f"the statement and its parameters are too large ({sizes[1]} bytes; the limit is {sizes[2]}). "
+        "Write large values with blobopen(), or raise --max-request-bytes on the servers",
         *TOOBIG_CODE_AND_NAME,
     )
 
@@ -130,13 +130,11 @@ def from_statement_error(error: sql_pb2.StatementError) -> DatabaseError:
     return kind(error.message, error.code, error.name, error.offset)
 
 
-CREATE_HINT: Final = "create=true makes it, or --create of dqlite-py sql"
-LOGIN_HINT: Final = ": connect with user and password"
-# The messages of servers that have no quorum or are overloaded.
-TIMED_OUT_MESSAGE: Final = "etcdserver: request timed out"
-NO_LEADER_MESSAGE: Final = "etcdserver: no leader"
-PERMISSION_DENIED_MESSAGE: Final = "etcdserver: permission denied"
-STATUS_HINT: Final = ": `dqlite-py status --cluster` says what is wrong"
+CREATE_HINT: Final = "connect with create=true to create it"
+LOGIN_HINT: Final = ": connect with the settings user and password"
+TIMED_OUT_MESSAGE: Final = "the cluster did not respond in time: it may have lost quorum or be overloaded"
+PERMISSION_DENIED_MESSAGE: Final = "permission denied: none of the user's roles allows this request"
+STATUS_HINT: Final = ". Check the cluster with `dqlite-py status --cluster`"
 
 
 def no_such_database_error(name: str) -> OperationalError:
@@ -157,11 +155,28 @@ def is_permission_denied(error: Error) -> bool:
     return str(error) == PERMISSION_DENIED_MESSAGE or error.sqlite_errorname == "SQLITE_AUTH"
 
 
-def locked_error(reason: str) -> OperationalError:
+def locked_error(waited_s: float) -> OperationalError:
     """Return the SQLITE_BUSY exception for a transaction that could not begin in time."""
     return OperationalError(
-        f"database is locked: another transaction goes on, or most servers do not answer; {reason}", *BUSY_CODE_AND_NAME
+        f"database is locked (waited {waited_s:.1f} s): another transaction holds the write lock, "
+        f"or the cluster has lost quorum{STATUS_HINT}",
+        *BUSY_CODE_AND_NAME,
     )
+
+
+def transaction_lost_error(reason: str) -> TransactionLost:
+    """Return the exception for a transaction that was aborted for ``reason`` and had no effect."""
+    return TransactionLost(_aborted_message(reason))
+
+
+def _aborted_message(reason: str) -> str:
+    return f"transaction aborted, nothing was committed: {reason}. Roll back and retry"
+
+
+def outcome_unknown_error(reason: str) -> OutcomeUnknown:
+    """Return the exception for a write or a commit that may have taken effect."""
+    # The command line matches the words before the colon.
+    return OutcomeUnknown(f"it is not known whether this took effect: {reason}. Check the data before you retry")
 
 
 def generic_sqlite_error(message: str) -> OperationalError:
@@ -177,7 +192,7 @@ def interrupted_error() -> OperationalError:
 def read_conflict_error() -> TransactionLost:
     """Return the exception for a transaction that read data which another writer has changed since."""
     return TransactionLost(
-        "the database has changed since this transaction read it; run the transaction again",
+        _aborted_message("another writer has changed data that this transaction read"),
         SQLITE_BUSY_SNAPSHOT,
         "SQLITE_BUSY_SNAPSHOT",
     )

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from dqlite_py.client import exceptions, forks
+from dqlite_py.client.server_errors import describe_failure, describe_failures
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.transport import (
     AUTHENTICATE_RPC,
@@ -35,11 +36,12 @@ FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.02, 0.5
 TRANSIENT_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
 # etcd's error messages, which its own clients also compare as strings.
 NOT_EXECUTED_MESSAGES = {"etcdserver: no leader", "etcdserver: too many requests"}
+NO_QUORUM_MESSAGES = {"etcdserver: no leader", "etcdserver: request timed out"}
 NO_DATABASE_MESSAGE = "dqlite: no such database"
 AUTH_DISABLED_MESSAGE = "etcdserver: authentication is not enabled"
 WRONG_PASSWORD_MESSAGE = "etcdserver: authentication failed, invalid user ID or password"  # noqa: S105
-EMPTY_USER_MESSAGE = "etcdserver: user name is empty"
 STALE_TOKEN_MESSAGES = {"etcdserver: invalid auth token", "etcdserver: revision of auth store is old"}
+EARLIER_ATTEMPT_MESSAGE = "an earlier attempt got no response, and the retry was rejected"
 
 ERROR_CLASS_BY_CODE: dict[str, type[exceptions.Error]] = {
     "INVALID_ARGUMENT": exceptions.ProgrammingError,
@@ -57,9 +59,9 @@ def _no_refusal(_response: object) -> str:
 class Idempotency(Enum):
     """Whether a call is safe to retry when it may already have been executed."""
 
-    IDEMPOTENT = "it reads"
-    KEYED = "it takes effect once, under its key"
-    NOT_IDEMPOTENT = "it may do harm"
+    IDEMPOTENT = "idempotent"
+    KEYED = "keyed"  # it takes effect once under its idempotency key
+    NOT_IDEMPOTENT = "not idempotent"
 
 
 class FailoverClient:
@@ -190,7 +192,7 @@ class FailoverClient:
         deadline_s = time.monotonic() + self._timeout_s
         backoff_s, tried = FIRST_BACKOFF_S, 0
         may_have_run = logged_in_again = False
-        unusable: set[str] = set()  # servers with a permanent failure
+        failures: dict[str, CallFailed] = {}  # the latest of each server
         while True:
             try:
                 transport = self._transports.get(self._addresses[0]) or self._connect()
@@ -199,9 +201,7 @@ class FailoverClient:
                     await self._log_in(transport, self._login, left_s)
                 response = await call(transport, self._metadata, left_s)
                 if may_have_run and (reason := refusal(response)):
-                    raise exceptions.OutcomeUnknown(
-                        f"an earlier attempt may still take effect; the latest did not: {reason}"
-                    )
+                    raise exceptions.outcome_unknown_error(f"{EARLIER_ATTEMPT_MESSAGE} ({reason})")
                 return response
             except CallFailed as failure:
                 if failure.detail in STALE_TOKEN_MESSAGES and self._login and not logged_in_again:
@@ -213,20 +213,23 @@ class FailoverClient:
                 may_have_run |= idempotency is not Idempotency.IDEMPOTENT and is_uncertain
                 interrupted = self.interruptions != before
                 is_unsafe = may_have_run and idempotency is Idempotency.NOT_IDEMPOTENT
-                (unusable.add if failure.is_permanent else unusable.discard)(self._addresses[0])
-                all_unusable = len(unusable) == len(set(self._addresses))
+                failures[self._addresses[0]] = failure.copy()
+                all_unusable = self._have_all_failed(failures) and all(one.is_permanent for one in failures.values())
                 should_retry = is_transient and not (is_unsafe or all_unusable or self._closed or interrupted)
                 if interrupted and not may_have_run:
                     raise exceptions.interrupted_error() from None
                 if not should_retry or time.monotonic() + backoff_s > deadline_s:
                     name = database or self._settings.database
-                    raise _to_driver_error(failure, may_have_run, name) from None
+                    raise _to_driver_error(failure, may_have_run, name, failures if is_transient else None) from None
                 self.retry_reason = failure.detail or failure.code
             self.rotate_servers()
             tried += 1
             if tried % len(self._addresses) == 0:
                 await transport.sleep(backoff_s)
                 backoff_s = min(backoff_s * 2, MAX_BACKOFF_S)
+
+    def _have_all_failed(self, failures: dict[str, CallFailed]) -> bool:
+        return len(failures) == len(set(self._addresses))
 
     async def close(self) -> None:
         """Close all connections. Calls in flight are cancelled and not retried."""
@@ -251,10 +254,17 @@ class FailoverClient:
             self._login = None
 
 
-def _to_driver_error(failure: CallFailed, may_have_run: bool, database: str) -> exceptions.Error:
-    """Return the PEP 249 exception for a failed call that will not be retried."""
+def _to_driver_error(
+    failure: CallFailed, may_have_run: bool, database: str, failures: dict[str, CallFailed] | None = None
+) -> exceptions.Error:
+    """Return the PEP 249 exception for a failed call that will not be retried.
+
+    If the call has failed over, ``failures`` has the latest failure of each server, and the message
+    names all of them: the last server's alone might hide the cause.
+    """
+    reason = describe_failures(failures) if failures else describe_failure(failure)
     if may_have_run:
-        return exceptions.OutcomeUnknown(f"it is not known whether this took effect: {failure.detail or failure.code}")
+        return exceptions.outcome_unknown_error(reason)
     if failure.detail == NO_DATABASE_MESSAGE:
         return exceptions.no_such_database_error(database)
     if (refused := exceptions.parse_request_too_large_error(failure.detail)) is not None:
@@ -262,8 +272,6 @@ def _to_driver_error(failure: CallFailed, may_have_run: bool, database: str) -> 
     kind = ERROR_CLASS_BY_CODE.get(failure.code, exceptions.OperationalError)
     if failure.detail == WRONG_PASSWORD_MESSAGE:
         kind = exceptions.OperationalError
-    if failure.detail == EMPTY_USER_MESSAGE:
-        return kind(f"{EMPTY_USER_MESSAGE}{exceptions.LOGIN_HINT}")
-    if failure.detail in {exceptions.TIMED_OUT_MESSAGE, exceptions.NO_LEADER_MESSAGE}:
-        return kind(f"{failure.detail}{exceptions.STATUS_HINT}")
-    return kind(failure.detail or failure.code)
+    if failures and any(one.detail in NO_QUORUM_MESSAGES for one in failures.values()):
+        reason += exceptions.STATUS_HINT
+    return kind(reason)

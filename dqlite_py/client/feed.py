@@ -52,9 +52,9 @@ class AsyncFeed:
 
     def __init__(self, servers: FailoverClient, settings: Settings, tables: Sequence[str], since: str) -> None:
         if not all(isinstance(name, str) for name in tables):
-            raise ProgrammingError("changes() takes names of tables, as in changes('one', 'two')")
+            raise ProgrammingError("changes() takes table names as separate strings, as in changes('item', 'sale')")
         if not isinstance(since, str):
-            raise ProgrammingError("since is the position of a transaction that a feed has given")
+            raise ProgrammingError("since must be a str: the position of a feed or of one of its transactions")
         self.position = since
         self._servers = servers
         self._database = settings.database

@@ -14,7 +14,7 @@ class CallOwnedByParent(CallFailed):
     """The error for a call that was started before a fork and belongs to the parent process."""
 
     def __init__(self) -> None:
-        super().__init__("CANCELLED", "it stayed with the process that this one was forked from")
+        super().__init__("CANCELLED", "it began before this process was forked, and belongs to the parent process")
 
 
 class ForkListener(Protocol):

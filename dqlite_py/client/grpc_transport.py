@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 import time
 from collections.abc import Callable, Sequence
@@ -14,6 +15,7 @@ from weakref import WeakSet
 from google.protobuf.message import Message
 
 from dqlite_py.client import forks
+from dqlite_py.client.server_errors import connect_failure_prefix
 from dqlite_py.client.sockets import ClientSocket, Dialer
 from dqlite_py.client.transport import READ_METHODS, CallFailed, CallInterrupted, CallMetadata, CallStream, RpcMethod
 from dqlite_py.http.grpc.client import CLIENT_PREFACE, HUNG_UP_MESSAGE, NOT_GRPC_MESSAGE, GrpcClientConnection
@@ -21,7 +23,7 @@ from dqlite_py.http.grpc.service import GrpcError
 from dqlite_py.http.h2 import frames
 
 PROBE_TIMEOUT_S = 1.0  # for probing a server that has closed the connection
-PING_TIMEOUT_MESSAGE = "the server gives no sign of life"
+PING_TIMEOUT_MESSAGE = "the server stopped responding to keepalive pings"
 DISCONNECT_ERRORS = (
     ssl.SSLEOFError,
     ssl.SSLZeroReturnError,
@@ -29,10 +31,10 @@ DISCONNECT_ERRORS = (
     ConnectionAbortedError,
     BrokenPipeError,
 )
-CLIENT_PORT_HINT = "or, if this is its port for members, name its port for clients (2379 if not set)"
-NO_TLS_MESSAGE = f"the server does not speak TLS there: connect without tls=true, {CLIENT_PORT_HINT}"
-TLS_REQUIRED_MESSAGE = "the server speaks TLS there: connect with tls=true or cafile=FILE"
-PEER_PORT_MESSAGE = "it is the port for members: name the one for clients (2379 if not set)"
+CLIENT_PORT_HINT = "or use the client port (default 2379) if this is the peer port"
+NO_TLS_MESSAGE = f"the server does not use TLS on this port: connect without tls=true, {CLIENT_PORT_HINT}"
+TLS_REQUIRED_MESSAGE = "the server requires TLS: connect with tls=true or cafile=FILE"
+PEER_PORT_MESSAGE = "this is the server's peer port: use its client port (default 2379)"
 # A peer handshake from a member of no cluster. A peer port responds to it with a rejection.
 PEER_HANDSHAKE_PROBE = b"\0\0\0\x4a\x99\xaedqlite-py peer" + bytes(5)
 PEER_HANDSHAKE_PROBE += b"\xc4\x20" + bytes(32) + b"\xc4\x10" + bytes(16) + b"\0"
@@ -138,7 +140,7 @@ class GrpcClientCall:
                 raise self._make_error()
             _check_status(exchange)
             if not exchange.messages:
-                raise CallFailed("INTERNAL", "the server has answered nothing")
+                raise CallFailed("INTERNAL", "the server sent no response")
             response = self.decode(exchange.messages.popleft())
         except BaseException as error:
             self._abort(error)
@@ -156,7 +158,7 @@ class GrpcClientCall:
             except OSError:
                 self.exchange.is_reusable = False
             self._is_over = True
-            self._make_error = partial(CallFailed, "CANCELLED", "the call was given up")
+            self._make_error = partial(CallFailed, "CANCELLED", "the request was cancelled")
             self._transport.release_connection(self)
 
     def __del__(self) -> None:
@@ -197,7 +199,7 @@ class GrpcClientCall:
                 if left_s < wait_s:
                     # A new connection shows whether the server hangs.
                     self.exchange.is_reusable = False
-                    raise CallFailed("DEADLINE_EXCEEDED", "Deadline Exceeded") from None
+                    raise CallFailed("DEADLINE_EXCEEDED", "the server did not respond in time") from None
                 self.exchange.ping()
                 await self._flush()
             except OSError as error:
@@ -218,7 +220,7 @@ class GrpcClientCall:
         if self._make_error is not None:
             raise self._make_error() from None
         if not self.exchange.messages and not had_ended:
-            raise CallFailed("UNAVAILABLE", f"the connection broke: {error}") from None
+            raise CallFailed("UNAVAILABLE", f"the connection broke: {error.strerror or error}") from None
 
 
 class GrpcTransport:
@@ -415,9 +417,9 @@ class GrpcTransport:
                 sock.close()
             if not isinstance(error, OSError | ValueError):  # ValueError: invalid address
                 raise
-            text = f"failed to connect to {self._address}: "
+            text = connect_failure_prefix(self._address)
             if not self._diagnoses:
-                raise CallFailed("UNAVAILABLE", f"{text}{error}") from None
+                raise CallFailed("UNAVAILABLE", f"{text}{_plain_reason(error)}") from None
             hung_up = isinstance(error, DISCONNECT_ERRORS) or str(error) == HUNG_UP_MESSAGE
             tls_mismatch = hung_up and await self._has_tls_mismatch()
             is_peer_port = hung_up and not tls_mismatch
@@ -509,19 +511,28 @@ def _describe_connect_error(error: OSError | ValueError, hung_up: bool, *, secur
         return NO_TLS_MESSAGE
     if hung_up:
         files = "certfile=FILE and keyfile=FILE" if secure else "tls=true or cafile=FILE"
-        return f"{HUNG_UP_MESSAGE}: it may ask for {files}; {CLIENT_PORT_HINT}"
+        return f"{HUNG_UP_MESSAGE}: it may require {files}; {CLIENT_PORT_HINT}"
     if str(error).startswith(NOT_GRPC_MESSAGE):
-        return f"{error}; name the port for clients of a dqlite_py server (2379 if not set)"
+        return f"{error}: use the client port of a dqlite-py server (default 2379)"
     if isinstance(error, ConnectionRefusedError):
-        return "connection refused: start the server, or name its client port (2379 if not set)"
+        return "connection refused: start the server, or check the address and client port (default 2379)"
     if not isinstance(error, ssl.SSLError):
-        return str(error) or "no answer in time"
+        return _plain_reason(error)
     from dqlite_py.system.tls.contexts import describe_tls_error  # most programs never need it
 
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"{describe_tls_error(error)}: cafile=FILE names the authority of the servers"
+        return f"{describe_tls_error(error)}: pass the CA certificate of the servers as cafile=FILE"
     wants_ours = error.reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED"
-    return describe_tls_error(error) + (": name yours by certfile=FILE and keyfile=FILE" if wants_ours else "")
+    return describe_tls_error(error) + (": pass certfile=FILE and keyfile=FILE" if wants_ours else "")
+
+
+def _plain_reason(error: OSError | ValueError) -> str:
+    """Return the text of a socket error without its error number."""
+    if isinstance(error, TimeoutError):
+        return "connection timed out"
+    if isinstance(error, socket.gaierror):
+        return f"cannot resolve the host name ({error.strerror})"
+    return str(getattr(error, "strerror", None) or error)
 
 
 class AsyncGrpcTransport(GrpcTransport):

@@ -21,6 +21,7 @@ from dqlite_py.client.failover import (
     FailoverClient,
     Idempotency,
 )
+from dqlite_py.client.server_errors import describe_failure
 from dqlite_py.client.transport import CallFailed, CallMetadata, CallStream, RpcMethod, Transport
 from dqlite_py.pb import sql_pb2
 
@@ -54,14 +55,15 @@ def temporary_database_copy(source: RestoreSource) -> Iterator[str]:
         except exceptions.Error:
             raise
         except (sqlite3.Error, OSError) as error:
-            which = "the source" if is_connection else source
-            raise exceptions.DatabaseError(f"{which}: it can not be read: {error}") from error
+            which = "the source database" if is_connection else source
+            reason = getattr(error, "strerror", None) or error
+            raise exceptions.DatabaseError(f"cannot read {which}: {reason}") from error
         yield copy
 
 
 def _copy_connection(source: sqlite3.Connection, copy: str) -> None:
     if source.in_transaction:  # its backup() would wait for the transaction to end
-        raise exceptions.ProgrammingError("the source has a transaction open: commit it before")
+        raise exceptions.ProgrammingError("the source connection has an open transaction: commit it first")
     deadline_s = time.monotonic() + SOURCE_LOCK_TIMEOUT_S
 
     def give_up_if_locked(status: int, _remaining: int, _total: int) -> None:
@@ -106,7 +108,7 @@ def _copy_whole_pages(source: sqlite3.Connection, path: str, copy: str) -> None:
     ((page_size,),) = source.execute("PRAGMA page_size")
     size_bytes = os.path.getsize(path)
     if size_bytes % page_size and size_bytes < os.path.getsize(copy):
-        raise sqlite3.DatabaseError(f"it is truncated ({size_bytes} bytes)")
+        raise sqlite3.DatabaseError(f"the file is truncated ({size_bytes} bytes)")
 
 
 # --- the upload ---------------------------------------------------------------------------------
@@ -128,7 +130,7 @@ async def upload_database(
             is_transient = (
                 failure.code in TRANSIENT_CODES or failure.detail in NOT_EXECUTED_MESSAGES | STALE_TOKEN_MESSAGES
             )
-            reason = failure.detail or failure.code
+            reason = describe_failure(failure)
             if not (is_transient and attempts_left):
                 error: exceptions.Error = exceptions.OperationalError(f"restore failed: {reason}")
                 break

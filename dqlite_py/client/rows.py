@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Self
 
 from dqlite_py.client.exceptions import OperationalError, from_statement_error, interrupted_error
+from dqlite_py.client.server_errors import describe_failure
 from dqlite_py.client.transport import CallFailed, CallInterrupted, CallStream
 from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2
@@ -110,7 +111,7 @@ class ResultSet:
             raise interrupted_error() from None
         except CallFailed as failure:
             self.close()
-            self._failure = f"the rows broke off, read again: {failure.detail or failure.code}"
+            self._failure = f"the query result is incomplete: {describe_failure(failure)}. Run the query again"
             raise OperationalError(self._failure) from None
         if response is None:
             self._stream = None
@@ -164,4 +165,4 @@ class Row(tuple[Any, ...]):
         try:
             return super().__getitem__(self._index_by_name[key.lower()])
         except KeyError:
-            raise IndexError(f"no column {key!r}") from None
+            raise IndexError(f"the row has no column named {key!r}") from None

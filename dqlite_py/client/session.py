@@ -8,6 +8,7 @@ since, just as SQLite refuses to write from an old snapshot.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
@@ -49,6 +50,7 @@ SAVEPOINT_VERBS = {"SAVEPOINT", "RELEASE", "ROLLBACK TO"}
 LEVELS_THAT_ISOLATE_READS = {"IMMEDIATE", "SERIALIZABLE"}
 MAX_KNOWN_STREAMED_QUERIES = 256
 MAX_CACHED_QUERIES = 256
+ALREADY_ABORTED_REASON = "an earlier error or interruption ended it"
 PROBE_STATEMENT = sql_pb2.Statement(sql="SELECT 1")
 
 
@@ -107,7 +109,7 @@ class DriverSession:
     def set_autocommit_value(self, value: int) -> None:
         """Apply a value that was assigned to ``Connection.autocommit``."""
         if value not in {True, False, -1}:
-            raise ValueError("autocommit is True, False or sqlite3.LEGACY_TRANSACTION_CONTROL")
+            raise ValueError("autocommit must be True, False or sqlite3.LEGACY_TRANSACTION_CONTROL")
         if int(value) == -1:
             self.autocommit = self.isolation_level is None
             return
@@ -193,7 +195,7 @@ class DriverSession:
         self.require_usable()
         verb = sqltext.statement_verb(sql)
         if verb in CONTROL_HANDLERS or verb in SAVEPOINT_VERBS or statements.is_read_only(sql):
-            raise exceptions.ProgrammingError("executemany() is for statements that write")
+            raise exceptions.ProgrammingError("executemany() can only execute statements that write")
         self.session_state.require_writable()
         chunks = list(_chunk_parameters(sql, runs))
         if not chunks:
@@ -219,7 +221,7 @@ class DriverSession:
         rows are discarded.
         """
         self.require_usable()
-        assert self._transaction is not None, "the caller has begun one"
+        assert self._transaction is not None, "a batch needs an open transaction"
         request = self._transaction.batch_request(map(_statement, texts), self.session_state.state)
         failure: list[exceptions.Error] = []
         try:
@@ -316,11 +318,12 @@ class DriverSession:
 
     async def _start(self, begin: Request.Begin, key: str, first: Request | None = None) -> ClientTransaction:
         begin.idempotency_key = key
+        started_s = time.monotonic()
         try:
             return await ClientTransaction.start(self.servers, begin, first)
         except exceptions.OperationalError as error:
-            if str(error).startswith(exceptions.TIMED_OUT_MESSAGE):  # the leader did not get the write lock in time
-                raise exceptions.locked_error(exceptions.TIMED_OUT_MESSAGE) from None
+            if exceptions.TIMED_OUT_MESSAGE in str(error):  # the leader did not get the write lock in time
+                raise exceptions.locked_error(time.monotonic() - started_s) from None
             raise
 
     async def _fence_abandoned_write(self) -> None:
@@ -371,7 +374,7 @@ class DriverSession:
     async def _commit(self, transaction: ClientTransaction) -> None:
         try:
             if transaction.is_lost:
-                raise exceptions.TransactionLost("the transaction was lost before; nothing was committed")
+                raise exceptions.transaction_lost_error(ALREADY_ABORTED_REASON)
             for left in reversed(range(MAX_REPLAYS)):
                 try:
                     version = await transaction.commit()
@@ -406,7 +409,7 @@ class DriverSession:
                 self._transaction = replayed
                 await self._validate_reads(replayed)
                 return replayed
-        raise exceptions.TransactionLost("the transaction was lost again and again; run it again")
+        raise exceptions.transaction_lost_error(f"it was aborted again in each of {MAX_REPLAYS} replays")
 
     async def rollback(self) -> None:
         """Roll back the open transaction, if there is one.
@@ -563,7 +566,7 @@ class DriverSession:
             await self._transaction.send(request)
         for left in reversed(range(MAX_REPLAYS)):
             transaction = self._transaction
-            assert transaction is not None, "it is open"
+            assert transaction is not None, "a request needs an open transaction"
             try:
                 return await transaction.result()
             except exceptions.TransactionLost:
@@ -618,7 +621,7 @@ class DriverSession:
                     del self._query_cache[next(iter(self._query_cache))]
                 self._query_cache[sql] = CachedQuery(request)
             return ResultSet(reply.columns, decode_rows(reply))
-        if_empty = "INTERNAL", "the server has answered nothing"
+        if_empty = "INTERNAL", "the server sent no response"
         stream, response = await self.servers.call_server_stream(QUERY_RPC, request, if_empty)
         self._record_response(response, level)
         return ResultSet(response.columns, decode_rows(response), stream=stream)
@@ -747,11 +750,11 @@ class DriverSession:
         if self._transaction is None:
             return
         if self._transaction.is_lost:
-            raise exceptions.TransactionLost("the transaction was lost before; roll back and run it again")
+            raise exceptions.transaction_lost_error(ALREADY_ABORTED_REASON)
         if self._transaction.commit_sent:
             raise exceptions.OutcomeUnknown(
                 "commit() was interrupted, and the transaction may have been committed. Call "
-                "commit() again to complete it, or rollback() to go on without knowing"
+                "commit() again to complete it, or rollback() to continue without learning the outcome"
             )
 
 
@@ -771,7 +774,7 @@ def _statement(sql: str) -> sql_pb2.Statement:
     try:
         return sql_pb2.Statement(sql=sql)
     except UnicodeError:
-        raise exceptions.DataError("a statement with half a surrogate pair has no UTF-8") from None
+        raise exceptions.DataError("cannot encode the statement as UTF-8: it contains a lone surrogate") from None
 
 
 def _chunk_parameters(sql: str, runs: Iterable[ParameterValues]) -> Iterator[sql_pb2.Statement]:

@@ -43,7 +43,7 @@ class Consistency:
             return cls(sql_pb2.Consistency.Value(text.upper()))
         bounded = re.fullmatch(r"bounded\((\d+(?:\.\d+)?)\)", text)
         if bounded is None:
-            raise InterfaceError(f"consistency {text!r} is none of linearizable, bounded(SECONDS), local")
+            raise InterfaceError(f"invalid consistency {text!r}: use linearizable, bounded(SECONDS) or local")
         return cls(sql_pb2.BOUNDED, round(float(bounded[1]) * 1000))
 
     def __str__(self) -> str:
@@ -85,9 +85,11 @@ class Settings:
     def __post_init__(self) -> None:
         Consistency.parse(self.consistency)
         if self.isolation_level not in (*ISOLATION_LEVELS, None):
-            raise InterfaceError(f"isolation_level is one of {', '.join(ISOLATION_LEVELS)}")
+            raise InterfaceError(
+                f"invalid isolation_level {self.isolation_level!r}: use {', '.join(ISOLATION_LEVELS)} or None"
+            )
         if bool(self.certfile) != bool(self.keyfile):
-            raise InterfaceError("certfile and keyfile belong together")
+            raise InterfaceError("certfile and keyfile must be given together")
 
     @property
     def secure(self) -> bool:
@@ -106,8 +108,8 @@ class Settings:
         parts = URL_PATTERN.fullmatch(url)
         if parts is None:
             raise InterfaceError(
-                f"{url!r} does not begin with {SCHEME}://: a database is named by "
-                f"{SCHEME}://HOST/DATABASE, as in {SCHEME}://127.0.0.1/app?create=true"
+                f"invalid database URL {re.sub(r'//.*@', '//', url)!r}: it must have the form "
+                f"{SCHEME}://HOST/DATABASE, such as {SCHEME}://127.0.0.1/app?create=true"
             )
         login, _, hosts = parts["servers"].rpartition("@")
         user, _, password = login.partition(":")
@@ -133,7 +135,7 @@ class Settings:
         unknown = changes.keys() - SETTING_TYPES.keys()
         if unknown:
             names, known = ", ".join(sorted(unknown)), ", ".join(SETTING_TYPES)
-            raise InterfaceError(f"no such setting: {names}; there are {known}")
+            raise InterfaceError(f"unknown connection setting: {names}. The settings are {known}")
         return replace(self, **changes)
 
 
@@ -151,7 +153,7 @@ def _from_sqlite3_arguments(changes: dict[str, Any]) -> dict[str, Any]:
         changes["detect_types"] = index(changes["detect_types"])
     level = changes.get("isolation_level")
     if not isinstance(level, str | None):
-        raise InterfaceError("isolation_level is a str or None")
+        raise InterfaceError("isolation_level must be a str or None")
     if level is not None:
         changes["isolation_level"] = ISOLATION_LEVEL_ALIASES.get(level.upper(), level.upper())
     if "autocommit" in changes:  # -1 leaves the decision to isolation_level, like False
@@ -167,7 +169,7 @@ def parse_url_value(name: str, text: str) -> str | bool | int | float:
     kind = "float" if name == "timeout" else SETTING_TYPES.get(name)
     if kind in {"bool", "bool | None"}:
         if text.lower() not in {"true", "false", "1", "0", "yes", "no"}:
-            raise InterfaceError(f"{name}={text!r} is neither true nor false")
+            raise InterfaceError(f"invalid {name}={text!r} in the URL: use true or false")
         return text.lower() in {"true", "1", "yes"}
     if kind == "int" and text.isdecimal():
         return int(text)
@@ -175,7 +177,7 @@ def parse_url_value(name: str, text: str) -> str | bool | int | float:
         try:
             return float(text)
         except ValueError:
-            raise InterfaceError(f"{name}={text!r} is no number") from None
+            raise InterfaceError(f"invalid {name}={text!r} in the URL: use a number of seconds") from None
     return text
 
 
@@ -186,7 +188,7 @@ def parse_addresses(hosts: str) -> tuple[str, ...]:
     """
     matches = [re.fullmatch(r"(\[[^\]]+\]|[^:\[\]]+)(?::(\d+))?", one) for one in _parts(hosts)]
     if None in matches:
-        raise InterfaceError(f"{hosts!r} is not HOST[:PORT],...: name servers without http://")
+        raise InterfaceError(f"invalid server list {hosts!r}: use HOST[:PORT],... without a scheme such as http://")
     pairs = [(one[1], one[2]) for one in matches if one is not None]
     only_last_has_port = all(port is None for _, port in pairs[:-1])
     default = pairs[-1][1] if pairs and only_last_has_port and pairs[-1][1] else str(DEFAULT_PORT)

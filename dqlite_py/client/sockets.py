@@ -75,14 +75,16 @@ def tls_context(settings: Settings) -> ssl.SSLContext | None:
             with open(path, "rb"):
                 pass
         except OSError as error:
-            raise InterfaceError(f"{path}: {error.strerror}") from None
+            raise InterfaceError(f"cannot read the TLS file {path}: {error.strerror}") from None
     try:
         context = ssl.create_default_context(cafile=settings.cafile or None)
         if settings.certfile:
             context.load_cert_chain(settings.certfile, settings.keyfile)
     except ssl.SSLError as error:
         names = ", ".join(filter(None, (settings.cafile, settings.certfile, settings.keyfile)))
-        raise InterfaceError(f"TLS: {names}: {error.reason or error}") from None
+        raise InterfaceError(
+            f"cannot load the TLS files {names}: {error.reason or error}. They must be in PEM format"
+        ) from None
     # Newer Pythons require X.509 extensions that the CA certificates of many clusters lack.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.set_alpn_protocols(["h2"])
@@ -113,7 +115,7 @@ def _configure_socket(connected: Any) -> None:
 def _split_address(address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     if int(port) > MAX_PORT:
-        raise ValueError(f"there is no port {port}")
+        raise ValueError(f"port {port} is out of range")
     return host.strip("[]"), int(port)
 
 

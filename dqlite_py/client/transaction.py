@@ -14,6 +14,7 @@ from typing import Any
 from dqlite_py.client import exceptions
 from dqlite_py.client.failover import FailoverClient, Idempotency
 from dqlite_py.client.forks import CallOwnedByParent
+from dqlite_py.client.server_errors import describe_failure
 from dqlite_py.client.transport import TRANSACT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2
@@ -24,7 +25,8 @@ Request = sql_pb2.TransactRequest
 MAX_REPLAY_REQUESTS, MAX_REPLAY_BYTES = 1000, 4 << 20
 BEGIN_SEQUENCE_NUMBER = 1
 SEQUENCE_MISMATCH_MESSAGE = "the server's response belongs to another request"
-# The response of an older leader to a batch. It leaves the transaction open.
+# The response of an older leader to a batch. It leaves the transaction open. The driver matches
+# this text and never shows it.
 UNKNOWN_REQUEST_MESSAGE = "a transaction begins once, and a request says what it wants"
 # A function that calls its argument with a new idempotency key.
 WithNewKey = Callable[[Callable[[str], Awaitable["ClientTransaction"]]], Awaitable["ClientTransaction"]]
@@ -134,7 +136,7 @@ class ClientTransaction:
             try:
                 replayed = await with_new_key(lambda key: self.start(self._servers, self._replay_begin(key)))
             except exceptions.OperationalError as error:
-                raise exceptions.TransactionLost(f"the transaction was lost, run it again: {error}") from error
+                raise exceptions.transaction_lost_error(f"it could not be replayed: {error}") from error
         try:
             return replayed if await self._replay_in(replayed) else None
         except BaseException:
@@ -152,7 +154,7 @@ class ClientTransaction:
                 return False
             if not is_same:
                 await replayed.rollback()
-                raise exceptions.TransactionLost("the transaction was lost; run anew it does something else")
+                raise exceptions.transaction_lost_error("the driver replayed it and got different results")
         if self._pending is not None:
             await replayed.send(self._pending)
         return True
@@ -189,10 +191,7 @@ class ClientTransaction:
         # Older servers do not echo sequence numbers, so this check is what protects their clients.
         if self._pending is not None:
             self.abort()
-            raise exceptions.TransactionLost(
-                "the transaction was aborted because a statement was interrupted. "
-                "Nothing was committed: roll back and retry"
-            )
+            raise exceptions.transaction_lost_error("a statement was interrupted")
 
     async def _send(self, request: Request) -> None:
         request.sequence = self._sequence = self._sequence + 1
@@ -269,7 +268,7 @@ class ClientTransaction:
         if response is None:
             return await self._look_up_outcome()
         if response.open or not _matches(response, self._sequence):
-            raise exceptions.OutcomeUnknown(f"it is not known whether this was committed: {SEQUENCE_MISMATCH_MESSAGE}")
+            raise exceptions.outcome_unknown_error(SEQUENCE_MISMATCH_MESSAGE)
         if response.HasField("error"):
             self.commit_sent, self.is_lost = False, True
             raise exceptions.from_statement_error(response.error)
@@ -337,7 +336,9 @@ class ClientTransaction:
         try:
             lookup = await ClientTransaction.start(self._servers, begin)
         except exceptions.Error as error:
-            raise exceptions.OutcomeUnknown(f"it is not known whether this was committed: {error}") from error
+            raise exceptions.outcome_unknown_error(
+                f"the commit got no response, and looking up its outcome failed: {error}"
+            ) from error
         if not lookup.is_open:
             lookup.close()
             return lookup.version
@@ -346,7 +347,7 @@ class ClientTransaction:
             self._replay_target = lookup
         else:
             lookup.close()
-        raise exceptions.TransactionLost("the transaction was lost while it was committed; run it again")
+        raise exceptions.transaction_lost_error("the commit did not complete")
 
     async def _receive(self) -> Any:
         try:
@@ -354,10 +355,10 @@ class ClientTransaction:
         except CallFailed as failure:
             raise self._mark_lost(failure) from None
         if response is None:
-            raise self._mark_lost(CallFailed("OK", "the server ended it"))
+            raise self._mark_lost(CallFailed("OK", "the server closed the stream"))
         if not _matches(response, self._sequence):
             self.abort()
-            raise exceptions.TransactionLost(f"{SEQUENCE_MISMATCH_MESSAGE}. Nothing was committed: roll back and retry")
+            raise exceptions.transaction_lost_error(SEQUENCE_MISMATCH_MESSAGE)
         return response
 
     def _mark_lost(self, failure: CallFailed) -> exceptions.DatabaseError:
@@ -366,8 +367,7 @@ class ClientTransaction:
         self.close()
         if (refused := exceptions.parse_request_too_large_error(failure.detail)) is not None:
             return refused  # a retry would fail in the same way
-        reason = failure.detail or failure.code
-        return exceptions.TransactionLost(f"the transaction was lost, run it again: {reason}")
+        return exceptions.transaction_lost_error(describe_failure(failure))
 
 
 def _replay_steps(request: Request, response: Any) -> list[tuple[Request, Any]]:
@@ -428,7 +428,7 @@ async def _open(servers: FailoverClient, requests: Sequence[Request]) -> tuple[C
             stream.cancel()
             raise
         if response is None:
-            raise CallFailed("UNAVAILABLE", "the server ended the transaction at once")
+            raise CallFailed("UNAVAILABLE", "the server closed the stream before the transaction began")
         if not _matches(response, BEGIN_SEQUENCE_NUMBER):
             stream.cancel()
             raise CallFailed("INTERNAL", SEQUENCE_MISMATCH_MESSAGE)

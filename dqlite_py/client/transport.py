@@ -63,6 +63,10 @@ class CallFailed(Exception):
         self.is_permanent = is_permanent
         self.was_not_sent = code == "UNAVAILABLE" and "failed to connect" in detail
 
+    def copy(self) -> CallFailed:
+        """Return a copy without the traceback, which would keep the caller's frames alive if stored."""
+        return CallFailed(self.code, self.detail, is_permanent=self.is_permanent)
+
 
 class CallInterrupted(CallFailed):
     """A call that another thread has aborted with ``Transport.interrupt``. It is not retried."""
@@ -152,4 +156,4 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     except CallerTimeout as carrier:
         raise carrier.error from None
     coroutine.close()
-    raise AssertionError("a blocking wire has suspended its caller")
+    raise AssertionError("a blocking transport suspended its coroutine")

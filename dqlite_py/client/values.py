@@ -166,13 +166,13 @@ def encode_value_into(message: sql_pb2.Value, value: object) -> None:
             pass
         case int():
             if not INTEGER_MIN <= value <= INTEGER_MAX:
-                raise IntegerTooLarge(f"{value} does not fit into 64 bits")
+                raise IntegerTooLarge(f"{value} is too large for an SQLite INTEGER, which has 64 bits")
             message.integer = int.__int__(value)  # as sqlite3, ignore a subclass's own __int__
         case str():
             try:
                 message.text = value
             except (ValueError, UnicodeError):
-                raise DataError("text with half a surrogate pair has no UTF-8") from None
+                raise DataError("cannot encode a parameter as UTF-8: it contains a lone surrogate") from None
         case float():
             message.real = value
         case bytes():
@@ -188,7 +188,7 @@ def encode_value_into(message: sql_pb2.Value, value: object) -> None:
                 message.blob = bytes(memoryview(value))  # type: ignore[arg-type]
             except TypeError:
                 name = type(value).__name__
-                text = f"a value of type {name!r} can not be a parameter"
+                text = f"parameter type {name!r} is not supported: convert the value, or use register_adapter()"
                 raise ProgrammingError(text) from None
 
 
@@ -224,12 +224,12 @@ def encode_parameters_into(
             try:
                 value = values[name]
             except KeyError:
-                raise ProgrammingError(f"there is no value for the parameter :{name}") from None
+                raise ProgrammingError(f"no value was supplied for the parameter :{name}") from None
             encode_value_into(message.named[name], value)
         return
     sequence: Any = values
     if not (isinstance(sequence, Iterable) or hasattr(sequence, "__len__")):
-        raise ProgrammingError("parameters are a sequence or a mapping")
+        raise ProgrammingError("parameters must be a sequence or a mapping")
     if not isinstance(sequence, Iterable):
         sequence = [sequence[place] for place in range(len(sequence))]
     positional = message.positional

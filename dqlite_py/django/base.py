@@ -55,12 +55,16 @@ class DatabaseWrapper(base.DatabaseWrapper):
         """
         settings = self.settings_dict
         if not settings["NAME"]:
-            raise ImproperlyConfigured("settings.DATABASES needs the NAME of a database")
+            raise ImproperlyConfigured(
+                "settings.DATABASES is improperly configured: set NAME to the name of a database"
+            )
         options = {"create": True, **settings["OPTIONS"]}
         requested = str(options.pop("transaction_mode", None) or "").upper()
         mode = requested or "DEFERRED"
         if mode not in ISOLATION_LEVEL_BY_MODE:
-            raise ImproperlyConfigured(f"transaction_mode is one of {', '.join(ISOLATION_LEVEL_BY_MODE)}")
+            raise ImproperlyConfigured(
+                f"invalid transaction_mode {requested!r} in OPTIONS: use one of {', '.join(ISOLATION_LEVEL_BY_MODE)}"
+            )
         self.transaction_mode = mode
         self._begin = f"BEGIN {requested}".rstrip()  # shown in Django's query log
         self.init_commands = str(options.pop("init_command", "")).split(";")

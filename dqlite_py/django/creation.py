@@ -38,7 +38,9 @@ class DatabaseCreation(BaseDatabaseCreation):
             if keepdb:
                 return name
             if not autoclobber:
-                answer = input(f"Type 'yes' to delete the test database {name!r}, or 'no': ")
+                answer = input(
+                    f"The test database {name!r} already exists. Type 'yes' to delete it, or 'no' to cancel: "
+                )
                 if answer != "yes":
                     self.log("Tests cancelled.")
                     sys.exit(1)

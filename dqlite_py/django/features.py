@@ -9,21 +9,23 @@ from django.utils.functional import cached_property
 
 # The tests of Django's own suite that do not apply to this backend, by reason.
 SKIPPED_DJANGO_TESTS: Final = {
-    "It is about files, and the program sqlite3": {
+    "The test needs a database file or the sqlite3 program": {
         "backends.sqlite.test_creation.TestDbSignatureTests.test_custom_test_name",
         "backends.sqlite.test_creation.TestDbSignatureTests.test_get_test_db_clone_settings_name",
         "dbshell.test_sqlite.SqliteDbshellCommandTestCase.test_non_zero_exit_status_when_path_to_db_is_path",
     },
-    "It expects an error in other words": {"backends.sqlite.tests.TestTransactionMode.test_invalid_transaction_mode"},
-    "It writes after others have changed what it has read, which a file refuses as well": {
+    "The test expects the wording of the SQLite backend's error": {
+        "backends.sqlite.tests.TestTransactionMode.test_invalid_transaction_mode"
+    },
+    "The test writes after a conflicting change, which SQLite refuses on a file too": {
         "delete_regress.tests.DeleteLockingTest.test_concurrent_delete"
     },
-    "It makes the test databases anew while they are used, which works for those in memory": {
+    "The test recreates databases that are in use, which works only in memory": {
         "test_runner.test_debug_sql.TestDebugSQL.test_output_normal",
         "test_runner.test_debug_sql.TestDebugSQL.test_output_verbose",
         "test_runner.test_debug_sql.TestDebugSQL.test_setupclass_exception",
     },
-    "It has this Python's SQLite say something else, and the servers' counts": {
+    "The test mocks Python's SQLite library, but the servers' library applies": {
         "backends.sqlite.test_features.FeaturesTests.test_supports_json_field_operational_error",
         "backends.sqlite.tests.Tests.test_check_database_version_supported",
     },

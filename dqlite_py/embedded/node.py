@@ -58,7 +58,7 @@ class Node:
         extra_flags = {flag.replace("_", "-"): value for flag, value in (flags or {}).items()}
         known = {every for flag in flag_names() for every in flag_aliases(flag)}
         for flag in extra_flags.keys() - known:
-            raise InvalidSetting(setting=flag, reason="there is no such setting")
+            raise InvalidSetting(setting=flag, reason="`dqlite-py server` has no such flag; see docs/flags.md")
         settings = {
             "name": name,
             "data-dir": str(data_dir),
@@ -71,7 +71,7 @@ class Node:
         self._config = load({**settings, **extra_flags}, {}, {})
         require_valid_backup_settings(self._config)
         if self._config.reset.reset_and_exit:
-            reason = "is for `dqlite-py server`; force_new_cluster does it here"
+            reason = "an embedded member does not support it; use the flag force_new_cluster instead"
             raise InvalidSetting(setting="cluster-reset", reason=reason)
         for notice in self._config.notices:
             extra = {"setting": notice.setting, "reason": notice.reason}
@@ -91,14 +91,16 @@ class Node:
         """
         self._raise_failure()
         if self._member is not None:
-            raise StartRefused(reason="it runs already")
+            raise StartRefused(reason="the node is already running")
         member = self._member = MemberThread(self._config, self._handle_failure)
         member.start()
         try:
             member.server_future.result(timeout_s)
         except NotYet:
             self.stop()
-            raise StartRefused(reason=f"not started within {timeout_s:g} s") from None
+            raise StartRefused(
+                reason=f"the node did not start within {timeout_s:g} s; see the log of the logger dqlite_py"
+            ) from None
         except BaseException:
             self.stop()
             raise
@@ -112,7 +114,7 @@ class Node:
         """
         member, self._member = self._member, None
         if member is not None and not member.stop(STOP_TIMEOUT_S):
-            raise TimeoutError(f"the member has not ended within {STOP_TIMEOUT_S:g} s")
+            raise TimeoutError(f"the node did not stop within {STOP_TIMEOUT_S:g} s")
         self._raise_failure()
 
     def ready(self, timeout_s: float = 0.0) -> bool:
@@ -173,7 +175,7 @@ class Node:
     def _running(self) -> MemberThread:
         self._raise_failure()
         if self._member is None:
-            raise OperationalError("the member does not run")
+            raise OperationalError("the node is not running: call start() first")
         if self._member.is_in_forked_child:
             raise OperationalError(FORKED_MESSAGE)
         return self._member

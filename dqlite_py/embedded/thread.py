@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 MAX_DIRECT_READERS: Final = 4  # more would only contend for the GIL
 EXIT_POLL_S: Final = 0.25
 FORKED_MESSAGE: Final = (
-    "the member runs in the process that this one was forked from: start members after the fork, "
+    "cannot use a node that was started before this process was forked: start the node after the fork, "
     "or connect to its client URL with dqlite_py.connect()"
 )
 
@@ -129,7 +129,7 @@ class MemberThread:
             if not future.done():
                 future.set_exception(error or ServerStopped())
         if was_open and error is not None:
-            log.critical("the member has stopped", exc_info=error)
+            log.critical("the embedded member has failed and stopped", exc_info=error)
             self._failed(error)
 
     async def _main(self) -> None:

@@ -70,7 +70,7 @@ class InProcessStream:
     async def _await_or_cancel(self, work: Coroutine[Any, Any, Any]) -> Any:
         if self._is_cancelled:
             work.close()
-            raise CallFailed("CANCELLED", "the call was given up")
+            raise CallFailed("CANCELLED", "the request was cancelled")
         try:
             return await self._wait(work)
         except BaseException:
@@ -187,7 +187,7 @@ class InProcessTransport:
             return self._member.submit(work)
         except ServerStopped:
             # There is no other server, so use a code that is not retried.
-            why = FORKED_MESSAGE if self._member.is_in_forked_child else "the member has stopped"
+            why = FORKED_MESSAGE if self._member.is_in_forked_child else "the node has stopped"
             raise CallFailed("FAILED_PRECONDITION", why) from None
 
     async def _wait(self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, reads: bool = False) -> T:
@@ -203,9 +203,9 @@ class InProcessTransport:
         except CancelledError:
             if self._interrupted is future:
                 raise CallInterrupted from None
-            raise CallFailed("CANCELLED", "the member was stopped") from None
+            raise CallFailed("CANCELLED", "the node was stopped during the request") from None
         except TimeoutError:
-            raise CallFailed("DEADLINE_EXCEEDED", "no answer in time") from None
+            raise CallFailed("DEADLINE_EXCEEDED", "the node did not respond in time") from None
         finally:
             future.cancel()
 

@@ -50,7 +50,7 @@ def outcome_of(client, step):
         _, is_refused, reason = str(error).partition("the latest did not: ")
         return ("error", reason) if is_refused else UNKNOWN
     except sqlite3.Error as error:
-        return STREAM_BROKEN if "rows broke off" in str(error) else ("error", str(error))
+        return STREAM_BROKEN if "result is incomplete" in str(error) else ("error", str(error))
 
 
 class InterruptedRun:

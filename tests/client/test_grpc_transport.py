@@ -151,7 +151,7 @@ def relay(listener: socket.socket, address: str) -> None:
 @pytest.mark.parametrize("response", [b"SSH-2.0-OpenSSH_9.2\r\n", b"HTTP/1.1 400 Bad Request\r\n\r\n"])
 def test_a_port_with_another_protocol_fails_immediately(own: DriverAndFake, response: bytes) -> None:
     driver, _ = own
-    said = pytest.raises(client.OperationalError, match=r"does not speak gRPC.*port for clients")
+    said = pytest.raises(client.OperationalError, match=r"does not speak gRPC.*client port")
     with scripted_server(response) as address, said:
         driver.connect(addresses=(address,), timeout_s=VERY_LONG_TIMEOUT_S)
 
@@ -160,7 +160,7 @@ def test_a_port_with_another_protocol_fails_immediately(own: DriverAndFake, resp
 def test_the_peer_port_is_recognized_immediately(own: DriverAndFake, tls: bool) -> None:
     driver, _ = own
     refusal = encode_frame(["rejected", to_wire(ClusterIdMismatch())])
-    said = pytest.raises(client.OperationalError, match="port for members: name the one for cli")
+    said = pytest.raises(client.OperationalError, match="peer port: .*2379")
     with scripted_server(b"", b"", refusal) as address, said:
         driver.connect(addresses=(address,), tls=tls, timeout_s=VERY_LONG_TIMEOUT_S)
 
@@ -315,7 +315,7 @@ def test_a_fast_path_call_fails_if_the_server_ignores_pings() -> None:
 
     transport, request = GrpcTransport("server", dial, secure=False), sql_pb2.QueryRequest()
     assert run_blocking(transport.call_unary(READ_RPC, request, (), 5.0)).version == 7
-    with pytest.raises(CallFailed, match="no sign of life") as caught:
+    with pytest.raises(CallFailed, match="ping") as caught:
         run_blocking(transport.try_fast_path_unary(READ_RPC, request.SerializeToString(), ()))
     assert caught.value.code == "UNAVAILABLE"
     assert run_blocking(transport.try_fast_path_unary(READ_RPC, request.SerializeToString(), ())) is None, (

@@ -50,7 +50,7 @@ def test_a_broken_result_stream_is_an_error(own: DriverAndFake) -> None:
     connection.executemany("INSERT INTO t VALUES (?)", [(number,) for number in range(200)])
     connection.commit()
     fake.fail_next("Query", done=True)
-    with pytest.raises(client.OperationalError, match="broke off"):
+    with pytest.raises(client.OperationalError, match="incomplete"):
         connection.execute("SELECT * FROM t").fetchall()
 
 
@@ -130,7 +130,7 @@ def test_a_lost_transaction_must_be_rolled_back_before_anything_else(own: Driver
     connection, fake = connect_with_table(own), own[1]
     connection.execute("INSERT INTO t VALUES (1)")
     fail_repeatedly(fake, "Transact.execute")
-    with pytest.raises(client.TransactionLost, match="run it again"):
+    with pytest.raises(client.TransactionLost, match="retry"):
         connection.execute("INSERT INTO t VALUES (2)")
     fake.faults.clear()
     for use in (lambda: connection.execute("INSERT INTO t VALUES (3)"), lambda: count(connection)):
@@ -248,7 +248,7 @@ def test_a_replay_fails_if_a_statement_sees_different_data(own: DriverAndFake, s
     fake.transaction_max_s = 0.05
     other = own[0].connect(autocommit=True)
     other.execute("INSERT INTO t VALUES (5)")  # waits for the first connection
-    with pytest.raises(client.TransactionLost, match="something else"):
+    with pytest.raises(client.TransactionLost, match="different results"):
         connection.execute("INSERT INTO t VALUES (3)")
     connection.rollback()
     assert connection.execute("SELECT a FROM t").fetchall() == [(5,)]
@@ -386,7 +386,7 @@ def test_users_log_in_and_again_when_their_token_has_expired() -> None:
         fake.tokens.clear()
         assert count(connection) == 0
         connection.close()
-        with pytest.raises(client.OperationalError, match="invalid user ID or password"):
+        with pytest.raises(client.OperationalError, match="password"):
             client.connect(fake.url(), user="ann", password="wrong")
         with pytest.raises(client.OperationalError, match="token"):
             client.connect(fake.url())
@@ -445,7 +445,7 @@ def test_a_connection_reports_what_a_cancelled_task_has_lost(service: FakeSql) -
             # More rows than the flow control window holds.
             rows = await connection.execute(MANY_ROWS.replace("500", "400000"))
             await interrupted(rows.fetchall())
-            with pytest.raises(client.OperationalError, match="broke off"):
+            with pytest.raises(client.OperationalError, match="incomplete"):
                 await rows.fetchall()
             await connection.execute("CREATE TABLE t (a)")
             await connection.execute("INSERT INTO t VALUES (0)")
@@ -509,7 +509,7 @@ def test_a_large_blob_write_is_one_transaction(own: DriverAndFake) -> None:
 def test_a_callback_cannot_reenter_its_connection(service: FakeSql) -> None:
     connection = client.connect(service.url(f"callback{len(service.calls)}"))
     connection.set_trace_callback(lambda _: connection.commit())
-    with pytest.raises(client.ProgrammingError, match="use another"):
+    with pytest.raises(client.ProgrammingError, match="separate connection"):
         connection.execute("SELECT 1")
     connection.set_trace_callback(None)
     assert connection.execute("SELECT 1").fetchone() == (1,)

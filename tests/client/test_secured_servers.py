@@ -38,9 +38,9 @@ def test_certificates_and_passwords_are_presented_and_permissions_apply(tmp_path
         at_once_s = 600.0  # longer than the test may take, so each error must come without retries
         for place, given, patience_s, remedy in (
             (url, {}, at_once_s, "tls=true or cafile=FILE"),
-            (url, {**settings, "cafile": stranger}, at_once_s, "cafile=FILE names the authority"),
+            (url, {**settings, "cafile": stranger}, at_once_s, "CA certificate .*cafile=FILE"),
             (url, {"cafile": settings["cafile"]}, at_once_s, "certfile=FILE and keyfile=FILE"),
-            (peer_port, settings, at_once_s, "the port for members"),
+            (peer_port, settings, at_once_s, "peer port: "),
         ):
             with pytest.raises(client.OperationalError, match=remedy):
                 client.connect(place, timeout_s=patience_s, **given)

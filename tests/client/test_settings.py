@@ -66,7 +66,7 @@ def test_invalid_urls_are_refused(url: str) -> None:
 
 
 def test_an_http_url_as_a_host_is_refused_with_a_hint() -> None:
-    with pytest.raises(InterfaceError, match="without http://"):
+    with pytest.raises(InterfaceError, match="http://"):
         connect("dqlite://http://10.0.0.1:2379/app")
 
 

@@ -175,7 +175,7 @@ def test_a_lost_transaction_leaves_a_usable_connection(engine: Engine, service: 
         connection.execute(insert(DRINK).values(name="tea"))
         for _ in range(30):  # more often than the driver replays a transaction
             service.fail_next("Transact.execute")
-        with pytest.raises(Exception, match="lost") as caught:
+        with pytest.raises(Exception, match="aborted") as caught:
             connection.execute(insert(DRINK).values(name="tea"))
         service.faults.clear()
         assert isinstance(caught.value.orig, client.TransactionLost)

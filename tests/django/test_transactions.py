@@ -125,7 +125,7 @@ def test_a_read_only_block_does_not_block_writers(shop: Any) -> None:
 
 
 def test_a_block_cannot_write_after_a_stale_read(shop: Any) -> None:
-    with pytest.raises(OperationalError, match="changed since"), transaction.atomic():
+    with pytest.raises(OperationalError, match="has changed"), transaction.atomic():
         assert names(shop) == []
         put(connections["other"], "lamp")
         put(shop, "chair")

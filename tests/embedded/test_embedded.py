@@ -249,9 +249,9 @@ def test_start_errors_are_raised_to_the_caller(
     (taken,) = alone._config.member.listen_client_urls
     with pytest.raises(StartRefused, match="listen-client-urls"):
         dqlite_py.Node(str(tmp_path / "x"), listen_client_urls=taken, listen_peer_urls=url()).start()
-    with pytest.raises(StartRefused, match="not started"):
+    with pytest.raises(StartRefused, match="within"):
         node(tmp_path, "n2", server=url()).start(timeout_s=0.2)
-    with pytest.raises(StartRefused, match="runs already"):
+    with pytest.raises(StartRefused, match="running"):
         alone.start()
     with pytest.raises(InvalidSetting, match="force_new_cluster"):
         node(tmp_path, flags={"cluster_reset": True})

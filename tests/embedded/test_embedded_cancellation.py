@@ -99,7 +99,7 @@ def test_a_fetch_after_a_cancelled_one_fails_instead_of_skipping_rows() -> None:
         rows = ResultSet(stream=await transport.open_server_stream(QUERY_RPC, sql_pb2.QueryRequest(), ()))
         assert await rows.fetch(1) == [(0,)]
         await cancel_after_response(rows.fetch(1))
-        with pytest.raises(OperationalError, match="broke off"):
+        with pytest.raises(OperationalError, match="incomplete"):
             await rows.fetch()
 
     play(scene)

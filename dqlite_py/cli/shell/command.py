@@ -19,7 +19,7 @@ from dqlite_py.cli.shell.state import ScriptAborted, ShellQuit, SqlShell
 from dqlite_py.cli.shell.stdin import read_lines_with_pause_markers
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.client import Error, admin
-from dqlite_py.client.exceptions import is_no_such_database
+from dqlite_py.client.exceptions import LOGIN_HINT, STATUS_HINT, is_no_such_database
 from dqlite_py.client.transport import run_blocking
 from dqlite_py.system.escaping import escape_controls, printable
 
@@ -49,15 +49,19 @@ def _sqlite3_options(function: Callable[..., None]) -> Any:
 @click.command("sql", cls=SuggestingCommand)
 @click.argument("database", default="")
 @click.argument("further", nargs=-1, metavar="[SQL]...")
-@click.option("-c", "--command", "commands", multiple=True, metavar="SQL", help="Run this and leave; repeatable.")
-@click.option("--create", is_flag=True, help="Make the database if there is none of this name.")
-@click.option("-m", "--mode", type=click.Choice(list(OUTPUT_MODES)), default="table", help="How to print rows.")
+@click.option(
+    "-c", "--command", "commands", multiple=True, metavar="SQL", help="Run SQL or a dot command, then exit. Repeatable."
+)
+@click.option("--create", is_flag=True, help="Create the database if it does not exist.")
+@click.option(
+    "-m", "--mode", type=click.Choice(list(OUTPUT_MODES)), default="table", show_default=True, help="Output format."
+)
 @_sqlite3_options
 @click.option(
     "--consistency",
     default="linearizable",
     show_default=True,
-    help="What reads must see: linearizable, bounded(SECONDS) or local.",
+    help="Read consistency: linearizable, bounded(SECONDS) or local.",
 )
 @connection_options
 def command(
@@ -73,10 +77,11 @@ def command(
 ) -> None:
     """Run SQL on a database of a cluster.
 
-    At a terminal it is a shell; .help lists its commands. In a pipe it runs what it reads, and
-    ends with exit code 1 at the first error. SQL behind the name is run as that of -c, after it.
+    Without SQL arguments, this starts an interactive shell at a terminal (.help lists its
+    commands), or runs the statements on standard input. SQL arguments run after those of -c. A
+    script stops at its first error, with exit code 1.
 
-    sqlite3's -csv, -json, -line, -column, -list, -header and -cmd mean what they mean there.
+    The sqlite3 options -csv, -json, -line, -column, -list, -header and -cmd are also accepted.
     """
     commands = (*commands, *further)
     targets = parse_endpoints(endpoints, tls)
@@ -97,11 +102,13 @@ def command(
             run_script(shell, batch_writes(split_input(read_lines_with_pause_markers(sys.stdin))))
         shell.create_pending_database()
         if shell.database and shell.connection.in_transaction:
-            click.echo("dqlite-py: the last transaction is undone: no COMMIT ended it", err=True)
+            click.echo(
+                "dqlite-py: the last transaction was rolled back, because the input ended without COMMIT", err=True
+            )
     except UnicodeDecodeError as error:
-        raise click.ClickException(f"what is read is no UTF-8 ({error}): save it so") from None
+        raise click.ClickException(f"the input is not valid UTF-8 ({error.reason}): convert it to UTF-8") from None
     except ScriptAborted as error:
-        raise explain_driver_error(error.message, targets[0]) from None
+        raise _explain(error.message, targets[0]) from None
     finally:
         shell.close()
 
@@ -112,11 +119,11 @@ def _open_shell(
     """Return a shell that is connected to the named database, if any. Raises ClickException."""
     database = settings["database"]
     if "://" in database:
-        raise click.ClickException(f"name the database alone, and servers by --endpoints: {database}")
+        raise click.ClickException("DATABASE must be a name, not a URL: pass the servers with --endpoints")
     kind = "file" if os.path.isfile(database) else "path"
     is_elsewhere = click.ClickException(
-        f"{database} is a {kind}, and a database here has a name alone: "
-        "`dqlite-py sql NAME --create -c '.restore FILE'` brings a file in"
+        f"{database} is a {kind}, not the name of a database in the cluster. "
+        "To import a SQLite file, run `dqlite-py sql NAME --create -c '.restore FILE'`"
     )
     if "/" in database:
         raise is_elsewhere
@@ -126,7 +133,14 @@ def _open_shell(
     except Error as error:
         if is_no_such_database(error) and os.path.isfile(database):
             raise is_elsewhere from None
-        raise explain_driver_error(str(error), targets[0]) from None
+        raise _explain(str(error), targets[0]) from None
+
+
+def _explain(message: str, target: ServerTarget) -> click.ClickException:
+    """Convert a message of the driver to a command-line error, with advice in terms of flags."""
+    if message.endswith(STATUS_HINT):  # it names every server's failure and the next step
+        return click.ClickException(printable(message))
+    return explain_driver_error(message.replace(LOGIN_HINT, ": pass --user NAME:PASSWORD"), target)
 
 
 def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -> None:
@@ -143,7 +157,7 @@ def run_script(shell: SqlShell, texts: Iterable[tuple[int, str | WriteBatch]]) -
             raise
         except (Error, OSError, click.ClickException) as error:
             is_file = isinstance(text, str) and not text.startswith(".") and os.path.isfile(text)
-            remedy = f": it is a file, which `.read {text}` runs" if is_file else ""
+            remedy = f". To run this file, use `.read {text}`" if is_file else ""
             raise ScriptAborted(f"{format_error_location(number, text)}: {_reason(error)}{remedy}") from None
 
 
@@ -152,7 +166,7 @@ def run_interactive(shell: SqlShell) -> None:
     from dqlite_py.cli.shell.prompt import SqlCompleter, add_missing_dot, create_prompt_session
 
     prompt = create_prompt_session(SqlCompleter(DOT_COMMANDS, lambda: _names(shell)))
-    click.echo(".help lists commands, .quit leaves. A statement ends with a semicolon.")
+    click.echo("Enter .help for a list of commands, or .quit to exit. End SQL statements with a semicolon.")
     while True:
         try:
             typed = prompt.prompt(f"{shell.database or 'no database'}> ")
@@ -164,7 +178,7 @@ def run_interactive(shell: SqlShell) -> None:
         except (Error, OSError, click.ClickException) as error:
             click.secho(escape_controls(_reason(error)), fg="red", err=True)
         except click.Abort:
-            click.echo("left as it is", err=True)
+            click.echo("cancelled; nothing was changed", err=True)
 
 
 def _reason(error: Exception) -> str:

@@ -84,9 +84,9 @@ class CsvFile:
         if not self.encoding.startswith("utf-8"):
             remarks.append(f"in {self.encoding}")
         if not self.has_heading:
-            remarks.append("without a heading")
+            remarks.append("no header row")
         if self.short_line_count:
-            remarks.append(f"{self.short_line_count} of them with fewer cells than columns")
+            remarks.append(f"{self.short_line_count} of them had fewer cells than the table has columns")
         return remarks
 
 
@@ -99,13 +99,13 @@ def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
     with open(path, "rb") as file:
         prefix = file.read(len(SQLITE_MAGIC))
     if prefix.startswith(WORKBOOK_MAGICS):
-        raise click.ClickException(f"{path}: a workbook: let the spreadsheet save it as CSV")
+        raise click.ClickException(f"{path} is a spreadsheet workbook: export it as CSV first")
     reject_sqlite_database_file(path, prefix)
     encoding = detect_file_encoding(path)
     separator = max(SEPARATORS, key=lambda one: _separator_score(path, encoding, one))
     first = next(_lines(path, encoding, separator), None)
     if first is None:
-        raise click.ClickException(f"{path}: there is no line in it")
+        raise click.ClickException(f"{path} is empty")
     first = [unescape_formula(cell) for cell in first]
     has_heading = _is_heading(path, [normalize_decimal_comma(cell, separator) for cell in first], columns)
     first = [cell.strip() for cell in first]
@@ -116,8 +116,8 @@ def inspect_csv(path: str, columns: Sequence[str]) -> CsvFile:
     for at, name in enumerate(names):
         # SQLite would ignore one of the two columns.
         if has_heading and positions.setdefault(name.lower(), at) != at:
-            remedy = "" if columns else "; if the line is a row, make the table first"
-            why = f"the first line names two columns {name!r}: give each its own name{remedy}"
+            remedy = "" if columns else ". If the file has no header row, create the table first"
+            why = f"the header row has two columns named {name!r}: rename one{remedy}"
             raise click.ClickException(f"{path}: {why}")
     sheet = CsvFile(path, encoding, separator, names, has_heading)
     sheet.column_types = _infer_types(sheet)
@@ -130,7 +130,7 @@ def reject_sqlite_database_file(path: str, prefix: bytes) -> None:
     ``prefix`` holds the file's first bytes.
     """
     if prefix.startswith(SQLITE_MAGIC):
-        raise click.ClickException(f"{path}: a database of SQLite: .restore FILE takes it")
+        raise click.ClickException(f"{path} is a SQLite database: load it with .restore FILE")
 
 
 def normalize_decimal_comma(cell: str, separator: str) -> str:
@@ -203,14 +203,14 @@ def _lines(
                 if cells == [END_SENTINEL]:
                     return
                 if cells and cells[-1].endswith(END_SENTINEL):
-                    raise csv.Error("the file ends within a cell")
+                    raise csv.Error("the file ends inside a quoted cell")
                 if any(cells):
                     on_progress(raw.tell())
                     yield cells
                 begun = above + reader.line_num + 1
         except csv.Error as error:
             where = f"{path}: line {begun}"
-            raise click.ClickException(f"{where}: {error}: is a quote left open?") from None
+            raise click.ClickException(f"{where}: {error}; check for an unclosed quote") from None
 
 
 def _separator_score(path: str, encoding: str, separator: str) -> tuple[int, int]:
@@ -253,9 +253,9 @@ def _infer_types(sheet: CsvFile) -> list[str]:
     for number, cells in enumerate(sheet.rows(), 1):
         if any(cells[width:]):
             where = f"{sheet.path}: row {number}"
-            why = f"{where} has {len(cells)} cells for {width} columns"
+            why = f"{where} has {len(cells)} cells, but there are {width} columns"
             if number <= MAX_TITLE_LINES:
-                why += ": the first line has to name the columns, with nothing above it"
+                why += ". The header row must be the first line: remove any title above it"
             raise click.ClickException(why)
         sheet.short_line_count += len(cells) < width
         for at, cell in enumerate(cells[:width]):

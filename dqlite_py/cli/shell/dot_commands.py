@@ -72,13 +72,13 @@ def _schema(shell: SqlShell, pattern: str = "%") -> None:
 
 def _mode(shell: SqlShell, mode: str) -> None:
     if mode not in OUTPUT_MODES:
-        raise click.UsageError(f"the modes are {', '.join(OUTPUT_MODES)}")
+        raise click.UsageError(f"unknown mode {mode}: use one of {', '.join(OUTPUT_MODES)}")
     shell.style = OUTPUT_MODES[mode]
 
 
 def _headers(shell: SqlShell, state: str) -> None:
     if state not in {"on", "off"}:
-        raise click.UsageError(".headers is on or off")
+        raise click.UsageError("usage: .headers on|off")
     shell.style = shell.style._replace(show_heading=state == "on")
 
 
@@ -91,7 +91,7 @@ def _consistency(shell: SqlShell, level: str = "") -> None:
 
 def _timer(shell: SqlShell, state: str) -> None:
     if state not in {"on", "off"}:
-        raise click.UsageError(".timer is on or off")
+        raise click.UsageError("usage: .timer on|off")
     shell.shows_timing = state == "on"
 
 
@@ -104,7 +104,7 @@ def format_query_plan(connection: Connection, sql: str) -> Iterator[str]:
     depths = {0: -1}
     rows = connection.execute(f"EXPLAIN QUERY PLAN {sql}").fetchall()
     if not rows:
-        raise OperationalError("SQLite has no plan for it")
+        raise OperationalError("this statement has no query plan")
     for number, parent, _, detail in rows:
         depths[number] = depths[parent] + 1
         yield "  " * depths[number] + detail
@@ -125,9 +125,9 @@ def _create(shell: SqlShell, name: str) -> None:
 
 def _drop(shell: SqlShell, name: str) -> None:
     if name == KEYSPACE_DATABASE:
-        raise click.UsageError("etcd's keyspace is always there: `etcdctl del` deletes keys")
+        raise click.UsageError("cannot drop the database etcd, which holds etcd's keys: delete keys with `etcdctl del`")
     if shell.interactive:
-        click.confirm(f"Drop {name} with all that is in it?", abort=True, err=True)
+        click.confirm(f"Drop the database {name} and all its data?", abort=True, err=True)
     run_blocking(admin.drop_database(shell.failover_client, name))
     if shell.database == name:
         shell.close()
@@ -135,9 +135,9 @@ def _drop(shell: SqlShell, name: str) -> None:
 
 def _quota(shell: SqlShell, name: str, size: str) -> None:
     if not size.isdecimal() or len(size) > 18:  # must fit in a 64-bit integer
-        raise click.UsageError("the size is a number of bytes, 0 for no limit")
+        raise click.UsageError(f"invalid quota {size}: give a number of bytes, or 0 for no limit")
     if name == KEYSPACE_DATABASE:
-        raise click.UsageError("the servers' --quota-backend-bytes limits etcd's keyspace")
+        raise click.UsageError("cannot set a quota on the database etcd: use the server flag --quota-backend-bytes")
     run_blocking(admin.set_quota(shell.failover_client, name, int(size)))
 
 
@@ -151,26 +151,28 @@ def _quit(_: SqlShell) -> None:
 
 
 DOT_COMMANDS: Final = {
-    ".backup": DotCommand("FILE", "Write the database, as it is at one moment, to a file.", back_up_database),
-    ".consistency": DotCommand("[LEVEL]", "linearizable, bounded(SECONDS) or local.", _consistency),
-    ".create": DotCommand("NAME", "Make a database and open it.", _create),
+    ".backup": DotCommand("FILE", "Save a consistent copy of the database as a SQLite file.", back_up_database),
+    ".consistency": DotCommand(
+        "[LEVEL]", "Show or set read consistency: linearizable, bounded(SECONDS), local.", _consistency
+    ),
+    ".create": DotCommand("NAME", "Create a database and open it.", _create),
     ".databases": DotCommand("", "List the databases.", _databases),
-    ".drop": DotCommand("NAME", "Drop a database with all that is in it.", _drop),
+    ".drop": DotCommand("NAME", "Delete a database and all its data.", _drop),
     ".dump": DotCommand("[TABLE...]", "Print the database as SQL.", dump_database),
-    ".exit": DotCommand("", "Leave.", _quit),
-    ".explain": DotCommand("SQL", "Show how SQLite would run a statement.", _explain),
-    ".headers": DotCommand("on|off", "Whether to print the names of columns.", _headers),
-    ".help": DotCommand("", "Show this.", _help),
-    ".import": DotCommand("FILE TABLE", "Insert a CSV file, with or without a line of names.", import_csv),
-    ".mode": DotCommand("MODE", f"How to print rows: {', '.join(OUTPUT_MODES)}.", _mode),
+    ".exit": DotCommand("", "Exit the shell.", _quit),
+    ".explain": DotCommand("SQL", "Show the query plan of a statement.", _explain),
+    ".headers": DotCommand("on|off", "Show or hide column names.", _headers),
+    ".help": DotCommand("", "List the dot commands.", _help),
+    ".import": DotCommand("FILE TABLE", "Import a CSV file; create the table if necessary.", import_csv),
+    ".mode": DotCommand("MODE", f"Set the output format: {', '.join(OUTPUT_MODES)}.", _mode),
     ".open": DotCommand("NAME", "Open another database.", SqlShell.open),
-    ".quit": DotCommand("", "Leave.", _quit),
+    ".quit": DotCommand("", "Exit the shell.", _quit),
     ".quota": DotCommand("NAME BYTES", "Limit the size of a database; 0 for no limit.", _quota),
-    ".read": DotCommand("FILE", "Run the statements of a file, all of them or none.", run_sql_file),
-    ".restore": DotCommand("FILE", "Replace the database by a file of SQLite, or leave it.", restore_database),
-    ".schema": DotCommand("[PATTERN]", "Show how tables were made.", _schema),
+    ".read": DotCommand("FILE", "Run an SQL file as one transaction.", run_sql_file),
+    ".restore": DotCommand("FILE", "Replace the database with a SQLite file, atomically.", restore_database),
+    ".schema": DotCommand("[PATTERN]", "Show the CREATE statements.", _schema),
     ".tables": DotCommand("[PATTERN]", "List tables and views.", _tables),
-    ".timer": DotCommand("on|off", "Say how long statements take.", _timer),
+    ".timer": DotCommand("on|off", "Show the run time of each statement.", _timer),
 }
 
 
@@ -180,8 +182,8 @@ def run_dot_command(shell: SqlShell, line: str) -> None:
     dot = DOT_COMMANDS.get(name)
     if dot is None:
         suggestion = closest_match(name, DOT_COMMANDS, SQLITE3_DOT_ALIASES, min_similarity=0.75)
-        guess = f"did you mean {suggestion}? " if suggestion else ""
-        raise click.UsageError(f"no command {name}: {guess}.help lists them")
+        guess = f"Did you mean {suggestion}? " if suggestion else ""
+        raise click.UsageError(f"unknown command {name}. {guess}Enter .help for a list")
     try:
         words = [rest.strip()] if name == ".explain" else shlex.split(rest)
     except ValueError as error:

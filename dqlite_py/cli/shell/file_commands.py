@@ -63,7 +63,7 @@ def back_up_database(shell: SqlShell, path: str) -> None:
             file.flush()
             backup.drop_internal_tables(partial)
     except OSError as error:
-        raise click.ClickException(f"{path} can not be written: {error.strerror}") from None
+        raise click.ClickException(f"cannot write {path}: {error.strerror}") from None
 
 
 def dump_database(shell: SqlShell, *tables: str) -> None:
@@ -90,9 +90,9 @@ def restore_database(shell: SqlShell, path: str) -> None:
     with open(path, "rb") as file:
         # SQLite treats an empty file as a database.
         if file.read(len(SQLITE_MAGIC)) not in (SQLITE_MAGIC, b""):
-            raise click.ClickException(f"{path}: not a database of SQLite; .read runs SQL")
+            raise click.ClickException(f"{path} is not a SQLite database. To run an SQL file, use .read")
     if shell.interactive and any(shell.connection.execute(TABLES_QUERY, ("%",))):
-        click.confirm(f"Replace all that is in {shell.database}?", abort=True, err=True)
+        click.confirm(f"Replace all data in the database {shell.database}?", abort=True, err=True)
     is_new = shell.has_pending_database
     shell.create_pending_database()
     try:
@@ -183,10 +183,14 @@ def import_csv(shell: SqlShell, path: str, table: str) -> None:
                 connection.executemany(insert, batch)
                 done += len(batch)
         except KeyboardInterrupt:
-            click.echo(f"{done} to {done + IMPORT_BATCH_ROWS} lines were imported", err=True)
+            click.echo(f"between {done} and {done + IMPORT_BATCH_ROWS} lines were imported", err=True)
             raise
         except Exception:
             click.echo(f"{done} lines were imported before this error:", err=True)
             raise
-    remarks = csv_file.unusual_format_notes if known else [*csv_file.unusual_format_notes, f"new table with {made}"]
+    remarks = (
+        csv_file.unusual_format_notes
+        if known
+        else [*csv_file.unusual_format_notes, f"created the table with columns {made}"]
+    )
     click.echo(escape_controls("; ".join([f"{done} lines imported", *remarks])), err=True)

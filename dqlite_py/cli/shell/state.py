@@ -110,7 +110,9 @@ class SqlShell:
         """The connection to the open database. Raises UsageError if no database is open."""
         self.create_pending_database()
         if self._connection is None:
-            raise click.UsageError("no database is open: .databases lists them, .open NAME opens")
+            raise click.UsageError(
+                "no database is open: list the databases with .databases, and open one with .open NAME"
+            )
         return self._connection
 
     @property

@@ -1,0 +1,72 @@
+"""The servers' gRPC errors in words for an SQL user.
+
+The SQL service shares its error table with the etcd API, so many statuses carry etcd's texts. Each
+of these texts identifies one type of error and never changes, because etcd's clients compare them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from dqlite_py.client import exceptions
+from dqlite_py.client.transport import CallFailed
+
+_ETCD_PREFIX: Final = "etcdserver: "
+_OWN_PREFIX: Final = "dqlite: "
+_LOGIN_EXPIRED: Final = "the auth token has expired, or the user's permissions have changed"
+
+# Keyed by etcd's text without its prefix.
+_MESSAGE_BY_ETCD_TEXT: Final = {
+    "request timed out": exceptions.TIMED_OUT_MESSAGE,
+    "request timed out, possibly due to connection lost": "the server lost its connection to the cluster's leader",
+    "leader changed": "the cluster elected a new leader during the request",
+    "no leader": "the cluster is unavailable: it is electing a leader or has lost quorum",
+    "not leader": "the server is no longer the cluster's leader",
+    "server stopped": "the server is shutting down",
+    "too many requests": "the server is overloaded",
+    "request is too large": "the request is too large, or changes too many pages. Split it into smaller transactions",
+    "mvcc: database space exceeded": (
+        "the cluster refuses writes, because a server is low on disk space or the NOSPACE alarm is active. "
+        "See docs/disk-space.md"
+    ),
+    "corrupt cluster": "the cluster refuses requests while its CORRUPT alarm is active. See docs/disaster-recovery.md",
+    "not capable": "a server runs an older version that does not support this request. Finish the upgrade",
+    "rpc not supported for learner": "the server is not a voter yet. Wait until it is, or connect to another server",
+    "permission denied": exceptions.PERMISSION_DENIED_MESSAGE,
+    "user name is empty": f"the cluster requires authentication{exceptions.LOGIN_HINT}",
+    "user name not found": "authentication failed: the user does not exist",
+    "authentication failed, invalid user ID or password": "authentication failed: wrong user name or password",
+    "invalid auth token": _LOGIN_EXPIRED,
+    "revision of auth store is old": _LOGIN_EXPIRED,
+}
+
+
+def describe_failure(failure: CallFailed) -> str:
+    """Return the reason for a failed call, without etcd's wording."""
+    if failure.detail.startswith(_ETCD_PREFIX):
+        text = failure.detail.removeprefix(_ETCD_PREFIX)
+        return _MESSAGE_BY_ETCD_TEXT.get(text, text)
+    return failure.detail.removeprefix(_OWN_PREFIX) or f"the request failed with gRPC status {failure.code}"
+
+
+def describe_failures(failures: Mapping[str, CallFailed]) -> str:
+    """Describe the latest failure of each server, given by address, naming equal reasons once.
+
+    The responses of servers come before the addresses that could not be reached.
+    """
+    responses: dict[str, None] = {}
+    addresses_by_reason: dict[str, list[str]] = {}
+    for address, failure in failures.items():
+        if failure.was_not_sent:
+            reason = failure.detail.removeprefix(connect_failure_prefix(address))
+            addresses_by_reason.setdefault(reason, []).append(address)
+        else:
+            responses[describe_failure(failure)] = None
+    unreachable = (connect_failure_prefix(", ".join(group)) + reason for reason, group in addresses_by_reason.items())
+    return "; ".join((*responses, *unreachable))
+
+
+def connect_failure_prefix(address: str) -> str:
+    """Return the start of the message for an unreachable server. ``CallFailed`` matches its words."""
+    return f"failed to connect to {address}: "
