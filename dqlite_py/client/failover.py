@@ -7,6 +7,7 @@ servers recognize it by its idempotency key.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from enum import Enum
@@ -28,10 +29,13 @@ from dqlite_py.client.transport import (
 )
 from dqlite_py.pb import rpc_pb2
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
 Attempt = Callable[[Transport, CallMetadata, float], Awaitable[T]]
 
 FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.02, 0.5
+CONNECT_WARNING_AFTER_S = 1.0
 # gRPC codes that may be caused by one server or the network, so that a retry can succeed.
 TRANSIENT_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "ABORTED"}
 # etcd's error messages, which its own clients also compare as strings.
@@ -69,7 +73,13 @@ class FailoverClient:
     server.
     """
 
-    def __init__(self, settings: Settings, dial: Callable[[str], Transport]) -> None:
+    def __init__(self, settings: Settings, dial: Callable[[str], Transport], *, is_connecting: bool = False) -> None:
+        """Create a client that opens transports with ``dial``.
+
+        With ``is_connecting``, the first call obeys ``connect_timeout_s``, and logs a warning if it
+        has to wait for the servers.
+        """
+        self._is_connecting = self._warns = is_connecting
         self._settings = settings
         self._timeout_s = settings.timeout_s
         self._addresses = list(settings.addresses)
@@ -183,13 +193,14 @@ class FailoverClient:
         try:
             return await self._retry_loop(call, idempotency, refusal, database)
         finally:
-            self.call_started_s = None
+            self.call_started_s, self._is_connecting = None, False
 
     async def _retry_loop(
         self, call: Attempt[T], idempotency: Idempotency, refusal: Callable[[T], str], database: str
     ) -> T:
         before = self.interruptions
-        deadline_s = time.monotonic() + self._timeout_s
+        started_s = time.monotonic()
+        deadline_s = started_s + self._timeout_s
         backoff_s, tried = FIRST_BACKOFF_S, 0
         may_have_run = logged_in_again = False
         failures: dict[str, CallFailed] = {}  # the latest of each server
@@ -218,7 +229,8 @@ class FailoverClient:
                 should_retry = is_transient and not (is_unsafe or all_unusable or self._closed or interrupted)
                 if interrupted and not may_have_run:
                     raise exceptions.interrupted_error() from None
-                if not should_retry or time.monotonic() + backoff_s > deadline_s:
+                is_late = time.monotonic() + backoff_s > deadline_s
+                if not should_retry or is_late or not self._keep_connecting(failures, time.monotonic() - started_s):
                     name = database or self._settings.database
                     raise _to_driver_error(failure, may_have_run, name, failures if is_transient else None) from None
                 self.retry_reason = failure.detail or failure.code
@@ -227,6 +239,24 @@ class FailoverClient:
             if tried % len(self._addresses) == 0:
                 await transport.sleep(backoff_s)
                 backoff_s = min(backoff_s * 2, MAX_BACKOFF_S)
+
+    def _keep_connecting(self, failures: dict[str, CallFailed], waited_s: float) -> bool:
+        """Return whether ``connect_timeout_s`` allows a retry, and warn once about a long wait.
+
+        The servers may be starting, so a refused connection is not final. But a mistyped address
+        looks the same, and must not leave the user without a message until the timeout.
+        """
+        if not (self._is_connecting and self._have_all_failed(failures)):
+            return True
+        limit_s = self._settings.connect_timeout_s
+        is_unreachable = all(failure.was_not_sent for failure in failures.values())
+        if is_unreachable and limit_s is not None and waited_s >= limit_s:
+            return False
+        if self._warns and waited_s >= CONNECT_WARNING_AFTER_S:
+            self._warns = False
+            total_s = min(limit_s, self._timeout_s) if is_unreachable and limit_s else self._timeout_s
+            log.warning("dqlite-py: %s. Retrying for up to %g s", describe_failures(failures), total_s)
+        return True
 
     def _have_all_failed(self, failures: dict[str, CallFailed]) -> bool:
         return len(failures) == len(set(self._addresses))

@@ -807,7 +807,8 @@ def open_session(settings: Settings, dial: Callable[[str], Transport] | None = N
     from dqlite_py.client.sockets import blocking_dialer, tls_context
 
     line, secure = blocking_dialer(tls_context(settings)), settings.secure
-    return DriverSession(settings, FailoverClient(settings, lambda at: GrpcTransport(at, line, secure=secure)))
+    servers = FailoverClient(settings, lambda at: GrpcTransport(at, line, secure=secure), is_connecting=True)
+    return DriverSession(settings, servers)
 
 
 def open_async_session(settings: Settings) -> DriverSession:
@@ -819,4 +820,5 @@ def open_async_session(settings: Settings) -> DriverSession:
     from dqlite_py.client.sockets import async_dialer
 
     line, secure = async_dialer(settings), settings.secure
-    return DriverSession(settings, FailoverClient(settings, lambda at: AsyncGrpcTransport(at, line, secure=secure)))
+    servers = FailoverClient(settings, lambda at: AsyncGrpcTransport(at, line, secure=secure), is_connecting=True)
+    return DriverSession(settings, servers)

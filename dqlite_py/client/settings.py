@@ -73,6 +73,9 @@ class Settings:
     detect_types: int = 0
     # How long a call keeps retrying on one server after another before it fails.
     timeout_s: float = 30.0
+    # How long connect() keeps retrying while no server accepts a connection; 0 tries each server
+    # once. None leaves that to timeout_s, so that a program can start before its servers.
+    connect_timeout_s: float | None = None
     # Create the database if it does not exist.
     create: bool = False
     user: str = ""
@@ -142,6 +145,8 @@ class Settings:
 def _from_sqlite3_arguments(changes: dict[str, Any]) -> dict[str, Any]:
     """Translate the arguments of ``sqlite3.connect`` into settings; other items pass through."""
     changes = {name: value for name, value in changes.items() if name not in IGNORED_SQLITE3_ARGUMENTS}
+    if changes.get("connect_timeout_s") is not None:
+        changes["connect_timeout_s"] = float(changes["connect_timeout_s"])
     for name in changes.keys() & {"timeout", "timeout_s"}:
         try:
             changes[name] = float(changes[name])
@@ -173,7 +178,7 @@ def parse_url_value(name: str, text: str) -> str | bool | int | float:
         return text.lower() in {"true", "1", "yes"}
     if kind == "int" and text.isdecimal():
         return int(text)
-    if kind == "float":
+    if kind in {"float", "float | None"}:
         try:
             return float(text)
         except ValueError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import select
 import socket
 import ssl
@@ -29,6 +30,7 @@ READ_BYTES = 1 << 16  # from 128 KiB on, each buffer needs a fresh mmap
 HAPPY_EYEBALLS_DELAY_S = 0.25  # before the next address of a host is tried
 KEEPALIVE_IDLE_S = 30
 MIN_WRITE_TIMEOUT_S = 10.0  # how long a blocked write waits at least
+_ASYNCIO_CONNECT_ERRNO = re.compile(r"\[Errno (\d+)\] Connect call failed")
 
 
 class ClientSocket(Protocol):
@@ -319,15 +321,22 @@ def async_dialer(settings: Settings) -> Dialer:
         name = None if tls is None else host
         loop = asyncio.get_running_loop()
         reader = asyncio.StreamReader(loop=loop)
-        async with asyncio.timeout(timeout_s):
-            transport, protocol = await loop.create_connection(
-                lambda: asyncio.StreamReaderProtocol(reader, loop=loop),
-                host,
-                port,
-                ssl=tls,
-                server_hostname=name,
-                happy_eyeballs_delay=HAPPY_EYEBALLS_DELAY_S,
-            )
+        try:
+            async with asyncio.timeout(timeout_s):
+                transport, protocol = await loop.create_connection(
+                    lambda: asyncio.StreamReaderProtocol(reader, loop=loop),
+                    host,
+                    port,
+                    ssl=tls,
+                    server_hostname=name,
+                    happy_eyeballs_delay=HAPPY_EYEBALLS_DELAY_S,
+                )
+        except OSError as error:
+            # asyncio replaces the system's reason by its own text, and merges the errors of a host
+            # with several addresses. Report the last one, as the blocking dialer does.
+            if numbers := _ASYNCIO_CONNECT_ERRNO.findall(str(error)):
+                raise OSError(int(numbers[-1]), os.strerror(int(numbers[-1]))) from error
+            raise
         _configure_socket(transport.get_extra_info("socket"))
         return AsyncSocket(reader, QuietStreamWriter(transport, protocol, reader, loop))
 
