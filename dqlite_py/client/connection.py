@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import tempfile
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
@@ -270,13 +271,13 @@ class Connection(ConnectionProperties):
 
     @contextmanager
     def _temporary_copy(self) -> Iterator[str]:
-        with tempfile.NamedTemporaryFile(suffix=".sqlite") as file:
-            session = self.session
-            name = session.settings.database
-            self.run(backup.download_database(session.servers, name, file.write))
-            file.flush()
-            backup.drop_internal_tables(file.name)
-            yield file.name
+        # Not a NamedTemporaryFile, which SQLite cannot open a second time on Windows.
+        with tempfile.TemporaryDirectory(prefix="dqlite-py-") as directory:
+            path = os.path.join(directory, "copy.sqlite")
+            with open(path, "wb") as file:
+                self.run(backup.download_database(self.session.servers, self.session.settings.database, file.write))
+            backup.drop_internal_tables(path)
+            yield path
 
     def getlimit(self, category: int) -> int:
         """Return one of SQLite's limits. Raises ProgrammingError for an unknown category."""

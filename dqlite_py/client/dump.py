@@ -13,8 +13,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from itertools import chain, pairwise, zip_longest
+from pathlib import Path
 from typing import Any, Final, NamedTuple
-from urllib.parse import quote
 
 import apsw
 
@@ -93,7 +93,7 @@ def open_database_read_only(path: str) -> apsw.Connection:
     parse the file's schema.
     """
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
-    connection = apsw.Connection(f"file:{quote(path)}?immutable=1", flags)
+    connection = apsw.Connection(f"{Path(path).absolute().as_uri()}?immutable=1", flags)
     connection.collation_needed(_add_collation)
     return connection
 

@@ -48,4 +48,5 @@ def _after_fork_in_child() -> None:
         listener.leave_behind()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+if hasattr(os, "register_at_fork"):  # Windows cannot fork
+    os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -41,6 +41,9 @@ PEER_HANDSHAKE_PROBE += b"\xc4\x20" + bytes(32) + b"\xc4\x10" + bytes(16) + b"\0
 PEER_REJECTION_PREFIX = b"\x92\xa8rejected"
 # TLS errors of a server that is stopping or overloaded. All others indicate wrong settings.
 TRANSIENT_TLS_REASONS = {"APPLICATION_DATA_AFTER_CLOSE_NOTIFY", "TLSV1_ALERT_INTERNAL_ERROR"}
+# OpenSSL's X509_V_ERR codes.
+NAME_MISMATCH_CODES = {62, 64}  # HOSTNAME_MISMATCH, IP_ADDRESS_MISMATCH
+VALIDITY_PERIOD_CODES = {9, 10}  # CERT_NOT_YET_VALID, CERT_HAS_EXPIRED
 TLS_RECORD_TYPES = {b"\x15", b"\x16"}  # an alert, a handshake
 
 
@@ -518,12 +521,28 @@ def _describe_connect_error(error: OSError | ValueError, hung_up: bool, *, secur
         return "connection refused: start the server, or check the address and client port (default 2379)"
     if not isinstance(error, ssl.SSLError):
         return _plain_reason(error)
-    from dqlite_py.system.tls.contexts import describe_tls_error  # most programs never need it
+    return _describe_tls_error(error)
 
+
+def _describe_tls_error(error: ssl.SSLError) -> str:
+    """Describe a TLS error in terms of the driver's settings.
+
+    The server's own descriptions are in ``system``, which cannot be imported on Windows.
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"{describe_tls_error(error)}: pass the CA certificate of the servers as cafile=FILE"
-    wants_ours = error.reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED"
-    return describe_tls_error(error) + (": pass certfile=FILE and keyfile=FILE" if wants_ours else "")
+        remedy = "pass the CA certificate of the servers as cafile=FILE"
+        if error.verify_code in NAME_MISMATCH_CODES:
+            remedy = "connect to a name or address in its subjectAltName"
+        elif error.verify_code in VALIDITY_PERIOD_CODES:
+            remedy = "check this machine's clock, or renew the server's certificate"
+        return f"cannot verify the server's certificate ({error.verify_message.rstrip('.')}): {remedy}"
+    reason = error.reason or ""
+    if reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED":
+        return "the server requires a client certificate: pass certfile=FILE and keyfile=FILE"
+    text = reason.lower().replace("_", " ") or str(error)
+    if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
+        return f"the server rejected the client certificate in certfile ({text})"
+    return f"the TLS handshake failed ({text})"
 
 
 def _plain_reason(error: OSError | ValueError) -> str:

@@ -10,8 +10,8 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 from typing import Any, Final
-from urllib.parse import quote
 
 from dqlite_py.client import exceptions
 from dqlite_py.client.failover import (
@@ -77,7 +77,7 @@ def _copy_connection(source: sqlite3.Connection, copy: str) -> None:
 
 
 def _copy_file(path: str, copy: str) -> None:
-    with closing(sqlite3.connect(f"file:{quote(path)}?mode=ro", uri=True)) as source:
+    with closing(sqlite3.connect(f"{Path(path).as_uri()}?mode=ro", uri=True)) as source:
         try:
             _copy_whole_pages(source, path, copy)
         except sqlite3.OperationalError as error:

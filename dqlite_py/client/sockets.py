@@ -112,6 +112,14 @@ def _configure_socket(connected: Any) -> None:
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_KEEPIDLE"):
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
+    elif hasattr(socket, "TCP_KEEPALIVE"):  # its name on macOS
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPALIVE, KEEPALIVE_IDLE_S)
+
+
+def _unix_socket() -> socket.socket:
+    if sys.platform != "win32":
+        return socket.socket(socket.AF_UNIX)
+    raise OSError("Unix sockets are not available on Windows")
 
 
 def _split_address(address: str) -> tuple[str, int]:
@@ -136,14 +144,14 @@ class BlockingSocket:
         # Without TLS, the kernel can enforce the timeout. Python's own timeout costs an extra poll
         # before each read and write.
         self._uses_kernel_timeout = HAS_KERNEL_TIMEOUTS and not isinstance(connected, ssl.SSLSocket)
-        if self._uses_kernel_timeout:
+        if sys.platform == "linux" and self._uses_kernel_timeout:
             connected.setblocking(True)
             # gevent's sockets are never blocking at the kernel level.
             self._uses_kernel_timeout = os.get_blocking(connected.fileno())
         if self._uses_kernel_timeout:
             connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, _timeval(MIN_WRITE_TIMEOUT_S))
-        self._poller = None
-        if hasattr(select, "poll"):  # Windows lacks it
+        self._poller: Any = None
+        if sys.platform != "win32" and hasattr(select, "poll"):  # some builds for macOS lack it too
             self._poller = select.poll()
             self._poller.register(connected, select.POLLIN)
         # Not __del__: the garbage collector may finalize the socket first, which then warns.
@@ -221,7 +229,7 @@ def blocking_dialer(context: ssl.SSLContext | None, *, is_unix: bool = False) ->
 
     def connect(address: str, timeout_s: float, *, plain: bool) -> ClientSocket:
         if is_unix:
-            host, connected = UNIX_HOST, socket.socket(socket.AF_UNIX)
+            host, connected = UNIX_HOST, _unix_socket()
         else:
             host, port = _split_address(address)
             connected = socket.create_connection((host, port), timeout_s)

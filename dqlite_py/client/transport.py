@@ -17,6 +17,8 @@ from dqlite_py.pb import rpc_pb2, sql_pb2
 
 T = TypeVar("T")
 CallMetadata = Sequence[tuple[str, str]]
+# On Windows the clock may advance in steps of 16 ms, so a short timeout can seem to end early.
+CLOCK_TOLERANCE_S = 2 * time.get_clock_info("monotonic").resolution
 
 
 class RpcMethod(NamedTuple):
@@ -95,7 +97,8 @@ def raise_if_signal_handler_timeout(error: TimeoutError, started_s: float, timeo
     ``timeout_s`` had passed. ``started_s`` is the monotonic time at which the socket operation
     began.
     """
-    if error.errno is None and (not timeout_s or time.monotonic() - started_s < 0.99 * timeout_s):
+    elapsed_s = time.monotonic() - started_s + CLOCK_TOLERANCE_S
+    if error.errno is None and (not timeout_s or elapsed_s < 0.99 * timeout_s):
         raise CallerTimeout(error) from None
 
 
