@@ -17,8 +17,7 @@ T = TypeVar("T")
 
 
 class AsyncConnection(ConnectionProperties):
-    """An asyncio connection to one database of a cluster, with an interface like
-    ``sqlite3.Connection``.
+    """An asyncio connection to one database of a cluster. Create one with ``dqlite_py.aconnect``.
 
     Transactions and errors are the same as with the blocking ``Connection``. Tasks may share a
     connection: their calls run one at a time, in the same transaction. As a context manager, the
@@ -29,6 +28,7 @@ class AsyncConnection(ConnectionProperties):
         self.session = session
         self.turn = asyncio.Lock()  # serializes calls, so that responses match requests
         self.row_factory: RowFactory | None = None
+        """The function that builds each row of new cursors, such as ``Row``; None yields tuples."""
 
     @property
     def autocommit(self) -> int:
@@ -117,7 +117,8 @@ class AsyncCursor(CursorState):
 
     def __init__(self, connection: AsyncConnection) -> None:
         super().__init__(connection.session, connection.row_factory)
-        self.connection = connection
+        self.connection: AsyncConnection = connection
+        """The connection that created this cursor."""
 
     async def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:
         """Run one statement, and return this cursor. See ``Cursor.execute``."""

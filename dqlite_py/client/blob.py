@@ -6,7 +6,7 @@ import io
 from collections.abc import Callable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext
 from operator import index
-from typing import Any, Self
+from typing import Any, Self, overload
 
 from dqlite_py.client.exceptions import OperationalError, ProgrammingError, generic_sqlite_error
 from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
@@ -153,9 +153,18 @@ class Blob:
     def __init__(self, blob: AsyncBlob, run: Any) -> None:
         self._blob = blob
         self._run = run
-        self.seek = blob.seek
-        self.tell = blob.tell
-        self.close = blob.close
+
+    def seek(self, offset: int, origin: int = io.SEEK_SET) -> None:
+        """Set the position, relative to ``origin``. Raises ValueError if it is outside the blob."""
+        self._blob.seek(offset, origin)
+
+    def tell(self) -> int:
+        """Return the current position in the blob."""
+        return self._blob.tell()
+
+    def close(self) -> None:
+        """Close the handle, so that further use raises ProgrammingError."""
+        self._blob.close()
 
     def read(self, length: int = -1) -> bytes:
         """Read ``length`` bytes from the current position, or all remaining bytes if it is
@@ -172,6 +181,12 @@ class Blob:
 
     def __len__(self) -> int:
         return len(self._blob)
+
+    @overload
+    def __getitem__(self, position: int) -> int: ...
+
+    @overload
+    def __getitem__(self, position: slice) -> bytes: ...
 
     def __getitem__(self, position: int | slice) -> int | bytes:
         if isinstance(position, slice):

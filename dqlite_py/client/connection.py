@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager
 from os import PathLike
 from sqlite3 import PARSE_COLNAMES
 from threading import RLock
-from typing import Any, Final, Literal, Never, Self, TypeVar
+from typing import Any, Final, Literal, Never, Self, TypeVar, overload
 
 from dqlite_py.client import backup, exceptions, forks
 from dqlite_py.client.blob import AsyncBlob, Blob
@@ -22,8 +22,10 @@ from dqlite_py.client.session import DriverSession, ParameterValues
 from dqlite_py.client.transport import run_blocking
 from dqlite_py.client.values import make_row_converter, strip_column_type
 
-T = TypeVar("T")
+CursorT = TypeVar("CursorT", bound="Cursor")
 CoroutineRunner = Callable[[Coroutine[Any, Any, Any]], Any]
+T = TypeVar("T")
+TextFactory = type[str] | Callable[[bytes], Any]
 RowFactory = Callable[[Any, tuple[Any, ...]], Any]
 # The values of getlimit(), indexed by category. The sizes of values and statements follow from the
 # size of a log entry. Databases cannot be attached, and queries get no worker threads.
@@ -49,12 +51,13 @@ class ConnectionProperties:
     session: DriverSession
 
     @property
-    def text_factory(self) -> Any:
+    def text_factory(self) -> TextFactory:
         """The function that converts TEXT values: ``str``, or a callable that takes UTF-8 bytes."""
-        return self.session.text_factory
+        factory: TextFactory = self.session.text_factory
+        return factory
 
     @text_factory.setter
-    def text_factory(self, value: Any) -> None:
+    def text_factory(self, value: TextFactory) -> None:
         self.session.text_factory = value
 
     @property
@@ -72,6 +75,8 @@ class ConnectionProperties:
 
 class Connection(ConnectionProperties):
     """A connection to one database of a cluster, with the interface of ``sqlite3.Connection``.
+
+    Create one with ``dqlite_py.connect`` or ``Node.connect``.
 
     Unless ``autocommit`` is on, a write begins a transaction, which lasts until ``commit`` or
     ``rollback``. ``TransactionLost`` means that the transaction had no effect: call ``rollback``
@@ -96,6 +101,7 @@ class Connection(ConnectionProperties):
     def __init__(self, session: DriverSession, run: CoroutineRunner = run_blocking) -> None:
         self.session = session
         self.row_factory: RowFactory | None = None
+        """The function that builds each row of new cursors, such as ``Row``; None yields tuples."""
         self._run = run
         self._lock = RLock()
         self._is_waiting = False
@@ -172,7 +178,13 @@ class Connection(ConnectionProperties):
         """Whether the connection has been closed."""
         return self.session.closed
 
-    def cursor(self, factory: Any = None) -> Any:
+    @overload
+    def cursor(self, factory: None = None) -> Cursor: ...
+
+    @overload
+    def cursor(self, factory: Callable[[Self], CursorT]) -> CursorT: ...
+
+    def cursor(self, factory: Callable[[Self], Cursor] | None = None) -> Cursor:
         """Return a new cursor. If ``factory`` is given, return ``factory(connection)`` instead."""
         if self.session.closed:
             raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
@@ -180,13 +192,11 @@ class Connection(ConnectionProperties):
 
     def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Cursor:
         """Run one statement on a new cursor, and return that cursor. See ``Cursor.execute``."""
-        cursor: Cursor = self.cursor()
-        return cursor.execute(sql, parameters, consistency=consistency)
+        return self.cursor().execute(sql, parameters, consistency=consistency)
 
     def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Cursor:
         """Run a write statement once for each item of ``parameters``, and return the new cursor."""
-        cursor: Cursor = self.cursor()
-        return cursor.executemany(sql, parameters)
+        return self.cursor().executemany(sql, parameters)
 
     def executescript(self, script: str) -> Cursor:
         """Commit the open transaction, then run the statements of ``script`` atomically.
@@ -195,8 +205,7 @@ class Connection(ConnectionProperties):
         that reads a value or sets an option of the connection splits the script into separately
         committed parts.
         """
-        cursor: Cursor = self.cursor()
-        return cursor.executescript(script)
+        return self.cursor().executescript(script)
 
     def blobopen(self, table: str, column: str, row: int, *, readonly: bool = False, name: str = "main") -> Blob:
         """Open the blob in ``column`` of the row with rowid ``row`` for incremental reads and
@@ -326,14 +335,14 @@ class Connection(ConnectionProperties):
         """
         self._app_functions("create_function").set_function(name, narg, func, deterministic=deterministic)
 
-    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
+    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Callable[..., Any] | None) -> None:
         """Register an aggregate function: a class with the methods ``step`` and ``finalize``.
 
         The restrictions of ``create_function`` apply.
         """
         self._app_functions("create_aggregate").set_aggregate(name, n_arg, aggregate_class)
 
-    def create_window_function(self, name: str, num_params: int, aggregate_class: Any) -> None:
+    def create_window_function(self, name: str, num_params: int, aggregate_class: Callable[..., Any] | None) -> None:
         """Register a window function: a class with ``step``, ``value``, ``inverse`` and
         ``finalize``.
 
@@ -422,10 +431,14 @@ class CursorState:
     """The state of a cursor's last statement, shared by ``Cursor`` and ``AsyncCursor``."""
 
     def __init__(self, session: DriverSession, row_factory: RowFactory | None) -> None:
-        self.arraysize = 1
-        self.rowcount = -1  # rows changed by the last INSERT, UPDATE or DELETE, else -1
+        self.arraysize: int = 1
+        """The number of rows that ``fetchmany`` returns by default."""
+        self.rowcount: int = -1
+        """The number of rows that the last INSERT, UPDATE or DELETE changed; otherwise -1."""
         self.lastrowid: int | None = None
-        self.row_factory = row_factory
+        """The rowid of the row that ``execute`` last inserted through this cursor."""
+        self.row_factory: RowFactory | None = row_factory
+        """The function that builds each row; initially that of the connection."""
         self._session = session
         self._rows: ResultSet | None = NO_ROWS
         self._description: Description | None = None
@@ -480,11 +493,16 @@ class CursorState:
 
 
 class Cursor(CursorState):
-    """A PEP 249 cursor, which runs one statement at a time and streams its rows."""
+    """A PEP 249 cursor, which runs one statement at a time and streams its rows.
+
+    Iterate over the cursor, or call its fetch methods. A row is a tuple unless ``row_factory`` is
+    set. As a context manager, the cursor closes itself at the end of the block.
+    """
 
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection.session, connection.row_factory)
-        self.connection = connection
+        self.connection: Connection = connection
+        """The connection that created this cursor."""
         self.run: CoroutineRunner = connection.run
 
     def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:

@@ -55,7 +55,8 @@ class AsyncFeed:
             raise ProgrammingError("changes() takes table names as separate strings, as in changes('item', 'sale')")
         if not isinstance(since, str):
             raise ProgrammingError("since must be a str: the position of a feed or of one of its transactions")
-        self.position = since
+        self.position: str = since
+        """The position after the last transaction returned. Pass it as ``since`` to resume there."""
         self._servers = servers
         self._database = settings.database
         self._tables = tables
@@ -177,11 +178,10 @@ def _retrieve_exception(receiver: asyncio.Task[None]) -> None:
 
 
 class Feed:
-    """A blocking iterator over a database's committed transactions, each exactly once and in commit
-    order.
+    """A blocking iterator over a database's committed transactions, from ``Connection.changes``.
 
-    The feed fails over between servers. ``AsyncFeed`` describes how to resume it and which errors
-    close it.
+    It yields each transaction exactly once, in commit order. The feed fails over between servers.
+    ``AsyncFeed`` describes how to resume it and which errors close it.
     """
 
     def __init__(self, feed: AsyncFeed, run: CoroutineRunner) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Any, Self
+from typing import Any, Self, SupportsIndex, overload
 
 from dqlite_py.client.exceptions import OperationalError, from_statement_error, interrupted_error
 from dqlite_py.client.server_errors import describe_failure
@@ -155,7 +155,13 @@ class Row(tuple[Any, ...]):
         """Return the names of the columns."""
         return [column[0] for column in self._description]
 
-    def __getitem__(self, key: Any) -> Any:
+    @overload
+    def __getitem__(self, key: SupportsIndex | str) -> Any: ...
+
+    @overload
+    def __getitem__(self, key: slice) -> tuple[Any, ...]: ...
+
+    def __getitem__(self, key: SupportsIndex | str | slice) -> Any:
         if not isinstance(key, str):
             return super().__getitem__(key)
         if self._index_by_name is None:  # names ignore case; the first duplicate wins

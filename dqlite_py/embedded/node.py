@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import TimeoutError as NotYet
 from contextlib import closing
@@ -44,7 +45,7 @@ class Node:
 
     def __init__(
         self,
-        data_dir: str,
+        data_dir: str | os.PathLike[str],
         *,
         name: str = "default",
         listen_client_urls: Urls = "http://localhost:2379",
@@ -61,7 +62,7 @@ class Node:
             raise InvalidSetting(setting=flag, reason="`dqlite-py server` has no such flag; see docs/flags.md")
         settings = {
             "name": name,
-            "data-dir": str(data_dir),
+            "data-dir": os.fspath(data_dir),
             "listen-client-urls": listen_client_urls,
             "listen-peer-urls": listen_peer_urls,
             "listen-metrics-urls": "",

@@ -178,7 +178,7 @@ class FunctionIgnoringConnection(Connection):
     ) -> None:
         """Ignore the function. A statement that calls it fails with "no such function"."""
 
-    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Any) -> None:
+    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Callable[..., Any] | None) -> None:
         """Ignore the aggregate. A statement that calls it fails with "no such function"."""
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
