@@ -20,7 +20,6 @@ from dqlite_py.client.server_errors import describe_failure
 from dqlite_py.client.transport import CallFailed
 from tests.kit.fake_sql import FakeSql
 from tests.kit.processes import free_ports
-from tests.kit.requirements import require_module
 
 Connect = Callable[..., None]
 ENDLESS_S = 600.0  # longer than a test may take
@@ -134,21 +133,6 @@ def test_sqlalchemy_names_dead_servers() -> None:
     engine = create_engine(f"dqlite:///app?host={first}&host={second}&connect_timeout_s=0")
     with pytest.raises(exc.OperationalError, match=f"{first}, {second}: connection refused"):
         engine.connect()
-
-
-def test_django_names_dead_servers() -> None:
-    require_module("django")
-    from django.conf import settings
-    from django.db import OperationalError
-    from django.db.utils import ConnectionHandler
-
-    if not settings.configured:
-        settings.configure()
-    first, second = dead_addresses(2)
-    database = {"ENGINE": "dqlite_py.django", "HOST": f"{first},{second}", "NAME": "app"}
-    connections = ConnectionHandler({"default": {**database, "OPTIONS": {"connect_timeout_s": 0}}})
-    with pytest.raises(OperationalError, match=f"{first}, {second}: connection refused"):
-        connections["default"].ensure_connection()
 
 
 def test_no_error_of_a_server_is_shown_with_a_server_prefix() -> None:

@@ -160,7 +160,7 @@ def test_a_port_with_another_protocol_fails_immediately(own: DriverAndFake, resp
 def test_the_peer_port_is_recognized_immediately(own: DriverAndFake, tls: bool) -> None:
     driver, _ = own
     refusal = encode_frame(["rejected", to_wire(ClusterIdMismatch())])
-    said = pytest.raises(client.OperationalError, match="peer port: .*2379")
+    said = pytest.raises(client.OperationalError, match=r"peer port: .*2379")
     with scripted_server(b"", b"", refusal) as address, said:
         driver.connect(addresses=(address,), tls=tls, timeout_s=VERY_LONG_TIMEOUT_S)
 

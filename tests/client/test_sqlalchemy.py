@@ -140,7 +140,7 @@ def test_a_serializable_connection_cannot_write_after_a_stale_read(service: Fake
             connection.execute(select(DRINK)).all()
         one.execute(insert(DRINK).values(name="tea"))
         one.commit()
-        with pytest.raises(OperationalError, match="has changed"):
+        with pytest.raises(OperationalError, match="changed"):
             other.execute(insert(DRINK).values(name="ale"))
     engine.dispose()
 

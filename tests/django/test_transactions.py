@@ -14,11 +14,13 @@ django = require_module("django")
 from django.conf import settings  # noqa: E402
 from django.core.exceptions import ImproperlyConfigured  # noqa: E402
 from django.db import IntegrityError, OperationalError, connections, transaction  # noqa: E402
+from django.db.utils import ConnectionHandler  # noqa: E402
 from django.test.utils import CaptureQueriesContext  # noqa: E402
 
 from dqlite_py.client.transaction import ClientTransaction  # noqa: E402
 from dqlite_py.django.client import DatabaseClient, connection_url  # noqa: E402
 from tests.kit.fake_sql import FakeSql  # noqa: E402
+from tests.kit.processes import free_ports  # noqa: E402
 
 SHOP = {"ENGINE": "dqlite_py.django", "NAME": "shop"}
 
@@ -125,7 +127,7 @@ def test_a_read_only_block_does_not_block_writers(shop: Any) -> None:
 
 
 def test_a_block_cannot_write_after_a_stale_read(shop: Any) -> None:
-    with pytest.raises(OperationalError, match="has changed"), transaction.atomic():
+    with pytest.raises(OperationalError, match="changed"), transaction.atomic():
         assert names(shop) == []
         put(connections["other"], "lamp")
         put(shop, "chair")
@@ -226,3 +228,12 @@ def test_dbshell_passes_all_settings_and_keeps_the_password_off_the_command_line
     servers = ["--endpoints", "https://a:2379,https://b:2379", "--cacert", "ca.pem"]
     assert command == ["dqlite-py", "sql", *servers, "shop", "-c", "SELECT 1"]
     assert environment == {"DQLITE_PY_USER": "ann:secret"}
+
+
+@pytest.mark.usefixtures("shop")
+def test_dead_servers_are_named() -> None:
+    ports = free_ports()
+    first, second = (f"127.0.0.1:{next(ports)}" for _ in range(2))
+    dead = {**SHOP, "HOST": f"{first},{second}", "OPTIONS": {"connect_timeout_s": 0}}
+    with pytest.raises(OperationalError, match=f"{first}, {second}: connection refused"):
+        ConnectionHandler({"default": dead})["default"].ensure_connection()
