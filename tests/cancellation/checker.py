@@ -12,6 +12,7 @@ from contextlib import closing
 from typing import Any, NamedTuple
 
 import dqlite_py
+from dqlite_py.client.failover import EARLIER_ATTEMPT_MESSAGE
 from tests.cancellation.steps import (
     CHANGE_LEADER,
     COMMIT,
@@ -47,8 +48,8 @@ def outcome_of(client, step):
         return LOST
     except dqlite_py.OutcomeUnknown as error:
         # A write that is retried after a leader change reports SQLite's error in this form.
-        _, is_refused, reason = str(error).partition("the latest did not: ")
-        return ("error", reason) if is_refused else UNKNOWN
+        _, is_refused, reason = str(error).partition(f"{EARLIER_ATTEMPT_MESSAGE} (")
+        return ("error", reason.rpartition("). ")[0]) if is_refused else UNKNOWN
     except sqlite3.Error as error:
         return STREAM_BROKEN if "result is incomplete" in str(error) else ("error", str(error))
 

@@ -133,13 +133,13 @@ def test_sqlite3_flags_give_the_output_of_sqlite3(service: FakeSql, tmp_path: Pa
     [
         ("SELEC 1;\nCREATE TABLE drink (name);", 'near "SELEC": syntax error'),
         ("INSERT INTO drink VALUES (1);\nINSERT INTO drink VALUES (2);", "no such table: drink"),
-        (".impot drinks.csv drink", "no command .impot"),
+        (".impot drinks.csv drink", "unknown command .impot"),
         (".read wrong.sql", 'near "SELEC": syntax error'),
-        (".import wrong.csv drink", "is a quote left open"),
+        (".import wrong.csv drink", "unclosed quote"),
         (".read later.sql", "later.sql: no such table: beer"),
         (".read dump.sql", "dump.sql: no such table: beer"),
-        (".restore wrong.sql", "not a database of SQLite"),
-        (".restore cut.db", "can not be read: "),
+        (".restore wrong.sql", "use .read"),
+        (".restore cut.db", "cannot read cut.db: "),
     ],
 )
 def test_no_database_is_created_if_the_first_transaction_fails_its_dry_run(
@@ -192,7 +192,7 @@ def test_sql_that_windows_saved_is_read(service: FakeSql, database: str, tmp_pat
         command = [sys.executable, "-m", "dqlite_py", *arguments_for(service, database)]
         ended = subprocess.run(command, stdin=raw, capture_output=True, timeout=60, check=False)
     said = ended.stderr.decode()
-    assert ("UNIQUE constraint" if encoding != "cp1252" else "no UTF-8") in said
+    assert ("UNIQUE constraint" if encoding != "cp1252" else "UTF-8") in said
     assert said.count("\n") == 1
 
 
@@ -242,18 +242,18 @@ def test_the_first_error_ends_a_pipe_with_its_line(service: FakeSql, database: s
     [
         (("-c", "SELECT 1"), "line 1: no database is open"),
         (("nowhere", "-c", "SELECT 1"), "no such database: 'nowhere'; --create makes it: "),
-        (("-c", ".mode loud"), "the modes are"),
+        (("-c", ".mode loud"), "table, csv"),
         (("-c", ".import one"), "usage: .import FILE TABLE"),
-        (("-c", ".dance"), "no command .dance"),
-        (("-c", ".drop etcd"), "etcd's keyspace is always there"),
-        (("-c", ".quota etcd 5"), "--quota-backend-bytes limits"),
-        (("dqlite://10.0.0.1/shop", "-c", "SELECT 1"), "servers by --endpoints"),
-        (("-c", ".table"), "no command .table: did you mean .tables?"),
-        (("-c", ".separator ;"), "no command .separator: did you mean .import?"),
-        (("-c", ".prompt x"), "no command .prompt: .help lists them"),
-        (("/var/lib/shop.db", "--create"), "is a path, and a database here has a name alone: "),
+        (("-c", ".dance"), "unknown command .dance"),
+        (("-c", ".drop etcd"), "etcdctl del"),
+        (("-c", ".quota etcd 5"), "--quota-backend-bytes"),
+        (("dqlite://10.0.0.1/shop", "-c", "SELECT 1"), "--endpoints"),
+        (("-c", ".table"), "mean .tables?"),
+        (("-c", ".separator ;"), "mean .import?"),
+        (("-c", ".prompt x"), ".prompt. Enter .help"),
+        (("/var/lib/shop.db", "--create"), ".restore FILE"),
         (("-c", ".read nowhere.sql"), "line 1: nowhere.sql: No such file or directory"),
-        (("-c", ".consistency eventual"), "none of linearizable"),
+        (("-c", ".consistency eventual"), "bounded(SECONDS)"),
     ],
 )
 def test_mistakes_are_reported_in_one_line(service: FakeSql, arguments: tuple[str, ...], reason: str) -> None:
@@ -359,7 +359,7 @@ def test_a_restore_replaces_a_database_or_changes_nothing(service: FakeSql, data
     before = sql(service, database, "-c", ".dump").stdout
     assert before.startswith("PRAGMA foreign_keys=OFF;\n")
     path.write_bytes(path.read_bytes()[:5000])
-    assert "it can not be read" in sql(service, database, "-c", f'.restore "{path}"').stderr
+    assert f"cannot read {path}" in sql(service, database, "-c", f'.restore "{path}"').stderr
     path.write_text("no database")
     assert "SQLite" in sql(service, database, "-c", f'.restore "{path}"').stderr
     assert sql(service, database, "-c", ".dump").stdout == before
@@ -371,10 +371,10 @@ def test_csv_is_imported_into_a_table(service: FakeSql, database: str, tmp_path:
     path = tmp_path / "more.csv"
     path.write_text('name,id\n"two\nlines",10\n\nale,11\n\n')
     printed = sql(service, database, "-c", f".import {path} drink", "-c", f".import {path} fresh")
-    assert printed.stderr == ('2 lines imported\n2 lines imported; new table with "name" TEXT, "id" INTEGER\n')
+    assert printed.stderr == ('2 lines imported\n2 lines imported; created the table with columns "name" TEXT, "id" INTEGER\n')
     query = "SELECT group_concat(name) FROM drink JOIN fresh USING (name) WHERE drink.id > 9"
     assert "two\\nlines,ale" in sql(service, database, "-c", query).stdout
-    assert "with or without a line of names" in sql(service, database, "-c", ".help").stdout
+    assert ".import FILE TABLE" in sql(service, database, "-c", ".help").stdout
     failed = sql(service, database, "-c", f".import {path} drink")
     assert failed.returncode == 1
     assert "0 lines were imported" in failed.stderr
@@ -392,8 +392,8 @@ PLAIN_CELLS = ["-5", "+49 (170) 12", "@ann", "a=1", "'tis", ""]
         ("id\tname\tprice\n5\tä\t2\n6\tx\t\n".encode("utf-16"), "separated by tabs; in utf-16"),
         ("id,name,price\n5,ä,2\n6,x\n".encode("utf-16-le"), "in utf-16-le"),
         ("id;name;price;\n5;ä;2;\n6;x;;\n".encode("cp1252"), "semicolons; in cp1252"),
-        (b"5,a,1.5\n6,x,\n", "without a heading"),
-        (b"id,name,price\n5,a\0b,1.5\n  \n6,x,\n", "new table"),
+        (b"5,a,1.5\n6,x,\n", "no header row"),
+        (b"id,name,price\n5,a\0b,1.5\n  \n6,x,\n", "created the table"),
     ],
 )
 def test_csv_is_read_as_spreadsheets_save_it(
@@ -405,7 +405,7 @@ def test_csv_is_read_as_spreadsheets_save_it(
     assert printed.stderr.startswith("2 lines imported; ")
     assert remark in printed.stderr
     query = "SELECT count(*), sum(price), count(price) FROM sheet"
-    if remark == "without a heading":
+    if remark == "no header row":
         query = query.replace("price", "column3")
     elif remark != "TEXT":  # 007 is not a number
         query += " WHERE id IN (5, 6)"
@@ -443,7 +443,7 @@ def test_lines_that_lack_cells_are_counted(service: FakeSql, database: str, tmp_
     path = tmp_path / "short.csv"
     path.write_text("id,name,price\n5,ale,2\n6,gin\n")
     printed = sql(service, database, "-c", f".import {path} sheet")
-    assert "2 lines imported; 1 of them with fewer cells than columns; new table" in printed.stderr
+    assert "2 lines imported; 1 of them had fewer cells" in printed.stderr
 
 
 def test_an_unclosed_quote_is_refused_before_the_file_fills_memory(
@@ -520,7 +520,7 @@ def test_csv_without_a_heading_goes_into_a_table_that_has_its_columns(
     path = tmp_path / "rows.csv"
     path.write_text("10,ale,\n,gin,\n")
     printed = sql(service, database, "-c", f".import {path} drink")
-    assert printed.stderr == "2 lines imported; without a heading\n"
+    assert printed.stderr == "2 lines imported; no header row\n"
     found = sql(service, database, "-m", "csv", "-c", "SELECT id FROM drink WHERE name = 'gin'")
     assert found.stdout == "id\n11\n"
 
@@ -529,9 +529,9 @@ def test_csv_without_a_heading_goes_into_a_table_that_has_its_columns(
     ("content", "reason"),
     [
         ("id,nam\n1,x\n", "no column 'nam'"),
-        ("id,name\n1,x\n2,y,z\n", "row 2 has 3 cells for 2 columns"),
-        ("id,name,Name\n5,ale,gin\n", "two columns 'Name': give each its own name\n"),
-        ("", "there is no line in it"),
+        ("id,name\n1,x\n2,y,z\n", "row 2 has 3 cells"),
+        ("id,name,Name\n5,ale,gin\n", "named 'Name': rename one\n"),
+        ("", "is empty"),
     ],
 )
 def test_csv_that_does_not_fit_is_refused_before_any_insert(
@@ -609,7 +609,7 @@ def test_the_interactive_shell_prompts_prints_and_keeps_history(
     os.write(leader, b"SELECT wrong;\r")
     read_until(leader, "no such column")
     os.write(leader, b"help\r")
-    read_until(leader, "Show how tables were made.")
+    read_until(leader, "Show the CREATE statements.")
     os.write(leader, b"quit\r")
     read_until(leader, None)
     assert shell.wait(20) == 0

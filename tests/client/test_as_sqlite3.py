@@ -620,7 +620,7 @@ def test_unsupported_callbacks_can_be_cleared_but_not_set(driver: Driver, connec
             (lambda: connection.set_authorizer(print), "users and roles"),
             (lambda: connection.set_progress_handler(print, 9), "interrupt"),
             (lambda: connection.create_collation("x", print), "backup"),
-            (lambda: connection.setlimit(1, 2), "each server"),
+            (lambda: connection.setlimit(1, 2), "servers"),
         ):
             with pytest.raises(sqlite3.NotSupportedError, match=instead):
                 refused()
