@@ -294,6 +294,9 @@ def _to_driver_error(
     """
     reason = describe_failures(failures) if failures else describe_failure(failure)
     if may_have_run:
+        # A write that waits for the lock times out with the same status as one that lacks a quorum.
+        timed_out = exceptions.TIMED_OUT_MESSAGE
+        reason = reason.replace(timed_out, f"{timed_out}, or another transaction may hold the write lock")
         return exceptions.outcome_unknown_error(reason)
     if failure.detail == NO_DATABASE_MESSAGE:
         return exceptions.no_such_database_error(database)

@@ -371,7 +371,9 @@ def test_csv_is_imported_into_a_table(service: FakeSql, database: str, tmp_path:
     path = tmp_path / "more.csv"
     path.write_text('name,id\n"two\nlines",10\n\nale,11\n\n')
     printed = sql(service, database, "-c", f".import {path} drink", "-c", f".import {path} fresh")
-    assert printed.stderr == ('2 lines imported\n2 lines imported; created the table with columns "name" TEXT, "id" INTEGER\n')
+    assert printed.stderr == (
+        '2 lines imported\n2 lines imported; created the table with columns "name" TEXT, "id" INTEGER\n'
+    )
     query = "SELECT group_concat(name) FROM drink JOIN fresh USING (name) WHERE drink.id > 9"
     assert "two\\nlines,ale" in sql(service, database, "-c", query).stdout
     assert ".import FILE TABLE" in sql(service, database, "-c", ".help").stdout
