@@ -45,7 +45,8 @@ def refuse_linux_files(event: str, arguments: tuple[Any, ...]) -> None:
 
 def use_blocking_driver(driver: Any, url: str) -> None:
     with closing(driver.connect(url)) as connection, closing(sqlite3.connect("copy #1.db")) as copy:
-        connection.executescript("PRAGMA change_log=ON; CREATE TABLE t (a)")
+        connection.executescript("CREATE TABLE t (a)")
+        connection.execute("PRAGMA change_log=ON")
         with connection.changes("t") as feed:
             with connection:
                 connection.executemany("INSERT INTO t VALUES (?)", [(b"one",), (b"two",)])
