@@ -44,15 +44,16 @@ class DqliteError(Exception):
         if self.MESSAGE:
             return self.MESSAGE.format_map(fields)
         details = ", ".join(f"{name}: {value}" for name, value in fields.items())
-        return f"{_summary(type(self))} ({details})" if details else _summary(type(self))
+        summary = _summary(type(self).__name__, type(self).__doc__)
+        return f"{summary} ({details})" if details else summary
 
 
 @cache
-def _summary(cls: type) -> str:
+def _summary(class_name: str, docstring: str | None) -> str:
     """Return the first sentence of a class's docstring, in the form of an error message."""
-    if not cls.__doc__:  # python -OO removes docstrings
-        return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", cls.__name__).lower()
-    sentence = re.split(r"\.(?:\s|$)", " ".join(cls.__doc__.replace("``", "").split()))[0]
+    if not docstring:  # python -OO removes docstrings
+        return re.sub(r"(?<=[a-z])(?=[A-Z])", " ", class_name).lower()
+    sentence = re.split(r"\.(?:\s|$)", " ".join(docstring.replace("``", "").split()))[0]
     starts_with_name = sentence[1:2].isupper()  # such as SQLite
     return sentence if starts_with_name else sentence[0].lower() + sentence[1:]
 

@@ -27,8 +27,7 @@ _MESSAGE_BY_ETCD_TEXT: Final = {
     "too many requests": "the server is overloaded",
     "request is too large": "the request is too large, or changes too many pages. Split it into smaller transactions",
     "mvcc: database space exceeded": (
-        "the cluster refuses writes, because a server is low on disk space or the NOSPACE alarm is active. "
-        "See docs/disk-space.md"
+        "writes are refused: not enough disk space on a server, or the NOSPACE alarm is active. See docs/disk-space.md"
     ),
     "corrupt cluster": "the cluster refuses requests while its CORRUPT alarm is active. See docs/disaster-recovery.md",
     "not capable": "a server runs an older version that does not support this request. Finish the upgrade",

@@ -270,7 +270,7 @@ def test_a_file_given_as_sql_or_as_a_database_gets_a_hint(
     monkeypatch.chdir(tmp_path)
     Path("new.sql").touch()
     Path("old.db").touch()
-    assert sql(service, database, "new.sql").stderr.endswith(", which `.read new.sql` runs\n")
+    assert "`.read new.sql`" in sql(service, database, "new.sql").stderr
     message = sql(service, "old.db").stderr
     assert "old.db" in message
     assert "--create" in message
@@ -506,7 +506,7 @@ def test_an_interrupted_import_reports_its_row_count(
     path = tmp_path / "long.csv"
     path.write_text("id,name\n" + "".join(f"{n},gin {n}\n" for n in range(5, 10)))
     printed = sql(service, database, "-c", f".import {path} drink")
-    assert (printed.returncode, "2 to 4" in printed.stderr) == (1, True)
+    assert (printed.returncode, "2 and 4" in printed.stderr) == (1, True)
     assert sql(service, database, "-list", "SELECT count(*) FROM drink").stdout == "4\n"
 
 

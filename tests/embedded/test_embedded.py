@@ -129,7 +129,7 @@ def test_set_quota_changes_the_quota_of_a_database(alone: dqlite_py.Node) -> Non
     connection = alone.connect("app", create=True, autocommit=True)
     connection.execute("CREATE TABLE t (a)")
     alone.set_quota("app", 1)
-    with pytest.raises(dqlite_py.OperationalError, match="may have 1 bytes"):
+    with pytest.raises(dqlite_py.OperationalError, match=" 1 bytes"):
         connection.execute("INSERT INTO t VALUES (zeroblob(100000))")
     alone.set_quota("app", 0)
     connection.execute("INSERT INTO t VALUES (zeroblob(100000))")

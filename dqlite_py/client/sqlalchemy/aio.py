@@ -57,7 +57,7 @@ class GreenletConnection(AdaptedConnection, Connection):
         Connection.__init__(self, connection.session, await_only)
         self._connection: Any = connection
 
-    def cursor(self, server_side: bool = False) -> Cursor:
+    def cursor(self, server_side: bool = False) -> Cursor:  # type: ignore[override]  # SQLAlchemy's signature
         """Return a new cursor, which streams its rows if ``server_side`` and buffers them
         otherwise.
         """
