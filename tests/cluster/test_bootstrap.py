@@ -206,7 +206,7 @@ def test_a_removed_founding_member_joins_as_a_new_member() -> None:
         ),
         (["newcomer", candidate(OTHERS[1]).to_list()], f"named {OTHERS[1]}"),
         (["newcomer", candidate(OTHERS[0], FOUNDER).to_list()], "data directory"),
-        (["newcomer", ["nonsense"]], "unrecognized response"),
+        (["newcomer", ["nonsense"]], "malformed"),
         (["later", 1], "unrecognized response"),
         (None, "Connection refused|refused the connection"),
     ],

@@ -104,7 +104,7 @@ def test_a_reset_killed_at_any_step_leaves_one_cluster_or_the_other() -> None:
             assert code == -9, printed
             if step == 0:  # nothing has happened yet
                 survivor.start(wait=False)
-                survivor.wait_log(b"for a majority of 3 voters is needed")
+                survivor.wait_log(b"2 of 3 voters")
             else:
                 survivor.start()
                 assert_has_its_part(told, survivor.client, revision)

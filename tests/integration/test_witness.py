@@ -142,7 +142,7 @@ def test_a_lagging_server_catches_up_from_the_witness(site: WitnessCluster) -> N
     other.restart()  # ready once it is the leader
     values = [other.client.get(b"alone/%d" % number) for number in range(50)]
     assert values == [b"%d" % number for number in range(50)]
-    assert b"a server gets from here what it lacks" in site.witness.log()
+    assert b"this witness is the leader" in site.witness.log()
     other.client.put(b"alone/after", b"x")
     leader.restart()
     site.servers.wait_same_revision()

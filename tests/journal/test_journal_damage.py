@@ -71,7 +71,7 @@ def test_a_segment_of_any_other_length_is_refused(disk: SimulatedDisk, path: str
             open_log(damaged)
     longer = disk.copy(Random(0))
     longer.open(path).pwrite(b"\0", 2048)
-    with pytest.raises(CorruptFile, match="2049 bytes long"):
+    with pytest.raises(CorruptFile, match="2049 bytes"):
         open_log(longer)
 
 

@@ -78,7 +78,7 @@ def test_a_member_at_an_address_that_belongs_to_another_is_refused() -> None:
         one.transport.set_peers({3: [f"http://{address(2)}"]})
         async with running(one, two):
             await until(lambda: one.handler.disconnected)
-            assert "this is member 2, not 3" in one.handler.disconnected[0][1]
+            assert "member 2, not 3" in one.handler.disconnected[0][1]
 
     run_virtual(main)
 

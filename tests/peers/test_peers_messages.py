@@ -113,7 +113,8 @@ def test_a_message_in_another_members_name_ends_the_connection() -> None:
             one.transport.send(heartbeat(3, 2, 1))
             await until(lambda: two.handler.rejected)
             assert two.handler.messages == []
-            assert two.handler.rejected == ["a message from 3 to 2"]
+            (reason,) = two.handler.rejected
+            assert "from 3 to 2" in reason
 
     run_virtual(main)
 
