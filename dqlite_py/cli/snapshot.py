@@ -189,7 +189,7 @@ def _with_progress(chunks: Iterable[bytes]) -> Iterator[bytes]:
 def write_past_snapshot_command(
     path: str, point: RecoveryTarget, directory: str, identities: AgeIdentities, recipients: AgeRecipients, output: str
 ) -> None:
-    """Build a snapshot of a past time or revision (point-in-time recovery).
+    """Build a snapshot of a past moment (point-in-time recovery).
 
     The command restores an earlier snapshot from --dir and replays the changes that the servers
     archived with --snapshot-changes. It needs no running server. The result is written to PATH, and
