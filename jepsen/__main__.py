@@ -33,7 +33,7 @@ NEMESES = click.Choice(list(all_nemeses()))
 
 @click.group()
 def main() -> None:
-    """Try to break a replicated store."""
+    """Test a replicated datastore under faults, and check its clients' histories."""
 
     def stop(number: int, _: FrameType | None) -> None:
         sys.exit(128 + number)
@@ -48,10 +48,12 @@ def main() -> None:
 @click.option("--seed", default=0, show_default=True)
 @click.option("--product", "product_name", type=PRODUCTS, default="dqlite", show_default=True)
 @click.option("--clients", default=Options.clients, show_default=True)
-@click.option("--rate", "rate_per_s", default=120.0, show_default=True, help="Operations a second.")
-@click.option("--loopback", is_flag=True, help="Use the proxy even where namespaces can be made.")
-@click.option("--fault", default=None, help="A build with this deliberate fault.")
-@click.option("--report/--no-report", default=True, show_default=True, help="Page, plots, EDN.")
+@click.option("--rate", "rate_per_s", default=120.0, show_default=True, help="Operations per second.")
+@click.option("--loopback", is_flag=True, help="Use the TCP proxy instead of network namespaces.")
+@click.option("--fault", default=None, help="Inject this deliberate defect into the server.")
+@click.option(
+    "--report/--no-report", default=True, show_default=True, help="Write an HTML report, plots and an EDN history."
+)
 @click.option("--out", "directory", type=click.Path(path_type=Path), default=None)
 def run(product_name: str, **fields: object) -> None:
     """Run one workload under one nemesis."""
@@ -68,19 +70,19 @@ def run(product_name: str, **fields: object) -> None:
 
 
 @main.command()
-@click.option("--seconds", "time_limit_s", default=60.0, show_default=True, help="Each cell.")
+@click.option("--seconds", "time_limit_s", default=60.0, show_default=True, help="Duration of each cell.")
 @click.option("--seed", default=0, show_default=True)
 @click.option("--product", "product_name", type=PRODUCTS, default="dqlite", show_default=True)
-@click.option("--workload", "workloads", type=WORKLOADS, multiple=True, help="Only these.")
-@click.option("--nemesis", "nemeses", type=NEMESES, multiple=True, help="Only these.")
-@click.option("--core", is_flag=True, help="Only the pairs of the ten-minute run.")
+@click.option("--workload", "workloads", type=WORKLOADS, multiple=True, help="Run only this workload.")
+@click.option("--nemesis", "nemeses", type=NEMESES, multiple=True, help="Run only this nemesis.")
+@click.option("--core", is_flag=True, help="Run only the core cells, as `make jepsen` does.")
 @click.option("--resume/--no-resume", default=True, show_default=True)
-@click.option("--again-failed", is_flag=True, help="Run cells again that are not valid.")
-@click.option("--parallel", default=PARALLEL, show_default=True, help="Cells at a time.")
+@click.option("--again-failed", is_flag=True, help="Repeat the cells whose result is not valid.")
+@click.option("--parallel", default=PARALLEL, show_default=True, help="Number of concurrent cells.")
 @click.option("--clients", default=Options.clients, show_default=True)
-@click.option("--rate", "rate_per_s", default=120.0, show_default=True, help="Operations a second.")
-@click.option("--report/--no-report", default=False, show_default=True, help="For valid cells.")
-@click.option("--loopback", is_flag=True, help="Use the proxy even where namespaces can be made.")
+@click.option("--rate", "rate_per_s", default=120.0, show_default=True, help="Operations per second.")
+@click.option("--report/--no-report", default=False, show_default=True, help="Write reports for valid cells too.")
+@click.option("--loopback", is_flag=True, help="Use the TCP proxy instead of network namespaces.")
 def matrix(
     product_name: str,
     workloads: tuple[str, ...],
@@ -91,7 +93,7 @@ def matrix(
     parallel: int,
     **fields: object,
 ) -> None:
-    """Run all pairs, going on where an earlier run of this commit ended."""
+    """Run every workload under every nemesis, resuming an earlier run of this commit."""
     chosen = select_cells(workloads, nemeses, core=core)
     for text in missing_prerequisites():
         click.echo(text)
@@ -102,11 +104,11 @@ def matrix(
 
 
 @main.command()
-@click.option("--time-limit", "time_limit_s", default=60.0, show_default=True, help="Seconds each.")
+@click.option("--time-limit", "time_limit_s", default=60.0, show_default=True, help="Duration of each run in seconds.")
 @click.option("--seed", default=0, show_default=True)
 @click.option("--fault", "faults", multiple=True, type=click.Choice(list(CONTROLS)))
 def controls(time_limit_s: float, seed: int, faults: tuple[str, ...]) -> None:
-    """Run every build with a deliberate fault; each must be caught."""
+    """Inject each deliberate defect into the server, and verify that a checker finds it."""
     chosen = [CONTROLS[name] for name in faults or CONTROLS]
     rows = [run_control(control, time_limit_s, seed, click.echo) for control in chosen]
     click.echo(results_table(rows))
@@ -114,13 +116,13 @@ def controls(time_limit_s: float, seed: int, faults: tuple[str, ...]) -> None:
 
 
 @main.command()
-@click.option("--phase", "phases", type=click.Choice(PHASES), multiple=True, help="Only these.")
+@click.option("--phase", "phases", type=click.Choice(PHASES), multiple=True, help="Run only this phase.")
 @click.option("--seconds", "phase_s", default=suite.Options.phase_s, show_default=True, help="Each.")
 @click.option("--seed", default=0, show_default=True)
 @click.option("--product", type=click.Choice(["dqlite", "dqlite-released"]), default="dqlite")
 @click.option("--rate", "rate_per_s", default=suite.Options.rate_per_s, show_default=True)
-@click.option("--memory-mb", default=suite.Options.memory_mb, show_default=True, help="Per server.")
-@click.option("--disk-mb", default=suite.Options.disk_mb, show_default=True, help="Per server.")
+@click.option("--memory-mb", default=suite.Options.memory_mb, show_default=True, help="Memory per server.")
+@click.option("--disk-mb", default=suite.Options.disk_mb, show_default=True, help="Disk size per server.")
 @click.option("--out", "directory", type=click.Path(path_type=Path), default=None)
 def noisy(**fields: object) -> None:
     """Run hostile SQL users beside a Kubernetes-like load, on capped memory and small disks."""
@@ -139,7 +141,7 @@ def noisy(**fields: object) -> None:
 @click.argument("outcomes", nargs=-1, type=click.Path(exists=True, path_type=Path))
 @click.option("--check-limit", "check_limit_s", default=600.0, show_default=True, help="Seconds.")
 def check(outcomes: tuple[Path, ...], check_limit_s: float) -> None:
-    """Check the recorded histories of OUTCOMES (JSON files) again; nothing is run."""
+    """Check the recorded histories of OUTCOMES (JSON files) again, without starting servers."""
     checked = [recheck(path, check_limit_s) for path in outcomes]
     for outcome in checked:
         click.echo(outcome_line(outcome))
@@ -148,9 +150,11 @@ def check(outcomes: tuple[Path, ...], check_limit_s: float) -> None:
 
 @main.command()
 @click.option("--results", type=click.Path(exists=True, path_type=Path), help="A matrix's folder.")
-@click.option("--out", type=click.Path(path_type=Path), help="A file, page.md beside the results.")
+@click.option(
+    "--out", type=click.Path(path_type=Path), help="Output file; by default page.md in the results directory."
+)
 def summary(results: Path | None, out: Path | None) -> None:
-    """Write the page about a matrix: by default that of this commit."""
+    """Write a Markdown summary of a matrix, by default that of this commit."""
     folder = results or results_directory() / "matrix" / f"dqlite-{last_commit()}"
     out = out or folder / "page.md"
     outcomes = read_outcomes(folder)
@@ -162,7 +166,7 @@ def summary(results: Path | None, out: Path | None) -> None:
 
 @main.command()
 def clean() -> None:
-    """End the processes and remove the namespaces and mounts of runs that are dead."""
+    """Remove the processes, namespaces and mounts that interrupted runs left behind."""
     for text in clean_up():
         click.echo(text)
 

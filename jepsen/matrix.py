@@ -21,19 +21,19 @@ from jepsen.run import Options, last_commit, results_directory
 from jepsen.workloads import TLS, all_workloads, find_workload, under_tls
 
 EXCLUDED_PAIRS = {
-    ("membership", "member"): "the nemesis changes the very list whose changes are counted",
+    ("membership", "member"): "the nemesis changes the member list that the workload checks",
     ("membership", "corrupt"): "a damaged member is replaced, which changes the list",
     ("membership", "corrupt-db"): "a damaged member may be replaced, which changes the list",
     ("membership", "lost-disk"): "a member without data is replaced, which changes the list",
     ("membership", "old-copy"): "a member with old data is replaced, which changes the list",
-    ("feed-append", "upgrade"): "the released version writes no changes down",
-    ("feed-resume", "upgrade"): "the released version writes no changes down",
-    ("databases", "upgrade"): "a deposed leader of the released version answers from stale state",
-    ("feed-resume", "upgrade-second"): "a feed of the second release may come from stale state",
-    ("databases", "upgrade-second"): "a deposed leader of that release answers from stale state",
-    ("http-feed", "upgrade"): "the released version writes no changes down",
-    ("rewind", "upgrade"): "the first release archives no changes",
-    ("rewind", "upgrade-second"): "a leader of the second release does not log commit times",
+    ("feed-append", "upgrade"): "version 0.1.0 has no change feed",
+    ("feed-resume", "upgrade"): "version 0.1.0 has no change feed",
+    ("databases", "upgrade"): "a deposed leader of version 0.1.0 responds from stale state",
+    ("feed-resume", "upgrade-second"): "a feed of version 0.2.0 may come from stale state",
+    ("databases", "upgrade-second"): "a deposed leader of version 0.2.0 responds from stale state",
+    ("http-feed", "upgrade"): "version 0.1.0 has no change feed",
+    ("rewind", "upgrade"): "version 0.1.0 does not archive changes",
+    ("rewind", "upgrade-second"): "a leader of version 0.2.0 does not log commit times",
     ("rewind", "clock-jump"): "a majority of clocks may be wrong by the same amount",
     ("rewind", "clock-drift"): "a majority of clocks may be wrong by the same amount",
 }

@@ -21,14 +21,14 @@ NO_SERVICE = ("UNAVAILABLE:", "DEADLINE_EXCEEDED:", "CANCELLED:", "UNKNOWN:", "I
 
 NOT_RUN = "not run yet"
 GRID_TEXT = """\
-Operations / those that were refused, not sent or of unknown outcome. A refusal is often the right
-answer: a guard that did not hold, a lease that was gone.
+Each cell shows all operations / those that were refused, not sent or of unknown outcome. A refusal
+is often correct, for example after a failed comparison or for an expired lease.
 """
 AVAILABILITY_TEXT = """\
-Shares of the operations asked for while a fault was on, and at other times. Answered: ok, or
-refused for a reason of the request's own. Recovery: from the end of a fault, when links are whole
-and processes started (one that was killed is not ready yet), to the first answer to something asked
-after it.
+The shares refer to the operations that began during a fault, and at other times. An operation is
+answered if it succeeded or was refused for a reason unrelated to the fault. Recovery is the time from
+the end of a fault, when links are restored and processes are started but not yet ready, until the
+first operation that began after it is answered.
 """
 AVAILABILITY_COLUMNS = (
     "nemesis",
@@ -131,8 +131,8 @@ def _about(ran: Sequence[Mapping[str, Any]]) -> str:
 - Verdicts: {", ".join(f"{count} {verdict}" for verdict, count in verdicts.most_common())};
   {violations} violations, {verdicts["unknown"]} undecided.
 - Server at commit {_values(ran, "commit")}, tester at {_values(ran, "tester_commit")}; {when}.
-- {describe_machine()}; network: {_values(ran, "network")}; {_values(ran, "clients")} clients, of whom
-  {_values(ran, "rate_per_s")} operations a second together were wanted in each cell.
+- {describe_machine()}; network: {_values(ran, "network")}; {_values(ran, "clients")} clients, with a
+  total target rate of {_values(ran, "rate_per_s")} operations per second in each cell.
 - {_load(ran)}
 - Made by `python -m jepsen summary`."""
 
@@ -141,9 +141,9 @@ def _load(ran: Iterable[Mapping[str, Any]]) -> str:
     """Describe the load average, since a lack of CPU increases latency."""
     loads = sorted(each["load_average"] for each in ran if "load_average" in each)
     if not loads:
-        return "How busy the machine was is not known."
+        return "The load of the machine was not recorded."
     middle, most = statistics.median(loads), loads[-1]
-    return f"Load average at the end of the cells: median {middle:.1f}, most {most:.1f}."
+    return f"Load average at the end of the cells: median {middle:.1f}, maximum {most:.1f}."
 
 
 def _grid(ran: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -25,14 +25,14 @@ def check_feed(operations: Sequence[Operation]) -> Result:
         delivered = [(reading, one) for reading in readings for one in reading.response]
         _check_delivered(result, writers, delivered)
         if not (readings[-1].completion and readings[-1].completion.extra.get("whole")):
-            result.undecided = f"follower {follower} did not come to the end"
+            result.undecided = f"follower {follower} did not reach the end of the feed"
             continue
         known = {(key, value) for _, one in delivered for key, value in one}
         for append, operation in writers.items():
             if operation.is_ok and append not in known:
                 result.add("not told", f"{append} of {describe(operation)}", operation)
     if not followers:
-        result.undecided = "nobody followed"
+        result.undecided = "no client read the feed"
     return result
 
 

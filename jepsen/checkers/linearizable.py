@@ -94,7 +94,7 @@ class LinearizationSearch:
 
     def _return(self, slot: int) -> bool:
         if self._deadline.has_passed():
-            raise Undecided(f"no answer within {self._deadline.time_limit_s} s")
+            raise Undecided(f"no result within {self._deadline.time_limit_s} s")
         before = self.configurations
         self.configurations = self._extend(before, slot)
         if self._max_configurations is not None and len(self.configurations) > self._max_configurations:
@@ -129,7 +129,7 @@ class LinearizationSearch:
                 if reached.add(settled):
                     queue.append(settled)
             if reached.size > MAX_CONFIGURATIONS or self._deadline.has_passed():
-                raise Undecided(f"{reached.size} configurations at one answer")
+                raise Undecided(f"{reached.size} configurations at one response")
         self.visited_count += reached.size
         self.is_pruned |= reached.is_pruned
         return finished.undominated()

@@ -63,7 +63,7 @@ class _SetChecker:
             if count > 1:
                 self._report("duplicated", element, f"{count} times in one read", read)
             if add is None or add.start > read.end:
-                self._report("phantom", element, "read before anybody added it", read)
+                self._report("phantom", element, "read before any client added it", read)
             elif add.type == FAIL:
                 self._report("aborted", element, "read though its addition was refused", add, read)
 

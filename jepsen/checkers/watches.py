@@ -215,7 +215,7 @@ class WatchChecker:
             return
         expected = max([self._start, *(revision + 1 for revision, _ in self._seen[-1:])])
         if compacted > self._compacted:
-            text = f"of {compacted}, but nobody compacted above {self._compacted}"
+            text = f"of {compacted}, but no client compacted above {self._compacted}"
             self._report("canceled for a compaction", text)
         elif expected >= compacted:
             text = f"of {compacted}, but it had come to {expected}"

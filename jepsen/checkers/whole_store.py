@@ -262,7 +262,7 @@ class StoreReplay:
         ):
             return True
         expected = truncate(responses) if answer.get("succeeded", True) == held else f"held: {held}"
-        message = f"{truncate(describe(operation), 600)}; the model answers {expected}"
+        message = f"{truncate(describe(operation), 600)}; the model returns {expected}"
         around = [self.writers[each] for each in (revision, revision - 1) if each in self.writers]
         self._fail(revision, "wrong response", message, operation, *around)
         return False

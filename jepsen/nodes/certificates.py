@@ -54,8 +54,8 @@ class Certificates:
             other = Certificates(Path(folder) / "other")
         signed, secret = other._client
         return {
-            "somebody without TLS": None,
-            "somebody without a certificate": grpc.ssl_channel_credentials(own),
+            "a client without TLS": None,
+            "a client without a certificate": grpc.ssl_channel_credentials(own),
             "the client of another authority": grpc.ssl_channel_credentials(own, secret, signed),
             "a client whose certificate is revoked": grpc.ssl_channel_credentials(own, key, certificate),
         }

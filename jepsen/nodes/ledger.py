@@ -60,7 +60,7 @@ class ResourceLedger:
             with suppress(FileExistsError):
                 path.touch(exist_ok=False)
                 return cls(slot, path)
-        raise RuntimeError("too many runs at once: `python -m jepsen clean` ends dead ones")
+        raise RuntimeError("too many concurrent runs; remove interrupted ones with `python -m jepsen clean`")
 
     def _write(self) -> None:
         fresh = self._path.with_suffix(".new")

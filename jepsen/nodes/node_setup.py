@@ -25,8 +25,8 @@ from jepsen.nodes.products import Product
 SMALL_DISK_BYTES = 192 * 1024 * 1024
 BLOCK_BYTES = 4096
 NO_CERTIFICATES = "without TLS there are no certificates"
-WRITES_LOST = "it loses acknowledged writes, and only `prefix` and `rewind` know which may be gone"
-NO_BACKUPS = "it is about archived changes, which only `rewind` has"
+WRITES_LOST = "this nemesis loses acknowledged writes, which only `prefix` and `rewind` can check"
+NO_BACKUPS = "this nemesis needs archived changes, which only `rewind` creates"
 
 
 @dataclass(frozen=True)
@@ -64,11 +64,11 @@ class NemesisNeeds:
 def why_cannot_run(needs: NemesisNeeds, product: Product, *, can_lose_packets: bool, secure: bool) -> str | None:
     """Return why a nemesis cannot run here, or None if it can."""
     if (needs.disk_shim or needs.clock_shim) and not product.uses_libc:
-        return f"{product.name} makes its system calls without libc, where nothing can be preloaded"
+        return f"{product.name} bypasses libc, so the fault library cannot be preloaded"
     if needs.certificates and not secure:
         return NO_CERTIFICATES
     if needs.small_disk and os.geteuid() != 0:
-        return "a small disk is a mount, which only root can make"
+        return "mounting a small disk needs root"
     if needs.packets and not can_lose_packets:
         return "packets can be lost only between network namespaces"
     if needs.released:

@@ -81,7 +81,7 @@ def _page(
         *_violations(events, operations, summary.get("results", ())),
         "<h2>Faults</h2>",
         _records(numbers["faults"]),
-        "<h2>Latency of answered operations, ms</h2>",
+        "<h2>Latency of completed operations, ms</h2>",
         _records([{"operation": kind, **each} for kind, each in numbers["latency_ms"].items()]),
     ]
     if plotted:
