@@ -183,7 +183,7 @@ def test_deletes_work_in_a_database_over_its_quota(cluster: Cluster, url: str) -
             for number in range(30, 60):
                 other.execute("DELETE FROM t WHERE id = ?", (number,))
                 other.commit()
-        with pytest.raises(dqlite_py.OperationalError, match="may have 4096 bytes"):
+        with pytest.raises(dqlite_py.OperationalError, match="4096 bytes"):
             connection.execute("INSERT INTO t VALUES (1000, zeroblob(100000))")
 
 

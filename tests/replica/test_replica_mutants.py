@@ -54,7 +54,7 @@ async def leave_behind(cluster: SimCluster) -> SimReplica:
 def test_a_commit_index_one_below_the_base_is_refused() -> None:
     datadir = DataDir.open(SimulatedDisk(random.Random(1)), "/d")
     require_base_index_committed(datadir, "etcd", 8, 8)
-    with pytest.raises(CorruptFile, match=r"commit index 7 .*base 8 .*etcd"):
+    with pytest.raises(CorruptFile, match=r"entry 7, .*etcd .*entry 8"):
         require_base_index_committed(datadir, "etcd", 8, 7)
 
 

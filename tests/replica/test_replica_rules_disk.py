@@ -136,7 +136,7 @@ def test_a_commit_index_below_a_base_refuses_to_start(tmp_path: Path, entries: i
             await member.stopped.wait()
             refused = member.stopped_by
         assert isinstance(refused, CorruptFile)
-        assert "below the base 1000 of database etcd" in str(refused)
+        assert "database etcd already contains entry 1000" in str(refused)
         assert "\n" not in str(refused)
 
     run_scenario(tmp_path, scene)
