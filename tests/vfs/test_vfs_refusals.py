@@ -50,7 +50,7 @@ def test_batch_that_unpacks_to_less_than_it_claims_is_refused() -> None:
 
 def test_rollback_cannot_move_forward(database: Database) -> None:
     wal, index = database._wal, database._index
-    with pytest.raises(InvariantBroken, match="rollback from 0 up to 1"):
+    with pytest.raises(InvariantBroken, match="from frame 0 to the later frame 1"):
         roll_back_frames(wal, index, 1, 1)
 
 
