@@ -68,7 +68,7 @@ def test_shares_and_recovery_come_from_the_histories(tmp_path: Path) -> None:
     text = summary_page(read_outcomes(tmp_path))
     assert "| `kill-one` | 2 | 12 | 2 | 33.3 % | 66.7 % | 66.7 % | 0.50 | 0.50 | 0.50 |" in text
     assert "**2 cells** of 60 seconds, **12 operations**" in text
-    assert "median 2.5, most 2.5" in text
+    assert "median 2.5, maximum 2.5" in text
     assert "| `kill-one` | 6 / 3 | 6 / 3 | 12 |" in text
 
 
@@ -91,4 +91,4 @@ def test_pairs_that_did_not_run_say_why(tmp_path: Path) -> None:
     text = summary_page(outcomes)
     assert "`rewind` under `upgrade`: version 0.1.0 does not archive changes" in text
     assert "under `pause`; everything under `pause-leader`" in text
-    assert "`membership` under `member`: the nemesis changes the very list" in text
+    assert "`membership` under `member`: the nemesis changes the member list" in text
