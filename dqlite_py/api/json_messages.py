@@ -120,7 +120,7 @@ def _fill(message: Message, value: Any, depth: int) -> None:
 
 
 def _set(message: Message, field: FieldDescriptor, part: Any, depth: int) -> None:
-    if field.is_repeated:
+    if _is_repeated(field):
         if not isinstance(part, list):
             raise _mismatch(part, "a list")
         items = getattr(message, field.name)
@@ -134,6 +134,11 @@ def _set(message: Message, field: FieldDescriptor, part: Any, depth: int) -> Non
         inner = getattr(message, field.name)
         inner.SetInParent()
         _fill(inner, part, depth + 1)
+
+
+def _is_repeated(field: Any) -> bool:
+    """Return whether a field is repeated. Older protobuf runtimes have only ``label``."""
+    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
 def _scalar(field: FieldDescriptor, part: Any) -> Any:

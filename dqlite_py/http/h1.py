@@ -27,12 +27,16 @@ from dqlite_py.http.web import (
 from dqlite_py.loop.client_context import CURRENT_CLIENT, UNIDENTIFIED_TENANT, ClientState
 
 INTERNAL_SERVER_ERROR = 500
+BAD_REQUEST = 400
 REQUEST_TIMEOUT = 408
 CONTENT_TOO_LARGE = 413
 HEADER_TOO_LARGE = 431
 VERSION_NOT_SUPPORTED = 505
 BODY_ARRIVAL_WAIT_S = 0.05  # for a body that is sent separately, right after the header
 PLAIN_TEXT = "text/plain; charset=utf-8"
+# Before 0.16, h11 accepts any two bytes as the end of a chunk, which allows request smuggling
+# behind a proxy (CVE-2025-43859). RequestBodyReader then checks these bytes itself.
+H11_CHECKS_CHUNK_TERMINATOR = tuple(map(int, h11.__version__.split(".")[:2])) >= (0, 16)
 _REQUEST_COST_S = 0.00005  # charged to the tenants' share for reading one request
 _BULK_READ_BYTES = 32 * 1024  # after a read of this size, a tenant's upload is deferred
 _BULK_READ_COST_S = 0.0005
@@ -630,6 +634,7 @@ class RequestBodyReader:
         self._limits = limits
         self.timeout = BodyTimeout(limits.body_timeout_s, limits.min_body_bytes_per_s)
         self.is_broken = False  # if so, further input on the connection cannot be parsed
+        self._unchecked_terminator = b""  # the bytes that must come next to end the current chunk
 
     def __aiter__(self) -> RequestBodyReader:
         return self
@@ -639,6 +644,8 @@ class RequestBodyReader:
             proceed = h11.InformationalResponse(status_code=100, headers=[], reason="Continue")
             await self._transport.write(self._connection.send(proceed) or b"")
         while self._connection.their_state is h11.SEND_BODY:
+            if self._unchecked_terminator:
+                self._check_chunk_terminator()
             try:
                 event = self._connection.next_event()
             except h11.RemoteProtocolError as error:
@@ -647,9 +654,19 @@ class RequestBodyReader:
             if event is h11.NEED_DATA:
                 self._connection.receive_data(await self._read())
             elif isinstance(event, h11.Data):
+                if event.chunk_end and not H11_CHECKS_CHUNK_TERMINATOR:
+                    self._unchecked_terminator = b"\r\n"
                 self.timeout.on_data(len(event.data))
                 return bytes(event.data)
         raise StopAsyncIteration
+
+    def _check_chunk_terminator(self) -> None:
+        """Check the bytes after a chunk before h11 discards them. Raises BodyReadError."""
+        received = self._connection.trailing_data[0][: len(self._unchecked_terminator)]
+        if not self._unchecked_terminator.startswith(received):
+            self.is_broken = True
+            raise BodyReadError(BAD_REQUEST, "a chunk of the request body does not end with CRLF")
+        self._unchecked_terminator = self._unchecked_terminator[len(received) :]
 
     async def discard_rest(self) -> bool:
         """Discard the rest of the body; return False if it is too large, slow or invalid."""

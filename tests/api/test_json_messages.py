@@ -12,7 +12,7 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from dqlite_py.api.json_messages import from_json, to_json
+from dqlite_py.api.json_messages import _is_repeated, from_json, to_json
 from dqlite_py.errors import MalformedJson
 from dqlite_py.pb import auth_pb2, kv_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -159,14 +159,14 @@ def filled(random: Random, message: Message, depth: int = 0) -> Message:
     for field in message.DESCRIPTOR.fields:
         if random.random() < 0.4 or (depth > 3 and field.message_type is not None):
             continue
-        count = random.randrange(3) if field.is_repeated else 1
+        count = random.randrange(3) if _is_repeated(field) else 1
         for _ in range(count):
             if field.message_type is not None:
                 part = getattr(message, field.name)
-                inner = part.add() if field.is_repeated else part
+                inner = part.add() if _is_repeated(field) else part
                 inner.SetInParent()
                 filled(random, inner, depth + 1)
-            elif field.is_repeated:
+            elif _is_repeated(field):
                 getattr(message, field.name).append(scalar(random, field))
             else:
                 setattr(message, field.name, scalar(random, field))

@@ -124,6 +124,19 @@ def test_a_malformed_body_is_400_before_the_response_starts(damage: bytes) -> No
     assert serving(scenario, measure).reports == []
 
 
+@pytest.mark.parametrize("split", range(3))
+@pytest.mark.parametrize("terminator", [b"\r\n", b"XX", b"\rX", b"\n\n"])
+def test_a_chunk_must_end_with_crlf(terminator: bytes, split: int) -> None:
+    """`make lowest` runs this with an h11 that does not check the terminator itself."""
+
+    async def scenario(site: Http1Harness) -> None:
+        await site.send(POST_CHUNKED + b"3\r\nabc" + terminator[:split], terminator[split:] + b"0\r\n\r\n")
+        [reply] = site.answers("POST")
+        assert reply.status == (200 if terminator == b"\r\n" else 400)
+
+    assert serving(scenario, measure).reports == []
+
+
 def test_a_malformed_body_truncates_a_started_response() -> None:
     async def scenario(site: Http1Harness) -> None:
         await site.send(POST_CHUNKED + b"3\r\nabc\r\n", b"zz\r\n")
