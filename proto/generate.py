@@ -7,6 +7,7 @@ code is 1 if the checked-in code differs from what would be generated.
 from __future__ import annotations
 
 import os
+import re
 import sys
 import tempfile
 from importlib import resources
@@ -17,6 +18,14 @@ from grpc_tools import protoc
 SOURCES = Path(__file__).resolve().parent
 ROOT = SOURCES.parent
 TARGET = Path("dqlite_py/pb")
+# protoc makes each module refuse any runtime that is older than protoc itself, which would keep the
+# driver out of applications that pin protobuf. The rest of a module is a serialized descriptor and
+# calls that older runtimes have too; `make lowest` tests it with the oldest allowed one.
+RUNTIME_VERSION_CHECK = re.compile(
+    r"^from google\.protobuf import runtime_version .*\n"
+    r"|^_runtime_version\.ValidateProtobufRuntimeVersion\([^)]*\)\n",
+    re.MULTILINE,
+)
 
 
 def generate(output: Path) -> None:
@@ -30,6 +39,8 @@ def generate(output: Path) -> None:
     )
     if code != 0:
         sys.exit(code)
+    for module in (output / TARGET).glob("*_pb2.py"):
+        module.write_text(RUNTIME_VERSION_CHECK.sub("", module.read_text()))
 
 
 def generated_files(root: Path) -> dict[str, bytes]:
