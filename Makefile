@@ -10,11 +10,13 @@ DEV := $(VENV)/.dev-installed
 JEPSEN := $(VENV)/.jepsen-installed
 BENCH := $(VENV)/.bench-installed
 LIBRARIES := $(VENV)/.libraries-installed
+DOCS := $(VENV)/.docs-installed
 
-.PHONY: help venv libraries demo check test lowest release-check coverage lint transcripts sim alchemy django kubernetes jepsen proto pins bench bench-sql profile diff dist clean
+.PHONY: help venv libraries demo docs check test lowest release-check coverage lint transcripts sim alchemy django kubernetes jepsen proto pins bench bench-sql profile diff dist clean
 
 help:
 	@echo "make demo           start three servers on this machine for a guided tour; installs what it needs"
+	@echo "make docs           build the manual as a searchable site: build/site/index.html"
 	@echo "make check          run the tests nearest to the changes since main, for two minutes"
 	@echo "make test           run all quick tests"
 	@echo "make lowest         run a sample of the tests with the lowest allowed version of each dependency"
@@ -61,7 +63,11 @@ $(BENCH): $(DEV)
 	@touch $@
 
 $(LIBRARIES): $(DEV)
-	$(PIP) --no-compile -e '.[speed,dev,libraries]'
+	$(PIP) --no-compile -e '.[speed,dev,libraries,docs]'
+	@touch $@
+
+$(DOCS): $(RUNTIME)
+	$(PIP) -e '.[speed,docs]'
 	@touch $@
 
 venv: $(DEV)
@@ -70,6 +76,10 @@ libraries: $(LIBRARIES)
 
 demo: $(RUNTIME)
 	$(BIN)/dqlite-py demo
+
+docs: $(DOCS)
+	$(BIN)/mkdocs build
+	@echo "Open build/site/index.html in a browser."
 
 test: $(LIBRARIES)
 	$(BIN)/python -m tests.run $(TEST_OPTIONS)
@@ -80,13 +90,14 @@ check: $(DEV)
 LOWEST := build/lowest
 LOWEST_EXTRAS := speed,s3,encryption,regexp,sqlalchemy,django,postgresql,mysql
 # Together, these tests use every dependency.
-LOWEST_TESTS ?= tests/auth/test_jwt_tokens.py tests/auth/test_auth_changes.py \
+LOWEST_TESTS ?= tests/api/test_json_messages.py tests/api/test_reflection.py \
+	tests/auth/test_jwt_tokens.py tests/auth/test_auth_changes.py \
 	tests/backup/test_snapshot_file.py tests/backup/test_restore.py tests/backup/test_schedule.py \
 	$(wildcard tests/backup/test_encrypt*.py) tests/backup/test_s3.py \
 	tests/changes/test_change_log.py tests/cli/test_commands_on_servers.py \
-	tests/cli/test_config_file.py tests/cli/test_manual.py tests/cli/test_shell.py \
+	tests/cli/test_config_file.py tests/cli/test_help.py tests/cli/test_manual.py tests/cli/test_shell.py \
 	tests/client/test_sqlalchemy.py tests/django/test_transactions.py \
-	tests/integration/test_start_and_stop.py tests/metrics/test_metrics_text.py \
+	tests/http/test_h1_defence.py tests/integration/test_start_and_stop.py tests/metrics/test_metrics_text.py \
 	tests/rqlite/test_sql_over_http.py tests/sql/test_sql_service.py \
 	tests/system/test_tls_self_signed.py tests/transfer/test_kine_on_servers.py tests/vfs
 
