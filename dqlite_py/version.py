@@ -3,9 +3,10 @@
 Clients choose features by the etcd version. It is a plain ``X.Y.Z``, because some clients parse the
 parts as integers and fail on any suffix.
 
-The dqlite-py version includes the commit, as in ``0.1.0+g907b57e``, so that upgrades between
-commits are visible. The package build calls ``source_version``, so this module may import only the
-standard library.
+The dqlite-py version follows PEP 440. ``RELEASE`` is a semantic version such as ``0.3.0`` in a
+release, and the next one with ``.dev0`` between releases. A Git checkout appends its commit, as in
+``0.4.0.dev0+g907b57e``, so that upgrades between commits are visible. The package build calls
+``source_version``, so this module may import only the standard library.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 import os
 from typing import Final
 
-RELEASE: Final = "0.1.0"
+RELEASE: Final = "0.3.0"
 COMMIT_LENGTH: Final = 7
 SOURCE_ROOT: Final = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
 PROJECT_NAME_LINE: Final = 'name = "dqlite_py"'
@@ -72,10 +73,10 @@ def installed_version(directory: str | os.PathLike[str]) -> str:
     ``importlib.metadata`` would give the same result, but importing it makes startup 10 % slower.
     """
     try:
-        records = [one for one in os.listdir(directory) if one.endswith(".dist-info")]
+        records = [name for name in os.listdir(directory) if name.endswith(".dist-info")]
     except OSError:  # bundled into another program, as by PyInstaller
         return RELEASE
-    own = next((one for one in records if one.startswith("dqlite_py-")), "")
+    own = next((name for name in records if name.startswith("dqlite_py-")), "")
     return own.removeprefix("dqlite_py-").removesuffix(".dist-info") or RELEASE
 
 

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
 from sqlite3 import PARSE_COLNAMES, PARSE_DECLTYPES, register_adapter, register_converter
-from typing import Any, Final
+from typing import Any, Final, TypeVar, overload
 
 from dqlite_py.client.aio import AsyncConnection, AsyncCursor
+from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.connection import Connection, Cursor, open_connection
 from dqlite_py.client.exceptions import (
     DatabaseError,
@@ -28,6 +29,7 @@ from dqlite_py.client.exceptions import (
     TransactionLost,
     Warning,  # noqa: A004 - PEP 249's name
 )
+from dqlite_py.client.feed import AsyncFeed, Feed, Transaction
 from dqlite_py.client.rows import Row
 from dqlite_py.client.session import DriverSession, open_async_session, open_session
 from dqlite_py.client.settings import Settings
@@ -48,12 +50,12 @@ from dqlite_py.client.values import (
 
 __all__ = [
     "BINARY", "DATETIME", "NUMBER", "PARSE_COLNAMES", "PARSE_DECLTYPES", "ROWID", "STRING",
-    "AsyncConnection", "AsyncCursor", "Binary",
-    "Connection", "Cursor", "DataError", "DatabaseError", "Date", "DateFromTicks", "Error",
+    "AsyncBlob", "AsyncConnection", "AsyncCursor", "AsyncFeed", "Binary", "Blob", "Connecting",
+    "Connection", "Cursor", "DataError", "DatabaseError", "Date", "DateFromTicks", "Error", "Feed",
     "IntegrityError", "InterfaceError", "InternalError", "NotSupportedError", "OperationalError",
     "OutcomeUnknown", "ProgrammingError", "Row", "Time", "TimeFromTicks", "Timestamp",
-    "TimestampFromTicks", "TransactionLost", "Warning", "aconnect", "apilevel", "connect",
-    "paramstyle", "register_adapter", "register_converter", "sqlite_version",
+    "TimestampFromTicks", "Transaction", "TransactionLost", "Warning", "aconnect", "apilevel",
+    "connect", "paramstyle", "register_adapter", "register_converter", "sqlite_version",
     "sqlite_version_info", "threadsafety",
 ]  # fmt: skip
 
@@ -73,6 +75,13 @@ POSITIONAL_ARGUMENTS = (
 )  # fmt: skip
 
 
+_ConnectionT = TypeVar("_ConnectionT", bound=Connection)
+
+
+@overload
+def connect(url: str, *arguments: Any, factory: type[_ConnectionT], **settings: Any) -> _ConnectionT: ...
+@overload
+def connect(url: str, *arguments: Any, **settings: Any) -> Connection: ...
 def connect(url: str, *arguments: Any, **settings: Any) -> Connection:
     """Connect to the database that ``url`` names, and return a ``Connection``.
 
@@ -102,7 +111,7 @@ def aconnect(url: str, **settings: Any) -> Connecting:
 def _settings(url: str, more: dict[str, Any]) -> Settings:
     settings = Settings.parse(url, **more)
     if not settings.database:
-        raise InterfaceError(f"no database in {url!r}: it ends with /DATABASE")
+        raise InterfaceError("the URL names no database; add its name, as in dqlite://HOST/DATABASE")
     return settings
 
 
