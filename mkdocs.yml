@@ -1,0 +1,112 @@
+# `make docs` builds the manual into build/site. The site works from disk and contacts no host.
+site_name: dqlite_py
+site_description: Highly available SQLite, replicated with Raft, that serves SQL and the etcd v3 API
+site_dir: build/site
+use_directory_urls: false  # a browser cannot open a directory's index.html from disk
+strict: true
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+exclude_docs: |
+  *.py
+  __pycache__/
+not_in_nav: |
+  decisions/0*.md
+hooks:
+  - docs/mkdocs_hooks.py
+
+theme:
+  name: material
+  font: false  # web fonts would come from another host
+  icon:
+    logo: material/database
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+
+plugins:
+  - search
+  - mkdocstrings:
+      enable_inventory: false
+      handlers:
+        python:
+          options:
+            filters: ["!^_", "!^(leave_behind|run|session)$"]  # the last three are for the driver itself
+            heading_level: 3
+            inherited_members: true
+            members_order: source
+            show_bases: false
+            show_overloads: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            separate_signature: true
+            show_source: false
+
+nav:
+  - Home: index.md
+  - Getting started:
+      - getting-started.md
+      - installation.md
+      - comparison.md
+  - Guides:
+      - k3s.md
+      - kubernetes.md
+      - witness.md
+      - sql.md
+      - sql-shell.md
+      - django.md
+      - libraries.md
+      - embedding.md
+      - sql-over-http.md
+      - change-data-capture.md
+      - migration.md
+  - Operations:
+      - cluster-management.md
+      - upgrading.md
+      - monitoring.md
+      - troubleshooting.md
+      - disk-space.md
+      - tuning.md
+      - Backup and recovery:
+          - backup.md
+          - backup-storage.md
+          - point-in-time-recovery.md
+          - disaster-recovery.md
+      - Security:
+          - security.md
+          - tls.md
+          - authentication.md
+          - multi-tenancy.md
+          - audit-log.md
+  - Reference:
+      - cli.md
+      - configuration.md
+      - flags.md
+      - python-api.md
+      - http-api.md
+      - etcd-compatibility.md
+      - metrics.md
+      - limits.md
+      - performance.md
+      - compatibility.md
+      - changelog.md
+  - Concepts:
+      - high-availability.md
+      - consistency.md
+      - architecture.md
+      - decisions/index.md
