@@ -21,7 +21,7 @@ from jepsen.client import EtcdClient, RpcFailed
 from jepsen.workloads.session import TIMEOUT_S, Aborted, Session
 from jepsen.workloads.sql import SETUP_TIMEOUT_S, Rows, SharedDatabase, to_python
 
-UNKNOWN_OUTCOME_PREFIXES: Final = ("outcome unknown", "nobody knows")  # the second is that of 0.2.0
+UNKNOWN_OUTCOME_PREFIX: Final = "nobody knows whether this has happened"
 EXISTS: Final = "already exists"
 ENABLE_CHANGE_LOG: Final = "PRAGMA change_log=ON"
 
@@ -109,7 +109,7 @@ class HttpDatabase(SharedDatabase):
         for result in results:
             if "error" in result:
                 text = str(result["error"])
-                raise (RpcFailed("UNKNOWN", text) if text.startswith(UNKNOWN_OUTCOME_PREFIXES) else Aborted(text))
+                raise (RpcFailed("UNKNOWN", text) if text.startswith(UNKNOWN_OUTCOME_PREFIX) else Aborted(text))
         return [result.get("values", []) for result in results]
 
     @contextmanager

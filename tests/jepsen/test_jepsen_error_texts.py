@@ -26,8 +26,8 @@ def over_http(kind: type[errors.DqliteError]) -> str:
 
 def test_only_an_unknown_outcome_over_http_is_recorded_as_unknown() -> None:
     refused = GrpcError(*grpc_status_of(errors.LeaderChanged()))
-    assert error_messages.outcome_unknown_message(refused).startswith(http_database.UNKNOWN_OUTCOME_PREFIXES)
-    assert not error_messages.not_run_message(refused).startswith(http_database.UNKNOWN_OUTCOME_PREFIXES)
+    assert error_messages.outcome_unknown_message(refused).startswith(http_database.UNKNOWN_OUTCOME_PREFIX)
+    assert not error_messages.not_run_message(refused).startswith(http_database.UNKNOWN_OUTCOME_PREFIX)
 
 
 @pytest.mark.parametrize("kind", [errors.DatabaseNotFound, feed.NothingKept, feed.UnknownPosition, feed.NotKept])

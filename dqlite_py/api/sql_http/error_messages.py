@@ -16,7 +16,8 @@ from dqlite_py.http.grpc.service import GrpcError
 
 # Clients match these prefixes, which docs/http-api.md documents.
 NOT_RUN_PREFIX: Final = "statement not executed"
-OUTCOME_UNKNOWN_PREFIX: Final = "outcome unknown"
+# Never reword this one: a client written for 0.2.0 would take the error for a failure, and write twice.
+OUTCOME_UNKNOWN_PREFIX: Final = "nobody knows whether this has happened"
 RETRY_ADVICE: Final = "Nothing was committed: retry"
 ENDED_EARLY_MESSAGE: Final = "the server rolled the transaction back"
 
@@ -79,5 +80,5 @@ def outcome_unknown_message(refused: GrpcError) -> str:
     """Return the message for a write that was in flight when its call failed."""
     return (
         f"{OUTCOME_UNKNOWN_PREFIX}: {failure_reason(refused)}. "
-        "The write may or may not have been committed: check the data before you retry"
+        "The outcome of the write is unknown: check whether it was committed before you retry"
     )
