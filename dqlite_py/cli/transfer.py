@@ -158,7 +158,7 @@ def import_dqlite(source: str, snapshot: str, cert: str, key: str) -> None:
     \b
     Examples:
       cd /var/snap/microk8s/current/var/kubernetes
-      dqlite-py import dqlite backend /root/microk8s.zip
+      dqlite-py import dqlite backend ~/microk8s.zip
     """
     if bool(cert) != bool(key):
         raise click.UsageError("--cert and --key must be used together")

@@ -110,7 +110,7 @@ def test_a_cluster_is_recovered_to_a_point_in_time(machines: list[SystemdMachine
     insert(first, 2)
     moment = first.check_output("date '+%F %T.%3N'").strip()
     insert(first, 3)
-    rewind = f"dqlite-py snapshot rewind /root/probe.zip --dir /mnt/backup --until '{moment}'"
+    rewind = f"dqlite-py snapshot rewind /mnt/probe.zip --dir /mnt/backup --until '{moment}'"
     eventually(lambda: first.run(rewind).returncode == 0, "the moment is archived", 60.0)
     replacements = {EXAMPLE_TIME: moment}
     follow("database", machines, replacements)
