@@ -37,7 +37,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
         ([DAILY, "--snapshot-mirror=https://host/x"], "--snapshot-mirror: https://host/x is not"),
         ([DAILY, "--snapshot-dir=s3:///x"], "--snapshot-dir: s3:///x is not a valid S3 location"),
         (["--cluster-init", "--restore=az://x/y.zip"], "--restore: az://x/y.zip is not"),
-        (["--snapshot-max-age=24h", "--snapshot-changes=1m"], "--snapshot-max-age: it applies"),
+        (["--snapshot-max-age=24h", "--snapshot-changes=1m"], "add --snapshot-schedule"),
         (["--snapshot-mirror=other"], "--snapshot-mirror: this server makes no backups"),
         ([f"--snapshot-recipients={PUBLIC_KEY}"], "--snapshot-recipients: this server makes no"),
         ([DAILY, "--snapshot-mirror=./data-snapshots/"], "already the primary destination"),
