@@ -119,7 +119,7 @@ def test_the_sql_timeout_flags_interrupt_statements(tmp_path: Path) -> None:
         (["--discovery=http://example.org/token"], 2, "--discovery: "),
         (["--force-new-cluster"], 1, "--data-dir"),
         (["--cluster-reset"], 1, "--data-dir"),
-        (["--cluster-reset", "--force-new-cluster"], 2, "not both"),
+        (["--cluster-reset", "--force-new-cluster"], 2, "--force-new-cluster"),
         (["--log-outputs=/no/such/place"], 2, "No such file"),
         (["--max-wals=some"], 2, "not a whole number"),
         (["stray"], 2, "'stray' is not a valid flag"),
