@@ -36,7 +36,7 @@ BODY_ARRIVAL_WAIT_S = 0.05  # for a body that is sent separately, right after th
 PLAIN_TEXT = "text/plain; charset=utf-8"
 # Before 0.16, h11 accepts any two bytes as the end of a chunk, which allows request smuggling
 # behind a proxy (CVE-2025-43859). RequestBodyReader then checks these bytes itself.
-H11_CHECKS_CHUNK_TERMINATOR = tuple(map(int, h11.__version__.split(".")[:2])) >= (0, 16)
+H11_CHECKS_CHUNK_TERMINATOR = tuple(map(int, h11.__version__.split(".")[:2])) >= (0, 16)  # type: ignore[attr-defined]
 _REQUEST_COST_S = 0.00005  # charged to the tenants' share for reading one request
 _BULK_READ_BYTES = 32 * 1024  # after a read of this size, a tenant's upload is deferred
 _BULK_READ_COST_S = 0.0005

@@ -66,6 +66,7 @@ def test_servers_a_shell_and_a_program_without_a_checkout(installed: Path, tmp_p
         assert done.returncode == 0, done
         return done.stdout
 
+    assert (installed / "dqlite_py" / "py.typed").exists()
     command = str(installed / "bin" / "dqlite-py")
     assert run(command, "--version") == f"dqlite-py, version {PRODUCT_VERSION}\n"
     unit = run(command, "service", "install", "--dry-run", "--cluster-init")
