@@ -8,9 +8,10 @@ from __future__ import annotations
 import logging
 import re
 import sys
+import traceback
 from typing import TYPE_CHECKING, Final
 
-from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, DqliteError, InvalidSetting
+from dqlite_py.errors import CorruptFile, DiskFailed, DiskFull, DqliteError, InvalidSetting, InvariantBroken
 from dqlite_py.system.escaping import escape_controls
 
 if TYPE_CHECKING:
@@ -42,7 +43,12 @@ def print_error(text: str, *, prefix: str = "") -> None:
 
 
 def report_failure(error: DqliteError) -> int:
-    """Print the error that ends the program as one line, and return the exit code."""
+    """Print the error that ends the program as one line, and return the exit code.
+
+    For a bug, the traceback precedes that line.
+    """
+    if isinstance(error, InvariantBroken):
+        traceback.print_exception(error)
     if isinstance(error, InvalidSetting):
         print_error(f"--{error.setting}: {error.reason}")
         return EXIT_USAGE

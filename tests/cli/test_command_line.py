@@ -236,6 +236,17 @@ def test_the_stop_reason_is_found_inside_groups_but_bugs_keep_their_traceback() 
     assert find_stop_reason(ValueError()) is None
 
 
+def test_a_broken_invariant_is_printed_with_its_traceback(monkeypatch, capsys) -> None:
+    def failing_server(**_):
+        raise InvariantBroken(detail="index 7 was applied twice")
+
+    monkeypatch.setattr("dqlite_py.cli.process.run_server", failing_server)
+    assert main(["server"]) == 1
+    printed = capsys.readouterr().err
+    assert "in failing_server" in printed
+    assert "index 7 was applied twice" in printed.splitlines()[-1]
+
+
 def test_log_lines_stay_single_and_quote_values() -> None:
     record = logging.LogRecord("n", logging.INFO, "p", 1, "two\nlines", (), None)
     record.member = "a b"
