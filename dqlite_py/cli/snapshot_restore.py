@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import sys
 from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Any, Final
@@ -18,6 +17,7 @@ from dqlite_py.backup.targets import RecoveryTarget
 from dqlite_py.cli.connection_monitor import abort_if_cannot_connect
 from dqlite_py.cli.diagnosis import explain_driver_error
 from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, driver_settings, parse_endpoints
+from dqlite_py.cli.progress import progress_bar
 from dqlite_py.cli.snapshot_options import (
     DIRECTORY_OPTION,
     IDENTITY_OPTION,
@@ -212,9 +212,7 @@ def _upload(connection: Connection, path: str, saved: ManifestDatabaseEntry, tar
             run_blocking(admin.create_database(servers, name, foreign_keys=saved.foreign_keys))
         if is_empty:
             _apply_settings(connection, saved.quota_bytes if fits else 0, log_bytes)
-        with click.progressbar(
-            length=saved.size_bytes, label="restoring", file=sys.stderr, hidden=not sys.stderr.isatty()
-        ) as bar:
+        with progress_bar(saved.size_bytes, "restoring") as bar:
             connection.restore(path, lambda done: bar.update(done - bar.pos))
     except BaseException:
         if not existing:

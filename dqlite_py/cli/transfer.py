@@ -15,6 +15,7 @@ from typing import Final
 import click
 
 from dqlite_py.cli.endpoints import ClientTlsOptions, ServerTarget, connection_options, parse_endpoints
+from dqlite_py.cli.progress import progress_bar
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection, call_on_new_connection, fetch_members
 from dqlite_py.cli.suggestions import SuggestingGroup
 from dqlite_py.pb import rpc_pb2
@@ -70,8 +71,7 @@ def _progress(rows: int, label: str) -> Iterator[ProgressCallback]:
     ``rows`` is the total number of steps. The bar appears on standard error, only if that is a
     terminal.
     """
-    hidden = not sys.stderr.isatty()
-    with click.progressbar(length=rows, label=label, file=sys.stderr, hidden=hidden, update_min_steps=1000) as bar:
+    with progress_bar(rows, label, update_min_steps=1000) as bar:
         yield bar.update
 
 

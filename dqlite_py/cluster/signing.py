@@ -139,7 +139,8 @@ def _self_signed(common_name: str, key: ec.EllipticCurvePrivateKey, end: datetim
     )
     try:
         return CertificateAuthority(builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True), key)
-    except UnsupportedAlgorithm:  # before OpenSSL 3.2; equally valid, but not reproducible
+    except (UnsupportedAlgorithm, TypeError):  # before OpenSSL 3.2 or cryptography 45
+        # The certificate is equally valid, but its signature is not reproducible.
         return CertificateAuthority(builder.sign(key, hashes.SHA256()), key)
 
 

@@ -7,6 +7,7 @@ import subprocess
 from datetime import timedelta
 from pathlib import Path
 
+import cryptography
 import pytest
 
 from dqlite_py.cluster import certificates
@@ -34,7 +35,9 @@ def test_the_installer_of_earlier_releases_gets_one_ca_on_all_machines(tmp_path:
     for directory in (tmp_path, other):
         (directory / "token").write_text(SECRET)
         write_certificates(str(directory), SECRET, OWN)
-    assert read(folder, "ca.crt") == read(str(other), "ca.crt")
+    assert read(folder, "ca.key") == read(str(other), "ca.key")
+    if int(cryptography.__version__.split(".")[0]) >= 45:  # earlier versions sign with a random nonce
+        assert read(folder, "ca.crt") == read(str(other), "ca.crt")
     pairs = [f"{other}/{name}.crt" for name in certificates.KEY_PAIR_NAMES]
     verify = ["openssl", "verify", "-x509_strict", "-CAfile", f"{folder}/ca.crt", *pairs]
     done = subprocess.run(verify, capture_output=True, text=True, check=False)

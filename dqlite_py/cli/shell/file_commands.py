@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
@@ -11,6 +10,7 @@ from typing import Any, Final
 import click
 
 from dqlite_py.backup import scratch
+from dqlite_py.cli.progress import progress_bar
 from dqlite_py.cli.shell.batches import WriteBatch, batch_writes, format_error_location
 from dqlite_py.cli.shell.csv_import import (
     SQLITE_MAGIC,
@@ -39,8 +39,7 @@ MAX_SINGLE_REQUEST_BYTES: Final = 256 << 10  # a file up to this size is run in 
 
 def _progress(shell: SqlShell, length: int, label: str) -> Any:
     """Return a progress bar for ``length`` bytes, hidden unless the shell is interactive."""
-    hidden = not (shell.interactive and sys.stderr.isatty())
-    return click.progressbar(length=length, label=label, file=sys.stderr, hidden=hidden)
+    return progress_bar(length, label, wanted=shell.interactive)
 
 
 def _size_bytes(shell: SqlShell) -> int:
