@@ -1,4 +1,4 @@
-# Alerts for Prometheus, of servers scraped as the job `dqlite-py`. In prometheus.yml:
+# Prometheus alerting rules for servers that are scraped as the job `dqlite-py`. In prometheus.yml:
 #   rule_files: [prometheus-alerts.yaml]
 groups:
   - name: dqlite-py
@@ -8,28 +8,28 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: Look at its log and start it. If the machine is lost, replace the member.
+          summary: "{{ $labels.instance }} is down"
+          description: Check its log and start it. If the machine is permanently lost, replace the member (docs/cluster-management.md). That requires a quorum; without one, see docs/disaster-recovery.md.
       - alert: NoLeader
         expr: etcd_server_has_leader == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader, so nothing can be written there"
-          description: Start enough servers for a majority. If they run, `dqlite-py status --cluster` says whether they reach each other.
+          summary: "{{ $labels.instance }} has no leader and cannot serve writes"
+          description: Run `dqlite-py status --cluster`. Start enough members for a quorum, and check that they can reach each other. If a majority is permanently lost, see docs/disaster-recovery.md.
       - alert: Alarm
         expr: etcd_debugging_server_alarms > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has the alarm {{ $labels.alarm_type }}, so writes are refused"
-          description: The status page and `dqlite-py status` say what to do.
+          summary: "{{ $labels.instance }} reports a {{ $labels.alarm_type }} alarm, so writes are refused"
+          description: Run `dqlite-py status --cluster` for the cause and the remedy.
       - alert: WritesFail
         expr: rate(etcd_server_proposals_failed_total[5m]) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Writes asked of {{ $labels.instance }} are not known to be committed"
-          description: See whether there is a leader, and how long disks and network take.
+          summary: "Writes to {{ $labels.instance }} are failing or timing out"
+          description: Check that the cluster has a leader, and check the latency of its disks and network.
       - alert: MemberBehind
         expr: >-
           max by (job) (etcd_server_proposals_applied_total)
@@ -37,27 +37,27 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is {{ $value }} writes behind"
-          description: It can not take over now. Its log says what it waits for.
+          summary: "{{ $labels.instance }} lags by {{ $value }} log entries"
+          description: The member cannot take over as the leader until it has caught up. Check its log, disk and network.
       - alert: LeaderChangesOften
         expr: increase(etcd_server_leader_changes_seen_total[15m]) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has seen several leaders in a quarter of an hour"
-          description: A disk or a network stalls, or the processor is busy. Raise `--election-timeout` on all servers, or give them more.
+          summary: "{{ $labels.instance }} has seen more than 3 leader changes in 15 minutes"
+          description: Check for a slow disk, an unreliable network or an overloaded CPU. If the delays are expected, raise `--election-timeout` on all members.
       - alert: SlowDisk
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} takes half a second for a write"
-          description: Something else writes there, or it wears out. Every write waits for a majority's disks.
+          summary: "The p99 fsync latency of {{ $labels.instance }} is above 500 ms"
+          description: Every write waits for the disks of a majority. Check whether another process is using the disk, and whether the disk is failing.
       - alert: NearQuota
         expr: etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.8
         labels: {severity: warning}
         annotations:
-          summary: "The keys on {{ $labels.instance }} take {{ $value | humanizePercentage }} of the quota"
-          description: Nothing can be put when it is full. Make room, or raise `--quota-backend-bytes`.
+          summary: "The etcd keyspace on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota"
+          description: Puts are refused at the quota. Delete unneeded keys, compact and defragment, or raise `--quota-backend-bytes`.
       - alert: DiskNearlyFull
         expr: >-
           (dqlite_disk_available_bytes < 2 * dqlite_disk_sql_floor_bytes
@@ -67,26 +67,26 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left"
-          description: Free space on that disk or delete data before the cluster refuses writes.
+          description: Free some space on that disk, or delete data, before the cluster refuses writes (docs/disk-space.md).
       - alert: DiskFull
         expr: dqlite_disk_available_bytes < 1.125 * dqlite_disk_sql_floor_bytes
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, so SQL databases cannot grow"
-          description: Puts will be refused next. Free space on that disk or delete data; writes then resume by themselves.
+          description: Puts will be refused next. Free some space on that disk, or delete data (docs/disk-space.md). Writes then resume automatically.
       - alert: DamagedPage
         expr: increase(dqlite_damaged_pages_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A database file on {{ $labels.instance }} was not what was written there"
-          description: The server has taken another one's file. Look at its disk.
+          summary: "{{ $labels.instance }} found a corrupt page in a database file"
+          description: The server repairs the file from another member if it can. Check its log for the result, and check the health of its disk.
       - alert: SnapshotFails
         expr: increase(dqlite_snapshot_failures_total[1d]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A scheduled snapshot has failed on {{ $labels.instance }}"
-          description: Its log says why. BackupFailing fires as well unless a retry has succeeded.
+          summary: "A scheduled snapshot failed on {{ $labels.instance }} in the last 24 hours"
+          description: The server's log has the error. A retry has succeeded unless BackupFailing is also firing.
       - alert: BackupFailing
         expr: dqlite_backup_failing{operation!="retention"} == 1
         for: 2m
@@ -100,7 +100,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Backups ({{ $labels.operation }}) of {{ $labels.instance }} to --{{ $labels.destination }} are overdue"
-          description: The destination hangs or is too slow, or the cluster has no leader. Recent changes are not backed up.
+          description: Recent changes are not backed up. Check whether the destination hangs or is too slow, and whether the cluster has a leader.
       - alert: BackupRetentionFailing
         expr: dqlite_backup_failing{operation="retention"} == 1
         for: 15m
@@ -113,24 +113,24 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Changes on {{ $labels.instance }} get no reliable commit time"
-          description: A rewind to a time in this period will be refused. Synchronize the clocks of all members with NTP.
+          summary: "Commit times on {{ $labels.instance }} are unreliable"
+          description: Point-in-time recovery to a time in this period will be refused. Synchronize the clocks of all members with NTP.
       - alert: CertificateEnds
         expr: dqlite_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate {{ $labels.subject }} of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: Sign it anew into the same files. The server takes it without a restart.
+          summary: "The certificate {{ $labels.subject }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: Renew the certificate and overwrite its files (docs/tls.md). The server reloads them without a restart.
       - alert: FewFilesLeft
         expr: os_fd_used / os_fd_limit > 0.8
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has nearly all files open that it may"
-          description: Raise `LimitNOFILE`, or see who opens so many connections.
+          summary: "{{ $labels.instance }} uses more than 80% of its file descriptors"
+          description: Raise `LimitNOFILE`, or find the client that opens too many connections.
       - alert: WitnessBehind
         expr: dqlite_witness_covers_servers == 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The witness {{ $labels.instance }} lacks what a server lacks too"
-          description: Until it has caught up, the site can not lose the other server. See the log of both.
+          summary: "The witness {{ $labels.instance }} lacks log entries that a lagging server needs"
+          description: Do not stop the up-to-date server until the other one has caught up. Check the logs of the lagging server and the witness.

@@ -11,11 +11,11 @@ from dqlite_py.metrics.catalogue import METRIC_FAMILIES
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "metrics.md"
 
 CALLS = {
-    "grpc_server_started_total": ("counter", "Calls begun."),
+    "grpc_server_started_total": ("counter", "Calls started."),
     "grpc_server_handled_total": ("counter", "Calls finished, by status code (grpc_code)."),
     "grpc_server_msg_received_total": ("counter", "Messages received from clients."),
     "grpc_server_msg_sent_total": ("counter", "Messages sent to clients."),
-    "grpc_server_handling_seconds": ("histogram", "Seconds that calls took; only with --metrics=extensive."),
+    "grpc_server_handling_seconds": ("histogram", "Call latency in seconds. It requires --metrics=extensive."),
 }
 PROCESS = (
     "process_cpu_seconds_total",
@@ -25,84 +25,85 @@ PROCESS = (
     "process_start_time_seconds",
     "process_virtual_memory_bytes",
 )
-_BBOLT = "a part of bbolt's commit; the store is SQLite"
-_V2 = "the v2 store is gone"
-_PROXY = "there is no proxy"
-_SNAP = "there are no .snap files: a snapshot is the database files"
-_NOT_TOLD = "who sends a snapshot is known when it is installed, not before"
+_BBOLT = "It measures a step of bbolt's commit. This server stores its data in SQLite."
+_SNAP = "There are no .snap files. A Raft snapshot consists of the database files."
+_SENDER = "The sender of a Raft snapshot is known only when the snapshot is installed."
+_BY_METHOD = "Use `grpc_server_handling_seconds`, which has the latency of each method."
+_GO = "It is specific to Go or to Go's Prometheus client library."
 
 # etcd's metrics that have no meaning or no correct value here. A trailing * matches any suffix.
 ABSENT = {
-    "etcd_server_go_version": "no Go",
-    "etcd_server_apply_duration_seconds": "members apply pages, not operations: "
-    "dqlite_apply_duration_seconds tells how long",
-    "etcd_server_request_duration_seconds": "grpc_server_handling_seconds tells it by method",
-    "etcd_server_range_duration_seconds": "grpc_server_handling_seconds tells it by method",
-    "etcd_server_feature_enabled": "no gate has a stage here",
-    "etcd_server_learner_promote_failures": "the leader promotes a learner as soon as it may",
-    "etcd_debugging_mvcc_keys_total": "nobody counts the keys: that would be a walk over the index",
-    "etcd_debugging_mvcc_pending_events_total": "what waits is bounded and counted in bytes: dqlite_watch_queued_bytes",
-    "etcd_debugging_mvcc_db_compaction_keys_total": "steps do not tell what they delete",
-    "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds": "a compaction pauses nobody",
-    "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds": "the index is SQLite's",
+    "etcd_server_go_version": _GO,
+    "etcd_server_apply_duration_seconds": "Members apply pages, not operations. Use `dqlite_apply_duration_seconds`.",
+    "etcd_server_request_duration_seconds": _BY_METHOD,
+    "etcd_server_range_duration_seconds": _BY_METHOD,
+    "etcd_server_feature_enabled": "Feature gates have no stages here.",
+    "etcd_server_learner_promote_failures": "The leader promotes a learner as soon as it is eligible.",
+    "etcd_debugging_mvcc_keys_total": "Counting the keys would require a scan of the index.",
+    "etcd_debugging_mvcc_pending_events_total": "Pending events are measured in bytes: `dqlite_watch_queued_bytes`.",
+    "etcd_debugging_mvcc_db_compaction_keys_total": "Compaction does not count the keys that it deletes.",
+    "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds": "Compaction does not pause requests.",
+    "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds": "There is no separate index to compact.",
     "etcd_debugging_disk_backend_commit_rebalance_duration_seconds": _BBOLT,
     "etcd_debugging_disk_backend_commit_spill_duration_seconds": _BBOLT,
     "etcd_debugging_disk_backend_commit_write_duration_seconds": _BBOLT,
     "etcd_debugging_snap_save_*": _SNAP,
     "etcd_snap_fsync_duration_seconds": _SNAP,
-    "etcd_debugging_store_*": _V2,
-    "etcd_debugging_server_watch_send_loop_*": "a watch has no such loop",
-    "etcd_grpc_proxy_*": _PROXY,
-    "etcd_disk_wal_write_duration_seconds": "writing and syncing are one step: see the fsync",
-    "etcd_network_server_stream_failures_total": "grpc_server_handled_total has the streams' codes",
-    "etcd_network_snapshot_receive_failures": _NOT_TOLD,
-    "etcd_network_snapshot_receive_inflights_total": _NOT_TOLD,
-    "go_*": "no Go",
-    "promhttp_*": "scrapes are not counted",
-    "process_virtual_memory_max_bytes": "only Go's client library has it",
-    "process_network_*": "only Go's client library has it",
+    "etcd_debugging_store_*": "There is no v2 store.",
+    "etcd_debugging_server_watch_send_loop_*": "Watches have no send loop.",
+    "etcd_grpc_proxy_*": "There is no gRPC proxy.",
+    "etcd_disk_wal_write_duration_seconds": "`etcd_disk_wal_fsync_duration_seconds` includes the write.",
+    "etcd_network_server_stream_failures_total": "`grpc_server_handled_total` has the status codes of streams.",
+    "etcd_network_snapshot_receive_failures": _SENDER,
+    "etcd_network_snapshot_receive_inflights_total": _SENDER,
+    "go_*": _GO,
+    "promhttp_*": "Scrapes are not counted.",
+    "process_virtual_memory_max_bytes": _GO,
+    "process_network_*": _GO,
 }
 
-HEAD = """# Metrics: every series
+HEAD = """# Metrics reference
 
-[monitoring.md](monitoring.md) says which to watch, with alerts. This is the whole list, written by
-`python -m tests.metrics.metrics_page`.
+This page lists the Prometheus metrics at `/metrics`. [Monitoring](monitoring.md#prometheus) explains
+how to scrape them, and provides alerts and a dashboard. `python -m tests.metrics.metrics_page`
+generates this page.
 
-`/metrics` is on the ports of `--listen-metrics-urls` and `--listen-client-urls`. Names, types,
-labels and buckets are etcd's, so its dashboards and the alerts of its mixin work; types that look
-wrong, such as gauges that end in `_total`, are etcd's too. What can not be known at a moment is
-left out of that scrape, never shown as zero.
+Metrics that etcd also has keep etcd's names, types, labels and buckets, so etcd's dashboards and the
+alerts of its mixin work. That includes gauges whose names end in `_total`. If a value is unknown
+during a scrape, the metric is omitted instead of being reported as zero.
 
-Where a name means something a little different here:
+## Exported metrics
 
-- `etcd_disk_backend_commit_duration_seconds`: database files are written by checkpoints only; this
-  is the time of one, its fsync included. A write waits for the log alone
-  (`etcd_disk_wal_fsync_duration_seconds`), never for this.
-- `etcd_mvcc_put_total`, `_delete_total`, `_txn_total` and the counters of leases travel with each
-  batch, so all members show the same increase, though only the leader executes.
-- `etcd_mvcc_range_total` counts Range requests; those inside transactions are not counted.
-- `etcd_server_proposals_failed_total`: writes whose answer was Unavailable or DeadlineExceeded.
-- `etcd_network_client_grpc_*_bytes_total`: all bytes of HTTP/2, before TLS; etcd counts messages.
-- `etcd_network_peer_round_trip_time_seconds`: a ping every second on the connection that carries
-  everything else, so it waits behind what was sent before.
-- `etcd_debugging_lease_ttl_total`: of more than 40 changes of leases in one batch none is told.
-
-## Series
-
-| name | type | labels | what it is |
+| Name | Type | Labels | Description |
 |---|---|---|---|
 """
 
 FEET = """
-Series of calls have the labels `grpc_type`, `grpc_service` and `grpc_method`, and are there from
-the start for every method. A stream is active while it is started and not handled.
+The `grpc_server_*` metrics have the labels `grpc_type`, `grpc_service` and `grpc_method`, and exist
+for every method from the start. The number of active streams is the number started minus the number
+handled.
 
-`{process}` are
-what Prometheus' client libraries tell of any process.
+The server also exports the standard process metrics: `{process}`.
 
-## Not shown
+## Differences from etcd
 
-| name | why |
+- `etcd_disk_backend_commit_duration_seconds` measures checkpoints, because only they write to the
+  database files. A write request never waits for one. It waits only for the Raft log
+  (`etcd_disk_wal_fsync_duration_seconds`).
+- `etcd_mvcc_put_total`, `etcd_mvcc_delete_total`, `etcd_mvcc_txn_total` and the lease counters are
+  replicated with each batch. All members show the same increase, although only the leader executes
+  requests.
+- `etcd_mvcc_range_total` does not count ranges inside transactions.
+- `etcd_server_proposals_failed_total` counts writes that returned Unavailable or DeadlineExceeded.
+- `etcd_network_client_grpc_*_bytes_total` count all HTTP/2 bytes, without the overhead of TLS. etcd
+  counts only the messages.
+- `etcd_network_peer_round_trip_time_seconds` measures one ping per second on the connection that
+  carries all peer traffic, so it includes queueing time.
+- `etcd_debugging_lease_ttl_total` omits any batch that changes more than 40 leases.
+
+## etcd metrics that are not exported
+
+| Name | Reason |
 |---|---|
 """
 
