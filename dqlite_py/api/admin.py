@@ -19,6 +19,7 @@ from dqlite_py.system.tls.expiry import CertificateValidity
 from dqlite_py.version import PRODUCT_VERSION
 
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
+NEAR_QUOTA_RATIO: Final = 0.8
 # Matches the lines of PRAGMA integrity_check that are about an index.
 INDEX_PROBLEM_PATTERN: Final = re.compile(r"^(row \d+ missing from|wrong # of entries in) index ")
 
@@ -34,6 +35,7 @@ class AdminHandlers:
     list_certificates: Callable[[], Iterable[CertificateValidity]]
     # Returns the data of the status page; the argument allows details that only root may see.
     get_overview: Callable[[bool], Awaitable[dict[str, Any]]]
+    is_auth_enabled: Callable[[], bool]
 
     def routes(self) -> list[Route]:
         """Return the routes of the Admin service.
@@ -70,9 +72,15 @@ class AdminHandlers:
             backup_destinations=backup_health.assess_backups(self.backups, replica),
             backup_clock_error=self.backups.clock_error,
             disks=_disk_messages(replica),
+            auth_enabled=self.is_auth_enabled(),
+            databases_near_quota=[
+                pb.DatabaseUsage(name=database.name, size_bytes=database.size_bytes, quota_bytes=database.quota_bytes)
+                for database in replica.databases.list_databases()
+                if 0 < NEAR_QUOTA_RATIO * database.quota_bytes < database.size_bytes
+            ],
         )
         if call.is_restricted:
-            backup_health.redact_backup_details(described)
+            redact_description(described)
         return described
 
     async def _overview(self, _request: pb.OverviewRequest, call: CallContext) -> pb.OverviewResponse:
@@ -120,6 +128,13 @@ class AdminHandlers:
                 for start in range(0, len(chunk), SNAPSHOT_CHUNK_BYTES):
                     data = chunk[start : start + SNAPSHOT_CHUNK_BYTES]
                     await send_with_timeout(send, pb.SnapshotResponse(data=data))
+
+
+def redact_description(described: pb.DescribeResponse) -> None:
+    """Remove what only root may see: backup locations and errors, and the names of databases."""
+    backup_health.redact_backup_details(described)
+    for database in described.databases_near_quota:
+        database.ClearField("name")
 
 
 def _disk_messages(replica: Replica) -> list[pb.DiskSpace]:

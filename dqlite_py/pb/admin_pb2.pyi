@@ -119,6 +119,8 @@ class DescribeResponse(_message.Message):
     BACKUP_DESTINATIONS_FIELD_NUMBER: _builtins.int
     BACKUP_CLOCK_ERROR_FIELD_NUMBER: _builtins.int
     DISKS_FIELD_NUMBER: _builtins.int
+    AUTH_ENABLED_FIELD_NUMBER: _builtins.int
+    DATABASES_NEAR_QUOTA_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """The version of dqlite_py. etcd's Status reports the etcd version that the server emulates."""
     sqlite: _builtins.str
@@ -127,6 +129,8 @@ class DescribeResponse(_message.Message):
     """The index of the last entry in the member's Raft log, committed or not."""
     backup_clock_error: _builtins.str
     """Why changes get no reliable commit time at present; empty if they do."""
+    auth_enabled: _builtins.bool
+    """Whether authentication is enabled. Versions before 0.3.0 set neither this nor the next field."""
     @_builtins.property
     def others(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenMember]:
         """The other members, ordered by id."""
@@ -145,6 +149,10 @@ class DescribeResponse(_message.Message):
     def disks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DiskSpace]:
         """The disk of this member, and those of the others that have reported within the last seconds."""
 
+    @_builtins.property
+    def databases_near_quota(self) -> _containers.RepeatedCompositeFieldContainer[Global___DatabaseUsage]:
+        """The SQL databases that use more than 80% of their size quota."""
+
     def __init__(
         self,
         *,
@@ -157,16 +165,51 @@ class DescribeResponse(_message.Message):
         backup_destinations: _abc.Iterable[Global___BackupDestination] | None = ...,
         backup_clock_error: _builtins.str = ...,
         disks: _abc.Iterable[Global___DiskSpace] | None = ...,
+        auth_enabled: _builtins.bool | None = ...,
+        databases_near_quota: _abc.Iterable[Global___DatabaseUsage] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_log_index", b"_last_log_index", "last_log_index", b"last_log_index"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "last_log_index", b"last_log_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_log_index", b"_last_log_index", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "others", b"others", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled", "_last_log_index", b"_last_log_index", "auth_enabled", b"auth_enabled", "backup_clock_error", b"backup_clock_error", "backup_destinations", b"backup_destinations", "databases_near_quota", b"databases_near_quota", "disks", b"disks", "files", b"files", "last_log_index", b"last_log_index", "others", b"others", "sqlite", b"sqlite", "standing_learners", b"standing_learners", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__auth_enabled: _TypeAlias = _typing.Literal["auth_enabled"]  # noqa: Y015
+    _WhichOneofArgType__auth_enabled: _TypeAlias = _typing.Literal["_auth_enabled", b"_auth_enabled"]  # noqa: Y015
     _WhichOneofReturnType__last_log_index: _TypeAlias = _typing.Literal["last_log_index"]  # noqa: Y015
     _WhichOneofArgType__last_log_index: _TypeAlias = _typing.Literal["_last_log_index", b"_last_log_index"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__auth_enabled) -> _WhichOneofReturnType__auth_enabled | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_log_index) -> _WhichOneofReturnType__last_log_index | None: ...
 
 Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
+
+@_typing.final
+class DatabaseUsage(_message.Message):
+    """The size of an SQL database that has a quota."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    QUOTA_BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Empty for users without the role root."""
+    size_bytes: _builtins.int
+    quota_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+        quota_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "quota_bytes", b"quota_bytes", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DatabaseUsage: _TypeAlias = DatabaseUsage  # noqa: Y015
 
 @_typing.final
 class DiskSpace(_message.Message):

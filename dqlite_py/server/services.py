@@ -246,7 +246,13 @@ class ServerServices:
         own, clock = self._config.member, self._world.clock
         saver = SnapshotSaver(self._replica, PRODUCT_VERSION)
         self._routes += admin.AdminHandlers(
-            self._replica, own.name, saver, self.backups, dates.validities, make_lazy_overview_collector(self._replica)
+            self._replica,
+            own.name,
+            saver,
+            self.backups,
+            dates.validities,
+            make_lazy_overview_collector(self._replica),
+            lambda: self.auth_service.cache.state.enabled,
         ).routes()
         plan = self._config.snapshots
         if plan.schedule or plan.archive_interval_s:

@@ -90,7 +90,7 @@ def every_route() -> dict[str, Route]:
         *watch.routes(some),
         *auth.routes(some, some),
         *join.join_routes(some),
-        *admin.AdminHandlers(some, "", some, some, some, some).routes(),
+        *admin.AdminHandlers(some, "", some, some, some, some, some).routes(),
         *sql.routes(some, some),
         *concurrency.routes({}),
     ]

@@ -38,6 +38,8 @@ class FakeStatus:
     others: Sequence[admin_pb2.SeenMember] = ()
     last_log_index: int | None = None
     backups: Sequence[admin_pb2.BackupDestination] = ()
+    auth_enabled: bool | None = None  # None: not reported, as before version 0.3.0
+    databases_near_quota: Sequence[admin_pb2.DatabaseUsage] = ()
     port: int = 0
     asked: int = field(default=0, init=False)
 
@@ -67,6 +69,8 @@ class FakeStatus:
             others=self.others,
             last_log_index=self.last_log_index,
             backup_destinations=self.backups,
+            auth_enabled=self.auth_enabled,
+            databases_near_quota=self.databases_near_quota,
         )
 
 
