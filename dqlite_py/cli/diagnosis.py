@@ -26,6 +26,7 @@ from dqlite_py.cli.endpoints import (
 )
 from dqlite_py.config.loading import LOOPBACK_HOSTS
 from dqlite_py.errors import DqliteError
+from dqlite_py.http.grpc.client import HUNG_UP_MESSAGE
 from dqlite_py.http.h2 import frames
 from dqlite_py.status.formatting import (
     CONNECTION_REFUSED_REASON,
@@ -46,27 +47,27 @@ CONNECTION_ERROR_TEXTS = (
     "Connection reset",
     "recvmsg:",
     "Unwrap failed",
-    "the server hung up",
+    HUNG_UP_MESSAGE,
     "the connection broke",
 )
 OUTCOME_UNKNOWN_TEXT: Final = "it is not known whether this took effect"  # the driver's wording
-RUN_STATUS_ADVICE = "`dqlite-py status --cluster` says what is wrong"
+RUN_STATUS_ADVICE = "run `dqlite-py status --cluster` to find the cause"
 # Advice to append to a server's error, by a substring of that error.
 ADVICE_BY_ERROR: Final = {
-    "user name is empty": "say who asks with --user NAME:PASSWORD",
-    "permission denied": "name a user who may with --user, as one with the role root",
-    "invalid user ID or password": "--user NAME:PASSWORD has another of the two",
-    "no such database": "`dqlite-py sql -c .databases` lists those there are",
-    "the database may have": "delete rows, or allow more by `.quota NAME BYTES`",
-    "authentication is not enabled": "leave --user out",
-    "rpc not supported for learner": "name a voting member with --endpoints",
-    "in sync with leader": "`dqlite-py status --cluster` says how far behind it is",
-    "can only promote a learner": "it is a voter already",
-    "bad leader transferee": "no learner or witness leads, so name a server that is a voter",
-    "Peer URLs already exists": "`dqlite-py member list` shows whose they are",
-    "member URLs are invalid": "write --peer-urls http://HOST:PORT, or https://",
-    "too many learner members": "wait until one is a voter, or remove it",
-    "not enough started members": "a quorum has to stay, so start or add others first",
+    "user name is empty": "authentication is enabled, so log in with --user NAME:PASSWORD",
+    "permission denied": "pass --user with a user that has this permission, such as root",
+    "invalid user ID or password": "check the value of --user NAME:PASSWORD",
+    "no such database": "run `dqlite-py sql -c .databases` to list the databases",
+    "the database may have": "delete rows, or raise the quota with `.quota NAME BYTES`",
+    "authentication is not enabled": "omit --user",
+    "rpc not supported for learner": "connect to a voting member with --endpoints",
+    "in sync with leader": "retry when it has caught up; `dqlite-py status --cluster` shows its lag",
+    "can only promote a learner": "the member is already a voter",
+    "bad leader transferee": "choose a voting server, not a learner or a witness",
+    "Peer URLs already exists": "run `dqlite-py member list` to see which member uses them",
+    "member URLs are invalid": "use --peer-urls http://HOST:PORT or https://HOST:PORT",
+    "too many learner members": "promote or remove a learner first",
+    "not enough started members": "the change would break the quorum, so start the stopped members first",
     "unhealthy cluster": RUN_STATUS_ADVICE,
     "no answer in time": RUN_STATUS_ADVICE,
     "etcdserver: no leader": RUN_STATUS_ADVICE,
@@ -76,10 +77,10 @@ ADVICE_BY_ERROR: Final = {
 
 MAX_VERSION_PAGE_BYTES: Final = 1 << 16
 DEFAULT_METRICS_PORT: Final = 2381  # the default of --listen-metrics-urls
-NO_RESPONSE_TEXT: Final = "it is connected to, and does not answer"
-CLIENT_PORT_ADVICE: Final = "name the client port (--listen-client-urls, 2379 if not set)"
-PEER_PORT_ADVICE: Final = f"if this is the port for members, {CLIENT_PORT_ADVICE}"
-RENEW_CERTIFICATE_ADVICE: Final = "put a new one into the files of --cert-file and --key-file"
+NO_RESPONSE_TEXT: Final = "the server accepts connections but does not respond"
+CLIENT_PORT_ADVICE: Final = "use the client port (--listen-client-urls, 2379 by default)"
+PEER_PORT_ADVICE: Final = f"if this is the peer port, {CLIENT_PORT_ADVICE}"
+RENEW_CERTIFICATE_ADVICE: Final = "replace the server's --cert-file and --key-file"
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,10 +117,12 @@ def explain_driver_error(message: str, target: ServerTarget) -> click.ClickExcep
     # Imported lazily; a caller with a driver error has already loaded it.
     from dqlite_py.client.exceptions import CREATE_HINT, LOGIN_HINT, STATUS_HINT
 
-    message = message.replace(CREATE_HINT, "--create makes it")
-    message = message.removesuffix(LOGIN_HINT).removesuffix(STATUS_HINT)
+    if message.endswith(STATUS_HINT):  # it already names the next step
+        return click.ClickException(printable(message))
+    message = message.replace(CREATE_HINT, "pass --create to create it")
+    message = message.replace(LOGIN_HINT, ": pass --user NAME:PASSWORD")
     diagnosis = diagnose_error(message, target)
-    cause = message if diagnosis.cause in message else f"{target}: {diagnosis.cause}"
+    cause = message if diagnosis.cause == message else f"{target}: {diagnosis.cause}"
     before, unsure, _ = message.partition(OUTCOME_UNKNOWN_TEXT)
     if unsure and unsure not in cause:
         cause = f"{before}{unsure}: {cause}"
@@ -148,20 +151,22 @@ def diagnose_connection(target: ServerTarget) -> FailureDiagnosis:
     except (ConnectionRefusedError, FileNotFoundError):
         if _is_default_local(target) and _is_witness_here():
             return FailureDiagnosis(
-                "a witness runs on this machine, and serves no clients",
-                f"name a server with --endpoints; http://localhost:{DEFAULT_METRICS_PORT}/health "
-                "says how the witness is",
+                "this machine runs a witness, which does not serve clients",
+                f"connect to a server with --endpoints, or check the witness at "
+                f"http://localhost:{DEFAULT_METRICS_PORT}/health",
             )
-        return FailureDiagnosis(CONNECTION_REFUSED_REASON, "start the server, or name its client port with --endpoints")
+        return FailureDiagnosis(
+            CONNECTION_REFUSED_REASON, "start the server, or specify its client address with --endpoints"
+        )
     except socket.gaierror as error:
         return FailureDiagnosis(f"{NO_SUCH_HOST_REASON} ({error.strerror})")
     except OSError as error:
-        return FailureDiagnosis(f"{NO_CONNECTION_REASON} ({error.strerror or 'no answer in time'})")
+        return FailureDiagnosis(f"{NO_CONNECTION_REASON} ({error.strerror or 'timed out'})")
     try:
         return _diagnose_tls(target) if _speaks_tls(target) else _diagnose_plaintext(target)
     except TimeoutError:
         return FailureDiagnosis(
-            NO_RESPONSE_TEXT, f"name another server with --endpoints; if it is none of these, {CLIENT_PORT_ADVICE}"
+            NO_RESPONSE_TEXT, f"try another server with --endpoints, and make sure to {CLIENT_PORT_ADVICE}"
         )
     except (OSError, DqliteError):
         return FailureDiagnosis()
@@ -189,7 +194,7 @@ def _diagnose_plaintext(target: ServerTarget) -> FailureDiagnosis:
     """Find out why connecting to ``target`` failed, given that its port does not use TLS."""
     wrong = _wrong_port(replace(target, tls=None))
     if target.tls is not None and not wrong.cause:
-        return FailureDiagnosis("it does not speak TLS", f"write {_url(target, 'http')}", is_permanent=True)
+        return FailureDiagnosis("the server does not use TLS", f"use {_url(target, 'http')}", is_permanent=True)
     return wrong
 
 
@@ -197,15 +202,15 @@ def _diagnose_tls(target: ServerTarget) -> FailureDiagnosis:
     """Find out why connecting to ``target`` failed, given that its port uses TLS."""
     if target.tls is None:
         url = _url(target, "https")
-        remedy = f"it needs {url}, and --cacert FILE with its authority"
-        return FailureDiagnosis("it speaks TLS", remedy, is_permanent=True)
+        remedy = f"use {url}, and pass its CA certificate with --cacert FILE"
+        return FailureDiagnosis("the server requires TLS", remedy, is_permanent=True)
     try:
         with _opened(target, verify=False) as stream:
             certificate = _certificate(stream)
             _fetch_version_page(stream)  # in TLS 1.3, a client certificate is rejected only now
     except (ssl.SSLError, UntrustedServer) as error:
         reason = describe_tls_error(error) if isinstance(error, ssl.SSLError) else str(error)
-        return FailureDiagnosis(reason, "" if target.tls.cert else "show one with --cert and --key")
+        return FailureDiagnosis(reason, "" if target.tls.cert else "pass a client certificate with --cert and --key")
     if not target.tls.insecure_skip_verify:
         try:
             with _opened(target, verify=True):
@@ -228,16 +233,17 @@ def _wrong_port(target: ServerTarget) -> FailureDiagnosis:
     with _opened(target, verify=False) as stream:
         page = _fetch_version_page(stream)
     if page is None and _is_peer_port(target):
-        return FailureDiagnosis("it is the port for members, not for clients", CLIENT_PORT_ADVICE, is_permanent=True)
+        return FailureDiagnosis("this is the peer port", CLIENT_PORT_ADVICE, is_permanent=True)
     if page is None and target.tls is not None and not target.tls.cert:
         return FailureDiagnosis(
-            "it hangs up", f"it may ask for a certificate (--cert and --key), or {PEER_PORT_ADVICE}"
+            "the server closed the connection",
+            f"it may require a client certificate (--cert and --key); {PEER_PORT_ADVICE}",
         )
     if page is None:
-        return FailureDiagnosis("it hangs up", PEER_PORT_ADVICE)
+        return FailureDiagnosis("the server closed the connection", PEER_PORT_ADVICE)
     if "etcdserver" in page:
-        return FailureDiagnosis("it is a port for metrics, not for clients", CLIENT_PORT_ADVICE, is_permanent=True)
-    return FailureDiagnosis("it is no server of this kind", CLIENT_PORT_ADVICE)
+        return FailureDiagnosis("this is the metrics port", CLIENT_PORT_ADVICE, is_permanent=True)
+    return FailureDiagnosis("this is not a dqlite-py or etcd server", CLIENT_PORT_ADVICE)
 
 
 def _is_peer_port(target: ServerTarget) -> bool:
@@ -258,9 +264,9 @@ def _is_peer_port(target: ServerTarget) -> bool:
 def _remedy(reason: str, certificate: CertificateInfo) -> str:
     """Return advice for a server certificate that failed verification."""
     if "has expired" in reason:
-        return f"it ended on {format_date(certificate.not_after_s)}, so {RENEW_CERTIFICATE_ADVICE}"
+        return f"it was valid until {format_date(certificate.not_after_s)}; {RENEW_CERTIFICATE_ADVICE}"
     if "issuer" in reason or "self-signed" in reason:
-        return "name its authority with --cacert FILE"
+        return "pass its CA certificate with --cacert FILE"
     return ""
 
 
@@ -341,7 +347,7 @@ def _speaks_tls(target: ServerTarget) -> bool:
 def _certificate(stream: socket.socket) -> CertificateInfo:
     assert isinstance(stream, ssl.SSLSocket)
     der = stream.getpeercert(binary_form=True)
-    assert der is not None, "a server without certificate does not speak TLS"
+    assert der is not None, "a TLS server always presents a certificate"
     return read_certificate(der)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import textwrap
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -19,7 +20,7 @@ WRAPPED_INDENT: Final = 2  # of a column that is moved below its row
 def print_rows(rows: Sequence[dict[str, Any]], output: str, optional: Collection[str] = ()) -> None:
     """Print ``rows`` as JSON if ``output`` is ``json``, and otherwise as an aligned table.
 
-    A table omits the columns named in ``optional`` if they do not fit the terminal.
+    A table omits the columns named in ``optional`` if they do not fit the terminal, and says so.
     """
     if output == "json":
         click.echo(json.dumps(list(rows), indent=2))
@@ -31,9 +32,9 @@ def print_table(rows: Sequence[Mapping[str, Any]], *, optional: Collection[str] 
     """Print ``rows`` as a table that fits the terminal's width, or 80 columns in a pipe.
 
     All rows must have the same keys, which become the column headings. The columns named in
-    ``optional``, most important first, are shown only if they fit. If the required columns do not
-    fit, the widest ones move to separate lines below their row. Nothing is truncated, and control
-    characters are escaped.
+    ``optional``, most important first, are shown only if they fit, and a last line names the omitted
+    ones. If the required columns do not fit, the widest ones move to separate lines below their row.
+    Nothing is truncated, and control characters are escaped.
     """
     for line in table_lines(rows, shutil.get_terminal_size().columns, optional):
         click.echo(line)
@@ -42,8 +43,8 @@ def print_table(rows: Sequence[Mapping[str, Any]], *, optional: Collection[str] 
 def table_lines(rows: Sequence[Mapping[str, Any]], width: int, optional: Collection[str] = ()) -> Iterator[str]:
     """Format ``rows`` as an aligned table for ``width`` characters, and yield its lines.
 
-    A column named in ``optional`` is omitted if it does not fit. Any other column that does not fit
-    moves to separate lines below each row.
+    A column named in ``optional`` is omitted if it does not fit, and named below the table. Any other
+    column that does not fit moves to separate lines below each row.
     """
     if not rows:
         return
@@ -60,6 +61,8 @@ def table_lines(rows: Sequence[Mapping[str, Any]], width: int, optional: Collect
             for value in row[name] if isinstance(row[name], list | tuple) else [row[name]]:
                 yield format_line(["", label, format_cell(value)], [WRAPPED_INDENT - COLUMN_GAP, labels, 0])
                 label = ""
+    if omitted := [name.replace("_", " ") for name in widths if name not in (*inline, *wrapped)]:
+        yield from textwrap.wrap(f"Columns not shown: {', '.join(omitted)}. Use a wider terminal or -o json.", width)
 
 
 def _arrange_columns(

@@ -18,7 +18,6 @@ from dqlite_py.cluster.ca_names import DERIVED_CA_NAME, is_managed_ca_name
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import (
     ClusterView,
-    Finding,
     ServerReport,
     client_addresses,
     diagnose_cluster,
@@ -27,37 +26,39 @@ from dqlite_py.status.findings import (
     members_by_sqlite_version,
 )
 from dqlite_py.status.formatting import format_date, format_size
+from dqlite_py.status.problem import Finding
 from dqlite_py.system.tls.expiry import CA_CERT
 
 TRANSIENT_GRACE_S: Final = 3.0  # for transient problems to clear; an election takes less
 POLL_INTERVAL_S: Final = 0.1
 UNKNOWN_CELL: Final = "-"
 # Columns that are shown only if they fit, the most important first.
-OPTIONAL_COLUMNS: Final = ("db_size", "term", "applied_index", "committed_index", "last_index", "certificate_ends")
+OPTIONAL_COLUMNS: Final = ("db_size", "term", "applied_index", "committed_index", "last_index", "cert_expiry")
 
 
 @click.command("status", cls=SuggestingCommand)
-@click.option("--cluster", is_flag=True, help="Ask every member that the endpoints know of.")
+@click.option("--cluster", is_flag=True, help="Query every member of the cluster, not only the endpoints.")
 @connection_and_output_options
 def command(cluster: bool, endpoints: str, tls: ClientTlsOptions, output: str) -> int:
-    """Show the servers, and what is wrong with them.
+    """Show the cluster's members and any problems.
 
-    Members that the endpoints know of are listed too, but asked only with --cluster. What is
-    wrong stands on standard error, a line each, with what to do. Exit 1 if anything is wrong
-    with the endpoints or their cluster; with --cluster, with any member.
+    All members are listed, but only the endpoints are queried unless you pass --cluster. Problems
+    go to standard error, the most serious first, each with a remedy. The exit code is 1 if the
+    endpoints or their cluster have a problem, or, with --cluster, if any member has one.
     """
     first = survey_cluster(parse_endpoints(endpoints, tls), tls, all_members=cluster)
     view, problems = _poll_until_stable(first, partial(refresh_survey, tls=tls, all_members=cluster))
     if output == "json":
-        print_rows([status_row(view, problem) for problem in view.reports], output)
+        print_rows([status_row(view, report) for report in view.reports], output)
     else:
         _print_members(view, everybody=cluster)
     for problem in problems:
-        click.echo(f"dqlite-py: {problem.text}", err=True)
+        click.echo(f"dqlite-py: {'note: ' if problem.is_advisory else ''}{problem.text}", err=True)
     for note in _ca_notes(view):
         click.echo(f"dqlite-py: note: {note}", err=True)
     # A health check of one server must not fail, and get it restarted, because another is down.
-    return 1 if any(cluster or not problem.is_about_other_member for problem in problems) else 0
+    failures = [problem for problem in problems if not problem.is_advisory]
+    return 1 if any(cluster or not failure.is_about_other_member for failure in failures) else 0
 
 
 def _ca_notes(view: ClusterView) -> list[str]:
@@ -72,10 +73,10 @@ def _ca_notes(view: ClusterView) -> list[str]:
         if file.kind == CA_CERT and is_managed_ca_name(file.name)
     }
     if len(names) > 1:
-        return ["a CA rotation is unfinished; `dqlite-py certificate status` shows the next steps"]
+        return ["a CA rotation is unfinished. Run `dqlite-py certificate status` for the next steps"]
     if DERIVED_CA_NAME in names:
-        problem = "the cluster's first token can sign certificates, because the CA derives from it"
-        return [f"{problem}; replace the CA with `dqlite-py certificate rotate-ca`"]
+        problem = "anyone with the cluster's original token can sign certificates, because the CA derives from it"
+        return [f"{problem}. Replace the CA with `dqlite-py certificate rotate-ca`"]
     return []
 
 
@@ -99,6 +100,7 @@ def _poll_until_stable(
 def status_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
     """Return one server's status as a row of the JSON output."""
     status, shown = report.status, report.certificate
+    is_current = report.description.HasField("auth_enabled")  # older versions do not report quotas either
     return {
         "endpoint": str(report.target),
         "member_id": f"{report.member_id:x}",
@@ -120,7 +122,13 @@ def status_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
         "last_log_index": report.last_log_index,
         "backups": [_backup_row(destination) for destination in report.description.backup_destinations],
         "backup_clock_error": report.description.backup_clock_error or None,
+        "auth_enabled": report.description.auth_enabled if is_current else None,
+        "databases_near_quota": list(map(_usage_row, report.description.databases_near_quota)) if is_current else None,
     }
+
+
+def _usage_row(database: admin_pb2.DatabaseUsage) -> dict[str, Any]:
+    return {"name": database.name or None, "size_bytes": database.size_bytes, "quota_bytes": database.quota_bytes}
 
 
 def _backup_row(destination: admin_pb2.BackupDestination) -> dict[str, Any]:
@@ -157,11 +165,13 @@ def _print_members(view: ClusterView, *, everybody: bool) -> None:
     unasked = [one for one in others if one.clientURLs and not view.why_unreachable(one)]
     if unasked and not everybody:
         names = ", ".join(member_name(view, one.ID) for one in unasked)
-        click.echo(f"Not asked: {names}. --cluster asks every member.")
+        click.echo(f"Not queried: {names}. Use --cluster to query every member.")
     versions = members_by_sqlite_version(view)
     if len(versions) > 1:
         parts = "; ".join(f"{one} on {', '.join(names)}" for one, names in versions.items())
-        click.echo(f"SQLite differs: {parts}.")
+        click.echo(f"SQLite versions differ: {parts}.")
+    if view.auth_enabled is not None:
+        click.echo(f"Authentication: {'enabled' if view.auth_enabled else 'disabled'}")
 
 
 def _report_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
@@ -178,7 +188,7 @@ def _report_row(view: ClusterView, report: ServerReport) -> dict[str, Any]:
         "applied_index": status.raftAppliedIndex,
         "committed_index": status.raftIndex,
         "last_index": UNKNOWN_CELL if report.last_log_index is None else report.last_log_index,
-        "certificate_ends": UNKNOWN_CELL if shown is None else format_date(shown.ends_s),
+        "cert_expiry": UNKNOWN_CELL if shown is None else format_date(shown.ends_s),
     }
 
 
@@ -192,10 +202,10 @@ def _unqueried_row(view: ClusterView, member: rpc_pb2.Member) -> dict[str, Any]:
     if not (member.clientURLs or member.isWitness):
         version = "not started"
     elif view.why_unreachable(member):
-        version = "no answer"
+        version = "unreachable"
     else:
         unconnected = any(not one.connected for one in view.peer_observations(member.ID))
-        version = versions[0] if versions else "no contact" if unconnected else "not asked"
+        version = versions[0] if versions else "unreachable" if unconnected else "not queried"
     return {
         "name": member.name or UNKNOWN_CELL,
         "id": f"{member.ID:x}",

@@ -12,13 +12,12 @@ from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT, RUN_STATUS_ADVICE, fetch_s
 from dqlite_py.cli.endpoints import CallRefused, ClientTlsOptions, ServerTarget, parse_endpoints
 from dqlite_py.cli.rpc import ServerCallFailed, ServerConnection
 from dqlite_py.pb import admin_pb2, rpc_pb2
-from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, client_addresses
+from dqlite_py.status.findings import ADVERTISE_ADVICE, ClusterView, ServerReport, UnreachableServer, client_addresses
 
 R = TypeVar("R")
 
 MAX_PARALLEL_QUERIES: Final = 16
 MAX_DISCOVERY_ROUNDS: Final = 3  # each can discover members that the previous one did not list
-ADVERTISE_ADVICE: Final = "restart it with --advertise-client-urls that clients reach"
 
 
 def survey_cluster(targets: Sequence[ServerTarget], tls: ClientTlsOptions, *, all_members: bool) -> ClusterView:
@@ -127,7 +126,7 @@ def _query_member(member: rpc_pb2.Member, connections: Sequence[ServerConnection
         if isinstance(result, ServerReport):
             break
     if isinstance(result, ServerReport) and result.member_id != member.ID:
-        reason = f"another member answers there, {result.member_id:x}"
+        reason = f"its client address belongs to member {result.member_id:x}"
         return UnreachableServer(result.target, reason, ADVERTISE_ADVICE)
     return result
 

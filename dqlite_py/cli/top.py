@@ -13,7 +13,7 @@ import time
 import tty
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from typing import Any, Final
 
 import click
@@ -23,28 +23,31 @@ from dqlite_py.cli.output import COLUMN_GAP, display_width, format_line
 from dqlite_py.cli.rpc import ServerCallFailed, call_first_available
 from dqlite_py.cli.suggestions import SuggestingCommand
 from dqlite_py.pb.admin_pb2 import OverviewRequest
+from dqlite_py.status.formatting import format_quantity
 from dqlite_py.system.escaping import printable
 
 SPARKLINE_CHARACTERS: Final = "▁▂▃▄▅▆▇█"
 MAX_SPARKLINE_WIDTH: Final = 40
-MIN_SPARKLINE_WIDTH: Final = 8  # a narrower one is not drawn
+MIN_SPARKLINE_WIDTH: Final = 10  # a narrower one is not drawn
+UNREACHABLE_ROLE: Final = "Unreachable"
 ENTER_SCREEN, LEAVE_SCREEN = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
 CURSOR_HOME, CLEAR_BELOW, CLEAR_TO_LINE_END = "\x1b[H", "\x1b[J", "\x1b[K"
 # SGR codes, ECMA-48 section 8.3.117.
-STYLE_PLAIN, STYLE_DIM, STYLE_HEALTHY, STYLE_PROBLEM = "", "2", "1;32", "1;31"
+STYLE_PLAIN, STYLE_DIM, STYLE_HEALTHY, STYLE_WARNING, STYLE_PROBLEM = "", "2", "1;32", "1;33", "1;31"
 StyledLine = tuple[str, str]  # style and text
 
 
 @click.command("top", cls=SuggestingCommand)
-@click.option("-1", "once", is_flag=True, help="Print once, as into a pipe.")
+@click.option("-1", "once", is_flag=True, help="Print once and exit. This is the default in a pipe.")
 @click.option(
-    "--interval", type=click.FloatRange(min=1), default=5.0, show_default=True, help="Seconds between two looks."
+    "--interval", type=click.FloatRange(min=1), default=5.0, show_default=True, help="Refresh interval in seconds."
 )
 @connection_options
 def command(once: bool, interval: float, endpoints: str, tls: ClientTlsOptions) -> None:
-    """Show all members, what is wrong, and the last hour, until q is pressed.
+    """Show a live view of the cluster's members, problems and metrics.
 
-    One server is asked, and asks the others. NO_COLOR turns colours off.
+    The first endpoint that responds collects the data from all members. Press q to quit. Set
+    NO_COLOR to disable colors.
     """
     targets = parse_endpoints(endpoints, tls)
     overview = _fetch_overview(targets)
@@ -69,8 +72,8 @@ def _fetch_overview(targets: list[ServerTarget]) -> dict[str, Any]:
     except ServerCallFailed as error:
         if error.is_unimplemented:
             raise CallRefused(
-                f"{error.target}: it runs an earlier version, or is etcd: `dqlite-py status "
-                "--cluster` shows what it tells"
+                f"{error.target} does not support `top`, because it runs etcd or dqlite-py 0.1.0. "
+                "Use `dqlite-py status --cluster` instead"
             ) from None
         raise
     overview: dict[str, Any] = json.loads(response.json)
@@ -83,33 +86,48 @@ def render_overview(overview: Mapping[str, Any], width: int) -> Iterator[StyledL
     findings, members = overview["findings"], overview["members"]
     leader = next((item["name"] for item in members if item["role"] == "leader"), "")
     clock = time.strftime("%H:%M:%S", time.localtime(overview["at_s"]))
-    count = f"{len(findings)} things are wrong" if len(findings) > 1 else "One thing is wrong"
-    yield (STYLE_PROBLEM, count) if findings else (STYLE_HEALTHY, "All is well")
-    voices = f"{len(members)} member{'s' * (len(members) != 1)}"
-    seen = printable(f"{voices}, {leader or 'nobody'} leads")
-    yield STYLE_DIM, f"{seen}; seen by {printable(overview['seen_by'])} at {clock}"
+    count = f"{format_quantity(len(findings), 'problem', 'problems')} found"
+    yield (_style_of(findings[0]), count) if findings else (STYLE_HEALTHY, "Cluster is healthy")
+    size = format_quantity(len(members), "member", "members")
+    yield STYLE_DIM, printable(f"{size}, leader: {leader or 'none'}. Reported by {overview['seen_by']} at {clock}")
     for item in findings:
         yield STYLE_PLAIN, ""
-        yield from ((STYLE_PROBLEM, text) for text in textwrap.wrap(printable(item["what"]), width))
-        yield from ((STYLE_PLAIN, text) for text in textwrap.wrap(printable(item["remedy"]), width))
+        yield from ((_style_of(item), text) for text in _wrap(item["what"], width))
+        yield from ((STYLE_PLAIN, text) for text in _wrap(item["remedy"], width))
     yield STYLE_PLAIN, ""
     names = [figure["name"] for item in members for figure in item["figures"]]
     heads = ["Member", "Role", *dict.fromkeys(names)]
     rows = [
-        ([item["name"], item["role"], *(figure["value"] for figure in item["figures"])], item["figures"][:1])
+        (
+            [item["name"], item["role"].capitalize(), *(figure["value"] for figure in item["figures"])],
+            item["figures"][:1],
+        )
         for item in members
     ]
     for item, (cells, _) in zip(members, rows, strict=True):
         if item["silent"]:
-            cells[1:] = ["silent", item["silent"]]
-    yield from _table(heads, rows, width)
+            cells[1:] = [UNREACHABLE_ROLE]
+    yield from _table(heads, rows, width, "Lag (1 h)")
     yield STYLE_PLAIN, ""
     shown = [([item["name"], item["value"], item["note"]], [item]) for item in overview["figures"]]
-    yield from _table(["The last hour", "", ""], shown, width)
+    yield from _table(["Metric", "Value", "Details"], shown, width, "Last hour")
+
+
+def _style_of(finding: Mapping[str, str]) -> str:
+    """Return the style of a finding. A server of version 0.2.0 sends no severity."""
+    return STYLE_WARNING if finding.get("severity") == "warning" else STYLE_PROBLEM
+
+
+def _wrap(text: str, width: int) -> list[str]:
+    """Escape and wrap a text, without breaking flags and commands at their hyphens."""
+    return textwrap.wrap(printable(text), width, break_on_hyphens=False)
 
 
 def _table(
-    heads: Sequence[str], rows: Sequence[tuple[Sequence[str], Sequence[Mapping[str, Any]]]], width: int
+    heads: Sequence[str],
+    rows: Sequence[tuple[Sequence[str], Sequence[Mapping[str, Any]]]],
+    width: int,
+    history_heading: str,
 ) -> Iterator[StyledLine]:
     """Yield the styled lines of a ``top`` table for a terminal of ``width`` characters.
 
@@ -117,13 +135,13 @@ def _table(
     row ends with a sparkline that shows its first metric over the last hour.
     """
     texts = [[printable(cell.replace("\u202f", " ")) for cell in cells] for cells, _ in rows]
-    full = [cells for cells in texts if len(cells) == len(heads)]
-    widths = [max(map(display_width, column)) for column in zip(heads, *full, strict=True)]
+    widths = [max(map(display_width, column)) for column in zip_longest(heads, *texts, fillvalue="")]
     left = min(width - sum(widths) - COLUMN_GAP * len(widths), MAX_SPARKLINE_WIDTH)
-    yield STYLE_DIM, format_line(heads, widths)
+    history = [history_heading] if left >= MIN_SPARKLINE_WIDTH else []
+    yield STYLE_DIM, format_line([*heads, *history], [*widths, *[0] * len(history)])
     for cells, (_, figures) in zip(texts, rows, strict=True):
         text = format_line(cells, widths[: len(cells)])
-        troubled = any(one["troubled"] for one in figures) or len(cells) < len(heads)
+        troubled = any(one["troubled"] for one in figures) or cells[1] == UNREACHABLE_ROLE
         if figures and left >= MIN_SPARKLINE_WIDTH:
             text += " " * (sum(widths) + COLUMN_GAP * len(widths) - display_width(text))
             text += sparkline(figures[0]["hour"], left, figures[0]["least"])
@@ -165,7 +183,7 @@ def _draw(overview: Mapping[str, Any]) -> None:
     size = shutil.get_terminal_size()
     drawn = list(render_overview(overview, size.columns))
     if len(drawn) > size.lines - 1:
-        drawn = [*drawn[: size.lines - 2], (STYLE_DIM, "A taller window shows the rest.")]
+        drawn = [*drawn[: size.lines - 2], (STYLE_DIM, "Enlarge the window to see more.")]
     has_colors = not os.environ.get("NO_COLOR")
     texts = (
         f"\x1b[{style}m{text}\x1b[0m" if style and has_colors else text

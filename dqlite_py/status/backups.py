@@ -9,12 +9,13 @@ from typing import Final, NamedTuple
 
 from dqlite_py.pb.admin_pb2 import BackupDestination, DescribeResponse
 from dqlite_py.status.formatting import format_duration
+from dqlite_py.status.problem import Finding, Severity
 from dqlite_py.system.escaping import printable
 
 ACCESS_REMEDY: Final = "check that the destination is reachable, writable and not full"
 STALL_REMEDY: Final = "check that the destination responds and that the cluster has a leader"
 DELETE_REMEDY: Final = "check that the server may list, read and delete files there"
-REDACTED_DETAILS_HINT: Final = "the server's log, or `dqlite-py status` as the cluster's root user, has details"
+REDACTED_DETAILS_HINT: Final = "For details, see the server's log, or run `dqlite-py status` as the cluster's root user"
 
 
 class _Problem(NamedTuple):
@@ -27,12 +28,13 @@ class _Problem(NamedTuple):
     remedy: str
     reason: str = ""
     delay_label: str = ""
+    severity: Severity = Severity.CRITICAL
 
 
-def backup_findings(members: Iterable[tuple[str, DescribeResponse]]) -> Iterator[str]:
-    """Yield one line for each backup problem, with the names of all members that report it.
+def backup_findings(members: Iterable[tuple[str, DescribeResponse]]) -> Iterator[Finding]:
+    """Yield one finding for each backup problem, with the names of all members that report it.
 
-    The members' error messages often differ only in a file name, so each line quotes only the first
+    The members' error messages often differ only in a file name, so each finding quotes only the first
     member's message.
     """
     reports: dict[str, list[tuple[str, _Problem, float]]] = {}
@@ -46,7 +48,8 @@ def backup_findings(members: Iterable[tuple[str, DescribeResponse]]) -> Iterator
         reason = printable(first.reason)
         if any(problem.reason != first.reason for problem in problems):
             reason += f" (on {names[0]})"
-        yield ": ".join(filter(None, (", ".join(names), summary + delay, reason, first.remedy)))
+        headline = f"{summary} on {', '.join(names)}{delay}"
+        yield Finding(f"{headline}: {reason}" if reason else headline, first.remedy, first.severity)
 
 
 def _problems(described: DescribeResponse) -> Iterator[tuple[_Problem, float]]:
@@ -55,15 +58,15 @@ def _problems(described: DescribeResponse) -> Iterator[tuple[_Problem, float]]:
             if destination.place:
                 yield problem, delay_s
             else:  # redacted for this caller
-                yield (problem._replace(reason="", remedy=f"{problem.remedy}; {REDACTED_DETAILS_HINT}"), delay_s)
+                yield (problem._replace(reason="", remedy=f"{problem.remedy}. {REDACTED_DETAILS_HINT}"), delay_s)
     if described.backup_clock_error:
-        summary = "changes get no reliable commit time, so a rewind to these times will be refused"
+        summary = "commit times are too unreliable for point-in-time recovery"
         remedy = "synchronize the clocks of all members with NTP"
-        yield _Problem(summary, remedy, described.backup_clock_error), 0
+        yield _Problem(summary, remedy, described.backup_clock_error, severity=Severity.WARNING), 0
 
 
 def _of_destination(destination: BackupDestination) -> Iterator[tuple[_Problem, float]]:
-    place = printable(destination.place or f"the destination of `--{destination.setting}`")
+    place = printable(destination.place or f"the --{destination.setting} destination")
     if destination.snapshot_error:
         summary = f"snapshots to {place} are failing"
         yield _Problem(summary, ACCESS_REMEDY, destination.snapshot_error), 0
@@ -79,4 +82,4 @@ def _of_destination(destination: BackupDestination) -> Iterator[tuple[_Problem, 
         yield _Problem(summary, STALL_REMEDY, delay_label="lag"), destination.archive_lag_s
     if destination.retention_error:
         summary = f"old backups in {place} cannot be deleted"
-        yield _Problem(summary, DELETE_REMEDY, destination.retention_error), 0
+        yield _Problem(summary, DELETE_REMEDY, destination.retention_error, severity=Severity.WARNING), 0

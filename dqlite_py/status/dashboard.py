@@ -17,18 +17,21 @@ from dqlite_py.status.findings import (
     ALARM_PATTERN,
     SECONDS_PER_DAY,
     ClusterView,
-    ServerReport,
     client_addresses,
     max_commit_index,
     member_name,
+    needs_renewal,
 )
 from dqlite_py.status.formatting import (
     PEER_UNREACHABLE_REASON,
     format_count,
     format_duration,
     format_measurement,
+    format_quantity,
     format_size,
 )
+from dqlite_py.status.problem import Finding
+from dqlite_py.status.quotas import is_at_quota
 from dqlite_py.status.report import MemberReport
 from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S
 
@@ -105,13 +108,15 @@ class ClusterDashboard:
         seen = next(iter(self._view.peer_observations(member.ID)), None)
         is_disconnected = server is None and seen is not None and not seen.connected
         version = server.version if server else seen.version if seen else ""
+        silent = unreachable.reason if unreachable else PEER_UNREACHABLE_REASON if is_disconnected else ""
         return {
             "id": f"{member.ID:x}",
             "name": member.name or f"{member.ID:x}",
-            "role": _role(member, server, self._own.server.status.leader),
-            "silent": unreachable.reason if unreachable else PEER_UNREACHABLE_REASON if is_disconnected else "",
+            "role": _role(member, is_leader=self._own.server.status.leader == member.ID and not silent),
+            "silent": silent,
             "address": _display_address(member),
             "version": version,
+            "note": "" if report or silent else _why_no_metrics(member),
             "figures": [asdict(figure) for figure in self._member_tiles(member.ID, report)] if report else [],
         }
 
@@ -125,15 +130,15 @@ class ClusterDashboard:
             for here, ahead, rate in zip(self._applied[member_id], self._max_applied, self._writes, strict=True)
         ]
         lag = [] if self._has_clock_skew(report) else _with_current_value(lag, behind)
-        text = f"{format_count(behind)} writes" if behind else "nothing"
-        yield DashboardTile("Behind by", text, hour=lag, unit="writes", least=100, troubled=behind > 0)
+        text = format_quantity(behind, "entry", "entries")
+        yield DashboardTile("Lag", text, hour=lag, unit="entries", least=100, troubled=behind > 0)
         syncs = _fsync_latency_ms(self._series(report, "syncing_s"), self._series(report, "syncs"))
         recent = self._sync_ms(report)
         shown = "-" if recent is None else f"{format_measurement(recent)} ms"
-        yield DashboardTile("Disk sync", shown, hour=syncs, unit="ms", least=10)
+        yield DashboardTile("Fsync latency", shown, hour=syncs, unit="ms", least=10)
         clients = report.current.get("clients")
         yield DashboardTile(
-            "Clients",
+            "Connections",
             "-" if clients is None else format_count(clients),
             hour=_with_current_value(self._series(report, "clients"), clients),
             least=5,
@@ -146,19 +151,21 @@ class ClusterDashboard:
         """
         write_rate = next((rate for rate in reversed(self._writes) if rate is not None), None)
         yield DashboardTile(
-            "Writes",
+            "Commits",
             "-" if write_rate is None else f"{format_measurement(write_rate)}/s",
-            f"revision {format_count(self._own.server.status.header.revision)}",
+            f"etcd revision {format_count(self._own.server.status.header.revision)}",
             self._writes,
-            "a second",
+            "entries/s",
         )
         yield self._size()
+        yield self._sql_databases()
+        yield from self._disk_space()
         yield self._slow_calls()
         watchers, behind = (sum(self._current_values("watchers")), sum(self._current_values("watchers_behind")))
         yield DashboardTile(
             "Watchers",
             format_count(watchers),
-            f"{format_count(behind)} catch up" if behind else "all up to date",
+            f"{format_count(behind)} catching up" if behind else "none lagging",
             _with_current_value(_merge_series(self._all_series("watchers"), sum), watchers),
             least=10,
         )
@@ -166,25 +173,37 @@ class ClusterDashboard:
         yield DashboardTile(
             "Leases",
             "-" if leases is None else format_count(leases),
-            "kept by the leader",
+            "unknown without the leader's report" if leases is None else "active",
             _with_current_value(_merge_series(self._all_series("leases"), max), leases),
             least=10,
         )
-        report = self._leader or self._own
-        sql_bytes = report.current.get("sql_bytes") or 0
-        yield DashboardTile(
-            "SQL databases",
-            format_count(report.current.get("databases") or 0),
-            f"{format_size(sql_bytes)} in all",
-            _with_current_value(self._series(report, "sql_bytes"), sql_bytes),
-            BYTES_UNIT,
-            1 << 20,
-        )
-        yield from self._disk_space()
-        yield self._alarms()
-        yield self._certificates()
         yield self._snapshot()
         yield from self._archive_lag()
+        yield self._alarms()
+        yield from self._authentication()
+        yield self._certificates()
+
+    def _sql_databases(self) -> DashboardTile:
+        """Return the dashboard tile with the total size of the SQL databases, and their quota state."""
+        report = self._leader or self._own
+        sql_bytes = report.current.get("sql_bytes") or 0
+        note = format_quantity(report.current.get("databases") or 0, "database", "databases")
+        near_quota = self._view.newest_description.databases_near_quota
+        if full_count := sum(map(is_at_quota, near_quota)):
+            note += f", {full_count} at or over quota"
+        elif near_quota:
+            note += f", {len(near_quota)} near quota"
+        hour = _with_current_value(self._series(report, "sql_bytes"), sql_bytes)
+        return DashboardTile(
+            "SQL databases", format_size(sql_bytes), note, hour, BYTES_UNIT, 1 << 20, troubled=full_count > 0
+        )
+
+    def _authentication(self) -> Iterator[DashboardTile]:
+        """Yield the dashboard tile that shows whether authentication is enabled, if that is known."""
+        if self._view.auth_enabled:
+            yield DashboardTile("Authentication", "Enabled", "clients must log in")
+        elif self._view.auth_enabled is not None:
+            yield DashboardTile("Authentication", "Disabled", "clients have full access")
 
     def _slow_calls(self) -> DashboardTile:
         """Return the dashboard tile that counts the slow requests of the last hour.
@@ -205,11 +224,12 @@ class ClusterDashboard:
         if late:
             note += f", or since the start of {', '.join(late)}"
         return DashboardTile(
-            "Slow calls",
+            "Slow requests",
             format_count(sum(map(_counter_increase, lines.values()))) if longest_s else "-",
-            note if longest_s else "counted from now on",
+            note if longest_s else "collecting samples",
             _merge_series(map(_counter_deltas, lines.values()), sum),
-            "in 15 s",
+            "per 15 s",
+            least=2,
         )
 
     def _size(self) -> DashboardTile:
@@ -217,9 +237,9 @@ class ClusterDashboard:
         status = report.server.status
         quota = status.dbSizeQuota
         part = f"{status.dbSize / quota:.0%}" if status.dbSize > quota / 100 else "under 1%"
-        note = f"{part} of {format_size(quota)}" if quota > 0 else "no quota"
+        note = f"{part} of the {format_size(quota)} quota" if quota > 0 else "no quota"
         return DashboardTile(
-            "Keys",
+            "etcd keyspace",
             format_size(status.dbSize),
             note,
             _with_current_value(self._series(report, "size_bytes"), status.dbSize),
@@ -237,29 +257,29 @@ class ClusterDashboard:
         if disks:
             disk = min(disks, key=lambda each: each.available_bytes - each.sql_floor_bytes)
             available_bytes, name = (max(0, disk.available_bytes), member_name(self._view, disk.member_id))
+            used = max(0, 1 - available_bytes / max(1, disk.capacity_bytes))
             report = self._reports.get(disk.member_id)
             hour = [None] * RETAINED_SAMPLES if report is None else self._series(report, "available_bytes")
             yield DashboardTile(
-                "Disk space",
+                "Available disk space",
                 format_size(available_bytes),
-                f"available on {name}, of {format_size(disk.capacity_bytes)}",
+                f"lowest on {name}, {used:.0%} of {format_size(disk.capacity_bytes)} used",
                 _with_current_value(hour, available_bytes),
                 BYTES_UNIT,
                 1 << 20,
-                full=max(0, 1 - available_bytes / max(1, disk.capacity_bytes)),
+                full=used,
                 troubled=is_low_on_space(disk),
             )
 
     def _alarms(self) -> DashboardTile:
         lines = (ALARM_PATTERN.match(line) for line in self._own.server.status.errors)
         raised = sorted({match[2] for match in lines if match})
-        return DashboardTile(
-            "Alarms",
-            ", ".join(raised) or "none",
-            "writes are refused" if raised else "",
-            _merge_series(self._all_series("alarms"), max),
-            troubled=bool(raised),
-        )
+        if raised:
+            return DashboardTile("Alarms", ", ".join(raised), "writes are refused", troubled=True)
+        newest_first = reversed(_merge_series(self._all_series("alarms"), max))
+        age = next((age for age, count in enumerate(newest_first, 1) if count), 0)
+        note = f"last active {format_duration(age * SAMPLE_INTERVAL_S)} ago" if age else ""
+        return DashboardTile("Alarms", "None", note)
 
     def _certificates(self) -> DashboardTile:
         """Return the dashboard tile that shows the days until the first TLS certificate in the
@@ -272,16 +292,16 @@ class ClusterDashboard:
             if file.kind != "revocations"
         ]
         if not files:
-            return DashboardTile("Certificates", "none", "connections are in the clear")
+            return DashboardTile("TLS", "Disabled", "traffic is not encrypted")
         ends_s, file, member = min(files, key=lambda report: report[0])
         days = int((ends_s - self._now_s) // SECONDS_PER_DAY)
         life_s = max(ends_s - file.begins_s, 1)
         return DashboardTile(
-            "Certificates",
-            f"{format_count(days)} days" if days >= 0 else "ended",
-            f"{member}: the first of {len(files)} to end",
+            "Certificate expiry",
+            format_quantity(days, "day", "days") if days >= 0 else "Expired",
+            f"earliest of {len(files)}, on {member}",
             full=min(max((self._now_s - file.begins_s) / life_s, 0), 1),
-            troubled=days < 30 and life_s > 60 * SECONDS_PER_DAY,
+            troubled=needs_renewal(file, self._now_s),
         )
 
     def _snapshot(self) -> DashboardTile:
@@ -293,8 +313,8 @@ class ClusterDashboard:
         destinations = self._destinations()
         has_problem = any(destination.snapshot_error or destination.snapshot_overdue for destination in destinations)
         if not saved_s:
-            note = "none saved yet" if destinations else "--snapshot-schedule makes some"
-            return DashboardTile("Last snapshot", "none", note, troubled=has_problem)
+            note = "not saved yet" if destinations else "not scheduled"
+            return DashboardTile("Last snapshot", "None", note, troubled=has_problem)
         times = _merge_series(self._all_series("snapshot_s"), max)
         first = (self._newest - RETAINED_SAMPLES + 1) * SAMPLE_INTERVAL_S
         ages = [
@@ -307,7 +327,7 @@ class ClusterDashboard:
             f"{format_size(newest.current.get('snapshot_bytes') or 0)} on "
             f"{member_name(self._view, newest.server.member_id)}",
             ages,
-            "hours old",
+            "h",
             troubled=has_problem,
         )
 
@@ -335,27 +355,31 @@ class ClusterDashboard:
         ]
 
     # --- warnings -----------------------------------------------------------------------------
-    def warnings(self) -> list[str]:
-        """Return warnings with remedies about quotas, open files, slow disks and clock skew."""
-        named: dict[str, list[str]] = {}
+    def warnings(self) -> Iterator[Finding]:
+        """Yield warnings about the keyspace quota, open files, slow disks and clock skew."""
+        yield from _keyspace_warning((self._leader or self._own).server.status)
         for member_id, report in self._reports.items():
-            for text in (*_capacity_warnings(report), *self._history_warnings(report)):
-                named.setdefault(text, []).append(member_name(self._view, member_id))
-        return [f"{', '.join(names)}: {text}" for text, names in named.items()]
+            yield from self._member_warnings(member_name(self._view, member_id), report)
 
-    def _history_warnings(self, report: MemberReport) -> Iterator[str]:
+    def _member_warnings(self, name: str, report: MemberReport) -> Iterator[Finding]:
+        files, max_files = report.current.get("files") or 0, report.current.get("files_most") or 0
+        if 0 < USAGE_WARNING_RATIO * max_files < files:
+            yield Finding(
+                f"member {name} uses {format_count(files)} of {format_count(max_files)} file descriptors",
+                "raise `LimitNOFILE`, or find the client that opens too many connections",
+            )
         recent = self._sync_ms(report)
         if recent is not None and recent > SLOW_FSYNC_MS:
-            yield (
-                f"its disk takes {format_measurement(recent)} ms for a write: "
-                "see what else writes there, or give it a better one"
+            yield Finding(
+                f"the disk of {name} is slow: an fsync takes {format_measurement(recent)} ms on average",
+                "check whether another process is using the disk, or move the data directory to a faster one",
             )
         if self._has_clock_skew(report):
             apart_s = report.wall_s - self._own.wall_s
-            yield (
-                f"its clock is {format_duration(abs(apart_s))} "
-                f"{'ahead' if apart_s > 0 else 'behind'}: "
-                "set up NTP on it, for certificates and schedules go by the clock"
+            yield Finding(
+                f"the clock of {name} is {format_duration(abs(apart_s))} {'ahead of' if apart_s > 0 else 'behind'} "
+                f"that of {member_name(self._view, self._own.server.member_id)}",
+                "synchronize the clocks with NTP, because certificates and backup schedules depend on them",
             )
 
     def _sync_ms(self, report: MemberReport) -> float | None:
@@ -365,19 +389,13 @@ class ClusterDashboard:
         return sum(recent) / len(recent) if recent else None
 
 
-def _capacity_warnings(report: MemberReport) -> Iterator[str]:
-    status, files = report.server.status, report.current.get("files") or 0
+def _keyspace_warning(status: rpc_pb2.StatusResponse) -> Iterator[Finding]:
     if 0 < status.dbSizeQuota * USAGE_WARNING_RATIO < status.dbSize and "NOSPACE" not in "".join(status.errors):
-        yield (
-            f"the keys take {status.dbSize / status.dbSizeQuota:.0%} of the quota, and nothing can "
-            "be put when it is full: delete what is not needed and run `etcdctl defrag --cluster`, "
-            "or raise `--quota-backend-bytes`"
-        )
-    max_files = report.current.get("files_most") or 0
-    if 0 < USAGE_WARNING_RATIO * max_files < files:
-        yield (
-            f"{format_count(files)} of {format_count(max_files)} files are open: "
-            "raise `LimitNOFILE`, or see who opens so many connections"
+        yield Finding(
+            f"the etcd keyspace uses {status.dbSize / status.dbSizeQuota:.0%} of its quota; puts are refused at 100%",
+            f"delete unneeded keys, then run `etcdctl compaction --physical {status.header.revision}` and "
+            "`etcdctl defrag --cluster`. Alternatively, raise `--quota-backend-bytes`",
+            needs_quorum=True,
         )
 
 
@@ -388,8 +406,15 @@ def _display_address(member: rpc_pb2.Member) -> str:
     return next(iter(client_addresses(member)), "")
 
 
-def _role(member: rpc_pb2.Member, server: ServerReport | None, leader_id: int) -> str:
-    if leader_id == member.ID and server is not None:
+def _why_no_metrics(member: rpc_pb2.Member) -> str:
+    """Return why a member that is not known to be down has sent no report."""
+    if member.isWitness:
+        return "A witness votes, but has no databases and serves no clients."
+    return "This version does not report metrics." if member.clientURLs else "This member has not started yet."
+
+
+def _role(member: rpc_pb2.Member, *, is_leader: bool) -> str:
+    if is_leader:
         return "leader"
     return "learner" if member.isLearner else "witness" if member.isWitness else "follower"
 

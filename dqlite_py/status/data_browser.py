@@ -105,7 +105,7 @@ class DataBrowser:
             call, "etcd", SINGLE_KEY_SQL.format(value=_truncated_column_sql("value", MAX_VALUE_BYTES)), key
         )
         if not rows:
-            raise GrpcError(Code.NOT_FOUND, "there is no such key any more")
+            raise GrpcError(Code.NOT_FOUND, "key not found")
         *value, created, modified, version, lease = rows[0]
         return {
             "key": _key_cell(key),
@@ -186,10 +186,10 @@ def _decode_key(named: str) -> str | bytes:
     try:
         return bytes.fromhex(named[1:]) if named.startswith("x") else named[1:]
     except ValueError:
-        raise GrpcError(Code.INVALID_ARGUMENT, "this names no key") from None
+        raise GrpcError(Code.INVALID_ARGUMENT, "invalid key: expected hexadecimal digits") from None
 
 
 def _parse_count(text: str) -> int:
     if not text.isdecimal() or len(text) > 15:
-        raise GrpcError(Code.INVALID_ARGUMENT, "a count of rows is a whole number")
+        raise GrpcError(Code.INVALID_ARGUMENT, "invalid skip parameter: expected a number of rows")
     return int(text)

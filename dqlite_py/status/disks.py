@@ -7,8 +7,9 @@ from typing import Final
 
 from dqlite_py.pb.admin_pb2 import DescribeResponse, DiskSpace
 from dqlite_py.status.formatting import format_size
+from dqlite_py.status.problem import Finding, Severity
 
-LOW_DISK_REMEDY: Final = "free space on that disk, or delete data (see docs/disk-space.md)"
+LOW_DISK_REMEDY: Final = "free some space on that disk, or delete data (see docs/disk-space.md)"
 # A disk is low below this multiple of its SQL floor. The alert DiskNearlyFull uses the same.
 LOW_DISK_FACTOR: Final = 2
 # Writes stop a little above a floor, because the next one would cross it.
@@ -42,16 +43,14 @@ def is_too_full_for_puts(disk: DiskSpace) -> bool:
     return disk.available_bytes < _FULL_FACTOR * disk.keys_floor_bytes
 
 
-def disk_finding(name: str, disk: DiskSpace, *, is_learner: bool) -> str:
-    """Return the status message for a disk that is low on space: how much is left, what stops
-    working, and the remedy.
-    """
-    state = f"nearly full, and SQL writes stop at {format_size(disk.sql_floor_bytes)}"
+def disk_finding(name: str, disk: DiskSpace, *, is_learner: bool) -> Finding:
+    """Return the finding for a disk that is low on space: how much is left, and what stops working."""
+    state, severity = f"nearly full; SQL writes stop at {format_size(disk.sql_floor_bytes)}", Severity.WARNING
     if is_learner:
-        state = "nearly full, and this learner will fall behind"
+        state = "nearly full, so this learner will fall behind"
     elif is_too_full_for_puts(disk):
-        state = "full, so SQL writes and puts are refused"
+        state, severity = "full, so SQL writes and puts are refused", Severity.CRITICAL
     elif disk.available_bytes < _FULL_FACTOR * disk.sql_floor_bytes:
-        state = "full, so SQL databases cannot grow"
+        state, severity = "full, so SQL databases cannot grow", Severity.CRITICAL
     available = format_size(max(0, disk.available_bytes))
-    return f"the disk of {name} ({available} available) is {state}: {LOW_DISK_REMEDY}"
+    return Finding(f"the disk of {name} ({available} available) is {state}", LOW_DISK_REMEDY, severity)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from dqlite_py.config.endpoint import Endpoint
@@ -21,7 +21,10 @@ from dqlite_py.status.formatting import (
     NO_SUCH_HOST_REASON,
     PEER_UNREACHABLE_REASON,
     format_date,
+    format_quantity,
 )
+from dqlite_py.status.problem import Finding, Severity, by_severity
+from dqlite_py.status.quotas import quota_findings
 from dqlite_py.system.escaping import printable
 
 
@@ -101,6 +104,25 @@ class ClusterView:
         """The disk space of each member for which it was reported, by member id."""
         return disk_space_by_member((report.member_id, report.description) for report in self.reports)
 
+    @property
+    def auth_enabled(self) -> bool | None:
+        """Whether authentication is enabled, according to the most up-to-date server that reports it.
+
+        None if no server does, as with etcd and versions before 0.3.0.
+        """
+        description = self.newest_description
+        return description.auth_enabled if description.HasField("auth_enabled") else None
+
+    @property
+    def newest_description(self) -> admin_pb2.DescribeResponse:
+        """The Describe response of the most up-to-date server that reports authentication and quotas.
+
+        It is empty if no server does. The two fields were introduced together.
+        """
+        capable = [report for report in self.reports if report.description.HasField("auth_enabled")]
+        newest = max(capable, key=lambda report: report.status.raftAppliedIndex, default=None)
+        return admin_pb2.DescribeResponse() if newest is None else newest.description
+
     def server_name(self, report: ServerReport) -> str:
         """Return the name of the server that sent ``report``, or an empty string if no member list
         has it.
@@ -156,35 +178,40 @@ FLAG_BY_CERTIFICATE_FILE: Final = {
 }
 ALARM_PATTERN: Final = re.compile(r"(?:memberID:(\d+) )?alarm:(\w+)")  # as in etcd's Status
 NO_LEADER_ERROR: Final = "etcdserver: no leader"
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """One problem of the cluster, as a line of text that ends with the remedy."""
-
-    text: str
-    is_transient: bool = False  # it may resolve itself, like an election, a join or lag
-    is_about_other_member: bool = False  # the queried servers and their cluster still work
+ADVERTISE_ADVICE: Final = "restart it with an address in --advertise-client-urls that clients can reach"
+PEER_NETWORK_ADVICE: Final = "check that the members can reach each other at their peer URLs, and check their logs"
+START_OR_CHECK_ADVICE: Final = "start it, or check its log and network if it is running"
+RECOVERY_PAGE: Final = "docs/disaster-recovery.md"
 
 
 def diagnose_cluster(before: ClusterView, now: ClusterView, now_s: float) -> list[Finding]:
-    """Return the problems of the cluster, each with a remedy.
+    """Return the problems of the cluster, each with a remedy, the most serious first.
 
     ``now`` holds the servers' current status reports, and ``now_s`` is the Unix time. ``before``
     holds earlier reports, which show whether lagging members are catching up.
     """
-    result = [_unreachable_finding(now, one) for one in now.unreachable]
+    result = []
     clusters = cluster_ids(now)
     if len(clusters) > 1:
         result.append(_different_clusters_finding(now, clusters))
     for cluster_id in clusters:
-        result += _diagnose_one_cluster(
-            _filter_by_cluster(before, cluster_id), _filter_by_cluster(now, cluster_id), now_s
-        )
-    result += _versions(now)
+        view = _filter_by_cluster(now, cluster_id)
+        findings = _diagnose_one_cluster(_filter_by_cluster(before, cluster_id), view, now_s)
+        result += (defer_without_quorum(view, finding) for finding in findings)
+    result += (_unreachable_finding(now, failure) for failure in now.unreachable)
     result += _certificates(now, now_s)
-    result += map(Finding, backup_findings((_label(now, one), one.description) for one in now.reports))
-    return result
+    result += backup_findings((_label(now, one), one.description) for one in now.reports)
+    result += _versions(now)
+    return by_severity(result)
+
+
+def defer_without_quorum(view: ClusterView, finding: Finding) -> Finding:
+    """Return ``finding``, with a remedy that says to wait if it needs a quorum and there is none."""
+    # A learner reports no member list, so only its leader shows that the cluster works.
+    can_write = _has_quorum(view) if view.members else any(report.status.leader for report in view.reports)
+    if can_write or not finding.needs_quorum:
+        return finding
+    return replace(finding, remedy=f"once the cluster has a leader and a quorum again, {finding.remedy}")
 
 
 def cluster_ids(view: ClusterView) -> list[int]:
@@ -231,13 +258,14 @@ def _diagnose_one_cluster(before: ClusterView, now: ClusterView, now_s: float) -
         yield _two_leaders(now, sorted(by_leader.values(), key=lambda report: report.status.raftTerm))
         return  # lag is meaningless if the logs may have diverged
     yield from _leadership(now, now_s)
+    yield from _alarms(now)
+    yield from _low_disks(now)
     yield from _unlisted(now)
     yield from _not_started(now)
     yield from _unconnected(now)
     yield from _high_rtt(now)
     yield from _behind(before, now)
-    yield from _low_disks(now)
-    yield from _alarms(now)
+    yield from quota_findings(now.newest_description.databases_near_quota)
 
 
 def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Finding:
@@ -245,30 +273,35 @@ def _unreachable_finding(now: ClusterView, failure: UnreachableServer) -> Findin
     is_transient = False
     member = next((record for record in now.members if address in client_addresses(record)), None)
     if member is None:
-        return Finding(f"{address}: {reason}: {remedy}" if remedy else f"{address}: {reason}")
+        return Finding(f"cannot query {address}: {reason}", remedy, Severity.CRITICAL)
     if reason == CONNECTION_REFUSED_REASON and now.is_connected(member.ID):
-        reason = "nothing listens there, but other members are in contact with it"
-        remedy = "restart it with --advertise-client-urls that clients reach, unless it is starting"
+        reason += ", although other members are connected to it"
+        remedy = f"unless it is still starting, {ADVERTISE_ADVICE}"
         is_transient = True  # it may have just stopped, and its peers have not noticed yet
     elif not remedy and now.is_connected(member.ID):
-        remedy = "see its log; other members are still connected to it"
+        remedy = "check its log; other members are still connected to it"
     elif reason == CONNECTION_REFUSED_REASON or not remedy:
-        first_step = "start it" if reason in {CONNECTION_REFUSED_REASON, PEER_UNREACHABLE_REASON} else "see its log"
-        remedy = _remedy_with_removal(first_step, now, member)
-    return Finding(f"{member_name(now, member.ID)} ({address}): {reason}: {remedy}", is_transient)
+        first_steps = {CONNECTION_REFUSED_REASON: "start it", PEER_UNREACHABLE_REASON: START_OR_CHECK_ADVICE}
+        remedy = _remedy_with_removal(first_steps.get(reason, "check its machine and its log"), now, member)
+    problem = f"member {member_name(now, member.ID)} ({address}) is unreachable: {reason}"
+    return Finding(problem, remedy, Severity.CRITICAL, is_transient)
 
 
 def _remedy_with_removal(first_step: str, now: ClusterView, member: rpc_pb2.Member, afterwards: str = "") -> str:
     """Return the advice for a member that is down, starting with ``first_step``.
 
-    The advice suggests removing the member only if the cluster is able to commit that change.
+    The advice suggests removing the member only if the cluster is able to commit that change. If
+    too few voters are left, it points to disaster recovery.
     """
+    voters = [one for one in now.members if not one.isLearner]
+    if sum(_is_available(now, voter) for voter in voters) < quorum_size(voters):
+        return f"{first_step}. Members cannot be removed without a quorum; if a majority is lost, see {RECOVERY_PAGE}"
     leaders = {one.status.leader for one in now.reports}
     if any(one.isWitness and one.ID in leaders for one in now.members):
-        return f"{first_step}; members cannot be removed while the witness is the leader"
+        return f"{first_step}. Members cannot be removed while the witness is the leader"
     if not _has_quorum(now):
-        return f"{first_step}; members cannot be removed without a leader and a quorum"
-    return f"{first_step}, or, if it is lost, `dqlite-py member remove {member.ID:x}`{afterwards}"
+        return f"{first_step}. Members cannot be removed until a leader is elected"
+    return f"{first_step}. If it is permanently lost, run `dqlite-py member remove {member.ID:x}`{afterwards}"
 
 
 def _has_quorum(now: ClusterView) -> bool:
@@ -301,13 +334,14 @@ def _is_available(now: ClusterView, member: rpc_pb2.Member) -> bool:
 
 def _different_clusters_finding(now: ClusterView, clusters: Sequence[int]) -> Finding:
     parts = "; ".join(
-        f"{_names_with_addresses(now, _filter_by_cluster(now, cluster_id).reports)} of {cluster_id:x}"
+        f"{_names_with_addresses(now, _filter_by_cluster(now, cluster_id).reports)} in cluster {cluster_id:x}"
         for cluster_id in clusters
     )
     return Finding(
-        f"these servers are of {len(clusters)} different clusters: {parts}; check --endpoints. "
-        "If a server founded its own cluster by mistake, stop it, move its data directory aside "
-        "and start it with --server URL --token TOKEN"
+        f"the endpoints belong to {len(clusters)} different clusters: {parts}",
+        "check --endpoints. If a server created its own cluster by mistake, stop it, move its data "
+        "directory away, and start it with `--server URL --token TOKEN`",
+        Severity.OUTAGE,
     )
 
 
@@ -322,14 +356,16 @@ def _two_leaders(now: ClusterView, by_leader: Sequence[ServerReport]) -> Finding
     terms = {report.status.raftTerm for report in by_leader}
     if len(lists) > 1 or len(terms) < len(by_leader):
         return Finding(
-            f"two histories under one cluster id: {names} have leaders and members of their own; "
-            "save a snapshot of each, keep the one that has your data, move the data directories "
-            "of the rest aside and join them anew",
+            f"split brain: {names} have the same cluster ID but separate leaders and histories",
+            "save a snapshot of each side, and keep the side that has your data. Stop the other servers, "
+            f"move their data directories away, and join them again (see {RECOVERY_PAGE})",
+            Severity.OUTAGE,
             is_transient=True,
         )
     return Finding(
-        f"two leaders: {names} have different ones; {_label(now, by_leader[0])} does not hear the "
-        "others: let members reach each other at their peer URLs",
+        f"two leaders: {names} follow different leaders, and {_label(now, by_leader[0])} has missed an election",
+        PEER_NETWORK_ADVICE,
+        Severity.OUTAGE,
         is_transient=True,
     )
 
@@ -341,12 +377,13 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
     voters = [one for one in now.members if not one.isLearner]
     unreachable = [one for one in voters if now.why_unreachable(one)]
     if lost and not known:
-        reason = _explain_no_leader(now, voters, now_s)
-        yield Finding(f"no leader, so nothing can be written: {reason}", is_transient=True)
+        reason, remedy = _explain_no_leader(now, voters, now_s)
+        yield Finding(f"no leader, so writes are unavailable{reason}", remedy, Severity.OUTAGE, is_transient=True)
     elif lost:
         yield Finding(
-            f"{_joined(_label(now, one) for one in lost)}: no leader is heard of there, though "
-            f"{member_name(now, known)} leads: let members reach each other at their peer URLs",
+            f"the leader {member_name(now, known)} is not in contact with {_joined(_label(now, one) for one in lost)}",
+            PEER_NETWORK_ADVICE,
+            Severity.CRITICAL,
             is_transient=True,
         )
     elif unreachable and (
@@ -354,9 +391,10 @@ def _leadership(now: ClusterView, now_s: float) -> Iterator[Finding]:
     ):
         # Members notice within an election timeout that a leader or a quorum is gone.
         yield Finding(
-            f"{member_name(now, known)} leads, though clients reach "
-            f"{len(voters) - len(unreachable)} of {len(voters)} voters only: "
-            "see the logs of the others",
+            f"the last known leader is {member_name(now, known)}, but only "
+            f"{len(voters) - len(unreachable)} of {len(voters)} voters responded",
+            "check again in a few seconds, and check the logs of the unreachable members",
+            Severity.CRITICAL,
             is_transient=True,
         )
 
@@ -366,10 +404,10 @@ def quorum_size(voters: Sequence[rpc_pb2.Member]) -> int:
     return len(voters) // 2 + 1
 
 
-def _explain_no_leader(now: ClusterView, voters: Sequence[rpc_pb2.Member], now_s: float) -> str:
-    """Return why there is no leader, and what to do."""
+def _explain_no_leader(now: ClusterView, voters: Sequence[rpc_pb2.Member], now_s: float) -> tuple[str, str]:
+    """Return why there is no leader, as a suffix for the problem's text, and the remedy."""
     if not voters:
-        return "`dqlite-py status --cluster` asks all members"
+        return "", "run `dqlite-py status --cluster` with a voting member in --endpoints"
     needed, every = quorum_size(voters), len(voters)
     # A witness serves no clients, so only the servers' connections show whether it runs.
     missing = [
@@ -379,14 +417,12 @@ def _explain_no_leader(now: ClusterView, voters: Sequence[rpc_pb2.Member], now_s
     ]
     reachable_count = every - len(missing)
     if reachable_count >= needed:
-        return (
-            f"though {reachable_count} of {every} voters answer: let members reach each other at their "
-            "peer URLs, and see their logs"
-        )
+        return f", although {reachable_count} of {every} voters responded", PEER_NETWORK_ADVICE
     if any(member.clientURLs and not now.why_unreachable(member) for member in missing):
-        return f"{needed} of {every} voters are needed; --cluster says which do not answer"
-    remedy = _regain_quorum(now, missing, now_s)
-    return f"{reachable_count} of {every} voters answer and {needed} are needed: {remedy}"
+        remedy = "run `dqlite-py status --cluster` to see which members are down"
+        return f": a quorum needs {needed} of {every} voters", remedy
+    reason = f": quorum is lost ({reachable_count} of {every} voters responded, {needed} needed)"
+    return reason, _regain_quorum(now, missing, now_s)
 
 
 def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: float) -> str:
@@ -397,19 +433,23 @@ def _regain_quorum(now: ClusterView, missing: Sequence[rpc_pb2.Member], now_s: f
     """
     files = (file for report in now.reports for file in report.description.files)
     if any(file.port == "peer" and file.ends_s < now_s for file in files):
-        return "renew the expired peer certificate, which keeps the members from connecting"
+        return "renew the expired peer certificate, which prevents the members from connecting"
     for member in missing:
         failure = now.why_unreachable(member)
         if now.is_connected(member.ID) or not (failure is None or failure.may_be_permanently_down):
-            return "start more, or, if they are running, check their logs for connection and certificate errors"
+            return (
+                "start the missing members. If they are running, check their logs for connection and "
+                f"certificate errors. If they are permanently lost, see {RECOVERY_PAGE}"
+            )
     if len(now.reports) == 1 or all(report.last_log_index is not None for report in now.reports):
         best = max(now.reports, key=lambda report: report.last_log_index or 0)
-        survivor = _label(now, best) + (", which has the longest log," if now.reports[1:] else "")
+        name = _label(now, best).replace("`", r"\x60")  # backticks in a remedy mark commands
+        survivor = name + (", which has the longest log," if now.reports[1:] else "")
     else:
         survivor = "the survivor with the highest committed index"
     return (
-        f"start more; if so many are gone for good, stop {survivor} and start it once with "
-        "--cluster-reset, which makes a cluster of it alone"
+        f"start the missing members. If they are permanently lost, stop {survivor} and run it once with "
+        f"`--cluster-reset`, which makes it a one-member cluster (see {RECOVERY_PAGE})"
     )
 
 
@@ -419,8 +459,9 @@ def _unlisted(now: ClusterView) -> Iterator[Finding]:
     for item in now.reports:
         if listed and item.member_id not in listed:
             yield Finding(
-                f"{item.target}: the others do not list it as a member: stop it, and to have it "
-                "back move its data directory aside and join it anew",
+                f"the server at {item.target} is not in the cluster's member list",
+                "stop it. To use it again, move its data directory away and join it as a new member",
+                Severity.CRITICAL,
                 is_transient=True,
             )
 
@@ -435,14 +476,15 @@ def _not_started(now: ClusterView) -> Iterator[Finding]:
         name = member_name(now, member.ID)
         if not (member.clientURLs or member.isWitness) and now.report_of(member.ID) is None:
             yield Finding(
-                f"{name} ({_joined(member.peerURLs)}) is a member and has never started: "
-                + _remedy_with_removal("start it", now, member),
+                f"member {name} ({_joined(member.peerURLs)}) was added but has never started",
+                _remedy_with_removal("start it", now, member),
                 is_transient=True,
                 is_about_other_member=True,
             )
         elif member.isLearner and not now.is_permanent_learner(member.ID) and not _was_queried(now, member):
             yield Finding(
-                f"{name} is a learner and not yet a voter: --cluster says how far it is",
+                f"member {name} is a learner and does not vote yet",
+                "run `dqlite-py status --cluster` to see its lag",
                 is_transient=True,
                 is_about_other_member=True,
             )
@@ -462,17 +504,18 @@ def _behind(before: ClusterView, now: ClusterView) -> Iterator[Finding]:
     for report in now.reports:
         name, missing = _label(now, report), newest - report.status.raftAppliedIndex
         if report.status.raftAppliedIndex < goal:
-            kind = "a learner, " if report.status.isLearner else ""
+            kind = "learner" if report.status.isLearner else "member"
             yield Finding(
-                f"{name} is {kind}{missing} entries behind: {_catch_up_estimate(before, now, report)}",
+                f"{kind} {name} lags by {format_quantity(missing, 'entry', 'entries')}",
+                _catch_up_estimate(before, now, report),
                 is_transient=True,
             )
         elif report.status.isLearner and not now.is_permanent_learner(report.member_id):
             yield Finding(
-                f"{name} is a learner and has caught up: `dqlite-py member promote "
-                f"{report.member_id:x}` makes it a voter, "
-                "unless it is about to become one by itself",
+                f"learner {name} has caught up but does not vote yet",
+                f"run `dqlite-py member promote {report.member_id:x}` if it is not promoted automatically",
                 is_transient=True,
+                needs_quorum=True,
             )
 
 
@@ -485,8 +528,8 @@ def _catch_up_estimate(before: ClusterView, now: ClusterView, report: ServerRepo
     if earlier is not None:
         gained = max_commit_index(before) - earlier.status.raftAppliedIndex - missing
     if gained <= 0 or passed_s <= 0:
-        return "it does not catch up; its log says what it waits for"
-    return f"it catches up in about {_duration(missing / gained * passed_s)}"
+        return "it is not catching up; check its log, disk and network"
+    return f"it should catch up in about {_duration(missing / gained * passed_s)}"
 
 
 def _duration(seconds: float) -> str:
@@ -499,7 +542,7 @@ def _low_disks(now: ClusterView) -> Iterator[Finding]:
     for member_id, disk in now.disks.items():
         if is_low_on_space(disk):
             name = member_name(now, member_id)
-            yield Finding(disk_finding(name, disk, is_learner=member_id in learners))
+            yield disk_finding(name, disk, is_learner=member_id in learners)
 
 
 def _alarms(now: ClusterView) -> Iterator[Finding]:
@@ -516,30 +559,37 @@ def _alarms(now: ClusterView) -> Iterator[Finding]:
         alarm = ALARM_PATTERN.match(line)
         if alarm is None:
             if line != NO_LEADER_ERROR:
-                yield Finding(printable(line))
+                yield Finding(f"a server reports: {printable(line)}", severity=Severity.CRITICAL)
             continue
         member_id = int(alarm[1] or 0)
         if alarm[2] != "NOSPACE" or member_id not in full:
             alarms.setdefault(alarm[2], []).append(member_name(now, member_id))
     revision = max(report.status.header.revision for report in now.reports)
     for kind, members in alarms.items():
-        yield Finding(f"alarm {kind} of {_joined(members)}: {_alarm_remedy(kind, revision)}")
+        effect, remedy = _explain_alarm(kind, revision)
+        yield Finding(f"alarm {kind} on {_joined(members)}{effect}", remedy, Severity.CRITICAL, needs_quorum=True)
 
 
-def _alarm_remedy(kind: str, revision: int) -> str:
+def _explain_alarm(kind: str, revision: int) -> tuple[str, str]:
+    """Return the effect of an alarm, as a suffix for the problem's text, and the remedy."""
     if kind == "NOSPACE":
         return (
-            "the database is full, so nothing can be put: delete what is not needed, then "
-            f"`etcdctl compaction --physical {revision}`, `etcdctl defrag --cluster`, "
-            "`etcdctl alarm disarm`"
+            ": the etcd keyspace has reached its quota, so puts are refused",
+            (
+                f"delete unneeded keys, then run `etcdctl compaction --physical {revision}`, "
+                "`etcdctl defrag --cluster` and `etcdctl alarm disarm`"
+            ),
         )
     if kind == "CORRUPT":
         return (
-            "members hold different data, so nothing can be written: `etcdctl endpoint hashkv "
-            "--cluster` shows which one differs; while the others have a quorum, remove it and "
-            "join it anew with an empty data directory, then `etcdctl alarm disarm`"
+            ": the members' data differs, so writes are refused",
+            (
+                "run `etcdctl endpoint hashkv --cluster` to find the member that differs. If the others form a "
+                "quorum, remove it, join it again with an empty data directory, and run `etcdctl alarm disarm`. "
+                f"Otherwise see {RECOVERY_PAGE}"
+            ),
         )
-    return "`etcdctl alarm disarm` ends it"
+    return "", "run `etcdctl alarm disarm` to clear it"
 
 
 def _unconnected(now: ClusterView) -> Iterator[Finding]:
@@ -556,13 +606,12 @@ def _unconnected(now: ClusterView) -> Iterator[Finding]:
             continue
         label = f"{member_name(now, member.ID)} ({_joined(member.peerURLs)})"
         if member.isWitness:
-            remedy = _remedy_with_removal("start it", now, member, " and let another witness join")
-            text = f"{label}, the witness, is gone: no server may be lost until it is back"
+            remedy = _remedy_with_removal(START_OR_CHECK_ADVICE, now, member, " and join a new witness")
+            problem = f"the witness {label} is unreachable, so the cluster cannot tolerate the loss of a server"
         else:
-            servers = _joined(_label(now, one) for one in now.reports)
-            remedy = _remedy_with_removal("start it", now, member)
-            text = f"{label} can not be reached by {servers}"
-        yield Finding(f"{text}: {remedy}", is_transient=True, is_about_other_member=True)
+            remedy = _remedy_with_removal(START_OR_CHECK_ADVICE, now, member)
+            problem = f"member {label} is unreachable from {_joined(_label(now, one) for one in now.reports)}"
+        yield Finding(problem, remedy, Severity.CRITICAL, is_transient=True, is_about_other_member=True)
 
 
 def _high_rtt(now: ClusterView) -> Iterator[Finding]:
@@ -576,9 +625,8 @@ def _high_rtt(now: ClusterView) -> Iterator[Finding]:
     farthest = max(wanted_ms, key=wanted_ms.__getitem__, default=0)
     if wanted_ms and wanted_ms[farthest]:
         yield Finding(
-            f"{member_name(now, farthest)} is too far from other members "
-            "for their election timeout: "
-            f"start all members with --election-timeout={wanted_ms[farthest]}"
+            f"the round-trip time to {member_name(now, farthest)} is too high for the election timeout",
+            f"restart all members, one at a time, with `--election-timeout={wanted_ms[farthest]}`",
         )
 
 
@@ -586,7 +634,7 @@ def _versions(now: ClusterView) -> Iterator[Finding]:
     """Yield a finding if the members run different dqlite-py versions."""
     names_by_version: dict[str, list[str]] = {}
     for report in now.reports:
-        version = report.version or ("an earlier one" if report.lacks_describe else "")
+        version = report.version or ("an older version" if report.lacks_describe else "")
         if version:
             names_by_version.setdefault(version, []).append(_label(now, report))
     for member in now.members:
@@ -595,7 +643,8 @@ def _versions(now: ClusterView) -> Iterator[Finding]:
             names_by_version.setdefault(versions[0], []).append(member_name(now, member.ID))
     if len(names_by_version) > 1:
         parts = "; ".join(f"{version} on {_joined(names)}" for version, names in names_by_version.items())
-        yield Finding(f"members run different versions: {parts}; finish the upgrade", is_about_other_member=True)
+        remedy = "finish the rolling upgrade (see docs/upgrading.md)"
+        yield Finding(f"members run different versions: {parts}", remedy, is_about_other_member=True)
 
 
 def _certificates(now: ClusterView, now_s: float) -> Iterator[Finding]:
@@ -609,12 +658,14 @@ def _certificates(now: ClusterView, now_s: float) -> Iterator[Finding]:
             if not needs_renewal(file, now_s):
                 continue
             days = int((file.ends_s - now_s) // SECONDS_PER_DAY)
-            when = f"ends in {days} days" if days >= 0 else "has ended"
-            what = "list of revoked certificates" if file.kind == "revocations" else "certificate"
+            when = f"expires in {format_quantity(days, 'day', 'days')}" if days > 0 else "expires within a day"
+            what = "revocation list" if file.kind == "revocations" else "certificate"
             flag = FLAG_BY_CERTIFICATE_FILE.get((file.port, file.kind), "")
             yield Finding(
-                f"{_label(now, report)}: the {what} {printable(file.name)} {when}, on "
-                f"{format_date(file.ends_s)}: replace the file of {flag}, without a restart"
+                f"the {what} {printable(file.name)} on {_label(now, report)} "
+                f"{when if days >= 0 else 'has expired'} ({format_date(file.ends_s)})",
+                f"renew it and replace the file in {flag}; no restart is needed (see docs/tls.md)",
+                Severity.WARNING if days >= 0 else Severity.CRITICAL,
             )
 
 
@@ -646,7 +697,7 @@ def _names_with_addresses(view: ClusterView, reports: Iterable[ServerReport]) ->
 
     The address distinguishes servers that have the same name.
     """
-    return _joined(f"{printable(view.server_name(report)) or 'one'} at {report.target}" for report in reports)
+    return _joined(f"{printable(view.server_name(report)) or 'a server'} at {report.target}" for report in reports)
 
 
 def _joined(names: Iterable[str]) -> str:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Final
 
-CONNECTION_REFUSED_REASON: Final = "nothing listens there, so it is down or still starting"
-NO_CONNECTION_REASON: Final = "no connection"
+CONNECTION_REFUSED_REASON: Final = "connection refused"
+NO_CONNECTION_REASON: Final = "connection attempt failed"
 NO_SUCH_HOST_REASON: Final = "no such host"
-PEER_UNREACHABLE_REASON: Final = "the others can not reach it"
+PEER_UNREACHABLE_REASON: Final = "no peer connection"
 
 
 def format_date(unix_s: int) -> str:
@@ -27,13 +27,18 @@ def format_size(size_bytes: float) -> str:
 
 
 def format_count(value: float) -> str:
-    """Round to an integer and format it with its digits in groups of three."""
-    return f"{round(value):,}".replace(",", "\u202f")
+    """Round to an integer and format it with thousands separators."""
+    return f"{round(value):,}"
+
+
+def format_quantity(count: float, singular: str, plural: str) -> str:
+    """Format a count with its noun, such as ``1 entry`` or ``1,200 entries``."""
+    return f"{format_count(count)} {singular if round(count) == 1 else plural}"
 
 
 def format_measurement(value: float) -> str:
-    """Format a value with two significant digits if it is below 100, else as an integer."""
-    return format_count(value) if value >= 100 or value == 0 else f"{value:.2g}"
+    """Format a value with two significant digits if it is below 10, else as an integer."""
+    return format_count(value) if value >= 10 or value == 0 else f"{value:.2g}"
 
 
 def format_duration(seconds: float) -> str:

@@ -30,11 +30,11 @@ AUTHENTICATE_PATH: Final = "/etcdserverpb.Auth/Authenticate"
 SESSION_IDLE_TIMEOUT_S: Final = 3600.0  # for logins with the cluster token
 MAX_SESSIONS: Final = 100  # the least recently used session is evicted
 PLAINTEXT_MESSAGE: Final = (
-    "the cluster's token would travel in the clear here: come through `ssh -L`, or serve "
-    "--listen-metrics-urls under https"
+    "login is disabled because the cluster token would be sent unencrypted. Connect through an SSH "
+    "tunnel, or give --listen-metrics-urls an https URL"
 )
-WRONG_TOKEN_MESSAGE: Final = "this is not the cluster's token"  # noqa: S105
-LOGIN_REQUIRED_MESSAGE: Final = "log in first"
+WRONG_TOKEN_MESSAGE: Final = "invalid cluster token"  # noqa: S105
+LOGIN_REQUIRED_MESSAGE: Final = "login required"
 
 
 class StatusPageLogins:
@@ -69,7 +69,9 @@ class StatusPageLogins:
             fields = json.loads(body)
             auth_request = rpc_pb2.AuthenticateRequest(name=str(fields["name"]), password=str(fields["password"]))
         except (ValueError, TypeError, KeyError, RecursionError):
-            raise GrpcError(Code.INVALID_ARGUMENT, "a login has a name and a password") from None
+            raise GrpcError(
+                Code.INVALID_ARGUMENT, 'the request body must be a JSON object with "name" and "password"'
+            ) from None
         if not self._auth_cache.is_auth_disabled:
             try:
                 response = await self._dispatcher.run(

@@ -12,15 +12,23 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any, Final
 
-from dqlite_py.api import backup_health
+from dqlite_py.api.admin import redact_description
 from dqlite_py.cluster.join_protocol import member_to_pb
 from dqlite_py.errors import DqliteError, PeerFailed, PeerUnreachable
 from dqlite_py.replica.replica import Replica
 from dqlite_py.status import report
 from dqlite_py.status.contract import REPORT_PEER_CALL
 from dqlite_py.status.dashboard import ClusterDashboard
-from dqlite_py.status.findings import ClusterView, UnreachableServer, client_addresses, diagnose_cluster, member_name
+from dqlite_py.status.findings import (
+    ClusterView,
+    UnreachableServer,
+    client_addresses,
+    defer_without_quorum,
+    diagnose_cluster,
+    member_name,
+)
 from dqlite_py.status.formatting import PEER_UNREACHABLE_REASON
+from dqlite_py.status.problem import Finding, Severity, by_severity, capitalize
 from dqlite_py.status.report import MemberReport
 from dqlite_py.status.samples import SAMPLE_INTERVAL_S
 
@@ -34,7 +42,7 @@ class OverviewCollector:
 
     Use only on the event loop.
 
-    Backup destinations and their errors are included only if ``detailed``.
+    Backup destinations, their errors and the names of databases are included only if ``detailed``.
     """
 
     def __init__(self, replica: Replica, *, detailed: bool) -> None:
@@ -73,7 +81,7 @@ class OverviewCollector:
             if isinstance(packed, bytes):
                 reports[member.id] = report.decode_report(packed, address)
                 if not self._detailed:
-                    backup_health.redact_backup_details(reports[member.id].server.description)
+                    redact_description(reports[member.id].server.description)
             # A missing witness is reported through its peers' connections.
             elif packed and member.client_urls:
                 unreachable.append(UnreachableServer(address, packed))
@@ -93,7 +101,7 @@ class OverviewCollector:
         except PeerUnreachable:
             return PEER_UNREACHABLE_REASON
         except DqliteError:
-            return "it does not answer the others"
+            return "no response on the peer connection"
 
 
 def build_overview(
@@ -107,19 +115,24 @@ def build_overview(
     catching up.
     """
     dashboard = ClusterDashboard(now, reports, reports[own_id], now_s)
-    texts = [*(one.text for one in diagnose_cluster(before, now, now_s)), *dashboard.warnings()]
+    warnings = (defer_without_quorum(now, warning) for warning in dashboard.warnings())
+    findings = by_severity([*diagnose_cluster(before, now, now_s), *warnings])
     members = sorted(now.members, key=lambda one: str(one.name))
     return {
+        "cluster_id": f"{reports[own_id].server.status.header.cluster_id:x}",
+        "auth_enabled": now.auth_enabled,
         "seen_by": member_name(now, own_id),
         "at_s": round(now_s),
         "interval_s": SAMPLE_INTERVAL_S,
-        "findings": [_split_finding(text) for text in texts],
+        "findings": [_finding_to_json(finding) for finding in findings],
         "members": [dashboard.member_summary(one) for one in members],
         "figures": [asdict(one) for one in dashboard.cluster_tiles()],
     }
 
 
-def _split_finding(text: str) -> dict[str, str]:
-    """Split a message of the form "problem: remedy" into its two parts."""
-    what, _, remedy = text.rpartition(": ")
-    return {"what": what or remedy, "remedy": remedy if what else ""}
+def _finding_to_json(finding: Finding) -> dict[str, str]:
+    return {
+        "what": capitalize(finding.problem),
+        "remedy": capitalize(finding.remedy),
+        "severity": "warning" if finding.severity is Severity.WARNING else "critical",
+    }

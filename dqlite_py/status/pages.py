@@ -87,7 +87,7 @@ class StatusPages:
         if request.method == "GET":
             return _json(self._logins.login_requirements(request))
         if request.method != "POST" or request.headers.get("content-type") != JSON_CONTENT_TYPE:
-            return error_page(405, "a login is a POST of JSON", ("allow", "GET, POST"))
+            return error_page(405, "login requires a POST request with a JSON body", ("allow", "GET, POST"))
         return await _json_or_error(lambda: self._logins.log_in(request, body))
 
     async def _data(self, request: WebRequest, what: str) -> PageResponse:

@@ -35,7 +35,7 @@ def make_lazy_overview_collector(replica: Replica) -> Callable[[bool], Awaitable
     """Return a function that builds the cluster overview for `dqlite-py top`.
 
     The function imports the necessary modules on its first call. It takes one boolean argument:
-    whether to include backup locations and errors, which only the root user may see.
+    whether to include backup locations, errors and database names, which only the root user may see.
     """
 
     @cache

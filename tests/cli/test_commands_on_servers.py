@@ -60,7 +60,7 @@ def test_one_endpoint_lists_every_member(cluster: Cluster, capsys, monkeypatch) 
     assert heading.split()[:4] == ["name", "id", "endpoint", "role"]
     assert sorted(line.split()[0] for line in lines[:3]) == ["n1", "n2", "n3"]
     assert sorted(line.split()[2] for line in lines[:3]) == sorted(cluster.endpoints)
-    assert lines[3].startswith("Not asked: ")
+    assert any("--cluster" in line for line in lines[3:])
     assert max(map(len, [heading, *lines])) <= 80
 
 
@@ -85,7 +85,7 @@ def test_an_alarm_is_shown_until_it_is_disarmed(cluster: Cluster, capsys) -> Non
     try:
         assert main(["status", "--cluster", "--endpoints", first.address.client]) == 1
         (line,) = capsys.readouterr().err.splitlines()
-        assert "alarm NOSPACE of n1" in line
+        assert "NOSPACE on n1" in line
         assert "etcdctl alarm disarm" in line
     finally:
         alarm.action = rpc_pb2.AlarmRequest.DEACTIVATE
@@ -97,15 +97,15 @@ def test_an_alarm_is_shown_until_it_is_disarmed(cluster: Cluster, capsys) -> Non
 def test_the_metrics_port_and_the_peer_port_are_diagnosed(cluster: Cluster, capsys) -> None:
     address = cluster.members[0].address
     for port, words in (
-        (address.metrics_port, "it is a port for metrics"),
-        (address.peer_port, "it is the port for members"),
+        (address.metrics_port, "metrics port"),
+        (address.peer_port, "peer port"),
     ):
         assert main(["member", "list", "--endpoints", f"127.0.0.1:{port}"]) == 1
         (line,) = capsys.readouterr().err.splitlines()
         assert words in line
         assert "--listen-client-urls" in line
     assert main(["member", "list", "--endpoints", f"https://{address.client}"]) == 1
-    assert f"write http://{address.client}" in capsys.readouterr().err
+    assert f"http://{address.client}" in capsys.readouterr().err
 
 
 def test_member_list_names_every_member(cluster: Cluster, capsys) -> None:
@@ -211,8 +211,8 @@ def test_a_dead_member_and_a_lost_quorum_are_reported(capsys) -> None:
         rest[0].kill()
         assert main(["status", "--cluster", "--endpoints", follower.address.client]) == 1
         (line,) = capsys.readouterr().err.splitlines()
-        assert line.startswith(f"dqlite-py: {rest[0].name} ({rest[0].address.client}): nothing")
-        assert "start it" in line
+        assert f"{rest[0].name} ({rest[0].address.client})" in line
+        assert "dqlite-py member remove" in line
         rest[1].kill()
         assert main(["status", "--cluster", "--endpoints", follower.address.client]) == 1
         message = capsys.readouterr().err
@@ -240,12 +240,13 @@ def test_a_command_without_credentials_gets_a_hint(capsys) -> None:
         endpoint = f"--endpoints={cluster.endpoints[0]}"
         add = ["member", "add", "n2", "--peer-urls=http://127.0.0.1:9", endpoint]
         for arguments, words in (
-            (["status", endpoint], "user name is empty: say who asks with --user NAME:PASSWORD"),
-            (["status", endpoint, "--user=root:x"], "--user NAME:PASSWORD has another of the two"),
-            ([*add, "--user=reader:secret"], "permission denied: name a user who may with --user"),
+            (["status", endpoint], "user name is empty"),
+            (["status", endpoint, "--user=root:x"], "invalid user ID or password"),
+            ([*add, "--user=reader:secret"], "permission denied"),
         ):
             assert main(arguments) == 1
             (line,) = capsys.readouterr().err.splitlines()
             assert words in line
+            assert "--user" in line
         for user in ("root", "reader"):
             assert main(["status", endpoint, f"--user={user}:secret"]) == 0

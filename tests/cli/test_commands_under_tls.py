@@ -123,7 +123,7 @@ def test_a_command_without_tls_gets_a_hint(endpoint: str, capsys) -> None:
     code, _, error = status(capsys, f"--endpoints=http://{endpoint}")
     assert code == 1
     assert error.count("\n") == 1
-    assert "needs https://" in error
+    assert "https://" in error
 
 
 def test_a_command_without_a_certificate_gets_a_hint(ca: Authority, endpoint: str, capsys) -> None:

@@ -241,7 +241,7 @@ def test_the_first_error_ends_a_pipe_with_its_line(service: FakeSql, database: s
     ("arguments", "reason"),
     [
         (("-c", "SELECT 1"), "line 1: no database is open"),
-        (("nowhere", "-c", "SELECT 1"), "no such database: 'nowhere'; --create makes it: "),
+        (("nowhere", "-c", "SELECT 1"), "no such database: 'nowhere'; pass --create"),
         (("-c", ".mode loud"), "table, csv"),
         (("-c", ".import one"), "usage: .import FILE TABLE"),
         (("-c", ".dance"), "unknown command .dance"),

@@ -75,7 +75,7 @@ def test_a_write_in_flight_is_reported_as_unknown(server: ServerProcess) -> None
             server.start()
     (reason,) = errors.splitlines()
     assert "it is not known whether this took effect" in reason
-    assert "nothing listens there" in reason
+    assert "connection refused" in reason
 
 
 def test_the_shell_continues_when_the_server_returns(server: ServerProcess) -> None:

@@ -26,6 +26,7 @@ DAY_S = 86_400
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip the wait for transient problems, because the fake servers never change."""
+    monkeypatch.setenv("COLUMNS", "200")
     monkeypatch.setattr("dqlite_py.cli.status.TRANSIENT_GRACE_S", 0.3)
 
 
@@ -57,7 +58,7 @@ def test_one_cluster_id_with_two_histories(capsys) -> None:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
     assert "histories" in line
-    assert re.search(r"n1 at 127.0.0.1:\d+, n2 at 127.0.0.1:\d+ have leaders", line)
+    assert re.search(r"n1 at 127.0.0.1:\d+, n2 at 127.0.0.1:\d+", line)
     assert "join" in line
 
 
@@ -68,7 +69,7 @@ def test_a_leader_that_has_not_heard_of_the_next_one(capsys) -> None:
         code, _, [line] = status(capsys, all_)
     assert code == 1
     assert "two leaders: n1 at " in line
-    assert "n1 does not hear the others" in line
+    assert "n1 has missed an election" in line
     assert "peer URLs" in line
 
 
@@ -87,7 +88,7 @@ def test_a_lagging_member_is_reported_with_an_estimate_if_possible(capsys) -> No
     assert code == 1
     assert "n3" in lines[1]
     assert "60 entries" in lines[1]
-    assert "entries behind: it catches up in about" in lines[0]
+    assert re.search(r"n2 .* about \d+ s", lines[0])
 
 
 def test_a_member_that_catches_up_a_moment_later_is_healthy(capsys) -> None:
@@ -97,10 +98,10 @@ def test_a_member_that_catches_up_a_moment_later_is_healthy(capsys) -> None:
 
 def test_a_member_with_an_unreachable_client_url_is_not_reported_as_lost(capsys) -> None:
     listed = [member(1, "n1", 4), member(2, "n2", next(free_ports()))]
-    for connected, remedy in ((True, "--advertise-client-urls"), (False, "start it;")):
+    for connected, remedy in ((True, "--advertise-client-urls"), (False, "docs/disaster-recovery.md")):
         seen = admin_pb2.SeenMember(id=2, connected=connected)
         with fake_status_servers(FakeStatus(1, "n1", members=listed, others=[seen])) as endpoints:
-            code, _, [line, _] = status(capsys, endpoints)
+            code, _, [_, line] = status(capsys, endpoints)
         assert code == 1
         assert "n2 (127.0.0.1:" in line
         assert remedy in line
@@ -112,7 +113,7 @@ def test_a_hanging_member_is_not_mistaken_for_a_wrong_port(capsys, monkeypatch) 
     with closing(socket.create_server(("127.0.0.1", 0))) as hanging:
         listed = [member(1, "n1", 4), member(2, "n2", hanging.getsockname()[1])]
         with fake_status_servers(FakeStatus(1, "n1", members=listed)) as endpoints:
-            code, _, [line, _] = status(capsys, endpoints)
+            code, _, [_, line] = status(capsys, endpoints)
     assert code == 1
     assert "log" in line
     assert "removed" in line
@@ -176,7 +177,7 @@ def test_an_alarm_is_reported_once_with_its_remedy(alarm: str, remedies: list[st
     with fake_status_servers(*poses) as endpoints:
         code, _, [line] = status(capsys, endpoints)
     assert code == 1
-    assert f"alarm {alarm} of n2" in line
+    assert f"{alarm} on n2" in line
     assert all(remedy in line for remedy in remedies)
 
 
@@ -190,9 +191,7 @@ def test_members_of_different_versions(capsys) -> None:
     assert "n3" in line
 
 
-@pytest.mark.parametrize(
-    ("days", "code", "words"), [(100, 0, []), (20, 1, ["certificate n1 ends in 19 days", "--cert-file"])]
-)
+@pytest.mark.parametrize(("days", "code", "words"), [(100, 0, []), (20, 1, ["expires in 19 days", "--cert-file"])])
 def test_a_certificate_that_expires_within_30_days(
     days: int, code: int, words: list[str], tmp_path: Path, capsys
 ) -> None:
@@ -208,12 +207,12 @@ def test_a_certificate_that_expires_within_30_days(
 @pytest.mark.parametrize(
     ("port", "kind", "begins_days", "ends_days", "told"),
     [
-        ("peer", "server", -300, 20, "certificate n1 ends in 19 days"),
-        ("peer", "authority", -300, -1, "certificate n1 has ended"),
+        ("peer", "server", -300, 20, "expires in 19 days"),
+        ("peer", "authority", -300, -1, "--peer-trusted-ca-file"),
         ("peer", "revocations", 0, 5, ""),
-        ("client", "revocations", 0, -5, "list of revoked certificates n1 has ended"),
+        ("client", "revocations", 0, -5, "--client-crl-file"),
         ("peer", "server", -3, 4, ""),  # valid for a week, so it is renewed automatically
-        ("peer", "server", -6, 1, "certificate n1 ends in 0 days"),
+        ("peer", "server", -6, 1, "within a day"),
     ],
 )
 def test_findings_about_the_certificates_that_a_server_reports(
@@ -279,6 +278,40 @@ def test_removing_a_member_is_not_advised_without_a_quorum(capsys) -> None:
     assert code == 1
     assert any("--cluster-reset" in line for line in lines)
     assert not any("member remove" in line for line in lines)
+    assert all("docs/disaster-recovery.md" in line for line in lines)
+    assert "no leader" in lines[0]
+
+
+def test_a_table_names_the_columns_that_do_not_fit(capsys, monkeypatch) -> None:
+    with fake_status_servers(FakeStatus(1, "n1")) as endpoints:
+        wide_heading, _ = status(capsys, endpoints)[1].splitlines()
+        monkeypatch.setenv("COLUMNS", "80")
+        heading, _, *footer = status(capsys, endpoints)[1].splitlines()
+    omitted = [column for column in re.split(r"  +", wide_heading) if column not in heading]
+    assert omitted
+    assert ", ".join(omitted) in " ".join(footer)
+    assert max(map(len, footer)) <= 80
+
+
+@pytest.mark.parametrize(("enabled", "shown"), [(True, ["enabled"]), (False, ["disabled"]), (None, [])])
+def test_authentication_is_shown_if_any_server_reports_it(enabled: bool | None, shown: list[str], capsys) -> None:
+    with fake_status_servers(FakeStatus(1, "n1"), FakeStatus(2, "n2", auth_enabled=enabled)) as endpoints:
+        table = status(capsys, endpoints)[1]
+        rows = json.loads(status(capsys, endpoints, "-o", "json")[1])
+    assert re.findall(r"Authentication: (\w+)", table) == shown
+    assert [row["auth_enabled"] for row in rows] == [None, enabled]
+
+
+def test_full_databases_are_listed_without_failing_the_check(capsys) -> None:
+    usage = [admin_pb2.DatabaseUsage(name=f"db{size}", size_bytes=size, quota_bytes=100) for size in range(99, 107)]
+    with fake_status_servers(FakeStatus(1, "n1", auth_enabled=False, databases_near_quota=usage)) as endpoints:
+        code, table, [full, near] = status(capsys, endpoints, "-o", "json")
+    assert code == 0
+    assert re.findall(r"db(\d+)", full) == ["106", "105", "104", "103", "102"]
+    assert "2 more" in full
+    assert "db99 (99 B of 100 B)" in near
+    assert ".quota" in near
+    assert json.loads(table)[0]["databases_near_quota"][0] == {"name": "db99", "size_bytes": 99, "quota_bytes": 100}
 
 
 class JustJoinedServer(FakeStatus):
@@ -295,7 +328,7 @@ def test_a_member_that_starts_meanwhile_is_queried_too(capsys) -> None:
         code, table, lines = status(capsys, endpoints.partition(",")[0])
     assert (code, lines) == (0, [])
     assert [line.split()[0] for line in table.splitlines()] == ["name", "n1", "n2", "n3"]
-    assert "not asked" not in table.lower()
+    assert "not queried" not in table.lower()
 
 
 def test_different_sqlite_versions_are_shown_but_are_no_problem(capsys) -> None:
@@ -304,4 +337,4 @@ def test_different_sqlite_versions_are_shown_but_are_no_problem(capsys) -> None:
     ) as endpoints:
         code, table, lines = status(capsys, endpoints)
     assert (code, lines) == (0, [])
-    assert table.splitlines()[-1] == "SQLite differs: 3.50.0 on n1, n3; 3.51.0 on n2."
+    assert table.splitlines()[-1].endswith("3.50.0 on n1, n3; 3.51.0 on n2.")

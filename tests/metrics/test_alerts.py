@@ -79,7 +79,7 @@ def test_alerts_and_dashboard_use_only_existing_metrics() -> None:
 
 
 def test_the_manual_has_instructions_for_each_alert() -> None:
-    table = PAGE.read_text().partition("| alert | what to do |")[2]
+    table = PAGE.read_text().partition("| Alert | Action |\n")[2]
     assert re.findall(r"^\| (\w+) \|", table, re.MULTILINE) == [rule["alert"] for rule in rules()]
 
 

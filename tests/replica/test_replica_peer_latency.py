@@ -141,6 +141,5 @@ def test_the_status_recommends_an_election_timeout() -> None:
         certificate=None,
     )
     sight = ClusterView(0.0, (answer,), ())
-    assert (
-        "n2 is too far from other members for their election timeout: start all members with --election-timeout=2100"
-    ) in [one.text for one in diagnose_cluster(sight, sight, 0.0)]
+    (finding,) = [one for one in diagnose_cluster(sight, sight, 0.0) if "--election-timeout=2100" in one.remedy]
+    assert "n2" in finding.problem

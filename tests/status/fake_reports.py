@@ -17,6 +17,7 @@ from dqlite_py.status.samples import RETAINED_SAMPLES, SAMPLE_INTERVAL_S
 NOW_S: Final = 1_798_077_600  # 2026-12-24 02:00 UTC
 NEWEST: Final = NOW_S // SAMPLE_INTERVAL_S
 MIB: Final = 1 << 20
+CLUSTER_ID: Final = 0x5C1E_A27B_90D4_63F8
 Line = list[float | None]
 
 
@@ -41,12 +42,13 @@ def report(
     answer = ServerReport(
         f"10.0.0.{member_id}:2379",
         rpc_pb2.StatusResponse(
-            header=rpc_pb2.ResponseHeader(cluster_id=7, member_id=member_id, revision=48_213), **fields
+            header=rpc_pb2.ResponseHeader(cluster_id=CLUSTER_ID, member_id=member_id, revision=48_213), **fields
         ),
         tuple(members(names)),
         lacks_describe=False,
         description=admin_pb2.DescribeResponse(
-            version="1.0",
+            version="0.3.0",
+            auth_enabled=True,
             files=[
                 admin_pb2.DatedFile(
                     port="client",
@@ -85,6 +87,7 @@ def busy_hour(member_id: int, seed: int = 7) -> dict[str, Line]:
         "watchers": [float(310 + 12 * (at // 50) + own.randrange(4)) for at in range(RETAINED_SAMPLES)],
         "leases": [float(96 + own.randrange(5)) if leads else None for _ in range(RETAINED_SAMPLES)],
         "clients": [float(14 + 3 * member_id + own.randrange(3)) for _ in range(RETAINED_SAMPLES)],
+        "available_bytes": [(42_000 + 500 * member_id - 2 * at) * MIB for at in range(RETAINED_SAMPLES)],
         "slow_calls": slow,
         "alarms": [0.0] * RETAINED_SAMPLES,
         "syncing_s": syncing,
@@ -94,7 +97,7 @@ def busy_hour(member_id: int, seed: int = 7) -> dict[str, Line]:
 
 
 def cluster_overview(*, trouble: bool = False) -> dict[str, Any]:
-    """Return the overview of three busy members; with ``trouble``, one of them is down."""
+    """Return the overview of three busy members; with ``trouble``, one is down and quotas are exceeded."""
     names = ["shop-1", "shop-2", "shop-3"]
     status: dict[str, Any] = {"raftIndex": 52_213, "raftAppliedIndex": 52_213, "dbSizeQuota": 2048 * MIB}
     status["dbSize"] = 2040 * MIB if trouble else 440 * MIB
@@ -106,6 +109,11 @@ def cluster_overview(*, trouble: bool = False) -> dict[str, Any]:
     for hour in hours.values():
         hour["size_bytes"] = [status["dbSize"] - (RETAINED_SAMPLES - at) * MIB / 9 for at in range(RETAINED_SAMPLES)]
     reports = {one: report(names, one, hours[one], more, **status) for one in there}
+    for member_id, member in reports.items():
+        disk = member.server.description.disks.add(member_id=member_id, capacity_bytes=64 << 30)
+        disk.available_bytes = int(hours[member_id]["available_bytes"][-1] or 0)
+        if trouble:
+            member.server.description.databases_near_quota.add(size_bytes=64 * MIB, quota_bytes=64 * MIB)
     gone = (UnreachableServer("10.0.0.3:2379", PEER_UNREACHABLE_REASON),) if trouble else ()
     sight = ClusterView(0.0, tuple(one.server for one in reports.values()), gone)
     return build_overview(sight, sight, reports, 1, NOW_S)

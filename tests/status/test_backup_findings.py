@@ -46,15 +46,15 @@ def health(**changes: Any) -> BackupHealth:
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [
-        ({"snapshot_error": "full"}, "snapshots to /backups are failing: full"),
-        ({"archive_error": "full"}, "archiving changes to /backups is failing (lag 4 s): full"),
-        ({"retention_error": "denied"}, "old backups in /backups cannot be deleted: denied"),
-        ({"snapshot_due_unix_s": NOW_S - 600}, "a snapshot to /backups is overdue (by 10 min)"),
-        ({"archived_unix_s": NOW_S - 61}, "archiving changes to /backups has stalled (lag 61 s)"),
+        ({"snapshot_error": "full"}, "Snapshots to /backups are failing on n1: full"),
+        ({"archive_error": "full"}, "Archiving changes to /backups is failing on n1 (lag 4 s): full"),
+        ({"retention_error": "denied"}, "Old backups in /backups cannot be deleted on n1: denied"),
+        ({"snapshot_due_unix_s": NOW_S - 600}, "A snapshot to /backups is overdue on n1 (by 10 min)"),
+        ({"archived_unix_s": NOW_S - 61}, "Archiving changes to /backups has stalled on n1 (lag 61 s)"),
     ],
 )
 def test_each_kind_of_failure_is_one_finding(changes: dict[str, Any], expected: str) -> None:
-    assert problems(health(**changes)) == [f"n1: {expected}"]
+    assert problems(health(**changes)) == [expected]
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_members_that_share_a_problem_share_a_line() -> None:
         all(part in text for part in ("n1, n2", "/backups", "90 s")) for text in problems(*members, BackupHealth())
     ] == [True]
     members = [health(snapshot_error=f"cannot write {name}.zip") for name in ("a", "b")]
-    assert problems(*members) == ["n1, n2: snapshots to /backups are failing: cannot write a.zip (on n1)"]
+    assert problems(*members) == ["Snapshots to /backups are failing on n1, n2: cannot write a.zip (on n1)"]
 
 
 def test_an_unreliable_commit_time_is_a_finding() -> None:
@@ -95,10 +95,10 @@ def test_a_failing_mirror_marks_the_tiles_and_is_anonymous_when_redacted() -> No
     mirror = replace(HEALTHY, location="s3://secret", archived_unix_s=NOW_S - 20)
     mirror.archive_error = mirror.snapshot_error = mirror.retention_error = "secret is denied"
     shown = overview(BackupHealth([HEALTHY, mirror]), redacted=True)
-    assert ["`--snapshot-mirror`" in one["what"] for one in shown["findings"]] == [True] * 3
+    assert ["--snapshot-mirror" in one["what"] for one in shown["findings"]] == [True] * 3
     assert "secret" not in json.dumps(shown)
     troubled = {one["name"]: one["value"] for one in shown["figures"] if one["troubled"]}
-    assert troubled == {"Last snapshot": "none", "Archive lag": "20 s"}
+    assert troubled == {"Last snapshot": "None", "Archive lag": "20 s"}
 
 
 def test_status_and_top_show_paths_and_errors_as_text(capsys: pytest.CaptureFixture[str]) -> None:
@@ -108,11 +108,11 @@ def test_status_and_top_show_paths_and_errors_as_text(capsys: pytest.CaptureFixt
         assert main(["status", "--endpoints", endpoints, "-o", "json"]) == 1
     printed = capsys.readouterr()
     (line,) = printed.err.splitlines()
-    assert r"/mnt/\udcff\x1b[2J is failing (lag 4 s): one\ntwo\x1b]0;x\x07!" in line
+    assert r"/mnt/\udcff\x1b[2J is failing on n1 (lag 4 s): one\ntwo\x1b]0;x\x07!" in line
     assert len(line) < 1500
     current, older = (row["backups"] for row in json.loads(printed.out))
     assert (current[0]["archive_lag_s"], current[0]["archive_error"][:7]) == (4, "one\ntwo")
     assert older == []
     screen = [text for _, text in render_overview(overview(failing), 80)]
-    assert screen[0] == "One thing is wrong"
+    assert screen[0].startswith("1 problem")
     assert all(text.isprintable() for text in screen)

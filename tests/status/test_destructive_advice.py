@@ -11,11 +11,11 @@ from dqlite_py.cli.diagnosis import NO_RESPONSE_TEXT
 from dqlite_py.cli.main import main
 from dqlite_py.pb import admin_pb2, rpc_pb2
 from dqlite_py.status.findings import ClusterView, ServerReport, UnreachableServer, diagnose_cluster
-from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON, PEER_UNREACHABLE_REASON
+from dqlite_py.status.formatting import CONNECTION_REFUSED_REASON, NO_CONNECTION_REASON, PEER_UNREACHABLE_REASON
 from tests.kit.fake_status_servers import FakeStatus, fake_status_servers
 from tests.status import fake_reports
 
-DEAD = (CONNECTION_REFUSED_REASON, "no connection (No route to host)", "no such host (not known)")
+DEAD = (CONNECTION_REFUSED_REASON, f"{NO_CONNECTION_REASON} (No route to host)", "no such host (not known)")
 # These show a running process or, for the last, only a failed peer connection.
 NOT_PROVEN_DEAD = (NO_RESPONSE_TEXT, "its certificate has expired", PEER_UNREACHABLE_REASON)
 
@@ -60,6 +60,7 @@ def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
         has_quorum = len(voters & up) > len(voters) / 2
         can_remove = has_quorum and leader in up & servers and len(up) < len(members)
         assert ("member remove" in text) == can_remove, text
+        assert ("disaster-recovery.md" in text) == (not has_quorum), text
         are_dead = all(failures.get(number) in DEAD for number in (voters & servers) - up)
         all_queried = (voters & servers) <= queried
         needs_reset = not leader and not has_quorum and are_dead and all_queried
@@ -68,11 +69,22 @@ def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
     assert len(recommended) == 3
 
 
+@pytest.mark.parametrize("leader", [0, 1])
+def test_a_remedy_that_is_a_write_waits_for_a_quorum(leader: int) -> None:
+    up = {1, 2} if leader else {1}
+    server = server_report(1, fake_reports.members(["n1", "n2", "n3"]), up, leader)
+    server.status.errors.append("memberID:1 alarm:NOSPACE ")
+    server.description.auth_enabled = False
+    server.description.databases_near_quota.add(name="shop", size_bytes=2, quota_bytes=1)
+    writes = [line for line in advice([server], {}).splitlines() if "alarm disarm" in line or ".quota" in line]
+    assert ["quorum" in line for line in writes] == [not leader] * 2
+
+
 def test_an_expired_peer_certificate_is_named_instead_of_a_reset() -> None:
     survivor = server_report(1, fake_reports.members(["n1", "n2", "n3"]), {1}, leader=0)
     survivor.description.files.add(port="peer", kind="server", name="n1", ends_s=fake_reports.NOW_S - 1)
     text = advice([survivor], {2: CONNECTION_REFUSED_REASON, 3: CONNECTION_REFUSED_REASON})
-    assert "renew" in text
+    assert "renew" in text.lower()
     assert "peer certificate" in text
     assert "--cluster-reset" not in text
 

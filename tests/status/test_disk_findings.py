@@ -29,17 +29,18 @@ def shown(available_mib: int, *errors: str) -> dict[str, Any]:
     ("available_mib", "state"),
     [
         (200, None),
-        (100, "(100 MiB available) is nearly full, and SQL writes stop at 64.0 MiB"),
+        (100, "(100 MiB available) is nearly full; SQL writes stop at 64.0 MiB"),
         (65, "(65.0 MiB available) is full, so SQL databases cannot grow"),
         (-3, "(0 B available) is full, so SQL writes and puts are refused"),
     ],
 )
 def test_the_fullest_disk_has_a_tile_and_a_finding_when_it_is_low(available_mib: int, state: str | None) -> None:
     page = shown(available_mib)
-    expected = [] if state is None else [f"the disk of n2 {state}"]
+    expected = [] if state is None else [f"The disk of n2 {state}"]
     assert [finding["what"] for finding in page["findings"]] == expected
-    (tile,) = [figure for figure in page["figures"] if figure["name"] == "Disk space"]
-    assert (tile["note"], tile["troubled"]) == ("available on n2, of 1000 MiB", bool(expected))
+    (tile,) = [figure for figure in page["figures"] if figure["name"] == "Available disk space"]
+    assert all(part in tile["note"] for part in ("n2", "1000 MiB"))
+    assert tile["troubled"] == bool(expected)
 
 
 @pytest.mark.parametrize(("available_mib", "advises_disarming"), [(10, False), (500, True)])

@@ -1,4 +1,4 @@
-"""The status page of real servers while other members are down."""
+"""The status page of real servers while other members are down or run a released version."""
 
 from __future__ import annotations
 
@@ -8,8 +8,12 @@ from urllib.error import URLError
 
 import pytest
 
+import dqlite_py
+from dqlite_py.cli.main import main
+from jepsen.nodes import released
 from tests.integration.test_witness import WitnessCluster
 from tests.kit.processes import Cluster, ServerProcess, eventually
+from tests.kit.released import released_server, runs_as
 from tests.kit.scraping import page
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -30,19 +34,46 @@ def test_the_page_names_dead_members_and_explains_a_lost_quorum() -> None:
         assert "dqlite-py member remove" in findings(second)
         second.pause()
         try:
-            eventually(lambda: "no leader" in findings(first), "the lost majority is told")
+            eventually(lambda: findings(first).startswith("No leader"), "the lost majority is told")
             assert "1 of 3 voters" in findings(first)
             assert "member remove" not in findings(first)
             assert "--cluster-reset" not in findings(first)
+            assert "docs/disaster-recovery.md" in findings(first)
         finally:
             second.resume()
         second.kill()
         first.restart(wait=False)  # it does not serve clients yet
         eventually(lambda: _is_listening(first), "the page is there")
-        assert "1 of 3 voters answer" in findings(first)
+        assert "1 of 3 voters" in findings(first)
         for member in (second, third):
             member.restart()
         eventually(lambda: not findings(third), "all is well again")
+
+
+def test_members_of_the_released_versions_are_shown(capsys: pytest.CaptureFixture[str]) -> None:
+    with Cluster() as cluster:
+        oldest, older, current = cluster.members
+        runs_as(cluster, oldest, released_server(released.FIRST))
+        runs_as(cluster, older, released_server(released.SECOND))
+        cluster.start()
+        endpoint = f"--endpoints={current.address.client}"
+        assert main(["leader", "move", "n1", endpoint]) == 0
+        with dqlite_py.connect(f"dqlite://{current.address.client}/shop?create=true") as connection:
+            connection.execute("CREATE TABLE item (name)")
+        assert main(["sql", endpoint, "-c", ".quota shop 1"]) == 0
+        eventually(lambda: "quota" in findings(current), "the full database is reported")
+        overview = json.loads(page(current, "/status/now")[1])
+        shown = [(one["role"], one["silent"], bool(one["figures"])) for one in overview["members"]]
+        assert shown == [("leader", "", False), ("follower", "", True), ("follower", "", True)]
+        assert overview["auth_enabled"] is False
+        assert "n3" in page(older, "/status/now")[1]  # it understands this version's report
+        capsys.readouterr()
+        main(["status", "--cluster", f"--endpoints={oldest.address.client}"])
+        printed = capsys.readouterr()
+        assert "Authentication: disabled" in printed.out
+        assert "shop (" in printed.err
+        assert main(["top", "-1", f"--endpoints={older.address.client}"]) == 0
+        assert "n3" in capsys.readouterr().out
 
 
 def _is_listening(member: ServerProcess) -> bool:

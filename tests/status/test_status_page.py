@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import urllib.error
 import urllib.request
+import uuid
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Any
@@ -16,7 +18,8 @@ from urllib.parse import urlencode
 import pytest
 
 import dqlite_py
-from tests.kit.processes import REPOSITORY, Cluster, ServerProcess
+from dqlite_py.cli.main import main
+from tests.kit.processes import REPOSITORY, Cluster, ServerProcess, eventually
 from tests.kit.products import TOKEN, Options
 from tests.kit.requirements import Requirement
 from tests.kit.scraping import page
@@ -93,6 +96,32 @@ def test_the_status_page_coexists_with_the_other_pages_of_the_port(server: Serve
         assert page(server, path)[0] == 404, path
 
 
+def show_overview(browser: Chromium, overview: Mapping[str, Any]) -> None:
+    """Make the open status page render ``overview`` instead of the server's own."""
+    marked = {**overview, "seen_by": uuid.uuid4().hex[:8]}
+    browser.run(f"window.fetch = async () => new Response({json.dumps(json.dumps(marked))})")
+    browser.run("document.dispatchEvent(new Event('visibilitychange'))")
+    browser.wait(f"document.body.innerText.includes('{marked['seen_by']}')")
+
+
+def check_plots_and_findings(browser: Chromium) -> None:
+    """Check the axes for histories of several lengths, and that findings are rendered as text."""
+    overview = cluster_overview(trouble=True)
+    overview["findings"][0]["what"] = overview["findings"][0]["remedy"] = f"`{MARKUP}`"
+    for samples, unit, labels in (
+        ([3], "entries/s", "4 entries/s|2 entries/s|0|-2 min|-1 min|now"),
+        ([3 << 20] * 20, "bytes", "4 MiB|2 MiB|0|-10 min|-5 min|now"),
+        ([900 << 20] * 240, "bytes", "1 GiB|512 MiB|0|-60 min|-30 min|now"),
+        ([], "", ""),
+    ):
+        tile = overview["figures"][0] | {"hour": [None] * (240 - len(samples)) + samples, "unit": unit}
+        show_overview(browser, overview | {"figures": [tile]})
+        shown = browser.run("[...document.querySelectorAll('[class$=axis] span')].map((one) => one.innerText)")
+        assert "|".join(shown).replace("\N{MINUS SIGN}", "-") == labels
+    assert browser.run("document.querySelector('.findings h2').innerText") == f"`{MARKUP}`"
+    assert browser.run("document.images.length") == 0
+
+
 @pytest.mark.requires(CHROMIUM)
 def test_user_data_is_rendered_as_text_and_never_as_markup(server: ServerProcess) -> None:
     url = f"http://127.0.0.1:{server.address.metrics_port}/"
@@ -103,7 +132,12 @@ def test_user_data_is_rendered_as_text_and_never_as_markup(server: ServerProcess
         browser.set_viewport()
         browser.visit(url)
         browser.wait("document.querySelector('.tile')")
-        assert f"1 member, {MARKUP} leads" in browser.text()
+        assert f"Leader: {MARKUP}" in browser.text()
+        assert browser.run("document.images.length") == 0
+        assert f"{server.client.status().header.cluster_id:x} · dqlite-py" in browser.run("document.title")
+        assert "Authentication\n\nDisabled" in browser.text()
+        assert browser.run(CONTRAST) >= 4.5
+        check_plots_and_findings(browser)
         assert browser.run(CONTRAST) >= 4.5
         browser.set_viewport(width=360, height=700, dark=True)
         assert browser.run("document.documentElement.scrollWidth") == 360
@@ -144,8 +178,8 @@ def test_regenerate_the_screenshots_of_the_manual(server: ServerProcess) -> None
     PICTURES.mkdir(exist_ok=True)
     with Chromium() as browser:
         for name, trouble, look in (
-            ("status", False, {"width": 1080}),
-            ("status-trouble", True, {"width": 1080, "dark": True}),
+            ("status", False, {"width": 1200}),
+            ("status-trouble", True, {"width": 1200, "dark": True}),
             ("status-phone", False, {"width": 390, "dark": True}),
         ):
             posed = json.dumps(json.dumps(cluster_overview(trouble=trouble)))
@@ -158,7 +192,7 @@ def test_regenerate_the_screenshots_of_the_manual(server: ServerProcess) -> None
             (PICTURES / f"{name}.png").write_bytes(browser.screenshot())
             browser.call("Page.removeScriptToEvaluateOnNewDocument", **added)
         _, session = request_json(server, "login", body={"name": "", "password": TOKEN})
-        browser.set_viewport(width=1080, height=520)
+        browser.set_viewport(width=1200, height=520)
         browser.visit(f"{url}status/data.html")
         browser.wait("document.querySelector('input')")
         browser.run(f"sessionStorage.setItem('dqlite-py login', {json.dumps(session['login'])})")
@@ -235,9 +269,27 @@ def test_the_columns_of_a_very_wide_table_are_truncated(server: ServerProcess) -
     assert [shown["rows"][0][at] for at in (0, 599)] == [["integer", "1", 0], ["text", "last", 0]]
 
 
-def test_users_see_only_the_keys_that_they_may_read(server: ServerProcess) -> None:
+def test_a_full_database_is_reported_until_the_remedy_is_applied(server: ServerProcess, capsys) -> None:
+    endpoint = f"--endpoints={server.address.client}"
+    with dqlite_py.connect(f"dqlite://{server.address.client}/tenant?create=true", autocommit=True) as connection:
+        connection.execute("CREATE TABLE item AS SELECT zeroblob(200000)")
+        assert main(["sql", endpoint, "-c", ".quota tenant 100000"]) == 0
+        assert main(["status", "--cluster", endpoint]) == 0
+        assert "tenant (" in capsys.readouterr().err
+        (finding,) = eventually(lambda: request_json(server, "now")[1]["findings"], "the page reports it")
+        assert ".quota" in finding["remedy"]
+        assert "tenant" not in page(server, "/status/now")[1]
+        connection.execute("DELETE FROM item")
+        connection.execute("VACUUM")
+    assert main(["status", endpoint]) == 0
+    assert capsys.readouterr().err == ""
+
+
+def test_users_see_only_the_keys_that_they_may_read(server: ServerProcess, capsys) -> None:
     """Must be the last test in this module, because it enables authentication."""
     _, session = request_json(server, "login", body={"name": "", "password": TOKEN})
+    endpoint = f"--endpoints={server.address.client}"
+    assert main(["sql", endpoint, "-c", ".create secret", "-c", ".quota secret 1"]) == 0
     with UserClient(server.address.client) as users:
         enable_auth_with_users(users)
     assert request_json(server, "login") == (200, {"users": True, "closed": ""})
@@ -249,3 +301,11 @@ def test_users_see_only_the_keys_that_they_may_read(server: ServerProcess) -> No
     assert [one["id"] for one in shown["keys"]] == ["tapp/large", "tapp/pod"]
     assert request_json(server, "data/value", session["login"], key="tmany/01")[0] == 404
     assert request_json(server, "data/databases", session["login"]) == (200, [])
+    eventually(lambda: request_json(server, "now")[1]["auth_enabled"], "the page shows authentication")
+    for command in ("status", "top"):
+        capsys.readouterr()
+        assert main([command, endpoint, "--user=alice:wonder"]) == 0
+        printed = "".join(capsys.readouterr())
+        assert re.search(r"Authentication\W+enabled", printed, re.IGNORECASE)
+        assert ".quota" in printed
+        assert "secret" not in printed

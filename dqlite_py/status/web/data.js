@@ -1,14 +1,14 @@
-// Keys and tables, to be looked at. What is shown stands behind the # of the address.
+// The read-only browser for keys and tables. The URL's fragment selects the view.
 
-import { ask, element, named } from "./dom.js";
+import { element, fetchJson, userText, withCommands } from "./dom.js";
 import { measure } from "./plot.js";
 
 const [places, shown, leave] = ["#places", "#shown", "#leave"].map((one) => document.querySelector(one));
-const LOGIN = "dqlite-py login"; // kept until this tab is closed, for this port alone
+const LOGIN = "dqlite-py login"; // the key in sessionStorage, which is per tab and per port
 
 const at = (where) => `#${new URLSearchParams(where)}`;
 const read = (what, asked = {}) =>
-  ask(`/status/data/${what}?${new URLSearchParams(asked)}`, {
+  fetchJson(`/status/data/${what}?${new URLSearchParams(asked)}`, {
     headers: { authorization: sessionStorage.getItem(LOGIN) ?? "" },
   });
 
@@ -20,18 +20,18 @@ function field(label, attributes) {
 async function logIn(reason) {
   leave.hidden = true;
   places.replaceChildren();
-  const { users, closed } = await ask("/status/login");
+  const { users, closed } = await fetchJson("/status/login");
   const why = users
-    ? "Log in as one of the cluster's users: you see what it may read."
-    : "This cluster has no users, and this port asks nobody who he is. So its token is the key: run `dqlite-py token` on a server.";
+    ? "Log in as a user of the cluster to browse the keys and databases that this user may read."
+    : "Authentication is disabled, so log in with the cluster token. To print it, run `dqlite-py token` on a server.";
   const form = element(
     "form",
     { class: "login" },
-    element("h1", {}, "Keys and tables"),
-    element("p", {}, ...why.split("`").map((part, odd) => (odd % 2 ? element("code", {}, part) : part))),
+    element("h1", {}, "Data browser"),
+    element("p", {}, ...withCommands(why)),
     ...(users
       ? [field("User", { name: "name", autocomplete: "username" }), field("Password", { name: "password", type: "password", autocomplete: "current-password" })]
-      : [field("Token", { name: "password", type: "password", autocomplete: "off" })]),
+      : [field("Cluster token", { name: "password", type: "password", autocomplete: "off" })]),
     element("p", { class: "refused", role: "alert" }, reason || closed),
     element("button", { class: "main" }, "Log in"),
   );
@@ -40,7 +40,7 @@ async function logIn(reason) {
     event.preventDefault();
     const given = new FormData(form);
     try {
-      const { login } = await ask("/status/login", {
+      const { login } = await fetchJson("/status/login", {
         method: "POST",
         headers: { "content-type": "application/json" },
         body: JSON.stringify({ name: given.get("name") ?? "", password: given.get("password") }),
@@ -61,11 +61,11 @@ leave.addEventListener("click", () => {
 });
 
 // --- values ---------------------------------------------------------------------------------------
-// A value is its kind, what is shown of it, and how many bytes it has if that is not all.
+// A value is an array of its type, the text to show, and its full size if that text is truncated.
 function cell(value) {
   const [kind, text, whole] = value;
   if (kind === "null") return element("span", { class: "null" }, text);
-  const content = named(kind === "blob" ? legible(bytesOf(value)) : text, { class: `mono ${kind}` });
+  const content = userText(kind === "blob" ? legible(bytesOf(value)) : text, { class: `mono ${kind}` });
   return whole ? element("div", {}, content, element("small", {}, `… ${measure(whole, "bytes")}`)) : content;
 }
 
@@ -108,13 +108,13 @@ function inForms(value) {
     return button;
   });
   (buttons.find((one) => one.textContent === "JSON") ?? buttons[0]).click();
-  const cut = value[2] ? element("p", { class: "note" }, `The beginning of ${measure(value[2], "bytes")}.`) : "";
+  const cut = value[2] ? element("p", { class: "note" }, `Truncated. The full value has ${measure(value[2], "bytes")}.`) : "";
   return element("div", {}, element("div", { class: "forms", role: "group", "aria-label": "Show as" }, ...buttons), cut, box);
 }
 
 // --- pages ----------------------------------------------------------------------------------------
 function table(label, heads, rows) {
-  const head = element("tr", {}, ...heads.map((one) => element("th", { scope: "col" }, named(one))));
+  const head = element("tr", {}, ...heads.map((one) => element("th", { scope: "col" }, userText(one))));
   return element(
     "div",
     { class: "scroll", tabindex: 0, role: "region", "aria-label": label },
@@ -127,7 +127,7 @@ const more = (where) => element("p", {}, element("a", { href: at(where), class: 
 
 async function keys({ prefix = "", after = "" }) {
   const { keys: found, more: goesOn } = await read("keys", { prefix, after });
-  const search = element("form", { role: "search", class: "search" }, field("Keys that begin with", { name: "prefix", value: prefix, required: false, autocomplete: "off", spellcheck: "false" }), element("button", {}, "Search"));
+  const search = element("form", { role: "search", class: "search" }, field("Key prefix", { name: "prefix", value: prefix, required: false, autocomplete: "off", spellcheck: "false" }), element("button", {}, "Search"));
   search.addEventListener("submit", (event) => {
     event.preventDefault();
     location.hash = at({ prefix: new FormData(search).get("prefix") });
@@ -136,16 +136,16 @@ async function keys({ prefix = "", after = "" }) {
     line(element("a", { href: at({ key: one.id }) }, cell(one.key)), cell(one.value), `${one.revision}`),
   );
   return [
-    element("h1", {}, "Keys"),
+    element("h1", {}, "etcd keys"),
     search,
-    rows.length ? table("Keys", ["Key", "Value", "Revision"], rows) : element("p", {}, "There are none, or none that you may read."),
+    rows.length ? table("Keys", ["Key", "Value", "Revision"], rows) : element("p", {}, "No keys found. Keys that you may not read are hidden."),
     goesOn ? more({ prefix, after: found.at(-1).id }) : "",
   ];
 }
 
 async function one({ key }) {
   const found = await read("value", { key });
-  const facts = { Created: `revision ${found.created}`, Changed: `revision ${found.modified}`, Version: `${found.version}`, Lease: found.lease || "none" };
+  const facts = { Created: `revision ${found.created}`, Modified: `revision ${found.modified}`, Version: `${found.version}`, Lease: found.lease || "none" };
   return [
     element("h1", { class: "name" }, cell(found.key)),
     element("dl", { class: "facts" }, ...Object.entries(facts).map(([name, text]) => element("div", {}, element("dt", {}, name), element("dd", {}, text)))),
@@ -155,17 +155,17 @@ async function one({ key }) {
 
 async function tables({ database }) {
   const found = await read("tables", { database });
-  const links = found.map(({ name }) => element("li", {}, element("a", { href: at({ database, table: name }) }, named(name))));
-  return [element("h1", { class: "name" }, named(database)), links.length ? element("ul", { class: "tables" }, ...links) : element("p", {}, "No tables yet.")];
+  const links = found.map(({ name }) => element("li", {}, element("a", { href: at({ database, table: name }) }, userText(name))));
+  return [element("h1", { class: "name" }, userText(database)), links.length ? element("ul", { class: "tables" }, ...links) : element("p", {}, "This database has no tables.")];
 }
 
 async function rows({ database, table: name, skip = "0" }) {
   const found = await read("rows", { database, table: name, skip });
   return [
-    element("h1", { class: "name" }, named(name)),
-    element("p", { class: "note" }, "in ", element("a", { href: at({ database }) }, named(database))),
-    found.of > found.columns.length ? element("p", { class: "note" }, `The first ${found.columns.length} of ${found.of} columns.`) : "",
-    found.rows.length ? table(name, found.columns, found.rows.map((row) => line(...row.map(cell)))) : element("p", {}, "No rows."),
+    element("h1", { class: "name" }, userText(name)),
+    element("p", { class: "note" }, "in ", element("a", { href: at({ database }) }, userText(database))),
+    found.of > found.columns.length ? element("p", { class: "note" }, `Showing the first ${found.columns.length} of ${found.of} columns.`) : "",
+    found.rows.length ? table(name, found.columns, found.rows.map((row) => line(...row.map(cell)))) : element("p", {}, "This table has no rows."),
     found.more ? more({ database, table: name, skip: Number(skip) + found.rows.length }) : "",
   ];
 }
@@ -177,8 +177,8 @@ async function show() {
   try {
     const databases = await read("databases");
     const link = (text, target, isHere) => element("a", { href: at(target), "aria-current": isHere && "true" }, text);
-    const links = databases.map(({ name }) => link(named(name), { database: name }, name === where.database));
-    places.replaceChildren(link("Keys", { prefix: "" }, !where.database), ...links);
+    const links = databases.map(({ name }) => link(userText(name), { database: name }, name === where.database));
+    places.replaceChildren(link("etcd keys", { prefix: "" }, !where.database), ...links);
     shown.replaceChildren(...(await page(where)).filter((part) => part !== ""));
     leave.hidden = false;
   } catch (error) {
@@ -191,7 +191,7 @@ async function show() {
 addEventListener("hashchange", async () => {
   await show();
   const heading = shown.querySelector("h1");
-  heading?.setAttribute("tabindex", -1); // whoever listens hears where he has come to
+  heading?.setAttribute("tabindex", -1); // lets a screen reader announce the new view
   heading?.focus();
 });
 show();

@@ -1,31 +1,31 @@
-// All that comes from the cluster goes into the page by way of these, as text and never as markup.
+// All data from the cluster enters the page through these functions, as text and never as markup.
 
 export function element(name, attributes = {}, ...children) {
-  const made = document.createElement(name);
+  const node = document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) {
-    if (value !== undefined && value !== false) made.setAttribute(key, value === true ? "" : value);
+    if (value !== undefined && value !== false) node.setAttribute(key, value === true ? "" : value);
   }
-  made.append(...children.filter((one) => one !== undefined && one !== ""));
-  return made;
+  node.append(...children.filter((one) => one !== undefined && one !== ""));
+  return node;
 }
 
-// Characters that show nothing, or turn the direction of what follows.
+// Characters that are invisible or change the direction of text.
 const HIDDEN = /[\p{Cc}\p{Cf}\p{Cs}\p{Co}\p{Cn}\u2028\u2029]/gu;
 
-// What somebody has named so: on one line, every character to be seen.
-export function named(text, attributes = {}) {
+// Renders a user's text on one line, with every invisible character escaped.
+export function userText(text, attributes = {}) {
   const shown = text.replace(HIDDEN, (one) => `\\u{${one.codePointAt(0).toString(16)}}`);
   return element("bdi", attributes, shown);
 }
 
-// Words of ours with commands between backticks.
-export function worded(text) {
+// Renders one of our own messages, in which backticks mark commands.
+export function withCommands(text) {
   return text.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
 }
 
-export async function ask(path, options = {}) {
+export async function fetchJson(path, options = {}) {
   const response = await fetch(path, { ...options, signal: AbortSignal.timeout(15000) });
-  const answer = await response.json();
-  if (!response.ok) throw Object.assign(new Error(answer.error), { status: response.status });
-  return answer;
+  const body = await response.json();
+  if (!response.ok) throw Object.assign(new Error(body.error), { status: response.status });
+  return body;
 }

@@ -1,112 +1,131 @@
-import { ask, element, named, worded } from "./dom.js";
-import { plot } from "./plot.js";
+// The status page: polls the cluster overview and renders it.
 
-const ROLES = { leader: "leads", follower: "follows", learner: "learns" };
-const [verdict, members, tiles, seen] = ["#verdict", "#members", ".tiles", "#seen"].map((place) =>
-  document.querySelector(place),
-);
-let latest = "";
-let judgement = "";
+import { element, fetchJson, userText, withCommands } from "./dom.js";
+import { plot, timeRangeMin } from "./plot.js";
 
-function finding({ what, remedy }) {
-  const advice = remedy && element("p", {}, ...worded(remedy[0].toUpperCase() + remedy.slice(1) + "."));
-  return element("li", {}, element("h2", {}, ...worded(what)), advice);
+const REFRESH_MS = 15000;
+const [verdict, details, summary, members, tiles, range, seen] = [
+  "#verdict", "#details", "#summary", "#members", ".tiles", "#range", "#seen",
+].map((selector) => document.querySelector(selector));
+let updatedAt = "";
+let verdictKey = "";
+
+const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
+const quantity = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+
+// A screen reader announces every change of the verdict, so an unchanged one is not replaced.
+function setVerdict(severity, heading, ...children) {
+  const parts = [element("h1", {}, heading), ...children];
+  const key = JSON.stringify([severity, ...parts.map((part) => part.textContent)]);
+  if (key === verdictKey) return;
+  verdictKey = key;
+  verdict.className = severity;
+  verdict.replaceChildren(...parts);
 }
 
-// A screen reader tells what is new here, so what is not stays as it is.
-function judged(now) {
-  const said = JSON.stringify([now.findings, now.members.map((one) => [one.name, one.role])]);
-  if (said === judgement) return;
-  judgement = said;
-  const count = now.findings.length;
-  const leader = now.members.find((one) => one.role === "leader");
-  const heading = ["All is well", "One thing is wrong"][count] ?? `${count} things are wrong`;
-  const voices = `${now.members.length} ${now.members.length === 1 ? "member" : "members"}`;
-  const leads = leader ? [", ", named(leader.name), " leads"] : [", nobody leads"];
-  document.title = `${count ? `(${count}) ` : ""}dqlite-py`;
-  verdict.className = count ? "wrong" : "well";
-  verdict.replaceChildren(
-    element("h1", {}, heading),
-    element("p", {}, voices, ...leads),
-    count ? element("ul", { class: "findings" }, ...now.findings.map(finding)) : "",
+function finding({ what, remedy, severity }) {
+  return element(
+    "li",
+    { class: severity },
+    element("span", { class: "severity" }, capitalize(severity)),
+    element("h2", {}, userText(what)),
+    remedy && element("p", {}, ...withCommands(`${remedy}.`)),
   );
 }
 
-function meter(figure) {
-  const percent = Math.round(100 * figure.full);
-  const bar = element("progress", { max: 100, value: percent, "aria-label": `${figure.name}: used` });
-  return element("div", { class: "meter" }, bar);
+function drawVerdict(overview) {
+  const { findings, cluster_id: clusterId } = overview;
+  const leader = overview.members.find(({ role }) => role === "leader");
+  const total = overview.members.length;
+  const down = overview.members.filter(({ silent }) => silent).length;
+  const size = down ? `${total - down} of ${total} members reachable` : quantity(total, "member");
+  const leadership = leader ? ["Leader: ", userText(leader.name)] : ["No leader"];
+  const facts = element("p", {}, "Cluster ", userText(clusterId, { class: "mono" }), ` · ${size} · `, ...leadership);
+  document.title = `${findings.length ? `(${findings.length}) ` : ""}Cluster ${clusterId} · dqlite-py`;
+  if (!findings.length) return setVerdict("healthy", "Cluster is healthy", facts);
+  const list = element("ul", { class: "findings" }, ...findings.map(finding));
+  return setVerdict(findings[0].severity, `${quantity(findings.length, "problem")} found`, facts, list);
 }
 
-function tile(figure, now) {
+function figureCard(figure, className, ...children) {
   return element(
     "article",
-    { class: figure.troubled ? "tile wrong" : "tile" },
+    { class: figure.troubled ? `${className} wrong` : className },
     element("h3", {}, figure.name),
     element("p", { class: "value" }, figure.value),
-    element("p", { class: "note" }, named(figure.note)),
-    figure.full === null ? "" : meter(figure),
-    plot(figure, now.at_s, now.interval_s),
+    element("p", { class: "note" }, userText(figure.note)),
+    ...children,
   );
 }
 
-function row(figure, now) {
+function tile(figure, time) {
+  const meter = { max: 100, value: Math.round(100 * figure.full), "aria-label": `${figure.name}: share in use` };
+  const history = plot(figure, time, true) ?? element("p", { class: "note no-samples" }, "No samples yet");
+  return figureCard(figure, "tile", figure.full === null ? "" : element("progress", meter), history);
+}
+
+function memberRow(figure, time) {
   return element(
     "div",
     { class: figure.troubled ? "row wrong" : "row" },
     element("dt", {}, figure.name),
     element("dd", {}, figure.value),
-    element("dd", {}, plot(figure, now.at_s, now.interval_s)),
+    element("dd", {}, plot(figure, time, false)),
   );
 }
 
-function member(one, now) {
-  const role = one.silent ? "silent" : one.role;
+function memberCard(member, time) {
+  const role = member.silent ? "unreachable" : member.role;
+  const reason = member.silent || member.note;
   return element(
     "article",
     { class: `member ${role}` },
-    element("h2", {}, named(one.name), " ", element("span", { class: "role" }, ROLES[role] ?? role)),
-    element("p", { class: "note" }, named([one.address, one.version].filter(Boolean).join(" · "))),
-    one.silent ? element("p", {}, one.silent) : "",
-    element("dl", {}, ...one.figures.map((figure) => row(figure, now))),
+    element("h3", {}, userText(member.name), " ", element("span", { class: "role" }, capitalize(role))),
+    element("p", { class: "note" }, userText([member.address, member.version].filter(Boolean).join(" · "))),
+    reason && element("p", { class: "reason" }, reason),
+    element("dl", {}, ...member.figures.map((figure) => memberRow(figure, time))),
   );
 }
 
-function draw(now) {
-  judged(now);
-  members.replaceChildren(...now.members.map((one) => member(one, now)));
-  tiles.replaceChildren(...now.figures.map((figure) => tile(figure, now)));
-  latest = new Date(1000 * now.at_s).toLocaleTimeString();
-  seen.replaceChildren("Seen by ", named(now.seen_by), ` at ${latest}`);
+function draw(overview) {
+  const plotted = overview.figures.filter(({ hour }) => hour.length);
+  const unplotted = overview.figures.filter(({ hour }) => !hour.length);
+  const rangeMin = timeRangeMin(plotted, overview.interval_s);
+  const time = { endS: overview.at_s, intervalS: overview.interval_s, rangeMin };
+  drawVerdict(overview);
+  summary.replaceChildren(...unplotted.map((figure) => figureCard(figure, "fact")));
+  members.replaceChildren(...overview.members.map((member) => memberCard(member, time)));
+  tiles.replaceChildren(...plotted.map((figure) => tile(figure, time)));
+  range.textContent = `Last ${rangeMin} minutes, sampled every ${overview.interval_s} s`;
+  updatedAt = new Date(1000 * overview.at_s).toLocaleTimeString();
+  seen.replaceChildren("Reported by ", userText(overview.seen_by), ` at ${updatedAt}`);
+  details.hidden = false;
 }
 
-async function look() {
+function drawFailure(error) {
+  document.title = "No data · dqlite-py";
+  if (error.status === 403) return setVerdict("critical", "Access denied", element("p", {}, `${error.message}.`));
+  const age = updatedAt && `The data below is from ${updatedAt}. `;
+  const advice = "Check that the server is running, or open the status page of another member.";
+  return setVerdict("critical", "This server is not responding", element("p", {}, age, advice));
+}
+
+async function refresh() {
   try {
-    draw(await ask("/status/now"));
-    document.body.classList.remove("old");
+    draw(await fetchJson("/status/now"));
+    document.body.classList.remove("stale");
   } catch (error) {
     console.error(error);
-    if (judgement === "silent") return;
-    judgement = "silent";
-    document.body.classList.add("old");
-    verdict.className = "wrong";
-    if (error.status === 403) {
-      verdict.replaceChildren(element("h1", {}, "This server does not show itself here"), element("p", {}, `${error.message}.`));
-      return;
-    }
-    const what = latest ? `What you see is of ${latest}.` : "";
-    verdict.replaceChildren(
-      element("h1", {}, "This server does not answer"),
-      element("p", {}, `${what} Start it, or open this page on another member. Its log says more.`),
-    );
+    document.body.classList.add("stale");
+    drawFailure(error);
   }
 }
 
 async function run() {
   for (;;) {
-    if (!document.hidden) await look();
+    if (!document.hidden) await refresh();
     await new Promise((wake) => {
-      setTimeout(wake, 15000);
+      setTimeout(wake, REFRESH_MS);
       document.addEventListener("visibilitychange", wake, { once: true });
     });
   }
