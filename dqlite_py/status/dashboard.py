@@ -263,7 +263,7 @@ class ClusterDashboard:
             yield DashboardTile(
                 "Available disk space",
                 format_size(available_bytes),
-                f"lowest on {name}, {used:.0%} of {format_size(disk.capacity_bytes)} used",
+                f"{name}: {used:.0%} of {format_size(disk.capacity_bytes)} used",
                 _with_current_value(hour, available_bytes),
                 BYTES_UNIT,
                 1 << 20,
