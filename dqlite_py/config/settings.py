@@ -396,6 +396,14 @@ class ServingConfig:
     json_gateway: bool = setting(
         "enable-grpc-gateway", parsing.parse_bool, True, "Also serve the API as JSON over HTTP."
     )
+    cluster_name: str = setting(
+        "cluster-name",
+        parsing.parse_text,
+        "",
+        "A name that this server's status page shows for the cluster, beside the cluster ID.",
+        placeholder="TEXT",
+        topic=Topic.OBSERVABILITY,
+    )
     cors_origins: tuple[str, ...] = setting(
         "cors",
         parsing.parse_names_or_wildcard,

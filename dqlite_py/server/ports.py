@@ -115,7 +115,7 @@ class ServerPorts:
         ca_bundle = bytes if security.client_ca is None else security.client_ca.pem
         pages = HealthPages(replica, machine, metrics.render_exposition, ca_bundle)
         status_sources = StatusDependencies(
-            replica, metrics, services.unguarded_handlers(), self._routes, self._dispatcher
+            replica, metrics, services.unguarded_handlers(), self._routes, self._dispatcher, config.serving.cluster_name
         )
         authenticator = self._build_authenticator(services.auth_service)
         self._status = StatusSite(status_sources, authenticator, token)

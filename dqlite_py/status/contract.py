@@ -28,3 +28,4 @@ class StatusDependencies:
     unguarded_handlers: HandlersByPath  # for this member's own report
     routes: Mapping[str, Route]  # behind the access gate, for the data browser
     dispatcher: CallInstrumentation
+    cluster_name: str  # chosen by the operator; may be empty

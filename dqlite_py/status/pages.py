@@ -52,6 +52,7 @@ class StatusPages:
     ) -> None:
         # The overview needs no login.
         self._overview = OverviewCollector(dependencies.replica, detailed=False)
+        self._cluster_name = dependencies.cluster_name
         self._authenticator = authenticator
         self._logins = logins
         self._browser = DataBrowser(dependencies)
@@ -81,7 +82,7 @@ class StatusPages:
 
     async def _current_overview(self, request: WebRequest) -> Any:
         self._authenticator.reject_cross_origin(request)  # other sites must not read member names
-        return await self._overview.collect()
+        return {**await self._overview.collect(), "cluster_name": self._cluster_name}
 
     async def _login(self, request: WebRequest, body: bytes) -> PageResponse:
         if request.method == "GET":

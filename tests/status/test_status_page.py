@@ -56,7 +56,7 @@ CONTRAST = """(() => {
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[ServerProcess]:
-    options = Options(extra=(f"--name={MARKUP}", "--bcrypt-cost=4"))
+    options = Options(extra=(f"--name={MARKUP}", f"--cluster-name=edge {MARKUP}", "--bcrypt-cost=4"))
     with Cluster(size=1, options=options) as cluster:
         (member,) = cluster.start().members
         member.client.put(MARKUP.encode(), MARKUP.encode())
@@ -134,7 +134,8 @@ def test_user_data_is_rendered_as_text_and_never_as_markup(server: ServerProcess
         browser.wait("document.querySelector('.tile')")
         assert f"Leader: {MARKUP}" in browser.text()
         assert browser.run("document.images.length") == 0
-        assert f"{server.client.status().header.cluster_id:x} · dqlite-py" in browser.run("document.title")
+        assert f"edge {MARKUP} · ID {server.client.status().header.cluster_id:x}" in browser.text()
+        assert f"edge {MARKUP} · dqlite-py" in browser.run("document.title")
         assert "Authentication\n\nDisabled" in browser.text()
         assert browser.run(CONTRAST) >= 4.5
         check_plots_and_findings(browser)

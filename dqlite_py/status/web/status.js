@@ -34,14 +34,16 @@ function finding({ what, remedy, severity }) {
 }
 
 function drawVerdict(overview) {
-  const { findings, cluster_id: clusterId } = overview;
+  const { findings, cluster_id: clusterId, cluster_name: name } = overview;
   const leader = overview.members.find(({ role }) => role === "leader");
   const total = overview.members.length;
   const down = overview.members.filter(({ silent }) => silent).length;
   const size = down ? `${total - down} of ${total} members reachable` : quantity(total, "member");
   const leadership = leader ? ["Leader: ", userText(leader.name)] : ["No leader"];
-  const facts = element("p", {}, "Cluster ", userText(clusterId, { class: "mono" }), ` · ${size} · `, ...leadership);
-  document.title = `${findings.length ? `(${findings.length}) ` : ""}Cluster ${clusterId} · dqlite-py`;
+  const id = userText(clusterId, { class: "mono" });
+  const identity = name ? [userText(name), " · ID ", id] : [id];
+  const facts = element("p", {}, "Cluster ", ...identity, ` · ${size} · `, ...leadership);
+  document.title = `${findings.length ? `(${findings.length}) ` : ""}Cluster ${name || clusterId} · dqlite-py`;
   if (!findings.length) return setVerdict("healthy", "Cluster is healthy", facts);
   const list = element("ul", { class: "findings" }, ...findings.map(finding));
   return setVerdict(findings[0].severity, `${quantity(findings.length, "problem")} found`, facts, list);
