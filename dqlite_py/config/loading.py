@@ -83,12 +83,12 @@ def _load(flags: Mapping[str, Any], environ: Mapping[str, str], file: Mapping[st
 def _wrong_role_notices(sources: SettingSources, *, is_witness: bool) -> list[IneffectiveSettingNotice]:
     """Return warnings for settings that do not apply to this kind of member.
 
-    A witness (a member that only votes) ignores client URLs. A regular server ignores
+    A witness (a member that only votes) ignores client settings. A regular server ignores
     ``--witness-log-mib``.
     """
     if is_witness:
         reason = "a witness serves no clients"
-        given = [sources.find("listen-client-urls"), sources.find("advertise-client-urls")]
+        given = [sources.find(name) for name in ("listen-client-urls", "advertise-client-urls", "cluster-name")]
     else:
         reason, given = "it applies only with --witness", [sources.find("witness-log-mib")]
     return [IneffectiveSettingNotice(one.source, reason) for one in given if one is not None]
