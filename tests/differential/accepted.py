@@ -275,6 +275,16 @@ ACCEPTED: tuple[AcceptedDifference, ...] = (
         versions=(OLDER_ETCD,),
     ),
     AcceptedDifference(
+        name="downgrade to 3.5",
+        calls=("Downgrade",),
+        etcd="Can be downgraded only to 3.6.",
+        ours="Can be downgraded only to 3.5.",
+        reason="The target is the version before the one that a server reports, and this server reports 3.6.",
+        covers=_downgrade_of_one_version,
+        diverges=True,
+        versions=(NEWER_ETCD,),
+    ),
+    AcceptedDifference(
         name="cancelling a downgrade that is not in progress",
         calls=("Downgrade",),
         etcd="Returns FAILED_PRECONDITION, no inflight downgrade job.",
