@@ -485,7 +485,7 @@ uses_bucket() { configured 'snapshot-dir|snapshot-mirror|restore' | grep -q -i '
 install_extras() {
     if uses_bucket; then install_extra boto3 'boto3>=1.36' 'backups to S3' s3; fi
     if [ -n "$(configured 'snapshot-recipients|restore-identity')" ]; then
-        install_extra pyrage 'pyrage>=1.2.3' 'encrypted backups' encryption
+        install_extra pyrage 'pyrage>=1.3' 'encrypted backups' encryption
     fi
 }
 
