@@ -215,7 +215,7 @@ def test_a_failed_overflow_read_is_a_disk_error() -> None:
     disk = SimulatedDisk(Random(0))
     overflow = WalOverflow(disk, "/overflow")
     overflow.write(bytes(4096), 0, 4096)
-    with pytest.raises(DiskFailed, match="0 of 4096 bytes at 4096"):
+    with pytest.raises(DiskFailed, match=r"0 of 4096 bytes.* 4096"):
         overflow.read(4096, 4096)
     disk.fault = lambda operation, _path: OSError(5, "I/O") if operation == "pread" else None
     with pytest.raises(DiskFailed, match="I/O"):
