@@ -148,7 +148,10 @@ class CertificateProvisioner:
         if not status.cas or status.is_witness:
             raise EnrollmentFailed(url, EnrollmentFailureReason.UNSUPPORTED, "the member has no CA to share")
         if [ca.public_key() for ca in status.cas] == [derived.key.public_key()]:
-            self.issue_from_token_derived_ca()
+            # Keep the cluster's own copy of the certificate, whose hash the full token pins. With
+            # older libraries, a copy that is signed here would have different bytes.
+            require_long_token(self._token)
+            self._install_own(CertificateAuthority(status.cas[0], derived.key))
             return
         issuer = status.cas[-1 if status.uses_newest_ca else 0]
         if self._machine.is_witness:

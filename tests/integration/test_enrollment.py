@@ -9,8 +9,10 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import pytest
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 import dqlite_py as driver
@@ -81,6 +83,22 @@ def test_a_joiner_obtains_the_ca_and_its_key(founder: Machine, tmp_path: Path) -
         assert is_served(founder, joiner.certs / "client")
         assert {path.stat().st_mode & 0o777 for path in joiner.certs.glob("*.key")} == {0o600}
     assert b"event=certificate.send-ca-key" in founder.server.log()
+
+
+def test_a_joiner_copies_a_derived_ca_that_it_cannot_reproduce(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The full token pins the bytes of the CA, and cryptography before 45 signs with a random nonce."""
+    sign = x509.CertificateBuilder.sign
+
+    def sign_randomly(builder: x509.CertificateBuilder, key: Any, algorithm: Any) -> x509.Certificate:
+        return sign(builder, key, algorithm)
+
+    monkeypatch.setattr(x509.CertificateBuilder, "sign", sign_randomly)
+    with machines(tmp_path, 2) as (first, joiner):
+        install([first], derived=True)
+        assert joiner.provision(f"--server={first.url}") is None
+        for name in ("ca.crt", "ca.key"):
+            assert joiner.files()[name] == first.files()[name]
+        assert is_served(first, joiner.certs / "client")
 
 
 def test_a_wrong_token_gets_nothing(founder: Machine, tmp_path: Path) -> None:
@@ -241,6 +259,7 @@ def test_every_client_is_authenticated_as_the_certificates_user(tmp_path: Path) 
         assert "permission denied" in dqlite_py(*sql, "other", *tenant, "-c", "SELECT 1").err
         assert "permission denied" in etcdctl(machine.url, *tenant, "get", "/registry/secret")[2]
         assert etcdctl(machine.url, *tenant, "get", "dqlite/sql/shop")[0] == 0
+        assert "permission denied" in etcdctl(machine.url, *tenant, "put", "dqlite/sql/shop", "filler")[2]
         curl = ["curl", "-s", *(word for flag in tenant for word in flag.split("=")), "--noproxy", "*"]
         assert "[[7]]" in run([*curl, f"{machine.url}/db/query?database=shop&q=SELECT+a+FROM+t"]).stdout
         assert "denied" in run([*curl, f"{machine.url}/db/query?database=other&q=SELECT+1"]).stdout
