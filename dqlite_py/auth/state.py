@@ -15,6 +15,7 @@ from dqlite_py.auth.refusals import AuthOldRevision, PermissionDenied, UserEmpty
 from dqlite_py.pb import auth_pb2
 
 ROOT_NAME = "root"  # the user that must exist, and the role that may do everything
+SQL_KEY_PREFIX = b"dqlite/sql/"  # a permission on this prefix + NAME applies to the SQL database NAME
 FIRST_AUTH_REVISION = 1  # etcd behaviour
 
 UNBOUNDED_RANGE_END = b"\x00"  # etcd behaviour: as range_end it means "to the end of the key space"

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from dqlite_py.auth.state import AuthState, Caller
+from dqlite_py.auth.state import SQL_KEY_PREFIX, AuthState, Caller
 from dqlite_py.kv import leases
 from dqlite_py.kv.commands import KvCommand, KvCommandKind
 from dqlite_py.pb import rpc_pb2
@@ -117,6 +117,10 @@ def _authorize_put(
     state: AuthState, caller: Caller | None, request: rpc_pb2.PutRequest, attached: LeaseKeysLookup
 ) -> None:
     state.require_write(caller, request.key, b"")
+    if request.key.startswith(SQL_KEY_PREFIX):
+        # A permission on such a key is meant for an SQL database. If it also allowed puts, a tenant
+        # could fill the keyspace, which its database's quota does not cover.
+        state.require_root(caller)
     if request.lease and not state.is_root_or_auth_disabled(caller):
         # Revoking a lease deletes all its keys, so using a lease needs write permission on all of
         # them.

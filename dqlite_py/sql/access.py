@@ -16,11 +16,10 @@ from google.protobuf.message import Message
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.grants import PermissionRevocationMonitor
 from dqlite_py.auth.refusals import PermissionDenied
-from dqlite_py.auth.state import AuthState, Caller
+from dqlite_py.auth.state import SQL_KEY_PREFIX, AuthState, Caller
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.replica.contract import ReplicaPort
 
-AUTH_KEY_PREFIX = b"dqlite/sql/"
 APPLIED_INDEX_BYTES = 8  # of the applied index that precedes the leader's response to a write
 # Every released driver sends it to connect and to learn the version.
 CONNECTION_PROBE_SQL = "SELECT 1"
@@ -31,7 +30,7 @@ def require_read_permission(state: AuthState, caller: Caller | None, database: s
 
     Raises UserEmpty, AuthOldRevision or PermissionDenied.
     """
-    state.require_read(caller, AUTH_KEY_PREFIX + database.encode(), b"")
+    state.require_read(caller, SQL_KEY_PREFIX + database.encode(), b"")
 
 
 def may_read(state: AuthState, caller: Caller | None, database: str) -> bool:
@@ -48,7 +47,7 @@ def require_write_permission(state: AuthState, caller: Caller | None, database: 
 
     Raises the same errors as ``require_read_permission``.
     """
-    state.require_write(caller, AUTH_KEY_PREFIX + database.encode(), b"")
+    state.require_write(caller, SQL_KEY_PREFIX + database.encode(), b"")
 
 
 def require_query_permission(state: AuthState, caller: Caller | None, request: pb.QueryRequest) -> None:
