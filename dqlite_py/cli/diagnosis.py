@@ -34,6 +34,7 @@ from dqlite_py.status.formatting import (
     NO_SUCH_HOST_REASON,
     format_date,
 )
+from dqlite_py.status.problem import capitalize
 from dqlite_py.system.escaping import printable
 from dqlite_py.system.tls.authority import UntrustedServer
 from dqlite_py.system.tls.contexts import client_context, describe_tls_error
@@ -55,7 +56,7 @@ RUN_STATUS_ADVICE = "run `dqlite-py status --cluster` to find the cause"
 # Advice to append to a server's error, by a substring of that error.
 ADVICE_BY_ERROR: Final = {
     "user name is empty": "authentication is enabled, so log in with --user NAME:PASSWORD",
-    "permission denied": "pass --user with a user that has this permission, such as root",
+    "permission denied": "grant the permission, or connect as a user that has it (--user or --cert)",
     "invalid user ID or password": "check the value of --user NAME:PASSWORD",
     "no such database": "run `dqlite-py sql -c .databases` to list the databases",
     "the database may have": "delete rows, or raise the quota with `.quota NAME BYTES`",
@@ -67,9 +68,11 @@ ADVICE_BY_ERROR: Final = {
     "Peer URLs already exists": "run `dqlite-py member list` to see which member uses them",
     "member URLs are invalid": "use --peer-urls http://HOST:PORT or https://HOST:PORT",
     "too many learner members": "promote or remove a learner first",
-    "not enough started members": "the change would break the quorum, so start the stopped members first",
+    "not enough started members": (
+        "the change would break the quorum. Start any stopped members first; the last voter cannot be removed"
+    ),
     "unhealthy cluster": RUN_STATUS_ADVICE,
-    "no answer in time": RUN_STATUS_ADVICE,
+    "did not respond in time": RUN_STATUS_ADVICE,
     "etcdserver: no leader": RUN_STATUS_ADVICE,
     "etcdserver: request timed out": RUN_STATUS_ADVICE,
 }
@@ -126,7 +129,11 @@ def explain_driver_error(message: str, target: ServerTarget) -> click.ClickExcep
     before, unsure, _ = message.partition(OUTCOME_UNKNOWN_TEXT)
     if unsure and unsure not in cause:
         cause = f"{before}{unsure}: {cause}"
-    return click.ClickException(f"{cause}: {diagnosis.remedy}" if diagnosis.remedy else cause)
+    if not diagnosis.remedy:
+        return click.ClickException(cause)
+    if cause == message:  # the driver's messages have a colon of their own
+        return click.ClickException(f"{cause}. {capitalize(diagnosis.remedy)}")
+    return click.ClickException(f"{cause}: {diagnosis.remedy}")
 
 
 def fetch_server_certificate(target: ServerTarget) -> CertificateInfo | None:

@@ -111,7 +111,7 @@ def _call_error(error: Any, target: ServerTarget) -> ServerCallFailed:
     code = error.code()
     message = error.details() or code.name
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        message = "no answer in time"
+        message = "the server did not respond in time"
     diagnosis = diagnose_error(message, target)
     unknown = code is grpc.StatusCode.UNIMPLEMENTED
     return ServerCallFailed(target, diagnosis.cause, diagnosis.remedy, is_unimplemented=unknown)

@@ -33,7 +33,7 @@ DISCONNECT_ERRORS = (
 )
 CLIENT_PORT_HINT = "or use the client port (default 2379) if this is the peer port"
 NO_TLS_MESSAGE = f"the server does not use TLS on this port: connect without tls=true, {CLIENT_PORT_HINT}"
-TLS_REQUIRED_MESSAGE = "the server requires TLS: connect with tls=true or cafile=FILE"
+TLS_REQUIRED_MESSAGE = "the server requires TLS: connect with cafile=FILE, or with tls=true if the system trusts its CA"
 PEER_PORT_MESSAGE = "this is the server's peer port: use its client port (default 2379)"
 # A peer handshake from a member of no cluster. A peer port responds to it with a rejection.
 PEER_HANDSHAKE_PROBE = b"\0\0\0\x4a\x99\xaedqlite-py peer" + bytes(5)

@@ -145,9 +145,8 @@ class Settings:
 def _from_sqlite3_arguments(changes: dict[str, Any]) -> dict[str, Any]:
     """Translate the arguments of ``sqlite3.connect`` into settings; other items pass through."""
     changes = {name: value for name, value in changes.items() if name not in IGNORED_SQLITE3_ARGUMENTS}
-    if changes.get("connect_timeout_s") is not None:
-        changes["connect_timeout_s"] = float(changes["connect_timeout_s"])
-    for name in changes.keys() & {"timeout", "timeout_s"}:
+    optional = () if changes.get("connect_timeout_s") is None else ("connect_timeout_s",)
+    for name in changes.keys() & {"timeout", "timeout_s", *optional}:
         try:
             changes[name] = float(changes[name])
         except (TypeError, ValueError):

@@ -104,7 +104,7 @@ def translate_error(error: apsw.Error, path: str) -> DqliteError:
         return StatementFailed(detail=str(error))
     if isinstance(error, apsw.NoMemError):
         return OutOfMemory(detail=str(error))
-    detail = f"{type(error).__name__}: {error}"
+    detail = str(error)
     if isinstance(error, _CORRUPT):
         return CorruptFile(path=path, detail=detail)
     if isinstance(error, _DISK):
@@ -118,5 +118,5 @@ def translate_open_error(error: apsw.Error, path: str) -> DqliteError:
     """Translate a SQLite error from opening a connection, which no request can have caused."""
     failure = translate_error(error, path)
     if isinstance(failure, StatementFailed) and not isinstance(failure, OutOfMemory):
-        return CorruptFile(path=path, detail=f"{type(error).__name__}: {error}")
+        return CorruptFile(path=path, detail=str(error))
     return failure

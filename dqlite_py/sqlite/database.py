@@ -170,12 +170,13 @@ class Database:
             file.xLock(apsw.SQLITE_LOCK_SHARED)
             header = file.xRead(DATABASE_HEADER_BYTES, 0)
         except apsw.Error as error:
-            raise DiskFailed(path=self.path, detail=f"{type(error).__name__}: {error}") from error
+            raise DiskFailed(path=self.path, detail=str(error)) from error
         page_size = page_size_from_header(header)
         if page_size != self.page_size:
             self._lock_connection.close()
             self._vfs.unregister()
-            raise CorruptFile(path=self.path, detail=f"the page size is {page_size}, expected {self.page_size}")
+            found = "the header has no valid page size" if page_size is None else f"the page size is {page_size}"
+            raise CorruptFile(path=self.path, detail=f"{found}, expected {self.page_size}")
         self._index = WalIndex(self._lock_connection, self.page_size)
         # This check also verifies that SQLite did not put the wal-index in a -shm file.
         self._vfs.require_no_leftover_journals(self.path)

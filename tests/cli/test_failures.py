@@ -7,12 +7,14 @@ import errno
 from collections.abc import Callable
 from typing import NoReturn
 
+import apsw
 import pytest
 
 from dqlite_py.cli import process, witness
 from dqlite_py.cli.main import main
 from dqlite_py.config import ServerConfig
 from dqlite_py.errors import CorruptFile, DataDirInUse, DiskFailed, DiskFull, InvalidSetting, NewerFormat
+from dqlite_py.sqlite.connections import translate_error, translate_open_error
 from dqlite_py.system import memory
 
 PATH = "/var/lib/n1/manifest"
@@ -25,6 +27,8 @@ PATH = "/var/lib/n1/manifest"
         (DiskFailed(path="/var/lib/n1", detail=str(OSError(errno.EACCES, "Permission denied", PATH))), 1, "denied"),
         (DiskFull(path=PATH, detail="No space left on device"), 1, "No space left on device"),
         (CorruptFile(path=PATH, detail="wrong checksum"), 1, "dqlite-py member remove"),
+        (translate_error(apsw.FullError("database or disk is full"), PATH), 1, f"{PATH}: database or disk is full"),
+        (translate_open_error(apsw.SQLError("no such table: kv"), PATH), 1, "damaged: no such table"),
         (NewerFormat(path=PATH, found=17, supported=3), 1, "17"),
         (DataDirInUse(reason=f"{PATH} is locked"), 1, "locked"),
         (InvalidSetting(setting="data-dir", reason=f"{PATH} is a file"), 2, "--data-dir"),

@@ -18,6 +18,7 @@ from dqlite_py.backup import snapshot_file
 from dqlite_py.cli.diagnosis import explain_driver_error
 from dqlite_py.cli.endpoints import parse_endpoints
 from dqlite_py.cli.main import main
+from dqlite_py.client import exceptions
 from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.sql.machine import enforce_quota
 from dqlite_py.sqlite.user.statements import StatementError
@@ -130,3 +131,18 @@ def test_a_quota_error_advises_how_to_raise_the_quota() -> None:
             enforce_quota(cast(SqlConnection, full), 5_000, 0)
     [target] = parse_endpoints("127.0.0.1:1")
     assert "`.quota NAME BYTES`" in explain_driver_error(refused.value.message, target).message
+
+
+@pytest.mark.parametrize(
+    ("message", "advice"),
+    [
+        (str(exceptions.outcome_unknown_error(exceptions.TIMED_OUT_MESSAGE)), "dqlite-py status --cluster"),
+        (exceptions.PERMISSION_DENIED_MESSAGE, "--cert"),
+        (str(exceptions.no_such_database_error("shop")), ".databases"),
+    ],
+)
+def test_advice_follows_a_driver_error_as_a_sentence(message: str, advice: str) -> None:
+    [target] = parse_endpoints("127.0.0.1:1")
+    _, _, last_sentence = explain_driver_error(message, target).message.rpartition(". ")
+    assert advice in last_sentence
+    assert ":" not in last_sentence

@@ -73,6 +73,12 @@ def test_connect_timeout_limits_the_wait_for_dead_servers(connect: Connect) -> N
 
 
 @both_interfaces
+def test_a_connect_timeout_that_is_not_a_number_is_named(connect: Connect) -> None:
+    with pytest.raises(TypeError, match="connect_timeout_s"):
+        connect(f"dqlite://{dead_addresses(1)[0]}/app", connect_timeout_s="soon")
+
+
+@both_interfaces
 def test_a_host_with_several_addresses_has_one_plain_reason(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     port = next(free_ports())
     resolved = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, port)) for host in ("127.0.0.1", "127.0.0.2")]

@@ -37,7 +37,7 @@ def test_certificates_and_passwords_are_presented_and_permissions_apply(tmp_path
         peer_port = f"dqlite://127.0.0.1:{cluster.members[0].address.peer_port}/app"
         at_once_s = 600.0  # longer than the test may take, so each error must come without retries
         for place, given, patience_s, remedy in (
-            (url, {}, at_once_s, "tls=true or cafile=FILE"),
+            (url, {}, at_once_s, "connect with cafile=FILE"),
             (url, {**settings, "cafile": stranger}, at_once_s, "CA certificate .*cafile=FILE"),
             (url, {"cafile": settings["cafile"]}, at_once_s, "certfile=FILE and keyfile=FILE"),
             (peer_port, settings, at_once_s, "peer port: "),
