@@ -68,6 +68,7 @@ def reset_service(flags: Sequence[str], source: str = "", *, reads_any_file: boo
             click.echo(report.partition("\nNext:")[0])
         _start()
     url = next(iter(config.member.advertise_client_urls))
+    click.echo(f"To add a new machine, run on it: sh install.sh --server {url} --token TOKEN")
     click.echo(f"On each other server and witness, run: dqlite-py service rejoin --server {url}")
 
 

@@ -52,6 +52,7 @@ def test_a_service_is_rolled_back_to_a_snapshot_that_only_root_can_read(machine:
     report = machine.check_output("cd /root && dqlite-py service restore old.zip")
     assert rows(machine) == [1]
     assert "dqlite-py service rejoin --server https://127.0.0.1:2379" in report
+    assert "install.sh --server https://127.0.0.1:2379" in report
     assert "--cluster-reset" not in report
     (aside,) = re.findall(r"kept in (\S+)\. ", report)
     assert (machine.path / aside[1:] / "identity.json").exists()

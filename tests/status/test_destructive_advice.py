@@ -65,6 +65,7 @@ def test_advice_matches_the_true_state_of_random_clusters(seed: int) -> None:
         all_queried = (voters & servers) <= queried
         needs_reset = not leader and not has_quorum and are_dead and all_queried
         assert ("--cluster-reset" in text) == needs_reset, text
+        assert ("service reset" in text) == needs_reset, text
         recommended.add((can_remove, needs_reset))
     assert len(recommended) == 3
 
@@ -94,7 +95,7 @@ def test_the_survivor_with_the_longest_log_is_named_for_a_reset() -> None:
     survivors = [server_report(number, members, {1, 2}, leader=0) for number in (1, 2)]
     survivors[1].description.last_log_index = 101
     failures = dict.fromkeys((3, 4, 5), CONNECTION_REFUSED_REASON)
-    assert "stop n2" in advice(survivors, failures)
+    assert "reset n2" in advice(survivors, failures)
     survivors[0].description.ClearField("last_log_index")  # an older version
     assert "highest committed index" in advice(survivors, failures)
 
