@@ -253,7 +253,8 @@ def _require_other_cluster(config: ServerConfig) -> None:
         raise StartRefused(
             reason=f"this server and {','.join(config.join.server)} are both in cluster "
             f"{cluster_id:x}, so nothing was changed. Either this server has already rejoined, or "
-            "--server does not name the server that was reset or restored"
+            "--server does not name the server that was reset or restored. To bring back a member "
+            "that was removed with `dqlite-py member remove`, see docs/cluster-management.md"
         )
 
 

@@ -180,7 +180,10 @@ def _explain_unreadable(path: Path, error: OSError) -> str:
     meant = _data_dirs(path) or _data_dirs(Path.cwd())
     if meant:
         return f"{shown} is not a server's data directory; did you mean {' or '.join(meant)}?"
-    return f"{shown} is not a server's data directory; run this command on a member, and pass its --data-dir"
+    return (
+        f"{shown} is not a server's data directory; run this command on a member, and pass its --data-dir "
+        "(/var/lib/dqlite-py/data if install.sh installed it)"
+    )
 
 
 def _owner(path: Path) -> str:

@@ -141,6 +141,10 @@ def _describe_data(source: str, manifest: SnapshotManifest, staged: StagedDataba
         f"Restored from {source}: the state of {format_utc(manifest.origin.unix_time_s)}, "
         f"at revision {manifest.revision}."
     )
+    yield (
+        "Users, roles and the authentication setting were restored too, so later changes to them are undone. "
+        "Check them with `etcdctl auth status` and `etcdctl user list`."
+    )
     if staged.revision > manifest.revision:
         yield (
             f"The revision is now {staged.revision} and older ones are compacted, so that "
