@@ -157,7 +157,7 @@ def test_an_expired_position_fails_with_a_position_to_restart_from(url: str) -> 
         connection.execute("CREATE TABLE t(x)")
         for _ in range(4):
             connection.execute("INSERT INTO t VALUES (zeroblob(400000))")
-        with pytest.raises(dqlite_py.OperationalError, match="tables") as late:
+        with pytest.raises(dqlite_py.OperationalError, match=r"changes\(\)") as late:
             asyncio.run(follow(start))
         _, _, position = str(late.value).rpartition(" ")
         connection.execute("DELETE FROM t WHERE rowid = 1")
@@ -219,7 +219,7 @@ def test_invalid_feed_arguments_raise_programming_errors(url: str) -> None:
     names: Any = ["t", "u"]
     number: Any = 3
     with closing(dqlite_py.connect(url)) as connection:
-        with pytest.raises(dqlite_py.ProgrammingError, match="tables"):
+        with pytest.raises(dqlite_py.ProgrammingError, match=r"changes\(\)"):
             connection.changes(names)
         with pytest.raises(dqlite_py.ProgrammingError, match="position"):
             connection.changes("t", since=number)

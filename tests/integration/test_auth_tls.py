@@ -176,6 +176,6 @@ def test_an_unusable_signing_key_fails_the_start(cluster: Cluster, ca: Authority
     ]
     member.start(wait=False, command=wrong)
     assert member.wait_exit() == 1
-    assert b"--auth-token: priv-key" in member.log()
+    assert re.search(rb"--auth-token: .*priv-key", member.log())
     member.start(wait=False)
     member.wait_log(b"ready to serve client requests")

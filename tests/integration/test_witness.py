@@ -108,7 +108,7 @@ def test_status_on_the_machine_of_a_witness_points_to_its_health_page(
 def test_leadership_cannot_be_moved_to_a_witness(site: WitnessCluster, capsys: pytest.CaptureFixture[str]) -> None:
     endpoint = site.servers.members[0].address.client
     assert main(["leader", "move", site.witness.name, "--endpoints", endpoint]) == 1
-    assert "voter" in capsys.readouterr().err
+    assert "etcdserver: bad leader transferee" in capsys.readouterr().err
 
 
 def test_witness_needs_little_memory(site: WitnessCluster) -> None:

@@ -79,7 +79,7 @@ def test_members_stop_rather_than_apply_frames_of_another_prefix(tmp_path: Path,
         await cluster.wait_for(lambda: len(stopped()) >= 2, "two members stopped")
         for error in stopped():
             assert isinstance(error, InvariantBroken)
-            assert f"entry {applied + 1} of etcd" in str(error)
+            assert f"entry {applied + 1} of database etcd" in str(error)
         assert all(m.replica.applied_index <= applied for m in cluster.members)
 
     run_scenario(tmp_path, scene)

@@ -121,6 +121,7 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
         second, heard_second = member(2, two, TcpNetwork(theirs))
         first.set_peers({2: [f"https://127.0.0.1:{two}"]})
         second.set_peers({1: [f"https://127.0.0.1:{one}"]})
+        own_tasks = asyncio.all_tasks()
         async with running(first, second):
             # Nor does the first member trust the second's listener.
             untrusted = "verification failed"
@@ -132,6 +133,8 @@ def test_a_member_without_a_good_certificate_is_refused(run, ca: Authority, tmp_
             assert not first.connected_peers()
             assert not second.connected_peers()
             assert not first.inbound_members()
+        # Both members keep redialling, so asyncio may still be running a handshake that it accepted.
+        await until(lambda: asyncio.all_tasks() <= own_tasks)
 
     run(main())
     assert any("verification failed" in one for one in told)
