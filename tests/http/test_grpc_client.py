@@ -94,7 +94,7 @@ def test_a_server_that_hangs_up_is_unavailable() -> None:
     assert met().code is Code.UNAVAILABLE
     leaving = met(h2.settings(), h2.frame(h2.GOAWAY, 0, 0, bytes(8)))
     assert leaving.code is Code.UNAVAILABLE
-    assert "leaves" in leaving.text
+    assert "shutting down" in leaving.text
 
 
 def test_a_server_of_another_protocol_is_unavailable() -> None:
