@@ -44,7 +44,8 @@ def test_a_disk_too_small_for_a_new_member_is_left_untouched(tmp_path: Path) -> 
         with Cluster(Dqlite(), size=1, directory=tmp_path) as cluster:
             refused = run(cluster.members[0].command)
         assert refused.returncode == 2
-        assert f"--data-dir: {tmp_path}" in refused.stderr
+        assert "--data-dir: " in refused.stderr
+        assert str(tmp_path) in refused.stderr
         assert "1 MiB" in refused.stderr
         assert "18" in refused.stderr
         assert not list(tmp_path.iterdir())

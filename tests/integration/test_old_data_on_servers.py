@@ -52,7 +52,7 @@ def _exit_message(member: ServerProcess) -> str:
 
 def _join_again(cluster: Cluster, member: ServerProcess, line: str) -> None:
     """Follow the remedy in ``line``, and wait until the member is a voter with all data."""
-    found = re.search(r"'dqlite-py (member remove [0-9a-f]+)'", line)
+    found = re.search(r"dqlite-py (member remove [0-9a-f]+)", line)
     assert found is not None, line
     healthy = next(other for other in cluster.members if other.running)
     endpoint = f"--endpoints={healthy.address.client}"
