@@ -169,6 +169,7 @@ class Connection(_message.Message):
     TOTAL_CHANGES_FIELD_NUMBER: _builtins.int
     QUALIFY_COLUMNS_FIELD_NUMBER: _builtins.int
     OWN_VERSIONS_FIELD_NUMBER: _builtins.int
+    BUSY_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     foreign_keys: _builtins.bool
     """The PRAGMAs of these names. If foreign_keys is unset, foreign keys are enforced in databases
     that were created by a version that always enforced them.
@@ -188,6 +189,12 @@ class Connection(_message.Message):
     """By how much the connection's own commits have raised the version of the database in total.
     PRAGMA data_version is the version minus this, so only other connections' commits change it.
     """
+    busy_timeout_ms: _builtins.int
+    """How long Execute or `begin` may wait while another writer has the database, up to 5,000; a client
+    that wants to wait longer retries. The leader then responds with SQLITE_BUSY and never runs this
+    attempt. That says nothing about an earlier attempt under the same idempotency key. If the field
+    is unset, `anew` is set or the leader is older, the wait ends with UNAVAILABLE instead.
+    """
     def __init__(
         self,
         *,
@@ -200,13 +207,19 @@ class Connection(_message.Message):
         total_changes: _builtins.int = ...,
         qualify_columns: _builtins.bool = ...,
         own_versions: _builtins.int = ...,
+        busy_timeout_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys", "foreign_keys", b"foreign_keys"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms", "_foreign_keys", b"_foreign_keys", "busy_timeout_ms", b"busy_timeout_ms", "foreign_keys", b"foreign_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys", "changes", b"changes", "foreign_keys", b"foreign_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "own_versions", b"own_versions", "qualify_columns", b"qualify_columns", "recursive_triggers", b"recursive_triggers", "total_changes", b"total_changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms", "_foreign_keys", b"_foreign_keys", "busy_timeout_ms", b"busy_timeout_ms", "changes", b"changes", "foreign_keys", b"foreign_keys", "ignore_check_constraints", b"ignore_check_constraints", "last_insert_rowid", b"last_insert_rowid", "legacy_alter_table", b"legacy_alter_table", "own_versions", b"own_versions", "qualify_columns", b"qualify_columns", "recursive_triggers", b"recursive_triggers", "total_changes", b"total_changes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__busy_timeout_ms: _TypeAlias = _typing.Literal["busy_timeout_ms"]  # noqa: Y015
+    _WhichOneofArgType__busy_timeout_ms: _TypeAlias = _typing.Literal["_busy_timeout_ms", b"_busy_timeout_ms"]  # noqa: Y015
     _WhichOneofReturnType__foreign_keys: _TypeAlias = _typing.Literal["foreign_keys"]  # noqa: Y015
     _WhichOneofArgType__foreign_keys: _TypeAlias = _typing.Literal["_foreign_keys", b"_foreign_keys"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__busy_timeout_ms) -> _WhichOneofReturnType__busy_timeout_ms | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__foreign_keys) -> _WhichOneofReturnType__foreign_keys | None: ...
 
 Global___Connection: _TypeAlias = Connection  # noqa: Y015
