@@ -18,6 +18,7 @@ from dqlite_py.pb import sql_pb2
 CLOSED_MESSAGE = "Cannot operate on a closed database."  # sqlite3's text, which programs match
 TOOBIG_CODE_AND_NAME = (18, "SQLITE_TOOBIG")
 _TOO_LARGE = re.compile(r"message larger than max \((\d+) vs\. (\d+)\)")
+LOCKED_MESSAGE = "database is locked"  # SQLite's text, which programs match
 BUSY_CODE_AND_NAME = (5, "SQLITE_BUSY")
 SQLITE_BUSY_SNAPSHOT = 517
 INTERRUPT_CODE_AND_NAME = (9, "SQLITE_INTERRUPT")
@@ -155,8 +156,13 @@ def is_permission_denied(error: Error) -> bool:
     return str(error) == PERMISSION_DENIED_MESSAGE or error.sqlite_errorname == "SQLITE_AUTH"
 
 
+def is_locked(error: Error) -> bool:
+    """Return whether ``error`` is the leader's refusal of a write that waited for another writer."""
+    return error.sqlite_errorcode == BUSY_CODE_AND_NAME[0] and str(error) == LOCKED_MESSAGE
+
+
 def locked_error(waited_s: float) -> OperationalError:
-    """Return the SQLITE_BUSY exception for a transaction that could not begin in time."""
+    """Return the SQLITE_BUSY exception for a transaction that timed out without a verdict of the leader."""
     return OperationalError(
         f"database is locked (waited {waited_s:.1f} s): another transaction holds the write lock, "
         f"or the cluster has lost quorum{STATUS_HINT}",

@@ -60,6 +60,19 @@ def _no_refusal(_response: object) -> str:
     return ""
 
 
+def _require_accepted_retry(refusal: str) -> None:
+    """Raise if a server has refused the retry of a request whose earlier attempt may have run.
+
+    A locked database raises CallFailed, because a further retry can still learn the outcome. Any
+    other refusal raises OutcomeUnknown.
+    """
+    reason = f"{EARLIER_ATTEMPT_MESSAGE} ({refusal})"
+    if refusal == exceptions.LOCKED_MESSAGE:
+        raise CallFailed("UNAVAILABLE", reason)
+    if refusal:
+        raise exceptions.outcome_unknown_error(reason)
+
+
 class Idempotency(Enum):
     """Whether a call is safe to retry when it may already have been executed."""
 
@@ -211,8 +224,8 @@ class FailoverClient:
                 if self._login is not None and not self._metadata:
                     await self._log_in(transport, self._login, left_s)
                 response = await call(transport, self._metadata, left_s)
-                if may_have_run and (reason := refusal(response)):
-                    raise exceptions.outcome_unknown_error(f"{EARLIER_ATTEMPT_MESSAGE} ({reason})")
+                if may_have_run:
+                    _require_accepted_retry(refusal(response))
                 return response
             except CallFailed as failure:
                 if failure.detail in STALE_TOKEN_MESSAGES and self._login and not logged_in_again:

@@ -46,6 +46,7 @@ ParameterValues = Sequence[Any] | Mapping[str, Any]
 MAX_REQUEST_BYTES = 1 << 20
 PARAMETER_FRAMING_BYTES = 8  # per parameter set; may exceed the set's own size
 MAX_REPLAYS = 5  # for a transaction that is lost repeatedly
+BUSY_TOLERANCE_S = 0.05  # a leader's timer may fire slightly early; that is not worth another attempt
 SAVEPOINT_VERBS = {"SAVEPOINT", "RELEASE", "ROLLBACK TO"}
 LEVELS_THAT_ISOLATE_READS = {"IMMEDIATE", "SERIALIZABLE"}
 MAX_KNOWN_STREAMED_QUERIES = 256
@@ -66,7 +67,8 @@ class DriverSession:
         self.servers = servers
         self.app_functions: Any = None  # registry of Python functions; embedded sessions only
         self.trace: Callable[[str], Any] = _no_trace  # is called with each statement
-        self.session_state = SessionState(settings.foreign_keys)
+        busy_timeout_s = settings.timeout_s if settings.busy_timeout_s is None else settings.busy_timeout_s
+        self.session_state = SessionState(settings.foreign_keys, busy_timeout_s)
         self.text_factory: Any = str  # converts TEXT values; gets UTF-8 unless it is str
         # For frameworks that end every transaction themselves: unless autocommit is on, releasing
         # the outermost savepoint does not commit, although it does in sqlite3.
@@ -592,13 +594,14 @@ class DriverSession:
                 connection=self.session_state.state,
             )
             with self._keys.remember_key_if_outcome_unknown(key):
-                return await self.servers.call_unary(
+                reply = await self.servers.call_unary(
                     EXECUTE_RPC, request, Idempotency.KEYED, lambda reply: str(reply.error.message)
                 )
+            if reply.HasField("error"):
+                raise exceptions.from_statement_error(reply.error)
+            return reply
 
         response = await self._with_new_key(write)
-        if response.HasField("error"):
-            raise exceptions.from_statement_error(response.error)
         self._keys.observe_database_version(response.version)
         if response.HasField("previous_version"):
             self.session_state.record_own_version_advance(response.previous_version, response.version)
@@ -725,15 +728,23 @@ class DriverSession:
     async def _with_new_key(self, write: Callable[[str], Awaitable[T]]) -> T:
         """Call ``write`` with a new idempotency key, and return its result.
 
-        If the server refuses the key as too old, retry once with a key that has a new client ID.
+        If the server refuses the key as too old, retry once with a key that has a new client ID. If
+        the database is locked, retry until the busy timeout has passed. Neither refusal has had an
+        effect, so a new key is safe.
         """
-        try:
-            return await write(await self._new_key())
-        except exceptions.OperationalError as error:
-            if not is_stale_key_error(error):
-                raise
-        self._keys.renew_client_id()
-        return await write(await self._new_key())
+        busy_deadline_s = time.monotonic() + self.session_state.busy_timeout_ms / 1000
+        interruptions, has_renewed = self.servers.interruptions, False
+        while True:
+            try:
+                return await write(await self._new_key())
+            except exceptions.OperationalError as error:
+                if is_stale_key_error(error) and not has_renewed:
+                    self._keys.renew_client_id()
+                    has_renewed = True
+                elif not exceptions.is_locked(error) or time.monotonic() >= busy_deadline_s - BUSY_TOLERANCE_S:
+                    raise
+                elif self.servers.interruptions != interruptions:
+                    raise exceptions.interrupted_error() from None
 
     def _check_open(self) -> None:
         if self.closed:

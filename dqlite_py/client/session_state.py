@@ -7,6 +7,7 @@ pragmas therefore survive a failover, and setting one needs no server.
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Any
 
@@ -14,14 +15,18 @@ from dqlite_py.client.exceptions import OperationalError
 from dqlite_py.client.rows import DML_VERBS, INSERT_VERBS, ResultSet
 from dqlite_py.client.statements import require_single_statement
 from dqlite_py.pb import sql_pb2
-from dqlite_py.sqltext import cache_by_sql, is_true_pragma_value, parse_pragma
+from dqlite_py.sqltext import cache_by_sql, is_true_pragma_value, parse_pragma, token_texts
 
 # Boolean pragmas that change how statements behave. All but foreign_keys are off by default.
 CONNECTION_PRAGMAS = ("foreign_keys", "recursive_triggers", "ignore_check_constraints", "legacy_alter_table")
 QUERY_ONLY = "query_only"
+BUSY_TIMEOUT = "busy_timeout"
+MAX_BUSY_TIMEOUT_MS = (1 << 31) - 1  # as in SQLite
+MAX_LEADER_WAIT_MS = 5000  # a leader lets one attempt wait no longer for another writer
 SQLITE_ERROR = 1
 SQLITE_READONLY = 8
 SQLITE_TOOBIG = 18
+_PRAGMA_NUMBER = re.compile(r"[^=(]*[=(]['\"]?\+?(0x[0-9a-f]{1,20}|[0-9]{1,20})", re.IGNORECASE)
 _USES_STATE = re.compile(
     rf"\bpragma(?:_(?:data_version|{'|'.join(CONNECTION_PRAGMAS)}))?\b|\blast_insert_rowid\b|changes\s*\(",
     re.IGNORECASE,
@@ -47,11 +52,26 @@ def last_change_count(result: sql_pb2.Result) -> int:
 class SessionState:
     """The pragmas and change counters that SQLite would store for one connection."""
 
-    def __init__(self, foreign_keys: bool | None) -> None:
+    def __init__(self, foreign_keys: bool | None, busy_timeout_s: float) -> None:
         self.state = sql_pb2.Connection(foreign_keys=foreign_keys)
         self.counters: sql_pb2.Connection | None = None  # the counters alone, once any is set
         self.query_only = False
         self._changed = False  # whether the open transaction's leader has an outdated state
+        self._set_busy_timeout(round(min(max(0.0, busy_timeout_s * 1000), MAX_BUSY_TIMEOUT_MS)))
+
+    def _set_busy_timeout(self, timeout_ms: int) -> None:
+        """Set the time to wait for another writer, and divide it evenly among attempts."""
+        self.busy_timeout_ms = timeout_ms
+        self.state.busy_timeout_ms = math.ceil(timeout_ms / max(1, math.ceil(timeout_ms / MAX_LEADER_WAIT_MS)))
+
+    def _handle_busy_timeout(self, sql: str) -> ResultSet:
+        """Set or read PRAGMA busy_timeout. As in SQLite, a negative or malformed value means 0."""
+        require_single_statement(sql)
+        if parse_pragma(sql)[1] is not None:
+            number = _PRAGMA_NUMBER.match("".join(token_texts(sql)))
+            timeout_ms = int(number[1], 16 if "x" in number[1].lower() else 10) if number else 0
+            self._set_busy_timeout(timeout_ms if timeout_ms <= MAX_BUSY_TIMEOUT_MS else 0)
+        return ResultSet.from_local_rows((("timeout", None, None, None, None, None, None),), [(self.busy_timeout_ms,)])
 
     def state_for_query(self, sql: str) -> sql_pb2.Connection | None:
         """Return the per-connection state (pragmas and change counters) to send with a query.
@@ -73,6 +93,8 @@ class SessionState:
     def handle_pragma(self, sql: str, *, in_transaction: bool) -> ResultSet | None:
         """Set or read a pragma that the client stores. Return None if a server must handle it."""
         name, value = parse_pragma(sql)
+        if name == BUSY_TIMEOUT:
+            return self._handle_busy_timeout(sql)
         if name != QUERY_ONLY and name not in CONNECTION_PRAGMAS:
             return None
         require_single_statement(sql)

@@ -18,8 +18,8 @@ ISOLATION_LEVELS = ("DEFERRED", "SERIALIZABLE", "IMMEDIATE")
 ISOLATION_LEVEL_ALIASES = {"": "DEFERRED", "EXCLUSIVE": "DEFERRED"}
 # Arguments of sqlite3.connect() that are accepted and have no effect.
 IGNORED_SQLITE3_ARGUMENTS = {"cached_statements", "check_same_thread", "uri"}
-# The lower bound for sqlite3's `timeout`. Programs choose that for lock waits, but here it must
-# also cover a leader election.
+# The lowest timeout_s that sqlite3's `timeout` implies. Programs choose that for lock waits, but
+# timeout_s must cover a leader election.
 MIN_TIMEOUT_S = 5.0
 SCHEME = "dqlite"
 # urlsplit() supports only one host, and newer versions refuse an IPv6 address after another host.
@@ -73,6 +73,9 @@ class Settings:
     detect_types: int = 0
     # How long a call keeps retrying on one server after another before it fails.
     timeout_s: float = 30.0
+    # How long a write waits for another writer before it fails with "database is locked"; None
+    # leaves that to timeout_s. sqlite3's `timeout` sets it, and PRAGMA busy_timeout changes it.
+    busy_timeout_s: float | None = None
     # How long connect() keeps retrying while no server accepts a connection; 0 tries each server
     # once. None leaves that to timeout_s, so that a program can start before its servers.
     connect_timeout_s: float | None = None
@@ -145,13 +148,14 @@ class Settings:
 def _from_sqlite3_arguments(changes: dict[str, Any]) -> dict[str, Any]:
     """Translate the arguments of ``sqlite3.connect`` into settings; other items pass through."""
     changes = {name: value for name, value in changes.items() if name not in IGNORED_SQLITE3_ARGUMENTS}
-    optional = () if changes.get("connect_timeout_s") is None else ("connect_timeout_s",)
+    optional = [name for name in ("busy_timeout_s", "connect_timeout_s") if changes.get(name) is not None]
     for name in changes.keys() & {"timeout", "timeout_s", *optional}:
         try:
             changes[name] = float(changes[name])
         except (TypeError, ValueError):
             raise TypeError(f"{name} must be a real number, not {changes[name]!r}") from None
     if "timeout" in changes:
+        changes.setdefault("busy_timeout_s", changes["timeout"])
         changes.setdefault("timeout_s", max(changes.pop("timeout"), MIN_TIMEOUT_S))
     if "detect_types" in changes:
         changes["detect_types"] = index(changes["detect_types"])

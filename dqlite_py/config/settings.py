@@ -240,7 +240,7 @@ class LimitConfig:
         "sql-idle-timeout",
         parsing.duration_parser(MIN_TIMEOUT_S),
         "10s",
-        "Maximum time that an SQL transaction may be idle while other writers wait for it.",
+        "Maximum pause between two statements of an SQL transaction while other writers wait for it.",
         placeholder="DURATION",
     )
 

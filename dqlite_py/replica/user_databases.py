@@ -7,6 +7,7 @@ the previous one is applied, so that two databases never get the same name.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -339,22 +340,24 @@ class UserDatabases:
         return bytes(msgpack.packb(index))
 
     # --- writing and reading ----------------------------------------------------------------
-    def submit(self, name: str, command: Any, size_bytes: int) -> Awaitable[Any]:
+    def submit(self, name: str, command: Any, size_bytes: int, busy_timeout_s: float = math.inf) -> Awaitable[Any]:
         """On the leader, queue a write. The awaitable yields its result once that is committed.
 
         Raises NotLeader, DatabaseNotFound or TooManyRequests. The awaitable can also raise
-        OutcomeUnknown.
+        OutcomeUnknown, or StatementError if the database is still locked after ``busy_timeout_s``.
         """
-        return self._pipeline(name).submit(command, size_bytes)
+        busy_deadline_s = self._env.clock.now_s() + busy_timeout_s
+        return self._pipeline(name).submit(command, size_bytes, busy_deadline_s=busy_deadline_s)
 
-    async def begin_transaction(self, name: str, limit_s: float) -> InteractiveTransaction:
+    async def begin_transaction(
+        self, name: str, limit_s: float, busy_timeout_s: float = math.inf
+    ) -> InteractiveTransaction:
         """On the leader, begin a transaction that spans several requests and holds the database's write lock.
 
-        Once the client has been idle for ``limit_s`` in total, the transaction is rolled back if
-        another writer is waiting. Raises NotLeader, LeaderChanged, DatabaseNotFound or
-        RequestTimeout.
+        Raises DatabaseNotFound. See ``WriteLockScheduler.begin_transaction`` for the limits and the
+        other errors.
         """
-        return await self._pipeline(name).writer_scheduler.begin_transaction(limit_s)
+        return await self._pipeline(name).writer_scheduler.begin_transaction(limit_s, busy_timeout_s)
 
     def _pipeline(self, name: str) -> WritePipeline:
         leadership = self._leadership

@@ -6,15 +6,21 @@ not make a statement time out.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from dataclasses import dataclass
+from typing import Final
 
+from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sqlite.readers import is_read_cancelled
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
 from dqlite_py.sqlite.user.statements import SQLITE_INTERRUPT, StatementError
 from dqlite_py.system.memory import page_faults
 from dqlite_py.system.time_slices import wait_for_slice
+
+# Less than any request timeout, which would end the wait with an unknown outcome.
+MAX_BUSY_TIMEOUT_MS: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +37,14 @@ class SqlTimeLimits:
     """CPU time that a query may use before it produces its next row."""
 
     transaction_idle_s: float = 10.0
-    """Total time for which the client of a transaction may be idle while other writers wait."""
+    """The longest pause between two requests of a transaction, enforced while other writers wait."""
+
+
+def busy_timeout_s(connection: pb.Connection) -> float:
+    """Return how long a client's request may wait for another writer; infinite if it sets no limit."""
+    if not connection.HasField("busy_timeout_ms"):
+        return math.inf
+    return min(connection.busy_timeout_ms, MAX_BUSY_TIMEOUT_MS) / 1000
 
 
 def _current_thread() -> tuple[int, int]:

@@ -40,7 +40,7 @@ from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX, call_leader_with_conne
 from dqlite_py.sql.feed import ChangeFeeds
 from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE, KeyspaceTables
-from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
 from dqlite_py.sql.machine import TRANSACTION_TOO_LARGE_MESSAGE, SqlCommand, SqlOutcome, whole_request_error
 from dqlite_py.sql.restore import RestoreService
 from dqlite_py.sql.result_stream import ResultStream
@@ -200,9 +200,11 @@ class SqlService:
         grant = monitor_write_permission(
             self._auth_cache, caller, database, partial(setattr, cpu_deadline, "stopped", True)
         )
-        submit: SubmitCommand = partial(self._replica.databases.submit, database, size_bytes=size_bytes)
-        if tenant.user:
-            submit = partial(self._submit_fairly, tenant, size_bytes=size_bytes)
+        enqueue = (
+            partial(self._submit_fairly, tenant) if tenant.user else partial(self._replica.databases.submit, database)
+        )
+        wait_s = busy_timeout_s(request.connection)
+        submit: SubmitCommand = partial(enqueue, size_bytes=size_bytes, busy_timeout_s=wait_s)
         try:
             with self._transactions.liveness_poller:
                 try:
@@ -224,16 +226,20 @@ class SqlService:
         response: pb.ExecuteResponse = outcome.response
         return response
 
-    async def _submit_fairly(self, tenant: Tenant, command: SqlCommand, size_bytes: int) -> SqlOutcome:
+    async def _submit_fairly(
+        self, tenant: Tenant, command: SqlCommand, size_bytes: int, busy_timeout_s: float
+    ) -> SqlOutcome:
         """Submit a write to the database's writer thread, and return the write's outcome.
 
         For fairness, the thread may reject the write so that another user can go first. The write
         is then submitted again.
         """
+        submit = partial(self._replica.databases.submit, tenant.database, command, size_bytes)
+        busy_deadline_s = self._now_s() + busy_timeout_s
         with self._shares.register_write_request(tenant) as command.writer_claim:
             while True:
                 with suppress(Postponed):
-                    outcome: SqlOutcome = await self._replica.databases.submit(tenant.database, command, size_bytes)
+                    outcome: SqlOutcome = await submit(busy_deadline_s - self._now_s())
                     return outcome
 
     def _requested_change_log_bytes(self, statements: Sequence[pb.Statement]) -> int | None:

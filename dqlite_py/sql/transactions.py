@@ -7,6 +7,7 @@ time. The requests arrive from a ``TransactionProxy`` on the member that the cli
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -33,7 +34,7 @@ from dqlite_py.sql.access import (
 from dqlite_py.sql.admission import tenant_of
 from dqlite_py.sql.client_liveness import ClientLiveness, PollWhileWaiting
 from dqlite_py.sql.compat import CONNECTION_STATE_SUFFIX
-from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits
+from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
 from dqlite_py.sql.machine import (
     MAX_RESULT_BYTES,
     TRANSACTION_TOO_LARGE_MESSAGE,
@@ -231,14 +232,17 @@ class LeaderTransactions:
         return reply
 
     async def _acquire_writer(self, begin: pb.TransactRequest.Begin, tenant: Tenant) -> InteractiveTransaction:
-        """Wait for the write lock of the database."""
+        """Wait for the write lock of the database; raises StatementError after the busy timeout."""
         limit_s = min(begin.timeout_ms / 1000 or self._limits.transaction_idle_s, self._limits.transaction_idle_s)
+        # A replay, or the lookup of a commit's outcome, is not the program's own request for the lock.
+        wait_s = math.inf if begin.anew else busy_timeout_s(begin.connection)
         if not begin.anew:
             await self._replay_priority.wait_for_replay(begin.database)
         try:
             with self.liveness_poller:
-                async with self._shares.transaction_queue_slot(tenant) if tenant.user else nullcontext():
-                    return await self._replica.databases.begin_transaction(begin.database, limit_s)
+                slot = self._shares.transaction_queue_slot(tenant, wait_s) if tenant.user else nullcontext(wait_s)
+                async with slot as left_s:
+                    return await self._replica.databases.begin_transaction(begin.database, limit_s, left_s)
         finally:
             if begin.anew:
                 self._replay_priority.mark_replayed(begin.database)

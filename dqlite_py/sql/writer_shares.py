@@ -9,6 +9,7 @@ not used.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ from typing import Final
 
 from dqlite_py.errors import RequestTimeout, TooManyRequests
 from dqlite_py.loop.tenants import Tenant
+from dqlite_py.replica.write.write_queue import database_locked_error
 
 MAX_WRITER_TIME_LEAD_S: Final = 0.05  # how much more writer time a user may have than a waiting user
 
@@ -110,20 +112,25 @@ class WriterFairness:
                     del self._accounts[tenant.database]
 
     @asynccontextmanager
-    async def transaction_queue_slot(self, tenant: Tenant) -> AsyncIterator[None]:
+    async def transaction_queue_slot(self, tenant: Tenant, busy_timeout_s: float = math.inf) -> AsyncIterator[float]:
         """Let each user queue only one transaction at a time for a database's write lock.
 
         Users therefore take turns, however many connections they have. The caller acquires the
-        write lock inside the ``async with`` block. Raises RequestTimeout if waiting to enter the
-        block and running it together exceed the timeout.
+        write lock inside the ``async with`` block, which receives the rest of ``busy_timeout_s``.
+        Raises SQLITE_BUSY if that time passes before the block is entered, and RequestTimeout if
+        waiting to enter the block and running it together exceed the timeout.
         """
         lock, callers = self._gates.get(tenant) or (asyncio.Lock(), 0)
         self._gates[tenant] = lock, callers + 1
+        busy_deadline_s, is_busy = self._now_s() + busy_timeout_s, busy_timeout_s < self._timeout_s
+        ends_s = asyncio.get_running_loop().time() + self._timeout_s
         try:
-            async with asyncio.timeout(self._timeout_s), lock:
-                yield
+            async with asyncio.timeout(min(busy_timeout_s, self._timeout_s)) as timeout, lock:
+                is_busy = False
+                timeout.reschedule(ends_s)
+                yield busy_deadline_s - self._now_s()
         except TimeoutError:
-            raise RequestTimeout from None
+            raise (database_locked_error() if is_busy else RequestTimeout()) from None
         finally:
             callers = self._gates.pop(tenant)[1] - 1
             if callers:

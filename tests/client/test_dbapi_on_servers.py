@@ -46,6 +46,21 @@ def test_a_large_transaction_is_committed_or_undone_as_a_whole(driver: Driver) -
         assert connection.execute("SELECT count(*) FROM heap").fetchone() == (left,)
 
 
+@pytest.mark.parametrize("isolation_level", [None, "DEFERRED"])
+def test_a_writer_that_only_waited_gets_database_is_locked(driver: Driver, isolation_level: str | None) -> None:
+    holder, waiter = driver.connect(), driver.connect(timeout=0, isolation_level=isolation_level)
+    holder.execute("CREATE TABLE t (a)")
+    holder.execute("INSERT INTO t VALUES ('holder')")
+    for sql in ("INSERT INTO t VALUES ('refused')", "BEGIN IMMEDIATE"):
+        with pytest.raises(client.OperationalError, match=r"^database is locked$"):
+            waiter.execute(sql)
+        assert not waiter.in_transaction
+    holder.commit()
+    waiter.execute("INSERT INTO t VALUES ('waiter')")
+    waiter.commit()
+    assert holder.execute("SELECT a FROM t").fetchall() == [("holder",), ("waiter",)]
+
+
 def test_a_transaction_reads_a_table_of_many_megabytes(driver: Driver) -> None:
     connection = driver.connect()
     connection.execute("CREATE TABLE heap (id INTEGER PRIMARY KEY, piece TEXT)")

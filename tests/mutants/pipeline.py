@@ -28,6 +28,16 @@ MUTANTS: Final = (
         likely=("test_a_leader_executes_nothing_before_its_own_no_op_is_applied",),
     ),
     Mutant(
+        name="transaction-begins-on-an-unconfirmed-leader",
+        within="WriteLockScheduler.is_transaction_next",
+        old="self.has_waiting_transaction and self.waiting_transactions[0].is_leader_confirmed",
+        new="self.has_waiting_transaction",
+        slip="the read barrier has surely ended by the time the lock is free",
+        breaks='invariant "exclusive transaction": a read barrier confirms the leader before a transaction begins',
+        chosen_from="design",
+        likely=("test_a_transaction_does_not_begin_on_a_leader_that_was_cut_off_before_it_arrived",),
+    ),
+    Mutant(
         name="speculation-not-rolled-back",
         within="Leadership._stop_pipeline",
         old="pipeline.stop() or discard or bool(hosted.speculation)",

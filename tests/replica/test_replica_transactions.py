@@ -70,6 +70,7 @@ def test_an_overdue_transaction_ends_only_if_another_writer_waits(tmp_path: Path
         await run(transaction, "INSERT INTO t(b) VALUES('thinking')")
         await asyncio.sleep(5 * LIMIT_S)
         assert await run(transaction, "SELECT count(*) FROM t") == [(1,)]  # no writer is waiting
+        await asyncio.sleep(LIMIT_S)  # each statement restarts the idle time
         began_s = loop.time()
         await write(leader, "app", "INSERT INTO t(b) VALUES('waited')")
         assert loop.time() - began_s < 0.5

@@ -7,10 +7,12 @@ import json
 import random
 import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import pytest
 
+import dqlite_py
 from dqlite_py import sqltext
 from dqlite_py.api.sql_http.error_messages import NOT_RUN_PREFIX
 from jepsen.nodes import released
@@ -98,6 +100,19 @@ def test_a_timeout_rolls_the_transaction_back(send: Send, option: str, status: i
     assert response.status == status
     assert status != 200 or failed(response) == [True] * 4
     assert failed(send("execute", ["INSERT INTO t VALUES (4)"])) == [False]
+    assert column(send) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("statements", [["DELETE FROM t"], ["DELETE FROM t"] * 2, ["BEGIN", "DELETE FROM t", "COMMIT"]])
+def test_a_write_that_only_waited_is_refused_as_locked(
+    send: Send, follower: str, database: str, statements: list[str]
+) -> None:
+    with closing(dqlite_py.connect(f"dqlite://{follower}/{database}")) as holder:
+        holder.execute("INSERT INTO t VALUES (4)")
+        response = send("execute", statements, "timeout=1s")
+        holder.commit()
+    assert response.status == 503
+    assert "database is locked" in response.text
     assert column(send) == [1, 2, 3, 4]
 
 

@@ -20,6 +20,7 @@ NOT_RUN_PREFIX: Final = "statement not executed"
 OUTCOME_UNKNOWN_PREFIX: Final = "nobody knows whether this has happened"
 RETRY_ADVICE: Final = "Nothing was committed: retry"
 ENDED_EARLY_MESSAGE: Final = "the server rolled the transaction back"
+LOCKED_MESSAGE: Final = "database is locked"
 
 _SEE_STATUS: Final = "(see `dqlite-py status --cluster`)"
 _TEMPORARY_REASONS: Final[dict[type[errors.DqliteError], str]] = {
@@ -52,6 +53,7 @@ _PERMANENT_REASONS: Final[dict[type[errors.DqliteError], str]] = {
 _TEMPORARY_BY_TEXT: Final = {
     DEADLINE_EXCEEDED_MESSAGE: "the request took longer than the timeout in its URL",
     ENDED_EARLY_MESSAGE: ENDED_EARLY_MESSAGE,
+    LOCKED_MESSAGE: LOCKED_MESSAGE,
     **{STATUS_BY_ERROR[error][1]: reason for error, reason in _TEMPORARY_REASONS.items()},
 }
 _REASON_BY_TEXT: Final = {

@@ -14,6 +14,7 @@ from dqlite_py.config.parsing import parse_unsigned_duration_s
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
+from dqlite_py.sql.limits import MAX_BUSY_TIMEOUT_MS
 
 DEFAULT_DATABASE: Final = "main"
 # These have nothing to change here. Statements run once, on the leader, so they are never parsed
@@ -77,6 +78,8 @@ class UrlOptions:
         on = frozenset(name for name, value in params.items() if value.lower() not in FALSE_VALUES)
         # None: the database's default.
         keys = "foreign_keys" in on if "foreign_keys" in params else None
+        # The leader's refusal must arrive before the request's own timeout, whose outcome is unknown.
+        busy_ms = timeout_ms // 2 if timeout_ms else MAX_BUSY_TIMEOUT_MS
         return cls(
             params,
             on,
@@ -84,7 +87,7 @@ class UrlOptions:
             staleness_ms,
             _duration_ms(params, "db_timeout"),
             timeout_ms / 1000 if timeout_ms else None,
-            pb.Connection(foreign_keys=keys, qualify_columns="qualify_columns" in on),
+            pb.Connection(foreign_keys=keys, qualify_columns="qualify_columns" in on, busy_timeout_ms=busy_ms),
             _duration_ms(params, "linearizable_timeout"),
             params.keys() <= FAST_PATH_OPTIONS,
         )

@@ -33,7 +33,13 @@ from dqlite_py.api.sql_http.statements import (
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.loop.executor import BoundedExecutor
 from dqlite_py.pb import sql_pb2 as pb
-from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK, SQLITE_INTERRUPT, SQLITE_MISUSE, SQLITE_TOOBIG
+from dqlite_py.sqlite.user.statements import (
+    SQLITE_ABORT_ROLLBACK,
+    SQLITE_BUSY,
+    SQLITE_INTERRUPT,
+    SQLITE_MISUSE,
+    SQLITE_TOOBIG,
+)
 from dqlite_py.transaction_control import parse_transaction_control
 
 SingleStatementRunner = Callable[[HttpStatementRunner, Sequence[pb.Statement]], Awaitable[None]]
@@ -448,7 +454,7 @@ def _require_success(response: pb.TransactResponse) -> None:
     _Aborted.
     """
     # The same request may succeed if it is sent again.
-    if response.error.code == SQLITE_ABORT_ROLLBACK:
+    if response.error.code in {SQLITE_ABORT_ROLLBACK, SQLITE_BUSY}:
         raise GrpcError(Code.UNAVAILABLE, response.error.message)
     if response.HasField("error"):
         raise _Aborted(response.error)

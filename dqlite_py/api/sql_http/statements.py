@@ -13,7 +13,7 @@ import msgpack
 
 from dqlite_py import sqltext
 from dqlite_py.api.error_codes import Code
-from dqlite_py.api.sql_http.error_messages import failure_reason
+from dqlite_py.api.sql_http.error_messages import LOCKED_MESSAGE, failure_reason
 from dqlite_py.api.sql_http.json_codec import RowsWriter
 from dqlite_py.api.sql_http.options import UrlOptions
 from dqlite_py.api.sql_http.response import BufferedResponse, ResultsWriter
@@ -25,7 +25,7 @@ from dqlite_py.sql import values
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sqlite.user.change_log import is_change_log_pragma
 from dqlite_py.sqlite.user.dry_run import dry_run_on_empty_database
-from dqlite_py.sqlite.user.statements import SQLITE_FULL, SQLITE_TOOBIG
+from dqlite_py.sqlite.user.statements import SQLITE_BUSY, SQLITE_FULL, SQLITE_TOOBIG
 from dqlite_py.sqltext import statement_pattern
 
 SQL_GRPC_PREFIX: Final = "/dqlite.v1.SQL/"
@@ -227,6 +227,8 @@ class HttpStatementRunner:
         self._results.writes_in_flight = 0
         if not response.HasField("error"):
             self._results.has_written = True
+        elif response.error.code == SQLITE_BUSY:  # ends the request, or each later statement would wait too
+            raise GrpcError(Code.UNAVAILABLE, LOCKED_MESSAGE)
         self._results.observe_version(response.version)
         refused = {error.statement for error in response.refused}
         for number, result in enumerate(response.results):

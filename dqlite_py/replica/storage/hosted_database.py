@@ -12,6 +12,7 @@ the WAL (invariant "exact prefix").
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -50,12 +51,13 @@ MAX_UNSAVED_CHECKSUMS = 65_536  # a few megabytes, while a file gets its first c
 
 @dataclass(slots=True)
 class WriteRequest:
-    """A queued write command, with the promise for its result and its deadline."""
+    """A queued write command, with the promise for its result and its deadlines."""
 
     command: Any
     size_bytes: int
     promise: Promise[Any]
     deadline_s: float
+    busy_deadline_s: float = math.inf  # applies only while another writer has the database
 
 
 def _no_op() -> None:

@@ -9,6 +9,7 @@ leadership is lost after the proposal, its outcome is unknown and the server doe
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -107,9 +108,7 @@ class WritePipeline:
         self._batch_delay = GroupCommitDelay(env.limits, self.run_next_batch)
         self._gates = 0
         self._max_batch_commands = env.limits.max_batch_commands
-        self.writer_scheduler = WriteLockScheduler(
-            hosted, env.limits, barrier, env.tasks, self.run_next_batch, transaction_bytes
-        )
+        self.writer_scheduler = WriteLockScheduler(hosted, env, barrier, self.run_next_batch, transaction_bytes)
         self._drained: list[asyncio.Future[None]] = []
         self._on_open: Callable[[], None] | None = None
 
@@ -171,7 +170,13 @@ class WritePipeline:
 
     # --- requests ---------------------------------------------------------------------------
     def submit(
-        self, command: Any, size_bytes: int, deadline_s: float | None = None, *, is_maintenance_step: bool = False
+        self,
+        command: Any,
+        size_bytes: int,
+        deadline_s: float | None = None,
+        *,
+        is_maintenance_step: bool = False,
+        busy_deadline_s: float = math.inf,
     ) -> Promise[Any]:
         """Queue a command, and return a promise that resolves once its result is committed.
 
@@ -179,13 +184,14 @@ class WritePipeline:
         entry and is never delayed for batching. Steps alternate with batches of other commands, so
         that a client waits for at most one step.
 
-        The promise fails with RequestTimeout if the command has not run by ``deadline_s``. Raises
+        The promise fails with RequestTimeout if the command has not run by ``deadline_s``, and with
+        SQLITE_BUSY if it still waits for another writer at ``busy_deadline_s``. Raises
         TooManyRequests if the queue is full, or NotLeader.
         """
         if not self.term:
             raise NotLeader
         queue = self._steps if is_maintenance_step else self._queue
-        promise = queue.add(command, size_bytes, deadline_s)
+        promise = queue.add(command, size_bytes, deadline_s, busy_deadline_s)
         if self._executing is None and not self._run_scheduled:
             if self._hosted.speculation or self._batch_delay.expected_commands > 1:
                 self._run_scheduled = True  # batch all commands of this event loop iteration
@@ -199,15 +205,22 @@ class WritePipeline:
         self.run_next_batch()
 
     def expire_requests(self) -> None:
-        """Fail the queued commands whose deadline has passed, with RequestTimeout. They never ran.
+        """Fail the waiting requests whose busy timeout or deadline has passed. They never ran.
 
-        Call this every tick. It also retries writes that were paused because a disk is nearly full.
+        Call this every tick. It also ends an overdue transaction that other writers wait for, and
+        retries writes that were paused because a disk is nearly full.
         """
-        self._queue.expire()
-        self._steps.expire()
-        if self._paused:
+        scheduler = self.writer_scheduler
+        if self._paused or scheduler.is_lock_held:
             self._paused = False
             self.run_next_batch()
+        # A busy timeout covers only the wait for other writers, so that even 0 succeeds without them.
+        is_locked = scheduler.is_lock_held or self._executing is not None or self._hosted.speculation
+        if is_locked and self._opened and not self._machine.has_derived_state:
+            self._queue.refuse_busy()
+            scheduler.refuse_busy()
+        self._queue.expire()
+        self._steps.expire()
 
     # --- pausing (checkpoints and snapshots) --------------------------------------------------
     def pause_batches(self) -> None:

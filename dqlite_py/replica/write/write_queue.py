@@ -1,7 +1,7 @@
 """The queues in front of a database's writer, for batched commands and interactive transactions.
 
 The ``WritePipeline`` takes its next work from here. Waiting requests are served in order and have a
-deadline.
+deadline. A client's SQL request may also have a busy timeout, which works like SQLite's.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
@@ -24,14 +25,15 @@ from dqlite_py.errors import (
 )
 from dqlite_py.loop.promise import Promise
 from dqlite_py.replica.contract import SqlConnection
+from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.limits import ReplicaLimits
-from dqlite_py.replica.core.owned_tasks import OwnedTasks
 from dqlite_py.replica.core.read_index import ReadBarrier
 from dqlite_py.replica.storage.hosted_database import HostedDatabase, WriteRequest
 from dqlite_py.replica.write.write_budget import WriteBudget
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import BatchOutcome
 from dqlite_py.sqlite.replacement import ReplacementSource
+from dqlite_py.sqlite.user.statements import SQLITE_BUSY, StatementError
 
 
 def resolve_promise(promise: Promise[Any], value: Any) -> None:
@@ -53,6 +55,11 @@ def fail_promise(promise: Promise[Any], error: Exception) -> None:
         promise.set_exception(error)
 
 
+def database_locked_error() -> StatementError:
+    """Return the error for a request whose busy timeout has passed. Programs compare its text."""
+    return StatementError(code=SQLITE_BUSY, message="database is locked", statement=0, offset=-1)
+
+
 class WriteQueue:
     """The bounded queue of write commands for one database. Event loop only."""
 
@@ -63,7 +70,9 @@ class WriteQueue:
         self.waiting: deque[WriteRequest] = deque()
         self.size_bytes = 0
 
-    def add(self, command: Any, size_bytes: int, deadline_s: float | None = None) -> Promise[Any]:
+    def add(
+        self, command: Any, size_bytes: int, deadline_s: float | None = None, busy_deadline_s: float = math.inf
+    ) -> Promise[Any]:
         """Append a command and return the promise for its result. Raises TooManyRequests.
 
         ``deadline_s`` defaults to the request timeout from now.
@@ -74,7 +83,7 @@ class WriteQueue:
         promise: Promise[Any] = Promise()
         if deadline_s is None:
             deadline_s = self._clock.now_s() + self._timeout_s
-        self.waiting.append(WriteRequest(command, size_bytes, promise, deadline_s))
+        self.waiting.append(WriteRequest(command, size_bytes, promise, deadline_s, busy_deadline_s))
         self.size_bytes += size_bytes
         return promise
 
@@ -85,6 +94,17 @@ class WriteQueue:
             request = self.waiting.popleft()
             self.size_bytes -= request.size_bytes
             fail_promise(request.promise, RequestTimeout())
+
+    def refuse_busy(self) -> None:
+        """Fail the commands whose busy timeout has passed with SQLITE_BUSY. They never ran."""
+        now_s = self._clock.now_s()
+        for _ in range(len(self.waiting)):
+            request = self.waiting.popleft()
+            if request.busy_deadline_s <= now_s:
+                self.size_bytes -= request.size_bytes
+                fail_promise(request.promise, database_locked_error())
+            else:
+                self.waiting.append(request)
 
     def take_batch(self, max_commands: int) -> list[WriteRequest]:
         """Remove and return the next batch of queued write commands.
@@ -187,6 +207,21 @@ class GroupCommitDelay:
         self._on_elapsed()
 
 
+@dataclass(slots=True, eq=False)
+class _WaitingTransaction:
+    """An interactive transaction in the queue for the write lock."""
+
+    transaction: InteractiveTransaction
+    lock_granted: asyncio.Future[None]
+    busy_deadline_s: float
+    is_leader_confirmed: bool = False  # by a read barrier that began after the transaction arrived
+
+    def fail(self, error: Exception) -> None:
+        """End the wait with ``error``, unless it has already ended."""
+        if not self.lock_granted.done():
+            self.lock_granted.set_exception(error)
+
+
 class WriteLockScheduler:
     """Alternates a database's write lock between two kinds of writers. Event loop only.
 
@@ -197,9 +232,8 @@ class WriteLockScheduler:
     def __init__(
         self,
         hosted: HostedDatabase,
-        limits: ReplicaLimits,
+        env: ReplicaEnv,
         barrier: ReadBarrier,
-        tasks: OwnedTasks,
         pump: Callable[[], None],
         transaction_bytes: Callable[[], int],
     ) -> None:
@@ -209,30 +243,35 @@ class WriteLockScheduler:
         """
         self._max_transaction_bytes = transaction_bytes
         self._hosted = hosted
-        self._limits = limits
+        self._limits = env.limits
+        self.clock = env.clock
         self._barrier = barrier
-        self.tasks = tasks
+        self.tasks = env.tasks
         self._run_next_batch = pump
-        self.waiting_transactions: deque[tuple[InteractiveTransaction, asyncio.Future[None]]] = deque()
+        self.waiting_transactions: deque[_WaitingTransaction] = deque()
         self.batch_ran_last = True  # a batch has run since the last transaction
         self.current_transaction: InteractiveTransaction | None = None
         self._pending_commit: PendingCommit | None = None
 
     # --- called for clients -----------------------------------------------------------------------
-    async def begin_transaction(self, limit_s: float) -> InteractiveTransaction:
+    async def begin_transaction(self, limit_s: float, busy_timeout_s: float = math.inf) -> InteractiveTransaction:
         """Wait for the write lock, and begin a transaction that spans several requests of one client.
 
-        Once the client has been idle for ``limit_s`` in total, the transaction is rolled back if
-        another writer is waiting. Raises NotLeader, LeaderChanged or RequestTimeout.
+        Once the client has been idle for ``limit_s`` without a break, the transaction is rolled
+        back if another writer is waiting. Raises NotLeader, TransactionEnded, TooManyRequests,
+        RequestTimeout, or StatementError if the database is still locked after ``busy_timeout_s``.
         """
         transaction = InteractiveTransaction(self, self._hosted, limit_s)
         lock_granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.waiting_transactions.append((transaction, lock_granted))
+        waiting = _WaitingTransaction(transaction, lock_granted, self.clock.now_s() + busy_timeout_s)
+        self.waiting_transactions.append(waiting)
+        # The barrier may end long before the lock is granted. That is safe: even if this leader is
+        # deposed in between, the state that the transaction sees was current after its arrival.
+        self._barrier.join(partial(self._on_leader_confirmed, waiting))
         self._run_next_batch()
         try:
             async with asyncio.timeout(self._limits.request_timeout_s):
                 await lock_granted
-            await self._barrier.wait()
             await transaction.begin(self._max_transaction_bytes())
         except BaseException as error:
             # The lock may have been granted just before the error.
@@ -242,6 +281,19 @@ class WriteLockScheduler:
                 raise RequestTimeout from None
             raise
         return transaction
+
+    def _on_leader_confirmed(self, waiting: _WaitingTransaction, error: Exception | None) -> None:
+        if error is None:
+            waiting.is_leader_confirmed = True
+        else:
+            waiting.fail(error)
+        # Not immediately: the caller may be in the middle of applying an entry.
+        asyncio.get_running_loop().call_soon(self._run_next_batch)
+
+    @property
+    def is_lock_held(self) -> bool:
+        """Whether a transaction holds the write lock and has not begun to commit or roll back."""
+        return self.current_transaction is not None and not self.current_transaction.has_ended
 
     @property
     def max_replacement_file_bytes(self) -> float:
@@ -286,20 +338,30 @@ class WriteLockScheduler:
     @property
     def has_waiting_transaction(self) -> bool:
         """Whether an interactive transaction is waiting for the write lock."""
-        while self.waiting_transactions and self.waiting_transactions[0][1].done():
+        while self.waiting_transactions and self.waiting_transactions[0].lock_granted.done():
             self.waiting_transactions.popleft()  # its client was cancelled or timed out
         return bool(self.waiting_transactions)
 
     def is_transaction_next(self, queued: int) -> bool:
         """Return whether a waiting interactive transaction gets the write lock before the queued commands do."""
-        return self.has_waiting_transaction and (self.batch_ran_last or not queued)
+        is_ready = self.has_waiting_transaction and self.waiting_transactions[0].is_leader_confirmed
+        return is_ready and (self.batch_ran_last or not queued)
+
+    def refuse_busy(self) -> None:
+        """Fail the waiting transactions whose busy timeout has passed with SQLITE_BUSY."""
+        now_s = self.clock.now_s()
+        for waiting in self.waiting_transactions:
+            if waiting.busy_deadline_s <= now_s:
+                waiting.fail(database_locked_error())
+        self.waiting_transactions = deque(
+            waiting for waiting in self.waiting_transactions if not waiting.lock_granted.done()
+        )
 
     def grant_write_lock(self) -> None:
         """Give the write lock to the next waiting transaction."""
-        transaction, lock_granted = self.waiting_transactions.popleft()
-        self.current_transaction, self.batch_ran_last = transaction, False
-        transaction.start_idle_timer(self._run_next_batch)
-        lock_granted.set_result(None)
+        waiting = self.waiting_transactions.popleft()
+        self.current_transaction, self.batch_ran_last = waiting.transaction, False
+        waiting.lock_granted.set_result(None)
 
     def take_pending_commit(self, queued: int) -> PendingCommit | None:
         """Remove and return the commit request of the transaction that holds the write lock, or None.
@@ -330,7 +392,7 @@ class WriteLockScheduler:
         if last is not None:
             fail_promise(last[0].promise, error())
         while self.has_waiting_transaction:
-            self.waiting_transactions.popleft()[1].set_exception(error())
+            self.waiting_transactions.popleft().fail(error())
 
 
 T = TypeVar("T")
@@ -342,54 +404,31 @@ class InteractiveTransaction:
 
     It holds the database's write lock. It begins only when all earlier writes are committed and a
     read barrier has confirmed the leadership, so it sees only committed state (invariant "exclusive
-    transaction"). The client's idle time is limited, but the limit is enforced only when another
-    writer is waiting.
+    transaction"). Each pause between two of the client's requests is limited, but the limit is
+    enforced only when another writer is waiting.
     """
 
     def __init__(self, scheduler: WriteLockScheduler, hosted: HostedDatabase, limit_s: float) -> None:
         self._scheduler = scheduler
         self._hosted = hosted
-        self._left_s = limit_s
-        self._ends_s = 0.0  # while the client is idle: when its time runs out
-        self._timer: asyncio.TimerHandle | None = None
-        self._on_overdue: Callable[[], object] = bool
-        self.is_overdue = False
+        self._idle_limit_s = limit_s
+        self._overdue_at_s = math.inf  # finite only while the client is idle
         self.has_ended = False
         self.database = hosted.status()
         self.machine = hosted.machine
         self.max_replacement_file_bytes = 0.0  # set by ``begin``
 
-    def start_idle_timer(self, on_overdue: Callable[[], None]) -> None:
-        """Start counting the client's idle time.
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the client's current pause has exceeded the idle limit."""
+        return self._overdue_at_s <= self._scheduler.clock.now_s()
 
-        ``on_overdue`` is called when the total exceeds the idle limit.
-        """
-        self._on_overdue = on_overdue
-        self._resume_idle_timer()
-
-    def _resume_idle_timer(self) -> None:
-        """Count the client's idle time until its next statement."""
-
-        def overdue() -> None:
-            self.is_overdue = True
-            self._on_overdue()
-
-        if not self.has_ended:
-            loop = asyncio.get_running_loop()
-            self._ends_s = loop.time() + self._left_s
-            self._timer = loop.call_later(self._left_s, overdue)
-
-    def _pause_idle_timer(self) -> None:
-        timer, self._timer = self._timer, None
-        if timer is not None:
-            timer.cancel()
-            # Do not use ``timer.when()``: uvloop does not provide it for a delay of zero.
-            self._left_s = max(0.0, self._ends_s - asyncio.get_running_loop().time())
+    def _start_pause(self) -> None:
+        self._overdue_at_s = self._scheduler.clock.now_s() + self._idle_limit_s
 
     def mark_ended(self) -> None:
         """Mark the transaction as ended, so that it accepts no further statements."""
         self.has_ended = True
-        self._pause_idle_timer()
 
     async def begin(self, max_bytes: int) -> None:
         """Begin the SQLite transaction, which may change up to ``max_bytes`` of pages."""
@@ -398,6 +437,7 @@ class InteractiveTransaction:
         self.database = self._hosted.status()
         self.max_replacement_file_bytes = self._scheduler.max_replacement_file_bytes
         await self._hosted.writer.run(partial(self._hosted.db.begin, max_bytes))
+        self._start_pause()
 
     async def run(self, job: Callable[[SqlConnection], T]) -> T:
         """Run ``job`` inside the transaction on the writer thread, and return its result.
@@ -408,7 +448,7 @@ class InteractiveTransaction:
         if self.has_ended:
             raise TransactionEnded
         database = self._hosted.db
-        self._pause_idle_timer()
+        self._overdue_at_s = math.inf
         try:
             return await self._hosted.writer.run(lambda: database.run_in_transaction(job))
         except asyncio.CancelledError:  # pragma: no cover - cancellation race
@@ -424,7 +464,7 @@ class InteractiveTransaction:
         finally:
             if not self.has_ended and not database.can_continue_transaction:
                 self.roll_back()
-            self._resume_idle_timer()
+            self._start_pause()
 
     def commit(self, last: Callable[[SqlConnection], T]) -> Awaitable[T]:
         """Run the function ``last`` in the transaction, then commit; the awaitable yields the function's result.

@@ -51,6 +51,7 @@ Row: TypeAlias = tuple[Value, ...]
 # Receives the columns and a lazy iterator of rows, so only one row needs to be in memory.
 RowConsumer: TypeAlias = Callable[[list[tuple[str, str]], Iterable[Row]], None]
 
+SQLITE_BUSY: Final = apsw.SQLITE_BUSY
 SQLITE_BUSY_SNAPSHOT: Final = apsw.SQLITE_BUSY_SNAPSHOT
 SQLITE_ERROR: Final = apsw.SQLITE_ERROR
 SQLITE_FULL: Final = apsw.SQLITE_FULL
