@@ -556,12 +556,17 @@ class QueryResponse(_message.Message):
     UNFINISHED_FIELD_NUMBER: _builtins.int
     TABLES_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """In the first response only: the version of the database that was read."""
     packed_rows: _builtins.bytes
     """Replaces `rows` if the request allows it: a MessagePack array of arrays of values."""
     unfinished: _builtins.bool
-    """Only for Read: the result is too large or too slow. No other field but `version` is set."""
+    """For Read: the result is too large or too slow. No other field but `version` is set.
+    For Snapshot: only Transact can run this query, and no further response follows for it.
+    """
+    done: _builtins.bool
+    """Only for Snapshot: the previous response was the last of its query. No other field is set."""
     @_builtins.property
     def columns(self) -> _containers.RepeatedCompositeFieldContainer[Global___Column]:
         """In the first response only."""
@@ -591,10 +596,11 @@ class QueryResponse(_message.Message):
         unfinished: _builtins.bool = ...,
         tables: Global___Tables | None = ...,
         more: _abc.Iterable[Global___QueryResponse] | None = ...,
+        done: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "tables", b"tables"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "error", b"error", "more", b"more", "packed_rows", b"packed_rows", "rows", b"rows", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "done", b"done", "error", b"error", "more", b"more", "packed_rows", b"packed_rows", "rows", b"rows", "tables", b"tables", "unfinished", b"unfinished", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
