@@ -520,6 +520,13 @@ class ReadOvertaken(RequestRefused):
     """
 
 
+class SnapshotLost(RequestRefused):
+    """The snapshot of a read transaction is gone.
+
+    Its pages exceeded their share of memory, or the database file was replaced.
+    """
+
+
 class ReadersBusy(DqliteError):
     """An operation needs exclusive access to a database, but reads or a checkpoint are running.
 

@@ -58,6 +58,7 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
     ),
     errors.TooManyDatabases: (Code.RESOURCE_EXHAUSTED, "dqlite: too many databases"),
     errors.TransactionEnded: (Code.ABORTED, "dqlite: the transaction was rolled back"),
+    errors.SnapshotLost: (Code.ABORTED, "dqlite: the snapshot of the read transaction is no longer available"),
     StatementError: (Code.INVALID_ARGUMENT, "dqlite: SQLite refused a statement"),
     idempotency.InvalidKey: (
         Code.INVALID_ARGUMENT,

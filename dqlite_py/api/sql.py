@@ -23,12 +23,13 @@ from dqlite_py.api.routes import (
 from dqlite_py.auth.grants import cancel_on_revocation
 from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
 from dqlite_py.auth.state import AuthState, Caller
-from dqlite_py.errors import OutcomeUnknown
+from dqlite_py.errors import NotCapable, OutcomeUnknown
 from dqlite_py.http.grpc.service import Code, GrpcError
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.sql.access import may_read, require_query_permission, require_read_permission, require_write_permission
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from dqlite_py.sql.redaction import redact_error_messages
+from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sql.service import SqlService
 from dqlite_py.system.audit import AuditLog
 
@@ -75,9 +76,26 @@ class _SqlHandlers:
 
         Raises NotRead if the client stops reading for a minute.
         """
-        await self._as_caller(call, partial(self._query, request, send))
+        await self._as_caller(call, partial(self._query, self._service.query, request, send))
 
-    async def _query(self, request: pb.QueryRequest, send: SendResponse, caller: Caller | None) -> None:
+    async def snapshot(self, requests: AsyncIterator[pb.QueryRequest], send: SendResponse, call: CallContext) -> None:
+        """Serve one read transaction: stream the result of each query, until the client ends the call."""
+        with closing(self._service.create_read_transaction()) as transaction:
+            async for request in requests:
+                try:
+                    await self._as_caller(call, partial(self._query, transaction.query, request, send))
+                except NotCapable:
+                    await send_with_timeout(send, pb.QueryResponse(unfinished=True))
+                else:
+                    await send_with_timeout(send, pb.QueryResponse(done=True))
+
+    async def _query(
+        self,
+        start: Callable[[pb.QueryRequest, Caller | None], Awaitable[ResultStream]],
+        request: pb.QueryRequest,
+        send: SendResponse,
+        caller: Caller | None,
+    ) -> None:
         auth_cache = self._service.auth_cache
         first = auth_cache.state
 
@@ -88,7 +106,7 @@ class _SqlHandlers:
                 require_query_permission(state, current, request)
 
         async with cancel_on_revocation(auth_cache, caller, require):
-            result = await self._service.query(request, caller)
+            result = await start(request, caller)
             try:
                 async for chunk in result.responses():
                     await send_with_timeout(send, chunk)
@@ -226,6 +244,7 @@ def routes(service: SqlService, as_caller: RunAsCaller) -> list[Route]:
         make_route(_SQL + "Interrupt", handlers.interrupt, Access.SERVICE_AUTHORIZES),
         make_route(_SQL + "Query", handlers.query, Access.PUBLIC),
         make_route(_SQL + "Read", handlers.read, Access.SERVICE_AUTHORIZES, fast_path=service.query_unary_encoded),
+        make_route(_SQL + "Snapshot", handlers.snapshot, Access.PUBLIC),
         make_route(_SQL + "Transact", handlers.transact, Access.PUBLIC),
         make_route(_SQL + "Backup", handlers.backup, Access.PUBLIC),
         make_route(_SQL + "Restore", handlers.restore, Access.PUBLIC),

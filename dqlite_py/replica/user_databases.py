@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -45,6 +45,7 @@ from dqlite_py.replica.write.leadership import Leadership
 from dqlite_py.replica.write.pipeline import WritePipeline
 from dqlite_py.replica.write.routing import LeaderRouter
 from dqlite_py.replica.write.write_queue import InteractiveTransaction
+from dqlite_py.sqlite.read_snapshots import ReadSnapshot, SnapshotMemory
 from dqlite_py.sqlite.readers import ReadCancellation, StreamedRead
 from dqlite_py.vfs.file_header import empty_database_image
 
@@ -403,6 +404,21 @@ class UserDatabases:
                 if streaming.has_sent_rows:  # pragma: no cover - concurrent rollback
                     raise ReadOvertaken from None
                 await asyncio.sleep(_RETRY_S)
+
+    async def open_read_snapshot(self, name: str, owner: Hashable, memory: SnapshotMemory) -> tuple[ReadSnapshot, int]:
+        """Return a snapshot of a database's committed state, and the log index of its newest write.
+
+        The caller runs the snapshot's queries within ``read`` or ``stream``, and must close it. See
+        ``Database.open_read_snapshot``. Raises DatabaseNotFound or RequestTimeout.
+        """
+        await self._databases.primary_open.wait()
+        try:
+            # The lock ensures that no entry is half applied, so the index matches the pages.
+            async with asyncio.timeout(self._env.limits.request_timeout_s), self._env.applied.lock:
+                hosted = self._find(name)
+                return hosted.db.open_read_snapshot(owner, memory), hosted.last_write_index
+        except TimeoutError:
+            raise RequestTimeout from None
 
     def _has_wal_capacity(self, hosted: HostedDatabase) -> bool:
         """(on any thread) Return whether the in-memory WALs are below their hard size limit.

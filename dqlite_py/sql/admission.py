@@ -27,6 +27,8 @@ MAX_BUFFERED_ROWS_BYTES = 16 << 20  # further rows are spooled to files
 MAX_UNSPOOLED_ROWS_BYTES = 16 << 20  # large chunks that were read back from these files
 SMALL_RESULT_BYTES: Final = 16 << 10  # covered by the request's overhead
 MAX_FEEDS = 4096
+MAX_SNAPSHOTS = 1024  # of read transactions
+MAX_SNAPSHOT_PAGES_BYTES = 64 << 20  # old pages that checkpoints have saved for them
 _UNASSIGNED: Final = (None, UNIDENTIFIED_TENANT)
 STREAMS_BUDGET_S: Final = 0.0005  # per event loop iteration, for sending rows and changes
 
@@ -151,6 +153,8 @@ class SqlAdmission:
     def __init__(self) -> None:
         self.request_quota = FairQuota(MAX_REQUESTS_BYTES)
         self.feed_quota = FairQuota(MAX_FEEDS)
+        self.snapshot_quota = FairQuota(MAX_SNAPSHOTS)
+        self.snapshot_page_quota = FairQuota(MAX_SNAPSHOT_PAGES_BYTES)
         self.write_result_quota = FairQuota(MAX_WRITE_RESULTS_BYTES)
         self.buffered_row_quota = FairQuota(MAX_BUFFERED_ROWS_BYTES)
         self.unspooled_row_quota = FairQuota(MAX_UNSPOOLED_ROWS_BYTES)
@@ -173,6 +177,17 @@ class SqlAdmission:
         Raises TooManyRequests if this user has too many open feeds on the database.
         """
         return AdmissionTicket(self.feed_quota, tenant_of(caller, database), 1)
+
+    def admit_snapshot(self, caller: Caller | None, database: str) -> AdmissionTicket:
+        """Count a read transaction against this member's limit, and return a ticket that releases it.
+
+        Raises TooManyRequests if this user has too many read transactions on the database.
+        """
+        return AdmissionTicket(self.snapshot_quota, tenant_of(caller, database), 1)
+
+    def snapshot_memory_counter(self, tenant: Tenant) -> ResultMemory:
+        """Return a counter that charges the saved pages of one snapshot to the memory quota."""
+        return ResultMemory(self.snapshot_page_quota, self._lock, tenant)
 
     def write_result_memory_counter(self, tenant: Tenant) -> ResultMemory:
         """Return a counter that charges the result of one write to the memory quota.

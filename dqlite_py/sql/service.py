@@ -42,6 +42,7 @@ from dqlite_py.sql.inline_query import InlineQueryRunner
 from dqlite_py.sql.keyspace import KEYSPACE_DATABASE, KeyspaceTables
 from dqlite_py.sql.limits import CpuDeadline, SqlTimeLimits, busy_timeout_s
 from dqlite_py.sql.machine import TRANSACTION_TOO_LARGE_MESSAGE, SqlCommand, SqlOutcome, whole_request_error
+from dqlite_py.sql.read_transactions import ReadTransaction
 from dqlite_py.sql.restore import RestoreService
 from dqlite_py.sql.result_stream import ResultStream
 from dqlite_py.sql.transaction_proxy import TransactionProxy
@@ -305,16 +306,24 @@ class SqlService:
         DatabaseNotFound, an AuthRefusal, CopyRefused if the disk has no free space for unsent rows,
         or the errors of the read barrier.
         """
-        mark_connection_as_sql_client(caller, request.database)
-        spool, limit_s = self._replica.databases.new_result_spool(), self._limits.query_cpu_s
-        ticket = self.admission.admit(caller, request.database, request.ByteSize())
-        stream = ResultStream(request, spool, self._now_s, self._pause, limit_s, self.admission, ticket)
+        stream = self._new_result_stream(request, caller)
         try:
             await self._query(request, caller, stream)
         except BaseException:
             stream.close()
             raise
         return stream
+
+    def _new_result_stream(self, request: pb.QueryRequest, caller: Caller | None) -> ResultStream:
+        mark_connection_as_sql_client(caller, request.database)
+        spool, limit_s = self._replica.databases.new_result_spool(), self._limits.query_cpu_s
+        ticket = self.admission.admit(caller, request.database, request.ByteSize())
+        return ResultStream(request, spool, self._now_s, self._pause, limit_s, self.admission, ticket)
+
+    def create_read_transaction(self) -> ReadTransaction:
+        """Return a client's new read transaction on this member. The caller must close it."""
+        databases, new_stream = self._replica.databases, self._new_result_stream
+        return ReadTransaction(databases, self._auth_cache, self.admission, new_stream, self._wait_for_consistency)
 
     def query_unary(self, request: pb.QueryRequest, caller: Caller | None) -> Awaitable[pb.QueryResponse]:
         """Run a short query and return its result in one response.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, Protocol
 
 import apsw
 
@@ -15,7 +15,6 @@ from dqlite_py.errors import CorruptFile, DamagedPage, DiskFailed, DqliteError, 
 from dqlite_py.sqlite.supervisor import OutOfMemory
 from dqlite_py.sqlite.temporary_files import TemporaryFileFailed
 from dqlite_py.vfs.checksums import DamagedPageError
-from dqlite_py.vfs.wal import VirtualWalVFS
 
 SQLITE_VERSION: Final[str] = apsw.sqlite_lib_version()
 STATEMENT_CACHE_SIZE: Final = 64  # compiled statements per connection
@@ -24,7 +23,13 @@ _DISK = (apsw.IOError, apsw.FullError, apsw.CantOpenError)
 _LOCKS = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError)
 
 
-def open_unconfigured(vfs: VirtualWalVFS, path: str) -> apsw.Connection:
+class RegisteredVFS(Protocol):
+    """A VFS that SQLite knows under the name ``vfs_name``."""
+
+    vfs_name: str
+
+
+def open_unconfigured(vfs: RegisteredVFS, path: str) -> apsw.Connection:
     """Open a connection without running any SQL, so that it has not read the file yet."""
     return apsw.Connection(
         path, flags=apsw.SQLITE_OPEN_READWRITE, vfs=vfs.vfs_name, statementcachesize=STATEMENT_CACHE_SIZE
@@ -32,7 +37,7 @@ def open_unconfigured(vfs: VirtualWalVFS, path: str) -> apsw.Connection:
 
 
 def open_configured(
-    vfs: VirtualWalVFS, path: str, *, cache_kib: int, query_only: bool, foreign_keys: bool
+    vfs: RegisteredVFS, path: str, *, cache_kib: int, query_only: bool, foreign_keys: bool, journal_mode: str = "wal"
 ) -> apsw.Connection:
     """Open and configure a connection for SQL, with a page cache of at most ``cache_kib`` KiB.
 
@@ -43,6 +48,8 @@ def open_configured(
     connection = open_unconfigured(vfs, path)
     try:
         _configure(connection, cache_kib, query_only=query_only, foreign_keys=foreign_keys)
+        if connection.execute("PRAGMA journal_mode").fetchall() != [(journal_mode,)]:
+            raise InvariantBroken(detail=f"the database file is not in {journal_mode.upper()} mode")
     except BaseException:
         connection.close()  # a retained traceback would keep it open, and the wal-index too
         raise
@@ -72,8 +79,6 @@ def _configure(connection: apsw.Connection, cache_kib: int, *, query_only: bool,
         if actual != [(value,)]:
             raise InvariantBroken(detail=f"PRAGMA {name} is {actual}, not {value}")
     connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()
-    if connection.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
-        raise InvariantBroken(detail="the database file is not in WAL mode")
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
@@ -24,6 +24,7 @@ from dqlite_py.sqlite.checkpoint import CheckpointResult, checkpoint_frames
 from dqlite_py.sqlite.connections import open_configured, open_unconfigured, translate_error, translate_open_error
 from dqlite_py.sqlite.open_connections import OpenConnections
 from dqlite_py.sqlite.positions import WalPin, WalPins, WalPosition
+from dqlite_py.sqlite.read_snapshots import ReadSnapshot, ReadSnapshots, SnapshotMemory
 from dqlite_py.sqlite.readers import ReadCancellation, ReaderPool
 from dqlite_py.sqlite.replacement import LOCK_BYTE_OFFSET, ReplacementSource, write_replacement_pages
 from dqlite_py.sqlite.supervisor import STATEMENT_SUPERVISOR
@@ -150,6 +151,7 @@ class Database:
         self._enforces_foreign_keys = False
         self._transaction_start: WalPosition | None = None  # of the open interactive transaction
         self._pins = WalPins()
+        self._snapshots = ReadSnapshots(self._wal, self._vfs, path, self._read_file_page, reader_cache_kib)
         self.budget: TransactionWriteBudget | None = None  # applies to transactions that begin later
         self._open_lock_connection()
         self._position = self._committed = self._end()
@@ -245,6 +247,7 @@ class Database:
         finally:
             if not self._closed:
                 self._index.unlock(CHECKPOINT_LOCK)
+        self._snapshots.close_snapshots()
         self._wal.truncate_frames(0)  # this also frees the overflow files
         self._index.unmap()
         self._lock_connection.close()
@@ -255,6 +258,7 @@ class Database:
         try:
             _require_pages(self.path, self._file, self._wal, self._index)
             self._enforces_foreign_keys = enforces_foreign_keys(self._first_page())
+            self._snapshots.enforces_foreign_keys = self._enforces_foreign_keys
             self._connections = STATEMENT_SUPERVISOR.retry_on_oom(self._connect_all)
         except apsw.Error as error:
             raise translate_open_error(error, self.path) from error
@@ -274,7 +278,7 @@ class Database:
             writer = connect(self._writer_cache_kib, query_only=False)
             runner = BatchRunner(writer, self._wal, self._index, path, self._max_memory_frames)
             readers = ReaderPool([reader() for _ in range(self._reader_count)], clock, path)
-            connections = OpenConnections(writer, runner, readers, ReaderPool([reader()], clock, path))
+            connections = OpenConnections(writer, runner, readers, ReaderPool([reader()], clock, path), self._snapshots)
             cleanup.pop_all()
             return connections
 
@@ -469,7 +473,8 @@ class Database:
         This saves much memory, because the pages of SQL indexes are rewritten very often.
         """
         end = self._committed  # read before the pins, so that a later pin cannot be older
-        pinned = self._pins.latest_pinned() or WalPosition(self._wal.generation, 0, 0)
+        start = WalPosition(self._wal.generation, 0, 0)
+        pinned = max(self._pins.latest_pinned() or start, start)  # an older generation has no frames
         if end.generation == pinned.generation == self._wal.generation:
             prune_superseded_pages(self._wal, self._index, self._frame_offset(pinned), self._frame_offset(end))
 
@@ -732,6 +737,14 @@ class Database:
             partial(self._require_connections().loop_reader.read, query, first_step)
         )
 
+    def open_read_snapshot(self, owner: Hashable, memory: SnapshotMemory) -> ReadSnapshot:
+        """Return a snapshot of the committed state, which the caller must close. Event loop only.
+
+        The pages that checkpoints save for it are charged to ``memory``. When that is used up, the
+        oldest snapshot with the same ``owner`` is closed.
+        """
+        return self._snapshots.open(self.pin_committed(), owner, memory)
+
     def size_in_use_bytes(self) -> int:
         """Return the database size in bytes without free pages. Event loop thread only."""
         pages: int = self.read_inline(lambda connection: connection.pragma("freelist_count"))
@@ -794,6 +807,8 @@ class Database:
         wal = self._wal
 
         def before_writing(numbers: set[int]) -> None:
+            assert end is not None
+            self._snapshots.save_pages_before_checkpoint(end)
             if save is not None:
                 save({one for one in numbers if one in self._deltas}, self._read_file_page_or_lost)
 

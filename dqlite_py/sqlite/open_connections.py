@@ -8,6 +8,7 @@ import apsw
 
 from dqlite_py.errors import ReadersBusy
 from dqlite_py.sqlite.batch import BatchRunner
+from dqlite_py.sqlite.read_snapshots import ReadSnapshots
 from dqlite_py.sqlite.readers import ReaderPool
 
 
@@ -18,6 +19,7 @@ class OpenConnections(NamedTuple):
     runner: BatchRunner
     readers: ReaderPool
     loop_reader: ReaderPool  # used only by the event loop
+    snapshots: ReadSnapshots
 
     def close(self) -> None:
         """Close all connections without a checkpoint, and refuse new reads from now on.
@@ -29,4 +31,5 @@ class OpenConnections(NamedTuple):
         self.loop_reader.interrupt(0.0)
         if not (self.readers.close() and self.loop_reader.close()):
             raise ReadersBusy
+        self.snapshots.close_connections()
         self.writer.close()

@@ -167,7 +167,7 @@ class ReaderPool:
         self, connection: apsw.Connection, query: Callable[[apsw.Connection], T], first_step: Callable[[], None] | None
     ) -> T:
         try:
-            result = query(connection) if first_step is None else _in_transaction(connection, query, first_step)
+            result = query(connection) if first_step is None else run_in_read_transaction(connection, query, first_step)
         except apsw.InterruptError as error:
             raise ReadInterrupted from error
         except apsw.Error as error:
@@ -226,9 +226,10 @@ class ReaderPool:
         return True
 
 
-def _in_transaction(
-    connection: apsw.Connection, query: Callable[[apsw.Connection], T], first_step: Callable[[], None]
+def run_in_read_transaction(
+    connection: apsw.Connection, query: Callable[[apsw.Connection], T], first_step: Callable[[], object] = bool
 ) -> T:
+    """Begin a read transaction, call ``first_step`` and ``query``, and end the transaction."""
     connection.execute("BEGIN")
     try:
         connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()

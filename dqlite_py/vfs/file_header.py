@@ -66,6 +66,14 @@ def page_count_from_header(first_bytes: bytes) -> int:
     return int.from_bytes(first_bytes[28:32], "big")
 
 
+def as_rollback_journal_header(first_page: bytes, *, change_counter: int) -> bytes:
+    """Return the first page as it would be in a database without a WAL, with this change counter."""
+    page = bytearray(first_page)
+    page[18:20] = b"\1\1"  # the file format versions for writing and reading
+    page[24:28] = page[92:96] = (change_counter & 0xFFFFFFFF).to_bytes(4, "big")
+    return bytes(page)
+
+
 def enforces_foreign_keys(first_bytes: bytes) -> bool:
     """Return whether a database header says that foreign keys are enforced by default."""
     return int.from_bytes(first_bytes[64:68], "big") == _FOREIGN_KEYS_ON

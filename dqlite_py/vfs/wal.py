@@ -206,9 +206,13 @@ class VirtualWal:
 
         The range is ``start`` to ``end - 1``. Positions count from 0.
         """
+        return list(self.frame_by_page_between(start, end).values())
+
+    def frame_by_page_between(self, start: int, end: int) -> dict[int, int]:
+        """Return a new map from page number to its newest frame among frames ``start`` to ``end - 1``."""
         latest: dict[int, int] = {}
         self._find_latest(latest, start, end)
-        return list(latest.values())
+        return latest
 
     def _find_latest(self, latest: dict[int, int], start: int, end: int) -> None:
         """Record in ``latest`` the newest frame of each page among frames ``start`` to ``end - 1``.

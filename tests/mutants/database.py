@@ -143,7 +143,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         name="snapshot-number-sampled-too-early",
-        within="_in_transaction",
+        within="run_in_read_transaction",
         old="""
             connection.execute("SELECT 1 FROM sqlite_schema LIMIT 1").fetchall()
             first_step()
@@ -156,6 +156,16 @@ MUTANTS: Final = (
         breaks='invariant "respond after commit": a gated read samples after its first step',
         chosen_from="design",
         likely=("test_a_snapshot_is_fixed_before_the_first_step",),
+    ),
+    Mutant(
+        name="checkpoint-saves-no-truncated-pages",
+        within="ReadSnapshots.save_pages_before_checkpoint",
+        old="itertools.chain(changed, truncated)",
+        new="changed",
+        slip="a page that was not written seems to be unchanged",
+        breaks="a read snapshot never changes",
+        chosen_from="design",
+        likely=("test_a_checkpoint_during_a_query_does_not_change_its_result",),
     ),
     Mutant(
         name="injection-on-top-of-speculation",

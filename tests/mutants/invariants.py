@@ -401,6 +401,11 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
             "Each client has its own pragmas, although all clients share the writer", ("test_sqlite_connection_state",)
         ),
         Invariant(
+            "A read snapshot never changes, and delays no checkpoint or rollback",
+            ("test_sqlite_read_snapshots",),
+            ("checkpoint-saves-no-truncated-pages",),
+        ),
+        Invariant(
             "A long read keeps its snapshot, and verifies every page that it reads",
             (
                 "test_a_scan_keeps_its_snapshot_during_writes_and_checkpoints",

@@ -130,6 +130,8 @@ def database_rows(insert, inserted, position):
         Row("SQL/Transact", begin("kept", "0:insert"), errors.RequestRefused),
         Row("SQL/Query", query("new"), succeeded),
         Row("SQL/Query", query("gone"), missing),
+        Row("SQL/Snapshot", query("kept", "SELECT * FROM later"), succeeded),
+        Row("SQL/Snapshot", query("gone"), missing),
         Row("SQL/Read", query("kept", "SELECT * FROM later"), succeeded),
         Row("SQL/Read", query("gone"), missing),
         Row("SQL/Backup", pb.BackupRequest(database="new"), lambda got: got.data),

@@ -100,6 +100,7 @@ _PRAGMA_SUBSTITUTES: Final = {
     "table_list": f"SELECT * FROM pragma_table_list WHERE name NOT GLOB '{SERVER_TABLE_PREFIX}*'",  # noqa: S608
     "change_log": RETENTION_QUERY,
     "data_version": f"SELECT data_version FROM {DATA_VERSION_TABLE}",  # noqa: S608
+    "journal_mode": "SELECT 'wal' AS journal_mode",  # the connection of a read snapshot has no WAL
     "shrink_memory": _WITHOUT_EFFECT,
     # The result for a database without a WAL, because the server runs its own checkpoints.
     "wal_checkpoint": "SELECT 0 AS busy, -1 AS log, -1 AS checkpointed",
@@ -119,7 +120,7 @@ def rewrite_for_replication(sql: str) -> str:
     name = match[1].lower()
     if match[2] and name != "wal_checkpoint":
         if name in _REPORTING_PRAGMAS:
-            return f"PRAGMA {name}"
+            return _PRAGMA_SUBSTITUTES.get(name, f"PRAGMA {name}")
         return _WITHOUT_EFFECT if name in _IGNORED_PRAGMAS else sql
     return _PRAGMA_SUBSTITUTES.get(name, sql)
 

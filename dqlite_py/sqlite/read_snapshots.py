@@ -1,0 +1,266 @@
+"""Read snapshots: committed states of a database that stay readable between a client's queries.
+
+An open SQLite read transaction would block checkpoints and rollbacks for as long as its client is
+idle. A ``ReadSnapshot`` holds no lock. It is a committed WAL position, and finds each page in the
+first of three places that has it:
+
+1. the pages that checkpoints have saved for it, because they were changed after that position;
+2. the WAL frames up to that position;
+3. the database file.
+
+Its queries run on a second connection, to which ``_SnapshotVFS`` presents those pages as a database
+file without a WAL. Each query runs inside an ordinary read, whose lock keeps the WAL frames in
+place, and which is scheduled and interrupted like any other.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any, Final, Protocol, TypeVar
+
+import apsw
+
+from dqlite_py.errors import SnapshotLost
+from dqlite_py.sqlite.connections import open_configured
+from dqlite_py.sqlite.positions import WalPin, WalPosition
+from dqlite_py.sqlite.readers import PROGRESS_CHECK_STEPS, is_read_cancelled, run_in_read_transaction
+from dqlite_py.vfs.checksums import DamagedPageError
+from dqlite_py.vfs.file_header import as_rollback_journal_header
+from dqlite_py.vfs.wal import VirtualWal, VirtualWalVFS
+
+T = TypeVar("T")
+_SECTOR_BYTES: Final = 512
+
+
+class SnapshotMemory(Protocol):
+    """The account that a snapshot's saved pages are charged to. Thread-safe."""
+
+    def try_reserve(self, size_bytes: int) -> bool:
+        """Reserve ``size_bytes`` more, or return False if the owner's share is used up."""
+
+    def close(self) -> None:
+        """Release everything that was reserved, and refuse further reservations."""
+
+
+class ReadSnapshot:
+    """One committed state of a database. Its owner must close it."""
+
+    def __init__(
+        self, snapshots: ReadSnapshots, pin: WalPin, serial: int, owner: Hashable, memory: SnapshotMemory
+    ) -> None:
+        self._snapshots = snapshots
+        self._pin: WalPin | None = pin  # keeps superseded page images from being freed
+        self.position, self.serial, self.owner, self.memory = pin.position, serial, owner, memory
+        self.saved_pages: dict[int, bytes] = {}  # only the checkpoint thread adds pages
+        self.is_closed = False
+
+    def run(self, session: object, query: Callable[[apsw.Connection], T]) -> T:
+        """(on a reader thread) Run ``query`` on this snapshot, and return its result.
+
+        ``session`` is the connection of the ordinary read that the thread is running. Raises
+        SnapshotLost if the snapshot is closed, or if its database has been replaced.
+        """
+        assert isinstance(session, apsw.Connection)
+        return self._snapshots.run(self, session, query)
+
+    def close(self) -> None:
+        """Free the snapshot's pages. Its running queries fail with SnapshotLost. Thread-safe."""
+        self.is_closed = True  # first: a reader that misses a saved page checks this afterwards
+        self._pin, self.saved_pages = None, {}
+        self.memory.close()
+        self._snapshots.forget(self)
+
+
+class _PageReader:
+    """Reads the pages of one snapshot, while a read lock or the checkpoint lock keeps the WAL in place."""
+
+    def __init__(self, snapshot: ReadSnapshot, wal: VirtualWal, read_file_page: Callable[[int], bytes]) -> None:
+        self.snapshot, self._wal, self._read_file_page = snapshot, wal, read_file_page
+        self._frames = wal.frame_by_page_between(0, _frames_up_to(wal, snapshot.position))
+
+    def read(self, number: int) -> bytes:
+        """Return a page, or ``b""`` if it was never written. Raises SnapshotLost or DamagedPageError."""
+        snapshot, frame = self.snapshot, self._frames.get(number)
+        image = snapshot.saved_pages.get(number)
+        if image is not None:
+            return image
+        # A checkpoint may overwrite the page during this read, but it saves the page first.
+        try:
+            image = self._read_file_page(number) if frame is None else self._wal.read_page(frame)
+        except DamagedPageError:
+            if number not in snapshot.saved_pages and not snapshot.is_closed:
+                raise
+        image = snapshot.saved_pages.get(number, image)
+        if image is None or snapshot.is_closed:
+            raise SnapshotLost
+        return image
+
+
+def _frames_up_to(wal: VirtualWal, position: WalPosition) -> int:
+    """Return how many of the frames that the WAL still has precede ``position``."""
+    return max(0, position.max_frame - wal.dropped_frames) if position.generation == wal.generation else 0
+
+
+class _SnapshotFile:
+    """The database file of a snapshot connection. It shows the snapshot of the running query."""
+
+    def __init__(self, page_size: int, pages: _PageReader) -> None:
+        self._page_size = page_size
+        self.pages: _PageReader | None = pages  # None between queries
+
+    def xRead(self, amount: int, offset: int) -> bytes:  # noqa: N802
+        """Return a page or a part of one."""
+        assert self.pages is not None, "SQLite reads only during a query"
+        if is_read_cancelled():  # count(*) does not call the progress handler
+            raise apsw.InterruptError("interrupted")
+        earlier_pages, start = divmod(offset, self._page_size)
+        image = self.pages.read(earlier_pages + 1) or bytes(self._page_size)
+        if not earlier_pages:
+            # SQLite empties its page cache whenever the change counter differs from the last one.
+            image = as_rollback_journal_header(image, change_counter=self.pages.snapshot.serial)
+        return image[start : start + amount]
+
+    def xFileSize(self) -> int:  # noqa: N802
+        """Return the size of the database in the snapshot."""
+        assert self.pages is not None, "SQLite reads only during a query"
+        return self.pages.snapshot.position.page_count * self._page_size
+
+    def xLock(self, level: int) -> None:  # noqa: N802
+        """Do nothing: a snapshot never changes."""
+
+    xUnlock = xLock  # noqa: N815
+
+    def xFileControl(self, op: int, ptr: int) -> bool:  # noqa: ARG002, N802
+        """Return False: no file control is supported."""
+        return False
+
+    def xSectorSize(self) -> int:  # noqa: N802
+        """Return a sector size, which matters only for writes."""
+        return _SECTOR_BYTES
+
+    def xDeviceCharacteristics(self) -> int:  # noqa: N802
+        """Return no flags. An immutable file would keep SQLite from checking the change counter."""
+        return 0
+
+    def xClose(self) -> None:  # noqa: N802
+        """Do nothing: the file has no resources."""
+
+
+class _SnapshotVFS(apsw.VFS):
+    """The VFS of one snapshot connection. Temporary files come from the database's own VFS."""
+
+    def __init__(self, name: str, database_vfs: VirtualWalVFS, file: _SnapshotFile) -> None:
+        super().__init__(name, database_vfs.vfs_name)
+        self.vfs_name, self._database_vfs, self.file = name, database_vfs, file
+
+    def xOpen(self, name: Any, flags: list[int]) -> Any:  # noqa: N802
+        """Open the snapshot or a temporary file."""
+        if not flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
+            return self._database_vfs.xOpen(name, flags)
+        flags[1] = flags[0]
+        return self.file
+
+    def xAccess(self, pathname: str, flags: int) -> bool:  # noqa: ARG002, N802
+        """Return False: a snapshot has neither a journal nor a WAL."""
+        return False
+
+
+class ReadSnapshots:
+    """The open snapshots of one database, and the connections on which their queries run.
+
+    There are no locks: each shared operation is a single call on a dictionary.
+    """
+
+    def __init__(
+        self, wal: VirtualWal, vfs: VirtualWalVFS, path: str, read_file_page: Callable[[int], bytes], cache_kib: int
+    ) -> None:
+        self._wal, self._vfs, self._path = wal, vfs, path
+        self._read_file_page, self._cache_kib = read_file_page, cache_kib
+        self._serials = itertools.count(1)
+        self._open: dict[ReadSnapshot, None] = {}  # oldest first
+        # At most one connection for each pooled reader, opened when that reader first needs it.
+        self._connections: dict[apsw.Connection, tuple[apsw.Connection, _SnapshotVFS]] = {}
+        self.enforces_foreign_keys = False  # the default of new connections
+
+    def open(self, pin: WalPin, owner: Hashable, memory: SnapshotMemory) -> ReadSnapshot:
+        """Return a snapshot at the pinned position. No checkpoint beyond it may have begun."""
+        snapshot = ReadSnapshot(self, pin, next(self._serials), owner, memory)
+        self._open[snapshot] = None
+        return snapshot
+
+    def forget(self, snapshot: ReadSnapshot) -> None:
+        """Stop saving pages for a closed snapshot."""
+        self._open.pop(snapshot, None)
+
+    def run(self, snapshot: ReadSnapshot, session: apsw.Connection, query: Callable[[apsw.Connection], T]) -> T:
+        """Implement ``ReadSnapshot.run``."""
+        if snapshot.is_closed or session.open_vfs != self._vfs.vfs_name:
+            raise SnapshotLost
+        pages = _PageReader(snapshot, self._wal, self._read_file_page)
+        connection, vfs = self._connections.get(session) or self._connect(session, pages)
+        vfs.file.pages = pages
+        try:
+            return run_in_read_transaction(connection, query)
+        finally:
+            vfs.file.pages = None
+
+    def _connect(self, session: apsw.Connection, pages: _PageReader) -> tuple[apsw.Connection, _SnapshotVFS]:
+        name = f"{self._vfs.vfs_name}-snapshot-{next(self._serials)}"
+        vfs = _SnapshotVFS(name, self._vfs, _SnapshotFile(self._wal.page_size, pages))
+        try:
+            connection = open_configured(
+                vfs,
+                self._path,
+                cache_kib=self._cache_kib,
+                query_only=True,
+                foreign_keys=self.enforces_foreign_keys,
+                journal_mode="delete",
+            )
+        except BaseException:
+            vfs.unregister()
+            raise
+        connection.set_progress_handler(is_read_cancelled, PROGRESS_CHECK_STEPS)
+        self._connections[session] = connection, vfs
+        return connection, vfs
+
+    def close_connections(self) -> None:
+        """Close the snapshot connections; the snapshots stay valid. No read may be running."""
+        while self._connections:
+            connection, vfs = self._connections.popitem()[1]
+            connection.close()
+            vfs.unregister()
+
+    def close_snapshots(self) -> None:
+        """Close all snapshots, because their database is being closed."""
+        for snapshot in list(self._open):
+            snapshot.close()
+
+    def save_pages_before_checkpoint(self, end: WalPosition) -> None:
+        """(on the checkpoint thread) Save the pages that snapshots would lose by a checkpoint up to ``end``.
+
+        If an owner has used up its memory, its oldest snapshots are closed. So is a snapshot that
+        needs a damaged page. Neither delays the checkpoint.
+        """
+        wal = self._wal
+        for snapshot in reversed(list(self._open)):
+            position = snapshot.position
+            if position >= end or snapshot.is_closed:
+                continue
+            first = max(_frames_up_to(wal, position), wal.checkpointed_frames)
+            changed = wal.frame_by_page_between(first, _frames_up_to(wal, end))
+            truncated = range(end.page_count + 1, position.page_count + 1)
+            try:
+                self._save(snapshot, itertools.chain(changed, truncated))
+            except (SnapshotLost, DamagedPageError):
+                snapshot.close()
+
+    def _save(self, snapshot: ReadSnapshot, numbers: Iterable[int]) -> None:
+        pages, saved = _PageReader(snapshot, self._wal, self._read_file_page), snapshot.saved_pages
+        for number in numbers:
+            if number <= snapshot.position.page_count and number not in saved:
+                while not snapshot.memory.try_reserve(self._wal.page_size):
+                    if snapshot.is_closed:
+                        raise SnapshotLost
+                    next((other for other in list(self._open) if other.owner == snapshot.owner), snapshot).close()
+                saved[number] = pages.read(number)

@@ -1,0 +1,172 @@
+"""Read transactions on simulated clusters: speculation, faults and limits."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from dqlite_py import errors
+from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql import admission
+from dqlite_py.sql.read_transactions import ReadTransaction
+from tests.kit.sim_cluster import SimCluster
+from tests.kit.sim_scenarios import isolate, leader_of, others_than
+from tests.kit.sql_cluster import NAME, execute, plain, query, statement
+from tests.sql.test_sql_streams import collect_responses, play_sql
+
+COUNT = "SELECT count(*) FROM t"
+UNAVAILABLE = (errors.OutcomeUnknown, errors.NoLeader, errors.NotLeader, errors.LeaderChanged)
+
+
+def begin(member: Any) -> closing[ReadTransaction]:
+    return closing(member.sql.create_read_transaction())
+
+
+async def read(transaction: ReadTransaction, sql: str = COUNT, **fields: Any) -> tuple[list[Any], int]:
+    request = pb.QueryRequest(**{"database": NAME, "statement": statement(sql), **fields})
+    responses = await collect_responses(await transaction.query(request, None))
+    assert not responses[-1].HasField("error"), responses[-1].error
+    return [plain(row) for message in responses for row in message.rows], responses[0].version
+
+
+def test_a_snapshot_omits_speculation_and_survives_its_rollback(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        version = (await execute(leader, "INSERT INTO t VALUES(1, 1)")).version
+        isolate(cluster, leader)
+        lost = asyncio.ensure_future(execute(leader, "INSERT INTO t VALUES(2, 2)"))
+        await cluster.wait_for(lambda: leader.replica.databases.last_write_index(NAME) > version // 2, "speculation")
+        with begin(leader) as transaction:
+            reading = asyncio.ensure_future(read(transaction, consistency=pb.LOCAL))
+            await cluster.wait_for(lambda: cluster.leader not in {None, leader}, "another leader")
+            await execute(leader_of(cluster), "INSERT INTO t VALUES(3, 3), (4, 4)")
+            cluster.network.heal()
+            await asyncio.gather(lost, return_exceptions=True)
+            assert await reading == ([1], version)
+            assert (await query(leader, COUNT))[0] == [3]
+            assert await read(transaction) == ([1], version)
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_snapshot_is_lost_when_a_raft_snapshot_replaces_the_database(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        follower = others_than(cluster, leader)[0]
+        with begin(follower) as transaction:
+            await read(transaction)
+            isolate(cluster, follower)
+            await asyncio.sleep(30)  # until the connections are closed, with the entries in flight
+            for _ in range(150):
+                await execute(leader, "INSERT INTO t(b) VALUES(1)")
+            cluster.network.heal()
+            await cluster.wait_for(lambda: follower.replica.applied_index >= leader.replica.applied_index, "catch-up")
+            assert (await query(follower, COUNT))[0] == [150]
+            with pytest.raises(errors.SnapshotLost):
+                await read(transaction)
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_snapshot_belongs_to_one_database(tmp_path: Path) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        leader = leader_of(cluster)
+        await leader.replica.databases.create("other")
+        with begin(leader) as transaction:
+            await read(transaction)
+            with pytest.raises(errors.SnapshotLost):
+                await read(transaction, "SELECT 1", database="other")
+            await leader.replica.databases.drop(NAME)
+            with pytest.raises(errors.DatabaseNotFound):
+                await read(transaction)
+            await leader.replica.databases.create(NAME)
+            with pytest.raises(errors.SnapshotLost):
+                await read(transaction, "SELECT 1")
+
+    play_sql(tmp_path, scene)
+
+
+def test_a_greedy_tenant_exhausts_neither_snapshots_nor_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "MAX_SNAPSHOTS", 4)
+    monkeypatch.setattr(admission, "MAX_SNAPSHOT_PAGES_BYTES", 64 << 10)
+
+    async def scene(cluster: SimCluster) -> None:
+        leader: Any = leader_of(cluster)
+        await leader.replica.databases.create("other")
+        await execute(leader, "INSERT INTO t VALUES(1, randomblob(100000))")
+        with begin(leader) as first, begin(leader) as second, begin(leader) as third, begin(leader) as other:
+            await read(first)
+            await read(second)
+            with pytest.raises(errors.TooManyRequests):
+                await read(third)
+            await read(other, "SELECT 1", database="other")
+            for _ in range(40):  # twice the hard limit of the WAL
+                await execute(leader, "UPDATE t SET b = randomblob(100000)")
+            with pytest.raises(errors.SnapshotLost):
+                await read(first)
+            await read(other, "SELECT 1", database="other")
+        quotas = leader.sql.admission
+        assert (quotas.snapshot_quota.free_capacity, quotas.snapshot_page_quota.free_capacity) == (4, 64 << 10)
+
+    play_sql(tmp_path, scene)
+
+
+class RandomRun:
+    """Writers that append rows, and read transactions on all members, during partitions."""
+
+    def __init__(self, cluster: SimCluster, seed: int) -> None:
+        self._cluster, self._random = cluster, Random(seed)
+        self._acknowledged: set[int] = set()
+        self.rows_by_version: dict[int, list[int]] = {}
+        self.repeated_reads = 0
+
+    async def write(self, first: int) -> None:
+        for number in range(first, first + 40):
+            insert = f"INSERT INTO t(b) VALUES({number})"
+            with suppress(*UNAVAILABLE):
+                await execute(self._member(), insert, "UPDATE pad SET b = randomblob(20000)")
+                self._acknowledged.add(number)
+            await asyncio.sleep(self._random.random() / 2)
+
+    async def read(self) -> None:
+        for _ in range(8):
+            level, acknowledged = self._random.choice((pb.LINEARIZABLE, pb.LOCAL)), set(self._acknowledged)
+            with begin(self._member()) as transaction, suppress(errors.SnapshotLost, *UNAVAILABLE):
+                rows, version = await read(transaction, "SELECT b FROM t ORDER BY a", consistency=level)
+                assert level == pb.LOCAL or acknowledged <= set(rows)
+                assert self.rows_by_version.setdefault(version, rows) == rows
+                pad = await read(transaction, "SELECT b FROM pad")
+                await asyncio.sleep(5 * self._random.random())
+                assert await read(transaction, "SELECT b FROM t ORDER BY a") == (rows, version)
+                assert await read(transaction, "SELECT b FROM pad") == pad
+                self.repeated_reads += 1
+
+    async def partition(self) -> None:
+        for _ in range(3):
+            await asyncio.sleep(3 * self._random.random())
+            isolate(self._cluster, self._cluster.leader or self._member())
+            await asyncio.sleep(4 * self._random.random())
+            self._cluster.network.heal()
+
+    def _member(self) -> Any:
+        return self._random.choice(self._cluster.members)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 25))])
+def test_snapshots_are_stable_committed_and_fresh_under_partitions(tmp_path: Path, seed: int) -> None:
+    async def scene(cluster: SimCluster) -> None:
+        await execute(leader_of(cluster), "CREATE TABLE pad(b)", "INSERT INTO pad VALUES(0)")
+        await asyncio.sleep(1)
+        run = RandomRun(cluster, seed)
+        await asyncio.gather(run.write(0), run.write(1000), run.read(), run.read(), run.read(), run.partition())
+        await cluster.wait_for(lambda: cluster.leader, "a leader")
+        final, _ = await query(leader_of(cluster), "SELECT b FROM t ORDER BY a")
+        assert all(rows == final[: len(rows)] for rows in run.rows_by_version.values())
+        assert run.repeated_reads >= 8
+
+    play_sql(tmp_path, scene)

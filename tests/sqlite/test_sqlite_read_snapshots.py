@@ -1,0 +1,159 @@
+"""Read snapshots under writes, rollbacks and checkpoints, compared with the state at their start."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import apsw
+import pytest
+
+from dqlite_py.errors import SnapshotLost
+from dqlite_py.loop.tenants import FairQuota, Tenant
+from dqlite_py.sql.admission import ResultMemory
+from dqlite_py.sqlite.database import Database
+from dqlite_py.sqlite.read_snapshots import ReadSnapshot
+from dqlite_py.vfs import frames
+from tests.kit.replicated import Workload, create, execute, replicate, statement
+
+FILL = statement("""WITH RECURSIVE r(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM r LIMIT 100)
+    INSERT INTO t SELECT x, randomblob(3000) FROM r""")
+REWRITE = statement("UPDATE t SET b = randomblob(3000)")
+
+
+def contents(session: apsw.Connection) -> list[Any]:
+    assert session.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+    schema = session.execute("SELECT type, name FROM sqlite_schema ORDER BY name").fetchall()
+    return [schema, *(session.execute(f"SELECT * FROM {name}").fetchall() for kind, name in schema if kind == "table")]
+
+
+def take(database: Database, quota: FairQuota | None = None, user: str = "") -> ReadSnapshot:
+    tenant = Tenant(user, "app")
+    return database.open_read_snapshot(tenant, ResultMemory(quota or FairQuota(1 << 40), threading.Lock(), tenant))
+
+
+def read(database: Database, snapshot: ReadSnapshot, query: Any = contents) -> Any:
+    return database.read(lambda session: snapshot.run(session, query))
+
+
+@pytest.fixture
+def filled(tmp_path: Path) -> Any:
+    with closing(create(tmp_path, "one")) as database:
+        replicate(database, [], statement("CREATE TABLE t(a INTEGER PRIMARY KEY, b)"), FILL)
+        assert database.checkpoint().complete
+        assert database.restart_wal()
+        yield database
+
+
+def change_at_random(random: Random, workload: Workload, leader: Database, follower: Database) -> None:
+    database, draw = random.choice((leader, follower)), random.random()
+    if draw < 0.55:
+        replicate(leader, [follower], *workload.batch(2))
+    elif draw < 0.65:
+        replicate(leader, [follower], empty_two_tables, statement("PRAGMA incremental_vacuum"))
+    elif draw < 0.8:
+        older = database.pin_committed()
+        replicate(leader, [follower], *workload.batch(1))
+        assert database.checkpoint(older.position if random.random() < 0.5 else None).complete
+    elif draw < 0.95:
+        database.restart_wal()
+    else:
+        database.close_idle_connections()
+        database.ensure_connections()
+
+
+def empty_two_tables(session: apsw.Connection) -> None:
+    for (name,) in session.execute("SELECT name FROM sqlite_schema WHERE type = 'table' LIMIT 2").fetchall():
+        session.execute(f"DELETE FROM {name}")
+
+
+@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 80))])
+def test_a_snapshot_never_changes(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(frames, "MIN_FRAMES_TO_PRUNE", 1)
+    random = Random(seed)
+    workload, page_size = Workload(random, largest_bytes=6000), random.choice((512, 4096, 65536))
+    with closing(create(tmp_path, "a", page_size)) as leader, closing(create(tmp_path, "b", page_size)) as follower:
+        snapshots: list[tuple[Database, ReadSnapshot, Any]] = []
+        for _ in range(80):
+            change_at_random(random, workload, leader, follower)
+            database, speculates = random.choice((leader, follower)), random.random() < 0.15
+            expected = database.read(contents) if random.random() < 0.2 else None
+            if speculates:
+                execute(leader, *workload.batch(2))
+            if expected is not None:
+                snapshots.append((database, take(database), expected))
+            for database, snapshot, expected in random.sample(snapshots, min(2, len(snapshots))):
+                assert read(database, snapshot) == expected
+            if speculates:
+                leader.rollback_to_committed()
+            if len(snapshots) > 5:
+                snapshots.pop(random.randrange(len(snapshots)))[1].close()
+
+
+def test_a_checkpoint_during_a_query_does_not_change_its_result(filled: Database) -> None:
+    expected, snapshot = filled.read(contents), take(filled)
+    replicate(filled, [], REWRITE, statement("DELETE FROM t WHERE a > 50"), statement("PRAGMA incremental_vacuum"))
+
+    def query(session: apsw.Connection) -> list[Any]:
+        rows = session.execute("SELECT * FROM t")
+        first = next(rows)
+        assert filled.checkpoint().complete
+        return [first, *rows]
+
+    assert read(filled, snapshot, query) == expected[1]
+
+
+def test_a_page_that_is_overwritten_while_it_is_read_comes_from_the_saved_pages(
+    filled: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected, snapshot = filled.read(contents), take(filled)
+    replicate(filled, [], REWRITE)
+    read_page, pending = filled._read_file_page, [filled.checkpoint]
+
+    def read_after_checkpoint(number: int) -> bytes:
+        if number == 50 and pending:
+            assert pending.pop()().complete
+        return read_page(number)
+
+    monkeypatch.setattr(filled._snapshots, "_read_file_page", read_after_checkpoint)
+    assert read(filled, snapshot) == expected
+    assert not pending
+
+
+def test_only_the_oldest_snapshots_of_an_owner_without_memory_are_closed(filled: Database) -> None:
+    capacity_bytes = 1400 << 10  # an owner gets half: the pages of one snapshot, but not of two
+    quota, expected = FairQuota(capacity_bytes), filled.read(contents)
+    other, oldest, newest = take(filled, quota, "bob"), take(filled, quota, "ann"), take(filled, quota, "ann")
+    replicate(filled, [], REWRITE)
+    assert filled.checkpoint().complete
+    assert filled.restart_wal()
+    with pytest.raises(SnapshotLost):
+        read(filled, oldest)
+    for snapshot in (other, newest):
+        assert read(filled, snapshot) == expected
+        snapshot.close()
+    assert quota.free_capacity == capacity_bytes
+
+
+def test_a_snapshot_that_is_closed_during_a_query_fails_it(filled: Database) -> None:
+    snapshot = take(filled)
+
+    def query(session: apsw.Connection) -> list[Any]:
+        rows = session.execute("SELECT * FROM t")
+        snapshot.close()
+        return list(rows)
+
+    with pytest.raises(SnapshotLost):
+        read(filled, snapshot, query)
+    assert read(filled, take(filled)) == filled.read(contents)
+
+
+def test_a_snapshot_does_not_survive_the_replacement_of_its_database(filled: Database, tmp_path: Path) -> None:
+    snapshot = take(filled)
+    with closing(create(tmp_path, "replacement")) as replacement, pytest.raises(SnapshotLost):
+        read(replacement, snapshot)
+    filled.close()
+    assert snapshot.is_closed
