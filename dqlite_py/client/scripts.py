@@ -82,7 +82,7 @@ class ScriptRunner:
         session.session_state.require_writable()
         if sum(map(len, texts)) >= self._max_characters:
             try:
-                await self._in_order([("BEGIN", "BEGIN"), *parts, ("COMMIT", "COMMIT")])
+                await self._in_order([("BEGIN", "BEGIN IMMEDIATE"), *parts, ("COMMIT", "COMMIT")])
             except BaseException:
                 await session.rollback()
                 raise

@@ -3,7 +3,8 @@
 A read outside a transaction goes to the connected member, at the requested consistency level. A
 write begins a transaction on the leader, or commits by itself in autocommit mode. Under
 SERIALIZABLE, a transaction fails if the tables that were read before its first write have changed
-since, just as SQLite refuses to write from an old snapshot.
+since, just as SQLite refuses to write from an old snapshot. After a plain BEGIN, reads use a
+snapshot until the first write; see ``deferred``.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Any, TypeVar
 
 from dqlite_py import sqltext
 from dqlite_py.client import admin, exceptions, statements
+from dqlite_py.client.deferred import DeferredTransaction, SnapshotUnsupported
 from dqlite_py.client.failover import FailoverClient, Idempotency
 from dqlite_py.client.idempotency_keys import (
     KEY_TOO_OLD_MESSAGE,
@@ -75,7 +77,9 @@ class DriverSession:
         self.commits_on_release = True
         # Whether a schema change begins a transaction under IMMEDIATE.
         self.ddl_begins_transaction = False
+        # At most one of these is set: the first write replaces the second by the first.
         self._transaction: ClientTransaction | None = None
+        self._deferred: DeferredTransaction | None = None
         # Why the last commit failed, until the next statement or rollback.
         self._commit_failure: exceptions.Error | None = None
         # The open savepoints, if one began the transaction.
@@ -88,12 +92,14 @@ class DriverSession:
 
     @property
     def in_transaction(self) -> bool:
-        """Whether a transaction is open on the server, or is lost and awaits its rollback."""
-        return self._transaction is not None
+        """Whether a transaction is open, or is lost and awaits its rollback."""
+        return self._transaction is not None or self._deferred is not None
 
     @property
     def has_usable_transaction(self) -> bool:
-        """Whether a transaction is open on the server, and has not been lost."""
+        """Whether a transaction is open, and has not been lost."""
+        if self._deferred is not None:
+            return not self._deferred.is_lost
         return self._transaction is not None and self._transaction.is_open
 
     @property
@@ -147,13 +153,9 @@ class DriverSession:
             encode_parameters_into(statement.parameters.add(), values, names)
         verb = sqltext.statement_verb(sql)
         if verb in CONTROL_HANDLERS:
-            self._check_open()
-            statements.parse_transaction_control_or_raise(sql)
-            if verb == "BEGIN":
-                self.trace(sql)
-            await CONTROL_HANDLERS[verb](self)
+            await self._run_control(verb, sql)
             return ResultSet()
-        if self.closed or self._transaction is not None:
+        if self.closed or self.in_transaction:
             self.require_usable()
         if verb == "PRAGMA":
             rows = self.session_state.handle_pragma(sql, in_transaction=self.in_transaction)
@@ -165,11 +167,35 @@ class DriverSession:
             self.trace(sql)
             level = self.consistency if consistency is None else Consistency.parse(consistency)
             return await self._query(statement, level)
+        if reads and self._deferred is not None:
+            self.trace(sql)
+            level = self.consistency if consistency is None else Consistency.parse(consistency)
+            return await self.await_aborting_on_interrupt(self._read_snapshot(self._deferred, statement, level))
         if verb in SAVEPOINT_VERBS:
             return to_result_set(await self.await_aborting_on_interrupt(self._run_savepoint(statement)), verb)
         if not reads:
             self.session_state.require_writable()
         return to_result_set(await self.await_aborting_on_interrupt(self._run(verb, [statement])), verb)
+
+    async def _run_control(self, verb: str, sql: str) -> None:
+        """Run BEGIN, COMMIT or ROLLBACK."""
+        self._check_open()
+        statements.parse_transaction_control_or_raise(sql)
+        if verb == "BEGIN":
+            self.trace(sql)
+            # Only the leader can check the reads that SERIALIZABLE has recorded before the BEGIN.
+            if self._reads_outside_transaction() and not (self._reads or statements.begin_takes_write_lock(sql)):
+                self._deferred = DeferredTransaction(self.servers, self.settings.database)
+                return
+        await CONTROL_HANDLERS[verb](self)
+
+    async def _read_snapshot(
+        self, deferred: DeferredTransaction, statement: sql_pb2.Statement, level: Consistency
+    ) -> ResultSet:
+        """Run a query in a transaction that has not written yet: on its snapshot, or else on the leader."""
+        with suppress(SnapshotUnsupported):
+            return await deferred.read(statement, self.session_state.state, level)
+        return to_result_set(await self._in_transaction([statement]), "SELECT")
 
     async def await_aborting_on_interrupt(self, operation: Awaitable[T]) -> T:
         """Await an operation, and abort the open transaction if the operation is interrupted.
@@ -185,12 +211,14 @@ class DriverSession:
         except BaseException:
             if self._transaction is not None:
                 self._transaction.abort()
+            if self._deferred is not None:
+                self._deferred.abort()
             raise
 
     def _reads_outside_transaction(self) -> bool:
         """Return whether a query would run outside of any transaction."""
         holds = not self.autocommit and self.isolation_level == "IMMEDIATE"
-        return self._transaction is None and not holds and not self.closed
+        return self._transaction is None and self._deferred is None and not holds and not self.closed
 
     async def execute_many(self, sql: str, runs: Iterable[ParameterValues]) -> ResultSet:
         """Run one statement for each parameter set in ``runs``, atomically and in few requests."""
@@ -223,6 +251,8 @@ class DriverSession:
         rows are discarded.
         """
         self.require_usable()
+        if self._deferred is not None:
+            await self._upgrade(self._deferred)
         assert self._transaction is not None, "a batch needs an open transaction"
         request = self._transaction.batch_request(map(_statement, texts), self.session_state.state)
         failure: list[exceptions.Error] = []
@@ -245,7 +275,7 @@ class DriverSession:
     async def query_first_row(self, sql: str) -> tuple[Any, ...] | None:
         """Run an internal query and return its first row, or None if the server refuses it."""
         try:
-            if self._transaction is None:
+            if not self.in_transaction:
                 rows = await self._internal_query(_statement(sql), Consistency())
             else:
                 rows = to_result_set(await self._in_transaction([_statement(sql)]), "SELECT")
@@ -268,7 +298,7 @@ class DriverSession:
             for chunk in chunks:
                 await self._request(Request(write_blob=chunk))
 
-        alone = self._transaction is None and self.autocommit
+        alone = not self.in_transaction and self.autocommit
         await self.await_aborting_on_interrupt(self._in_own_transaction(write) if alone else write())
 
     async def restore(self, path: str, progress: Callable[[int], Any]) -> None:
@@ -293,8 +323,8 @@ class DriverSession:
         return result
 
     async def begin(self) -> None:
-        """Begin a transaction on the leader."""
-        if self._transaction is not None:
+        """Begin a transaction on the leader, which takes the write lock."""
+        if self.in_transaction:
             raise exceptions.generic_sqlite_error("cannot start a transaction within a transaction")
         await self.await_aborting_on_interrupt(self._begin())
 
@@ -305,18 +335,55 @@ class DriverSession:
         message, to save a round trip.
         """
         self._savepoints = None
-        begin = Request.Begin(
-            database=self.settings.database,
-            connection=self.session_state.state,
-            reads=self._reads.to_messages(),
-            packs_rows=True,
-            implicit=first is not None and self.isolation_level not in LEVELS_THAT_ISOLATE_READS,
-        )
+        begin = self._begin_message(self._reads)
+        begin.implicit = first is not None and self.isolation_level not in LEVELS_THAT_ISOLATE_READS
         transaction = await self._with_new_key(lambda key: self._start(begin, key, first))
         self._transaction_reads, self._reads = self._reads, ReadSet()
         # Set first, so that the caller must roll back if it is lost.
         self._transaction = transaction
         await self._validate_reads(transaction)
+
+    def _begin_message(self, reads: ReadSet) -> Request.Begin:
+        state = self.session_state.state
+        return Request.Begin(
+            database=self.settings.database, connection=state, reads=reads.to_messages(), packs_rows=True
+        )
+
+    async def _upgrade(self, deferred: DeferredTransaction, first: Request | None = None) -> None:
+        """Move a transaction that has not written yet to the leader, and send ``first`` there.
+
+        If the write lock is not granted or the transaction's reads are outdated, the error is raised
+        and the transaction continues on its snapshot, as in SQLite.
+        """
+        deferred.require_current()
+        begin, with_begin = self._begin_message(deferred.reads), first if deferred.is_empty else None
+        for left in reversed(range(MAX_REPLAYS)):
+            transaction = await self._with_new_key(lambda key: self._start(begin, key, with_begin))
+            try:
+                self._keys.observe_database_version(transaction.version)
+                await deferred.transfer_to(transaction)
+                break
+            except BaseException as error:
+                transaction.close()
+                if not (isinstance(error, exceptions.TransactionLost) and transaction.is_lost):
+                    raise
+                if not left:
+                    deferred.abort()
+                    raise
+        # A replay repeats the recorded reads. If they were too many, the leader checks their tables.
+        self._transaction_reads = ReadSet() if deferred.is_replayable else deferred.reads
+        self._transaction, self._deferred, self._savepoints = transaction, None, None
+        deferred.close()
+        if first is not None and with_begin is None:
+            first.connection.CopyFrom(self.session_state.state)  # the reads may have had older pragmas
+            await transaction.send(first)
+
+    def _end_deferred(self, verb: str) -> None:
+        """End the transaction that has not written yet, if there is one."""
+        deferred, self._deferred = self._deferred, None
+        if deferred is not None:
+            deferred.close()
+            self.trace(verb)
 
     async def _start(self, begin: Request.Begin, key: str, first: Request | None = None) -> ClientTransaction:
         begin.idempotency_key = key
@@ -366,6 +433,9 @@ class DriverSession:
         like a success.
         """
         self._check_open()
+        if self._deferred is not None and self._deferred.is_lost:
+            self._commit_failure = exceptions.transaction_lost_error(ALREADY_ABORTED_REASON)
+        self._end_deferred("COMMIT")
         if self._transaction is None and self._commit_failure is not None:
             raise copy(self._commit_failure)
         self._reads = ReadSet()
@@ -421,6 +491,7 @@ class DriverSession:
         """
         self._check_open()
         self._reads, self._commit_failure = ReadSet(), None
+        self._end_deferred("ROLLBACK")
         transaction, self._transaction = self._transaction, None
         if transaction is not None:
             try:
@@ -444,9 +515,7 @@ class DriverSession:
     async def close(self) -> None:
         """Close the session, which rolls back its transaction. Further calls do nothing."""
         if not self.closed:
-            self.closed = True
-            if self._transaction is not None:
-                self._transaction.close()
+            self.abandon()
             await self.servers.close()
 
     def abandon(self) -> None:
@@ -454,10 +523,16 @@ class DriverSession:
         self.closed = True
         if self._transaction is not None:
             self._transaction.close()
+        if self._deferred is not None:
+            self._deferred.close()
 
     async def _run_savepoint(self, statement: sql_pb2.Statement) -> sql_pb2.Result:
         """Run SAVEPOINT, RELEASE or ROLLBACK TO, which may begin or end the transaction."""
         control = statements.parse_transaction_control_or_raise(statement.sql)
+        if self._deferred is not None:
+            self.trace(statement.sql)
+            self._deferred.run_savepoint(control)
+            return sql_pb2.Result()
         begins = self._transaction is None
         if begins and control.verb != "SAVEPOINT":
             raise exceptions.generic_sqlite_error(f"no such savepoint: {control.savepoint}")
@@ -485,12 +560,12 @@ class DriverSession:
         ``chunks`` holds copies of the statement, each with as many parameter sets as fit into one
         request.
         """
-        begins = self._transaction is None and self._should_begin(verb, chunks[0].sql)
+        begins = not self.in_transaction and self._should_begin(verb, chunks[0].sql)
         if begins:
             self.trace("BEGIN")
         self.trace(chunks[0].sql)
         try:
-            if self._transaction is not None or begins:
+            if self.in_transaction or begins:
                 result = await self._in_transaction(chunks)
             else:
                 result = await self._run_autocommit(chunks)
@@ -562,7 +637,9 @@ class DriverSession:
         If the transaction is lost meanwhile, for example in a leader change, it is replayed,
         including this request.
         """
-        if self._transaction is None:
+        if self._deferred is not None:
+            await self._upgrade(self._deferred, request)
+        elif self._transaction is None:
             await self._begin(request)
         else:
             await self._transaction.send(request)
@@ -758,11 +835,10 @@ class DriverSession:
         """
         self._check_open()
         self._commit_failure = None
-        if self._transaction is None:
-            return
-        if self._transaction.is_lost:
+        transaction = self._transaction or self._deferred
+        if transaction is not None and transaction.is_lost:
             raise exceptions.transaction_lost_error(ALREADY_ABORTED_REASON)
-        if self._transaction.commit_sent:
+        if self._transaction is not None and self._transaction.commit_sent:
             raise exceptions.OutcomeUnknown(
                 "commit() was interrupted, and the transaction may have been committed. Call "
                 "commit() again to complete it, or rollback() to continue without learning the outcome"

@@ -41,6 +41,12 @@ def is_read_only(sql: str) -> bool:
 
 
 @cache_by_sql
+def begin_takes_write_lock(sql: str) -> bool:
+    """Return whether a valid BEGIN statement is IMMEDIATE or EXCLUSIVE."""
+    return any(word.upper() in {"IMMEDIATE", "EXCLUSIVE"} for word in list(token_texts(sql))[1:2])
+
+
+@cache_by_sql
 def parameter_names(sql: str) -> tuple[str, ...]:
     """Return the names of a statement's named parameters, without their ``:``, ``@`` or ``$``."""
     return tuple(dict.fromkeys(filter(None, _UNTIL_PARAMETER.findall(sql))))

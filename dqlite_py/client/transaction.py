@@ -51,6 +51,18 @@ class ReadSet:
         for name in names:
             self._versions.setdefault(name, response.version)
 
+    def __bool__(self) -> bool:
+        return bool(self._versions)
+
+    def advance_to(self, version: int) -> None:
+        """Record that all reads so far return the same results at ``version``.
+
+        The schema may have changed, and with it the tables behind a view, so the reads then count
+        as reads of all tables.
+        """
+        if not self.all_reads_saw_version(version):
+            self._versions = {"": version}
+
     def to_messages(self) -> list[sql_pb2.Read]:
         """Encode the tables and versions as protobuf messages, so that the leader can check them
         for later writes.
@@ -147,7 +159,7 @@ class ClientTransaction:
         for request, response in self._history:
             await replayed.send(request)
             try:
-                is_same = _are_equivalent(await replayed.receive_response(), response)
+                is_same = are_equivalent(await replayed.receive_response(), response)
             except exceptions.TransactionLost:
                 if not replayed.is_replayable:
                     raise
@@ -236,13 +248,17 @@ class ClientTransaction:
         assert request is not None, "a response follows a request"
         is_single = not (request.HasField("batch") or response.HasField("error"))
         self.results = (response.result,) if is_single else response.results
+        self.record(request, response)
+        return response
+
+    def record(self, request: Request, response: Any) -> None:
+        """Record a request with the response that a replay must get for it."""
         if self.is_replayable:
             self._history.extend(_replay_steps(request, response))
             self._history_bytes += request.ByteSize() + response.ByteSize()
             if self._history_bytes > MAX_REPLAY_BYTES or len(self._history) > MAX_REPLAY_REQUESTS:
                 self.is_replayable = False
                 self._history.clear()
-        return response
 
     async def commit(self) -> int:
         """Commit the transaction and return the database's new version.
@@ -396,7 +412,7 @@ def _matches(response: Any, sequence: int) -> bool:
     return response.sequence in {sequence, 0}
 
 
-def _are_equivalent(first: Any, second: Any) -> bool:
+def are_equivalent(first: Any, second: Any) -> bool:
     """Return whether two responses have the same rows, counters and error.
 
     Comparing the messages is not enough, because different server releases encode the same result

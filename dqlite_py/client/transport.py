@@ -35,6 +35,7 @@ def _sql(name: str, response: type[Message]) -> RpcMethod:
 EXECUTE_RPC = _sql("Execute", sql_pb2.ExecuteResponse)
 QUERY_RPC = _sql("Query", sql_pb2.QueryResponse)
 READ_RPC = _sql("Read", sql_pb2.QueryResponse)
+SNAPSHOT_RPC = _sql("Snapshot", sql_pb2.QueryResponse)
 TRANSACT_RPC = _sql("Transact", sql_pb2.TransactResponse)
 INTERRUPT_RPC = _sql("Interrupt", sql_pb2.InterruptResponse)
 CREATE_DATABASE_RPC = _sql("CreateDatabase", sql_pb2.CreateDatabaseResponse)
@@ -46,7 +47,7 @@ CHANGES_RPC = _sql("Changes", sql_pb2.ChangesResponse)
 AUTHENTICATE_RPC = RpcMethod("/etcdserverpb.Auth/Authenticate", rpc_pb2.AuthenticateResponse)
 
 
-READ_METHODS = frozenset((QUERY_RPC, READ_RPC))
+READ_METHODS = frozenset((QUERY_RPC, READ_RPC, SNAPSHOT_RPC))
 STATEMENT_METHODS = frozenset((EXECUTE_RPC, READ_RPC))  # these calls get no deadline
 
 

@@ -109,7 +109,7 @@ class InterruptedRun:
 
     def _wait_for_writers(self):
         """Wait for a commit that is in flight."""
-        self._observer.execute("BEGIN")
+        self._observer.execute("BEGIN IMMEDIATE")
         self._observer.rollback()
 
 

@@ -63,6 +63,10 @@ def _fragments(number):
             *(execute("SAVEPOINT a"), insert, execute("SAVEPOINT b"), insert),
             *(execute("ROLLBACK TO b"), execute("RELEASE a")),
         ],
+        "read transaction": [
+            *(COMMIT, execute("BEGIN"), execute(TOTALS, 5), execute("SAVEPOINT a"), execute(TOTALS, 6)),
+            *(insert, execute("ROLLBACK TO a"), insert, COMMIT, execute("BEGIN"), execute(TOTALS, 7), COMMIT),
+        ],
         "rollback": [insert, ROLLBACK],
         "conflict": [insert, execute("INSERT OR ROLLBACK INTO item(id) VALUES (1)")],
         "foreign key": [*(execute("INSERT INTO child VALUES (999)"), COMMIT), execute("DELETE FROM child")],

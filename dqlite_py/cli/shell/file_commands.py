@@ -134,7 +134,7 @@ def run_sql_file(shell: SqlShell, path: str) -> None:
             for number, text in batch_writes(split_input(file)):
                 what = statement_verb(text.statements[0] if isinstance(text, WriteBatch) else text)
                 if not (has_own_transactions or connection.in_transaction or what in {"", "PRAGMA"}):
-                    connection.execute("BEGIN")
+                    connection.execute("BEGIN IMMEDIATE")
                 if what:
                     _run_from_file(path, number, text, connection)
             connection.commit()

@@ -1,0 +1,332 @@
+"""A transaction that was begun by a plain ``BEGIN``, from that statement until its first write.
+
+As in SQLite's WAL mode, it holds no lock. Its first read takes a snapshot on the connected member,
+and its first write upgrades it to a transaction on the leader.
+
+The reads and their results are recorded. The transaction can move to a newer state of the database
+if the reads return the same results there, because the program cannot tell the difference. That
+rule serves both the upgrade and the replacement of a lost snapshot.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, Final
+
+from dqlite_py.client import exceptions, forks
+from dqlite_py.client.failover import FailoverClient, Idempotency
+from dqlite_py.client.rows import ResultSet
+from dqlite_py.client.server_errors import describe_failure
+from dqlite_py.client.settings import Consistency
+from dqlite_py.client.transaction import (
+    MAX_REPLAY_BYTES,
+    MAX_REPLAY_REQUESTS,
+    ClientTransaction,
+    ReadSet,
+    Request,
+    are_equivalent,
+)
+from dqlite_py.client.transport import SNAPSHOT_RPC, CallFailed, CallMetadata, CallStream, Transport
+from dqlite_py.client.values import decode_rows
+from dqlite_py.pb import sql_pb2
+from dqlite_py.transaction_control import TransactionControl
+
+MAX_BUFFERED_RESULT_BYTES = 16 << 20  # the rest of a result is streamed
+_SQLITE_INTERRUPT: Final = 9
+_MAX_SNAPSHOTS_PER_READ: Final = 5
+
+
+class SnapshotUnsupported(Exception):
+    """The server cannot run a query on a snapshot, so the transaction must move to the leader."""
+
+
+class _QueryReply:
+    """The messages of one query on a snapshot's stream. It is also the stream of a large result's cursor.
+
+    - ``first``: the first message, which has the version and the tables that were read.
+    - ``response``: the result as the leader would have sent it, without the rows that are streamed.
+    - ``is_complete``: the query has no further messages on the snapshot's stream.
+    """
+
+    def __init__(self, stream: CallStream, first: sql_pb2.QueryResponse) -> None:
+        self.first = first
+        self.response = sql_pb2.TransactResponse(open=True)
+        self.is_complete = False
+        self._stream = stream
+        self._backlog: deque[sql_pb2.QueryResponse] = deque()  # see ``drain``
+        self._failure: CallFailed | None = None
+        self._has_cursor = True
+        self._is_receiving = self._owns_stream = False
+
+    async def buffer_result(self, request: Request) -> None:
+        """Receive messages into ``response``, until the result ends or is too large to buffer."""
+        if self.first.unfinished:
+            raise SnapshotUnsupported
+        response, size_bytes = self.response, 0
+        response.result.columns.extend(self.first.columns)
+        response.result.last_insert_rowid = request.connection.last_insert_rowid
+        message: sql_pb2.QueryResponse | None = self.first
+        while message is not None:
+            if message.HasField("error"):
+                response.ClearField("result")
+                response.error.CopyFrom(message.error)
+            elif message.packed_rows:
+                response.result.packed_rows.append(message.packed_rows)
+                size_bytes += len(message.packed_rows)
+                if size_bytes > MAX_BUFFERED_RESULT_BYTES:
+                    return
+            message = await self._next_message()
+
+    def agrees_with(self, recorded: Any) -> bool:
+        """Return whether the query has returned the recorded response."""
+        return self.is_complete and are_equivalent(self.response, recorded)
+
+    async def _next_message(self) -> sql_pb2.QueryResponse | None:
+        if self._is_receiving:  # an interruption may have dropped a message
+            self._stream.cancel()
+        self._is_receiving = True
+        message = await _receive(self._stream)
+        self.is_complete, self._is_receiving = message.done, False
+        if self.is_complete and self._owns_stream:
+            self._stream.cancel()
+        return None if self.is_complete else message
+
+    async def drain(self) -> None:
+        """Receive the remaining messages for the cursor, so that the next query can use the stream."""
+        try:
+            while not self.is_complete:
+                if (message := await self._next_message()) is not None and self._has_cursor:
+                    self._backlog.append(message)
+        except CallFailed as failure:
+            self._failure = failure.copy()
+            raise
+        except BaseException:
+            self._stream.cancel()  # the cursor must fail instead of skipping a message
+            raise
+
+    def release_stream(self) -> None:
+        """Cancel the snapshot's stream, as soon as the cursor no longer needs it."""
+        self._owns_stream = True
+        if self.is_complete or self._is_receiving or not self._has_cursor:
+            self._stream.cancel()
+
+    async def send(self, message: object) -> None:
+        """Raise an error, because a cursor only receives."""
+        raise AssertionError(f"a cursor has sent {message!r}")
+
+    async def receive(self) -> sql_pb2.QueryResponse | None:
+        """Return the cursor's next message, or None after the last one. Raises CallFailed."""
+        if self._backlog:
+            return self._backlog.popleft()
+        if self._failure is not None:
+            raise self._failure.copy()
+        if not self._has_cursor:
+            raise CallFailed("CANCELLED", "the request was cancelled")
+        return None if self.is_complete else await self._next_message()
+
+    def cancel(self) -> None:
+        """Discard the remaining rows, because the cursor is closed."""
+        self._has_cursor = False
+        self._backlog.clear()
+        if self._owns_stream:
+            self._stream.cancel()
+
+
+class DeferredTransaction:
+    """The client's side of a transaction that has not written yet.
+
+    - ``reads``: the tables that it has read.
+    - ``is_lost``: it has ended unexpectedly, and awaits its rollback.
+    - ``is_replayable``: all of its reads and their results are recorded.
+    """
+
+    def __init__(self, servers: FailoverClient, database: str) -> None:
+        self.reads = ReadSet()
+        self.is_lost = False
+        self.is_replayable = True
+        self._servers, self._database = servers, database
+        self._stream: CallStream | None = None  # the server retains the snapshot while it is open
+        self._streaming: _QueryReply | None = None  # the last result, if it was too large to buffer
+        self._is_outdated = False  # an upgrade has found that its reads are no longer current
+        self._level: Consistency | None = None  # of the first read; None before it
+        self._history: list[tuple[Request, Any]] = []
+        self._history_bytes = 0
+        self._savepoints: list[str] = []
+        forks.register_fork_listener(self)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the transaction has neither read anything nor an open savepoint."""
+        return self._level is None and not self._savepoints
+
+    def leave_behind(self) -> None:
+        """In a forked child, mark the transaction as lost. It continues in the parent."""
+        self.is_lost = True
+
+    def run_savepoint(self, control: TransactionControl) -> None:
+        """Run SAVEPOINT, RELEASE or ROLLBACK TO. There is nothing to undo, so no server is needed."""
+        if control.verb != "SAVEPOINT" and control.savepoint_key not in self._savepoints:
+            raise exceptions.generic_sqlite_error(f"no such savepoint: {control.savepoint}")
+        control.update_savepoints(self._savepoints)
+
+    async def read(self, statement: sql_pb2.Statement, state: sql_pb2.Connection, level: Consistency) -> ResultSet:
+        """Run a query on the snapshot, and return its result.
+
+        The first query takes the snapshot, at the consistency ``level``. Raises the query's error,
+        SnapshotUnsupported, or TransactionLost if the snapshot was lost and cannot be replaced.
+        """
+        request, level = Request(execute=statement, connection=state), self._level or level
+        reply = await self._query(request, level)
+        self._level, response = level, reply.response
+        self._streaming = None if reply.is_complete else reply
+        if response.error.code != _SQLITE_INTERRUPT:  # the program has learned nothing from that
+            self._record(request, reply)
+        if response.HasField("error"):
+            raise exceptions.from_statement_error(response.error)
+        return ResultSet(response.result.columns, decode_rows(response.result), stream=self._streaming)
+
+    def _record(self, request: Request, reply: _QueryReply) -> None:
+        self.reads.add(reply.first)
+        if self.is_replayable:
+            self._history.append((request, reply.response))
+            self._history_bytes += request.ByteSize() + reply.response.ByteSize()
+            is_large = self._history_bytes > MAX_REPLAY_BYTES or len(self._history) > MAX_REPLAY_REQUESTS
+            if is_large or not reply.is_complete:
+                self.is_replayable = False
+                self._history.clear()
+
+    async def _query(self, request: Request, level: Consistency) -> _QueryReply:
+        """Run a query, and take a new snapshot if there is none or it is lost."""
+        interruptions, reason = self._servers.interruptions, ""
+        for _ in range(_MAX_SNAPSHOTS_PER_READ):
+            try:
+                if self._streaming is not None:
+                    await self._streaming.drain()
+                    self._streaming = None
+                if self._stream is not None:
+                    return await self._exchange(self._stream, request, level)
+                return await self._query_new_snapshot(request, level)
+            except CallFailed as failure:
+                self.close()
+                if self._servers.interruptions != interruptions:
+                    raise exceptions.interrupted_error() from None
+                if (refused := exceptions.parse_request_too_large_error(failure.detail)) is not None:
+                    raise refused from None
+                reason = describe_failure(failure)
+        raise exceptions.OperationalError(f"cannot read from a snapshot: {reason}. Run the query again")
+
+    async def _query_new_snapshot(self, request: Request, level: Consistency) -> _QueryReply:
+        """Run a query on a new snapshot, which must agree with the earlier reads."""
+        opening = self._history[0][0] if self._history else request
+        stream, first = await self._open(self._to_query(opening, level))
+        try:
+            reply = _QueryReply(stream, first)
+            await reply.buffer_result(opening)
+            if not (self.reads.all_reads_saw_version(first.version) or await self._reads_agree(stream, reply, level)):
+                self.is_lost = True
+                raise exceptions.transaction_lost_error(
+                    "its snapshot was lost in a failover or after too many writes, and the data has changed since"
+                )
+            self.reads.advance_to(first.version)
+            if opening is not request:
+                await reply.drain()
+                reply = await self._exchange(stream, request, level)
+        except BaseException:
+            stream.cancel()
+            raise
+        self._stream = stream
+        return reply
+
+    async def _reads_agree(self, stream: CallStream, first: _QueryReply, level: Consistency) -> bool:
+        """Return whether the recorded reads return the same on a new snapshot. The first has already run."""
+        if not (self.is_replayable and first.agrees_with(self._history[0][1])):
+            return False
+        for request, recorded in self._history[1:]:
+            if not (await self._exchange(stream, request, level)).agrees_with(recorded):
+                return False
+        return True
+
+    async def _open(self, query: sql_pb2.QueryRequest) -> tuple[CallStream, sql_pb2.QueryResponse]:
+        async def attempt(transport: Transport, metadata: CallMetadata, _left_s: float) -> tuple[CallStream, Any]:
+            stream = await transport.open_bidi_stream(SNAPSHOT_RPC, [query], metadata)
+            try:
+                return stream, await _receive(stream)
+            except BaseException:
+                stream.cancel()
+                raise
+
+        try:
+            return await self._servers.call_with_failover(attempt, Idempotency.IDEMPOTENT)
+        except exceptions.NotSupportedError:  # an older server
+            raise SnapshotUnsupported from None
+
+    async def _exchange(self, stream: CallStream, request: Request, level: Consistency) -> _QueryReply:
+        await stream.send(self._to_query(request, level))
+        reply = _QueryReply(stream, await _receive(stream))
+        await reply.buffer_result(request)
+        return reply
+
+    def _to_query(self, request: Request, level: Consistency) -> sql_pb2.QueryRequest:
+        return sql_pb2.QueryRequest(
+            database=self._database,
+            statement=request.execute,
+            consistency=level.level,
+            max_staleness_ms=level.max_staleness_ms,
+            connection=request.connection,
+            packs_rows=True,
+        )
+
+    def require_current(self) -> None:
+        """Raise SQLITE_BUSY_SNAPSHOT if an upgrade has failed with it. As in SQLite, that is final."""
+        if self._is_outdated:
+            raise exceptions.TransactionLost(
+                "database is locked: another writer has changed data that this transaction read. "
+                "Roll back and retry, or begin the transaction with BEGIN IMMEDIATE",
+                exceptions.SQLITE_BUSY_SNAPSHOT,
+                "SQLITE_BUSY_SNAPSHOT",
+            )
+
+    async def transfer_to(self, transaction: ClientTransaction) -> None:
+        """Continue in ``transaction``, which has just begun on the leader with the read set ``reads``.
+
+        Raises TransactionLost with SQLITE_BUSY_SNAPSHOT if a read would now return another result,
+        and without that code if ``transaction`` is lost meanwhile.
+        """
+        if transaction.are_reads_current or self.reads.all_reads_saw_version(transaction.version):
+            for request, response in self._history:
+                transaction.record(request, response)
+        elif not (self.is_replayable and await self._reads_agree_in(transaction)):
+            self._is_outdated = True
+            await transaction.rollback()
+            self.require_current()
+        for name in self._savepoints:
+            quoted = name.replace('"', '""')
+            await transaction.send(Request(execute=sql_pb2.Statement(sql=f'SAVEPOINT "{quoted}"')))
+            await transaction.result()
+
+    async def _reads_agree_in(self, transaction: ClientTransaction) -> bool:
+        for request, recorded in self._history:
+            await transaction.send(request)
+            if not are_equivalent(await transaction.receive_response(), recorded):
+                return False
+        return True
+
+    def abort(self) -> None:
+        """Mark the transaction as lost, and release its snapshot."""
+        self.is_lost = True
+        self.close()
+
+    def close(self) -> None:
+        """Release the snapshot, without waiting for the server. A streaming cursor can still finish."""
+        stream, streaming, self._stream, self._streaming = self._stream, self._streaming, None, None
+        if streaming is not None:
+            streaming.release_stream()
+        elif stream is not None:
+            stream.cancel()
+
+
+async def _receive(stream: CallStream) -> sql_pb2.QueryResponse:
+    message: sql_pb2.QueryResponse | None = await stream.receive()
+    if message is None:
+        raise CallFailed("UNAVAILABLE", "the server closed the stream")
+    return message
