@@ -182,6 +182,7 @@ class DriverSession:
         self._check_open()
         statements.parse_transaction_control_or_raise(sql)
         if verb == "BEGIN":
+            self.require_usable()
             self.trace(sql)
             # Only the leader can check the reads that SERIALIZABLE has recorded before the BEGIN.
             if self._reads_outside_transaction() and not (self._reads or statements.begin_takes_write_lock(sql)):
