@@ -17,10 +17,11 @@ __all__ = [
     "AsyncBlob", "AsyncConnection", "AsyncCursor", "AsyncFeed", "Binary", "Blob", "Connecting",
     "Connection", "Cursor", "DataError", "DatabaseError", "Date", "DateFromTicks", "Error", "Feed",
     "IntegrityError", "InterfaceError", "InternalError", "NotSupportedError", "OperationalError",
-    "OutcomeUnknown", "ProgrammingError", "Row", "Time", "TimeFromTicks", "Timestamp",
-    "TimestampFromTicks", "Transaction", "TransactionLost", "Warning", "aconnect", "apilevel",
-    "connect", "paramstyle", "register_adapter", "register_converter", "sqlite_version",
-    "sqlite_version_info", "threadsafety",
+    "OutcomeUnknown", "PrepareProtocol", "ProgrammingError", "Row", "Time", "TimeFromTicks",
+    "Timestamp", "TimestampFromTicks", "Transaction", "TransactionLost", "Warning", "aconnect",
+    "adapt", "adapters", "apilevel", "complete_statement", "connect", "converters",
+    "enable_callback_tracebacks", "paramstyle", "register_adapter", "register_converter",
+    "sqlite_version", "sqlite_version_info", "threadsafety",
 ]  # fmt: skip
 if sys.platform == "linux":  # elsewhere only the driver works, and `import *` must not fail
     __all__ += ["Node"]
@@ -31,16 +32,27 @@ if TYPE_CHECKING:
 
     __version__: str
 else:
+    # sqlite3's constants complete ``__all__``, so it is computed on access too.
+    _STATIC_NAMES = globals().pop("__all__")
+
     # Type checkers must not see this function, or they would accept every misspelled name.
     def __getattr__(name: str) -> object:
         if name == "__version__":
             return import_module("dqlite_py.version").PRODUCT_VERSION
+        if name == "__all__":
+            return [*_STATIC_NAMES, *filter(_is_constant, dir(import_module("sqlite3")))]
         if name == "Node":
             return import_module("dqlite_py.embedded").Node
-        if name in __all__:
+        if name == "dbapi2":
+            return import_module("dqlite_py.client")
+        if name == "version_info" or _is_constant(name):  # Python 3.14 has no version_info
+            return getattr(import_module("sqlite3"), name)
+        if name in _STATIC_NAMES:
             return getattr(import_module("dqlite_py.client"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
+    def __dir__() -> list[str]:
+        return sorted({*__getattr__("__all__"), "__version__", *(name for name in globals() if name.startswith("__"))})
 
-def __dir__() -> list[str]:
-    return sorted({*__all__, "__version__", *(name for name in globals() if name.startswith("__"))})
+    def _is_constant(name: str) -> bool:
+        return name.startswith(("SQLITE_", "LEGACY_"))

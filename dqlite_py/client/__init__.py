@@ -8,13 +8,26 @@ connection.
 
 from __future__ import annotations
 
+import os
+import sqlite3
 from collections.abc import Awaitable, Callable, Generator
-from sqlite3 import PARSE_COLNAMES, PARSE_DECLTYPES, register_adapter, register_converter
+from sqlite3 import (
+    PARSE_COLNAMES,
+    PARSE_DECLTYPES,
+    PrepareProtocol,
+    adapt,
+    adapters,
+    complete_statement,
+    converters,
+    enable_callback_tracebacks,
+    register_adapter,
+    register_converter,
+)
 from typing import Any, Final, TypeVar, overload
 
 from dqlite_py.client.aio import AsyncConnection, AsyncCursor
 from dqlite_py.client.blob import AsyncBlob, Blob
-from dqlite_py.client.connection import Connection, Cursor, open_connection
+from dqlite_py.client.connection import Connection, Cursor, call_factory, url_settings
 from dqlite_py.client.exceptions import (
     DatabaseError,
     DataError,
@@ -32,7 +45,6 @@ from dqlite_py.client.exceptions import (
 from dqlite_py.client.feed import AsyncFeed, Feed, Transaction
 from dqlite_py.client.rows import Row
 from dqlite_py.client.session import DriverSession, open_async_session, open_session
-from dqlite_py.client.settings import Settings
 from dqlite_py.client.values import (
     BINARY,
     DATETIME,
@@ -53,11 +65,17 @@ __all__ = [
     "AsyncBlob", "AsyncConnection", "AsyncCursor", "AsyncFeed", "Binary", "Blob", "Connecting",
     "Connection", "Cursor", "DataError", "DatabaseError", "Date", "DateFromTicks", "Error", "Feed",
     "IntegrityError", "InterfaceError", "InternalError", "NotSupportedError", "OperationalError",
-    "OutcomeUnknown", "ProgrammingError", "Row", "Time", "TimeFromTicks", "Timestamp",
-    "TimestampFromTicks", "Transaction", "TransactionLost", "Warning", "aconnect", "apilevel",
-    "connect", "paramstyle", "register_adapter", "register_converter", "sqlite_version",
-    "sqlite_version_info", "threadsafety",
+    "OutcomeUnknown", "PrepareProtocol", "ProgrammingError", "Row", "Time", "TimeFromTicks",
+    "Timestamp", "TimestampFromTicks", "Transaction", "TransactionLost", "Warning", "aconnect",
+    "adapt", "adapters", "apilevel", "complete_statement", "connect", "converters",
+    "enable_callback_tracebacks", "paramstyle", "register_adapter", "register_converter",
+    "sqlite_version", "sqlite_version_info", "threadsafety",
 ]  # fmt: skip
+
+# sqlite3's result codes and other constants. The set depends on the version of Python.
+_CONSTANTS = {name: value for name, value in vars(sqlite3).items() if name.startswith(("SQLITE_", "LEGACY_"))}
+globals().update(_CONSTANTS)
+__all__ += list(_CONSTANTS)
 
 apilevel: Final = "2.0"
 threadsafety: Final = 2  # threads may share connections
@@ -68,34 +86,28 @@ sqlite_version: Final = "3.50.0"
 sqlite_version_info: Final = (3, 50, 0)
 
 
-# The arguments that sqlite3.connect() accepts by position, in order.
-POSITIONAL_ARGUMENTS = (
-    "timeout", "detect_types", "isolation_level", "check_same_thread", "factory",
-    "cached_statements", "uri",
-)  # fmt: skip
-
-
 _ConnectionT = TypeVar("_ConnectionT", bound=Connection)
 
 
 @overload
-def connect(url: str, *arguments: Any, factory: type[_ConnectionT], **settings: Any) -> _ConnectionT: ...
+def connect(url: str | None = None, *arguments: Any, factory: type[_ConnectionT], **settings: Any) -> _ConnectionT: ...
 @overload
-def connect(url: str, *arguments: Any, **settings: Any) -> Connection: ...
-def connect(url: str, *arguments: Any, **settings: Any) -> Connection:
+def connect(url: str | None = None, *arguments: Any, **settings: Any) -> Connection: ...
+def connect(url: str | None = None, *arguments: Any, **settings: Any) -> Connection:
     """Connect to the database that ``url`` names, and return a ``Connection``.
 
     The URL has the form ``dqlite://[USER[:PASSWORD]@]HOST[:PORT],.../DATABASE?NAME=VALUE``. Every
     field of ``Settings`` can be given in the URL or as a keyword argument, which takes precedence.
-    The arguments of ``sqlite3.connect`` are accepted too; ``factory`` must be a subclass of
-    ``Connection``.
+    The arguments of ``sqlite3.connect`` are accepted too, including ``database`` for the URL.
+    ``factory`` is a subclass of ``Connection``, or a function that returns a ``Connection``.
 
     Raises InterfaceError for an invalid URL or setting, and OperationalError if no server responds
     in time or the database does not exist.
     """
-    settings = {**dict(zip(POSITIONAL_ARGUMENTS, arguments, strict=False)), **settings}
-    factory = settings.pop("factory", Connection)
-    return open_connection(open_session(_settings(url, settings)), factory)
+    if url is None and "database" not in settings:
+        raise TypeError("connect() needs the URL of a database")
+    name = os.fsdecode(settings.pop("database") if url is None else url)
+    return call_factory(name, lambda given: open_session(url_settings(name, given)), arguments, settings)
 
 
 def aconnect(url: str, **settings: Any) -> Connecting:
@@ -104,15 +116,8 @@ def aconnect(url: str, **settings: Any) -> Connecting:
     ``async with`` commits (or rolls back after an exception) and closes the connection at the end
     of the block. The URL, the settings and the errors are those of ``connect``.
     """
-    parsed = _settings(url, settings)
+    parsed = url_settings(url, settings)
     return Connecting(lambda: open_async_session(parsed))
-
-
-def _settings(url: str, more: dict[str, Any]) -> Settings:
-    settings = Settings.parse(url, **more)
-    if not settings.database:
-        raise InterfaceError("the URL names no database; add its name, as in dqlite://HOST/DATABASE")
-    return settings
 
 
 class Connecting(Awaitable[AsyncConnection]):

@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from operator import index
 from typing import Any, Self, overload
 
-from dqlite_py.client.exceptions import OperationalError, ProgrammingError, generic_sqlite_error
+from dqlite_py.client.exceptions import CLOSED_MESSAGE, OperationalError, ProgrammingError, generic_sqlite_error
 from dqlite_py.client.session import MAX_REQUEST_BYTES, DriverSession
 from dqlite_py.client.session_state import SQLITE_READONLY
 from dqlite_py.client.values import UnadaptedValue
@@ -16,6 +16,14 @@ from dqlite_py.pb import sql_pb2
 from dqlite_py.sqltext import quote_identifier
 
 NO_LOCK: AbstractAsyncContextManager[None] = nullcontext()
+
+
+def _contiguous_bytes(buffer: Any) -> bytes:
+    """Return the bytes of a buffer, whose items may be larger than one byte."""
+    with memoryview(buffer) as view:
+        if not view.c_contiguous:
+            raise BufferError("the buffer is not contiguous")
+        return buffer if type(buffer) is bytes else view.tobytes()
 
 
 class AsyncBlob:
@@ -86,6 +94,7 @@ class AsyncBlob:
         Raises ValueError if it does not fit in the blob.
         """
         self._check_open()
+        data = _contiguous_bytes(data)
         if self._readonly:
             raise OperationalError(
                 "cannot write to a blob that was opened with readonly=True", SQLITE_READONLY, "SQLITE_READONLY"
@@ -124,6 +133,8 @@ class AsyncBlob:
     def _check_open(self) -> None:
         if self._closed:
             raise ProgrammingError("Cannot operate on a closed blob.")  # sqlite3's text
+        if self._session.closed:
+            raise ProgrammingError(CLOSED_MESSAGE)
 
     def _write_requests(self, data: bytes) -> Iterator[sql_pb2.TransactRequest.WriteBlob]:
         for start in range(0, len(data), MAX_REQUEST_BYTES):
@@ -200,14 +211,16 @@ class Blob:
 
     def __setitem__(self, position: int | slice, value: Any) -> None:
         if not isinstance(position, slice):
-            data = bytes([value])
-            self._at_offset(self._index(position), lambda: self.write(data))
+            offset = self._index(position)
+            if not 0 <= index(value) <= 0xFF:
+                raise ValueError("byte must be in range(0, 256)")  # sqlite3's text
+            self._at_offset(offset, lambda: self.write(bytes([value])))
             return
         positions = range(*position.indices(len(self)))
-        data = bytes(memoryview(value))
+        data = _contiguous_bytes(value)
         if len(data) != len(positions):
             raise IndexError(
-                f"cannot resize a blob: the slice has {len(positions)} bytes, and the value has {len(data)}"
+                f"Blob slice assignment is wrong size: the slice has {len(positions)} bytes, and the value {len(data)}"
             )
         if positions.step == 1 and positions:
             self._at_offset(positions[0], lambda: self.write(data))
@@ -215,7 +228,12 @@ class Blob:
         for offset, byte in zip(positions, data, strict=True):
             self[offset] = byte
 
+    def __delitem__(self, position: int | slice) -> None:
+        raise TypeError("Blob doesn't support item deletion")  # sqlite3's text
+
     def _index(self, position: Any) -> int:
+        if not hasattr(position, "__index__"):
+            raise TypeError("Blob indices must be integers")  # sqlite3's text
         offset = index(position)
         size = len(self)
         if not -size <= offset < size:
@@ -232,6 +250,7 @@ class Blob:
             self.seek(before)
 
     def __enter__(self) -> Self:
+        self.tell()  # raises if the handle is closed
         return self
 
     def __exit__(self, *_: object) -> None:

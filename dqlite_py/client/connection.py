@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import sqlite3
 import tempfile
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from operator import index
 from os import PathLike
 from sqlite3 import PARSE_COLNAMES
 from threading import RLock
@@ -15,10 +17,12 @@ from typing import Any, Final, Literal, Never, Self, TypeVar, overload
 from dqlite_py.client import backup, exceptions, forks
 from dqlite_py.client.blob import AsyncBlob, Blob
 from dqlite_py.client.feed import AsyncFeed, Feed
+from dqlite_py.client.progress import with_progress_handler
 from dqlite_py.client.restore import temporary_database_copy
 from dqlite_py.client.rows import NO_ROWS, Description, ResultSet, Row
 from dqlite_py.client.scripts import execute_script
-from dqlite_py.client.session import DriverSession, ParameterValues
+from dqlite_py.client.session import DriverSession, ParameterValues, open_session
+from dqlite_py.client.settings import Settings
 from dqlite_py.client.transport import run_blocking
 from dqlite_py.client.values import make_row_converter, strip_column_type
 
@@ -30,6 +34,12 @@ RowFactory = Callable[[Any, tuple[Any, ...]], Any]
 # The values of getlimit(), indexed by category. The sizes of values and statements follow from the
 # size of a log entry. Databases cannot be attached, and queries get no worker threads.
 SQLITE_LIMITS: Final = (48 << 20, 4 << 20, 2000, 1000, 500, 250_000_000, 127, 0, 50_000, 32_766, 1000, 0)
+MAX_FUNCTION_ARGUMENTS: Final = SQLITE_LIMITS[sqlite3.SQLITE_LIMIT_FUNCTION_ARG]
+# The arguments that sqlite3.connect() accepts by position after the database, in order.
+POSITIONAL_ARGUMENTS: Final = (
+    "timeout", "detect_types", "isolation_level", "check_same_thread", "factory",
+    "cached_statements", "uri",
+)  # fmt: skip
 
 
 def _unsupported(name: str, instead: str) -> Callable[..., Never]:
@@ -41,8 +51,33 @@ def _unsupported(name: str, instead: str) -> Callable[..., Never]:
 
 
 _USE_BACKUP_HINT = "copy the database into a sqlite3 connection with backup(), and use that"
-_COMPUTE_HINT = f"servers cannot run Python code. Compute the values in your program, or {_USE_BACKUP_HINT}"
 _PER_SERVER_HINT = "SQLite runs on the servers, which control its limits and options"
+
+
+class Target(str):
+    """The name of a database, together with the means to open a session on it.
+
+    As in ``sqlite3``, a connection factory receives the database as its first argument and passes
+    it on to ``Connection.__init__``. This class carries what a URL cannot express past the factory.
+    """
+
+    __slots__ = ("open_session",)
+    open_session: Callable[[dict[str, Any]], DriverSession]  # takes the settings
+
+
+def url_settings(url: str | PathLike[str], given: dict[str, Any]) -> Settings:
+    """Return the settings of a URL and of keyword arguments. Raises InterfaceError if invalid."""
+    settings = Settings.parse(os.fsdecode(url), **given)
+    if not settings.database:
+        raise exceptions.InterfaceError("the URL names no database; add its name, as in dqlite://HOST/DATABASE")
+    return settings
+
+
+def named_arguments(arguments: Sequence[Any], keywords: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments of ``sqlite3.connect`` after the database, by name."""
+    if len(arguments) > len(POSITIONAL_ARGUMENTS):
+        raise TypeError(f"connect() takes at most {len(POSITIONAL_ARGUMENTS) + 1} positional arguments")
+    return {**dict(zip(POSITIONAL_ARGUMENTS, arguments, strict=False)), **keywords}
 
 
 class ConnectionProperties:
@@ -76,7 +111,8 @@ class ConnectionProperties:
 class Connection(ConnectionProperties):
     """A connection to one database of a cluster, with the interface of ``sqlite3.Connection``.
 
-    Create one with ``dqlite_py.connect`` or ``Node.connect``.
+    Create one with ``dqlite_py.connect`` or ``Node.connect``. The constructor takes the arguments
+    of ``dqlite_py.connect``, so a subclass can be written like one of ``sqlite3.Connection``.
 
     Unless ``autocommit`` is on, a write begins a transaction, which lasts until ``commit`` or
     ``rollback``. ``TransactionLost`` means that the transaction had no effect: call ``rollback``
@@ -98,11 +134,22 @@ class Connection(ConnectionProperties):
     ProgrammingError = exceptions.ProgrammingError
     NotSupportedError = exceptions.NotSupportedError
 
-    def __init__(self, session: DriverSession, run: CoroutineRunner = run_blocking) -> None:
-        self.session = session
+    _run: CoroutineRunner = staticmethod(run_blocking)
+
+    def __init__(self, database: str | PathLike[str] | DriverSession, *arguments: Any, **settings: Any) -> None:
+        if isinstance(database, DriverSession):  # the caller connects it
+            self.session = database
+        else:
+            given = named_arguments(arguments, settings)
+            given.pop("factory", None)
+            if isinstance(database, Target):
+                self.session = database.open_session(given)
+            else:
+                self.session = open_session(url_settings(database, given))
+            _connect_or_close(self.session)
+        self._progress_handler: Callable[[], Any] | None = None
         self.row_factory: RowFactory | None = None
         """The function that builds each row of new cursors, such as ``Row``; None yields tuples."""
-        self._run = run
         self._lock = RLock()
         self._is_waiting = False
         forks.register_fork_listener(self)
@@ -134,6 +181,20 @@ class Connection(ConnectionProperties):
                 return run_blocking(work)
             finally:
                 self._is_waiting = False
+
+    def run_statement(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Like ``run``, for a statement or a fetch, which the progress handler may interrupt."""
+        handler = self._progress_handler
+        if handler is None:
+            return self.run(work)
+        try:
+            return self.run(with_progress_handler(work, handler, self.interrupt))
+        finally:
+            work.close()  # it has not started if the connection was busy
+
+    def _require_open(self) -> None:
+        if self.session.closed:
+            raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
 
     @property
     def autocommit(self) -> int:
@@ -186,9 +247,13 @@ class Connection(ConnectionProperties):
 
     def cursor(self, factory: Callable[[Self], Cursor] | None = None) -> Cursor:
         """Return a new cursor. If ``factory`` is given, return ``factory(connection)`` instead."""
-        if self.session.closed:
-            raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
-        return Cursor(self) if factory is None else factory(self)
+        self._require_open()
+        if factory is None:
+            return Cursor(self)
+        cursor: object = factory(self)
+        if not isinstance(cursor, Cursor):
+            raise TypeError(f"factory must return a cursor, not {type(cursor).__name__}")
+        return cursor
 
     def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Cursor:
         """Run one statement on a new cursor, and return that cursor. See ``Cursor.execute``."""
@@ -255,6 +320,9 @@ class Connection(ConnectionProperties):
         """
         if target is self:
             raise ValueError("target cannot be the same connection instance")
+        if not hasattr(target, "backup"):
+            raise TypeError(f"target must be a connection, not {type(target).__name__}")
+        self._require_open()
         with self._temporary_copy() as path, closing(sqlite3.connect(path)) as copy:
             if isinstance(target, Connection):
                 target.restore(copy)
@@ -300,17 +368,21 @@ class Connection(ConnectionProperties):
         """
         self.session.trace = callback or (lambda _statement: None)
 
-    def set_progress_handler(self, handler: Callable[[], Any] | None, n: int) -> None:
-        """Reject a progress handler with NotSupportedError, because statements run on a server.
+    def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
+        """Call ``progress_handler`` every 50 ms while a statement or a fetch waits for a server.
 
-        ``None`` is accepted, for compatibility with ``sqlite3``. Use ``interrupt`` to stop a
-        statement.
+        If the handler returns a true value or raises, the statement is interrupted as by
+        ``interrupt``. Unlike in ``sqlite3``, the handler runs on another thread and must not use
+        the connection, and ``n`` does not count instructions. None, or ``n`` below 1, removes the
+        handler. Raises NotSupportedError under SQLAlchemy's asyncio engine.
         """
-        del n
-        if handler is not None:
+        self._require_open()
+        handler = progress_handler if index(n) > 0 else None
+        if handler is not None and self._run is not run_blocking:
             raise exceptions.NotSupportedError(
-                "set_progress_handler() is not supported: call interrupt() from another thread to stop a statement"
+                "set_progress_handler() is not supported with asyncio: use asyncio.timeout() to stop a statement"
             )
+        self._progress_handler = handler
 
     def set_authorizer(self, authorizer: Callable[..., int] | None) -> None:
         """Reject an authorizer callback with NotSupportedError, because statements run on a server.
@@ -318,6 +390,7 @@ class Connection(ConnectionProperties):
         ``None`` is accepted, for compatibility with ``sqlite3``. Use the cluster's users and roles
         to restrict access.
         """
+        self._require_open()
         if authorizer is not None:
             raise exceptions.NotSupportedError(
                 "set_authorizer() is not supported: restrict access with the cluster's users and roles, "
@@ -327,20 +400,22 @@ class Connection(ConnectionProperties):
     def create_function(
         self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
     ) -> None:
-        """Register a Python function for use in SQL queries.
+        """Register a Python function for use in SQL, or remove it if ``func`` is None.
 
-        This works only on a connection to a server that is embedded in this process
-        (``Node.connect``), and only for queries outside a transaction. Any other connection raises
-        NotSupportedError.
+        Servers cannot run Python code, so a statement that calls the function raises
+        OperationalError, even if a built-in function has the same name. Only a connection to an
+        embedded member (``Node.connect``) runs the function, in queries outside a transaction.
         """
-        self._app_functions("create_function").set_function(name, narg, func, deterministic=deterministic)
+        if local := self._register("function", name, narg, func):
+            local.set_function(name, narg, func, deterministic=deterministic)
 
     def create_aggregate(self, name: str, n_arg: int, aggregate_class: Callable[..., Any] | None) -> None:
         """Register an aggregate function: a class with the methods ``step`` and ``finalize``.
 
         The restrictions of ``create_function`` apply.
         """
-        self._app_functions("create_aggregate").set_aggregate(name, n_arg, aggregate_class)
+        if local := self._register("function", name, n_arg, aggregate_class):
+            local.set_aggregate(name, n_arg, aggregate_class)
 
     def create_window_function(self, name: str, num_params: int, aggregate_class: Callable[..., Any] | None) -> None:
         """Register a window function: a class with ``step``, ``value``, ``inverse`` and
@@ -348,24 +423,39 @@ class Connection(ConnectionProperties):
 
         The restrictions of ``create_function`` apply.
         """
-        self._app_functions("create_window_function").set_window_function(name, num_params, aggregate_class)
+        if local := self._register("function", name, num_params, aggregate_class):
+            local.set_window_function(name, num_params, aggregate_class)
 
     def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
         """Register a Python function that compares two strings as a collation.
 
-        The restrictions of ``create_function`` apply.
+        The restrictions of ``create_function`` apply. BINARY cannot be replaced.
         """
-        self._app_functions("create_collation").set_collation(name, callback)
+        if not (callback is None or callable(callback)):
+            raise TypeError("parameter must be callable")  # sqlite3's text
+        if local := self._register("collation", name, 0, callback):
+            local.set_collation(name, callback)
 
-    def _app_functions(self, method: str) -> Any:
-        if self.session.app_functions is None:
-            raise exceptions.NotSupportedError(f"{method}() is not supported: {_COMPUTE_HINT}")
+    def _register(self, kind: str, name: object, argument_count: int, implementation: object) -> Any:
+        """Record a registration. Return the embedded member's registry, or None without one."""
+        self._require_open()
+        if not isinstance(name, str):
+            raise TypeError(f"the name of a {kind} must be a str, not {type(name).__name__}")
+        if not -1 <= index(argument_count) <= MAX_FUNCTION_ARGUMENTS:
+            raise exceptions.OperationalError(
+                f"cannot create the function {name}: the number of arguments must be -1 to {MAX_FUNCTION_ARGUMENTS}"
+            )
+        self.session.function_guard.register(kind, name, argument_count, implementation)
         return self.session.app_functions
+
+    def enable_load_extension(self, enable: bool, /) -> None:
+        """Do nothing, because ``load_extension`` raises NotSupportedError in either case."""
+        del enable
+        self._require_open()
 
     load_extension = _unsupported(
         "load_extension", f"FTS5, R*Tree and JSON are built in. For others, {_USE_BACKUP_HINT}"
     )
-    enable_load_extension = _unsupported("enable_load_extension", "servers cannot load extensions")
     setlimit = _unsupported("setlimit", _PER_SERVER_HINT)
     getconfig = _unsupported("getconfig", _PER_SERVER_HINT)
     setconfig = _unsupported("setconfig", f"{_PER_SERVER_HINT}. Use PRAGMA foreign_keys to enforce foreign keys")
@@ -398,6 +488,7 @@ class Connection(ConnectionProperties):
         self._run(self.session.close())  # bypasses the lock, to cancel other threads' calls
 
     def __enter__(self) -> Self:
+        self._require_open()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> Literal[False]:
@@ -413,18 +504,47 @@ class Connection(ConnectionProperties):
         return False
 
 
-def open_connection(session: DriverSession, factory: type[Connection] = Connection) -> Connection:
-    """Wrap a session in a connection and check that its database responds.
-
-    Raises OperationalError if no server responds or the database does not exist.
-    """
-    connection = factory(session)
+def _connect_or_close(session: DriverSession) -> None:
     try:
         run_blocking(session.connect())
     except BaseException:
-        connection.close()
+        run_blocking(session.close())
         raise
-    return connection
+
+
+def open_connection(session: DriverSession, factory: Callable[..., Connection] = Connection) -> Connection:
+    """Check that a session's database responds, and wrap the session in a connection.
+
+    Raises OperationalError if no server responds or the database does not exist.
+    """
+    _connect_or_close(session)
+    return factory(session)
+
+
+def call_factory(
+    name: str, opener: Callable[[dict[str, Any]], DriverSession], arguments: Sequence[Any], keywords: dict[str, Any]
+) -> Connection:
+    """Create a connection with the ``factory`` among the arguments, as ``sqlite3.connect`` does.
+
+    The factory receives ``name`` and the arguments that ``sqlite3`` defines. The driver's own
+    settings bypass it. ``opener`` returns a session for the combined settings.
+    """
+    given = named_arguments(arguments, keywords)
+    factory: Callable[..., Connection] = given.pop("factory", Connection)
+    if factory is Connection or _takes_session(factory):
+        return open_connection(opener(given), factory)
+    passed = {key: value for key, value in keywords.items() if key in {*POSITIONAL_ARGUMENTS, "autocommit"}}
+    own = {key: value for key, value in keywords.items() if key not in passed}
+    target = Target(name)
+    target.open_session = lambda settings: opener({**own, **settings})
+    return factory(target, *arguments, **passed)
+
+
+def _takes_session(factory: Callable[..., Connection]) -> bool:
+    """Return whether a factory has the signature that releases up to 0.3 required."""
+    if isinstance(factory, type) and not issubclass(factory, Connection):
+        raise TypeError(f"factory must be a subclass of dqlite_py.Connection, and {factory.__name__} is not")
+    return next(iter(inspect.signature(factory).parameters), "") == "session"
 
 
 class CursorState:
@@ -454,7 +574,7 @@ class CursorState:
 
     def _require_rows(self) -> ResultSet:
         if self._rows is None:
-            raise exceptions.ProgrammingError("the cursor is closed")
+            raise exceptions.ProgrammingError("Cannot operate on a closed cursor.")
         if self._session.closed:
             raise exceptions.ProgrammingError(exceptions.CLOSED_MESSAGE)
         return self._rows
@@ -500,10 +620,12 @@ class Cursor(CursorState):
     """
 
     def __init__(self, connection: Connection) -> None:
+        if not isinstance(connection, Connection):
+            raise TypeError(f"a cursor needs a dqlite_py.Connection, not {type(connection).__name__}")
         super().__init__(connection.session, connection.row_factory)
         self.connection: Connection = connection
         """The connection that created this cursor."""
-        self.run: CoroutineRunner = connection.run
+        self.run: CoroutineRunner = connection.run_statement
 
     def execute(self, sql: str, parameters: ParameterValues = (), *, consistency: str | None = None) -> Self:
         """Run one statement, and return this cursor.
@@ -515,21 +637,31 @@ class Cursor(CursorState):
         """
         if self._rows is not NO_ROWS:
             self._reset()
-        self._set_result(self.connection.run(self._session.execute(sql, parameters, consistency)))
+        session = self._session
+        # An embedded session applies the guard itself, because it can run some functions.
+        if session.function_guard.registered and session.app_functions is None:
+            rows = self._run_guarded(sql, lambda: session.execute(sql, parameters, consistency))
+        else:
+            rows = self.connection.run_statement(session.execute(sql, parameters, consistency))
+        self._set_result(rows)
         return self
 
     def executemany(self, sql: str, parameters: Iterable[ParameterValues]) -> Self:
         """Run a write statement once for each item of ``parameters``, all in one transaction."""
         self._reset()
-        self._set_result(self.connection.run(self._session.execute_many(sql, parameters)))
+        self._set_result(self._run_guarded(sql, lambda: self._session.execute_many(sql, parameters)))
         return self
 
     def executescript(self, script: str) -> Self:
         """Commit the open transaction, then run an SQL script. See ``Connection.executescript``."""
         self._reset()
-        self.connection.run(execute_script(self._session, script))
+        self._run_guarded(script, lambda: execute_script(self._session, script))
         self._set_result(ResultSet())
         return self
+
+    def _run_guarded(self, sql: str, execute: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        guard = self._session.function_guard
+        return self.connection.run_statement(guard.run(sql, execute) if guard.registered else execute())
 
     def fetchone(self) -> Any:
         """Return the next row, or None if no rows remain."""

@@ -13,12 +13,14 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
+from functools import partial
 from typing import Any, TypeVar
 
 from dqlite_py import sqltext
 from dqlite_py.client import admin, exceptions, statements
 from dqlite_py.client.deferred import DeferredTransaction, SnapshotUnsupported
 from dqlite_py.client.failover import FailoverClient, Idempotency
+from dqlite_py.client.function_guard import FunctionGuard
 from dqlite_py.client.idempotency_keys import (
     KEY_TOO_OLD_MESSAGE,
     IdempotencyKeyGenerator,
@@ -68,9 +70,11 @@ class DriverSession:
         self.closed = False
         self.servers = servers
         self.app_functions: Any = None  # registry of Python functions; embedded sessions only
+        self.function_guard = FunctionGuard(partial(_query_committed, settings, servers))
         self.trace: Callable[[str], Any] = _no_trace  # is called with each statement
         busy_timeout_s = settings.timeout_s if settings.busy_timeout_s is None else settings.busy_timeout_s
         self.session_state = SessionState(settings.foreign_keys, busy_timeout_s)
+        self.session_state.is_read_only = settings.mode == "ro"
         self.text_factory: Any = str  # converts TEXT values; gets UTF-8 unless it is str
         # For frameworks that end every transaction themselves: unless autocommit is on, releasing
         # the outermost savepoint does not commit, although it does in sqlite3.
@@ -852,6 +856,12 @@ CONTROL_HANDLERS = {
     "END": DriverSession.commit,
     "ROLLBACK": DriverSession.rollback,
 }
+
+
+async def _query_committed(settings: Settings, servers: FailoverClient, sql: str) -> list[tuple[Any, ...]]:
+    """Return all rows of a linearizable query, without affecting the state of any session."""
+    session = DriverSession(settings.with_changes(autocommit=True), servers)
+    return await (await session.execute(sql, (), "linearizable")).fetch()
 
 
 def _no_trace(_statement: str) -> None:

@@ -56,6 +56,7 @@ class SessionState:
         self.state = sql_pb2.Connection(foreign_keys=foreign_keys)
         self.counters: sql_pb2.Connection | None = None  # the counters alone, once any is set
         self.query_only = False
+        self.is_read_only = False  # mode=ro, which no pragma can lift
         self._changed = False  # whether the open transaction's leader has an outdated state
         self._set_busy_timeout(round(min(max(0.0, busy_timeout_s * 1000), MAX_BUSY_TIMEOUT_MS)))
 
@@ -111,8 +112,8 @@ class SessionState:
         return ResultSet()
 
     def require_writable(self) -> None:
-        """Raise OperationalError if ``PRAGMA query_only`` is on."""
-        if self.query_only:
+        """Raise OperationalError if ``PRAGMA query_only`` is on, or the mode is ``ro``."""
+        if self.query_only or self.is_read_only:
             text = "attempt to write a readonly database"
             raise OperationalError(text, SQLITE_READONLY, "SQLITE_READONLY")
 

@@ -81,6 +81,8 @@ class Settings:
     connect_timeout_s: float | None = None
     # Create the database if it does not exist.
     create: bool = False
+    # The mode of SQLite's URIs: ro refuses writes, rwc implies create, and ro and rw override it.
+    mode: str = ""
     user: str = ""
     password: str = field(default="", repr=False)
     tls: bool = False  # implied by each of the following three settings
@@ -94,6 +96,8 @@ class Settings:
             raise InterfaceError(
                 f"invalid isolation_level {self.isolation_level!r}: use {', '.join(ISOLATION_LEVELS)} or None"
             )
+        if self.mode not in {"", "ro", "rw", "rwc"}:
+            raise InterfaceError(f"invalid mode {self.mode!r}: use ro, rw or rwc")
         if bool(self.certfile) != bool(self.keyfile):
             raise InterfaceError("certfile and keyfile must be given together")
 
@@ -111,6 +115,9 @@ class Settings:
         refuses.
         """
         url = os.fsdecode(url)
+        if url.startswith(f"file:{SCHEME}://"):  # from f"file:{database}?mode=ro" in a sqlite3 program
+            base, _, query = url.removeprefix("file:").partition("?")
+            url = f"{base}?{query.replace('?', '&')}"
         parts = URL_PATTERN.fullmatch(url)
         if parts is None:
             raise InterfaceError(
@@ -157,6 +164,8 @@ def _from_sqlite3_arguments(changes: dict[str, Any]) -> dict[str, Any]:
     if "timeout" in changes:
         changes.setdefault("busy_timeout_s", changes["timeout"])
         changes.setdefault("timeout_s", max(changes.pop("timeout"), MIN_TIMEOUT_S))
+    if changes.get("mode"):
+        changes["create"] = changes["mode"] == "rwc"
     if "detect_types" in changes:
         changes["detect_types"] = index(changes["detect_types"])
     level = changes.get("isolation_level")

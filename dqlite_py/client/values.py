@@ -229,7 +229,7 @@ def encode_parameters_into(
         return
     sequence: Any = values
     if not (isinstance(sequence, Iterable) or hasattr(sequence, "__len__")):
-        raise ProgrammingError("parameters must be a sequence or a mapping")
+        raise ProgrammingError("parameters are of unsupported type")  # sqlite3's text
     if not isinstance(sequence, Iterable):
         sequence = [sequence[place] for place in range(len(sequence))]
     positional = message.positional

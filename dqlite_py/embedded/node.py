@@ -10,7 +10,7 @@ from contextlib import closing
 from typing import Any, Final, Self
 
 from dqlite_py.client import Connecting, Connection, OperationalError, admin
-from dqlite_py.client.connection import open_connection
+from dqlite_py.client.connection import call_factory
 from dqlite_py.client.settings import Settings
 from dqlite_py.client.transport import run_blocking
 from dqlite_py.config import flag_aliases, flag_names, load
@@ -140,8 +140,9 @@ class Node:
         files anyway. Raises OperationalError if the member is not running or the database does not
         exist.
         """
-        factory = settings.pop("factory", Connection)
-        return open_connection(InProcessSession(self._settings(database, settings), self._running()), factory)
+        return call_factory(
+            database, lambda given: InProcessSession(self._settings(database, given), self._running()), (), settings
+        )
 
     def aconnect(self, database: str, **settings: Any) -> Connecting:
         """Open an in-process asyncio connection. Await the result, or use it in ``async with``.

@@ -394,7 +394,7 @@ def test_unsupported_local_features_suggest_an_alternative(driver: Driver, conne
     if driver.kind != "sync":
         not_applicable("sqlite3 has it, the twin has no such method")
     with pytest.raises(sqlite3.NotSupportedError, match=r"backup\(\)"):
-        connection.create_function("double", 1, lambda value: 2 * value)
+        connection.load_extension("spellfix")
     assert connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) == 32_766
     assert connection.total_changes == 2
 
@@ -618,8 +618,7 @@ def test_unsupported_callbacks_can_be_cleared_but_not_set(driver: Driver, connec
     if driver.kind == "sync":
         for refused, instead in (
             (lambda: connection.set_authorizer(print), "users and roles"),
-            (lambda: connection.set_progress_handler(print, 9), "interrupt"),
-            (lambda: connection.create_collation("x", print), "backup"),
+            (lambda: connection.create_collation("Binary", print), "backup"),
             (lambda: connection.setlimit(1, 2), "servers"),
         ):
             with pytest.raises(sqlite3.NotSupportedError, match=instead):

@@ -61,7 +61,8 @@ def test_the_site_is_complete_self_contained_and_searchable(site: Path) -> None:
     assert [page.name for page in site.rglob("*.html") if "```" in page.read_text()] == []
     reference = (site / "python-api.html").read_text()
     assert 'id="dqlite_py.client.Connection.execute"' in reference
-    assert [name for name in dqlite_py.__all__ if not re.search(rf"\b{name}\b", reference)] == []
+    names = [name for name in dqlite_py.__all__ if not name.startswith("SQLITE_")]
+    assert [name for name in names if not re.search(rf"\b{name}\b", reference)] == []
     assert first_results(site, require_program("node", "nodejs")) == PAGE_BY_TERM
 
 

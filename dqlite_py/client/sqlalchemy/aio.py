@@ -54,7 +54,8 @@ class GreenletConnection(AdaptedConnection, Connection):
     """
 
     def __init__(self, connection: AsyncConnection) -> None:
-        Connection.__init__(self, connection.session, await_only)
+        Connection.__init__(self, connection.session)
+        self._run = await_only
         self._connection: Any = connection
 
     def cursor(self, server_side: bool = False) -> Cursor:  # type: ignore[override]  # SQLAlchemy's signature

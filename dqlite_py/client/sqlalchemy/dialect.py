@@ -10,7 +10,6 @@ from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 import dqlite_py.client
-from dqlite_py.client import Connection
 from dqlite_py.client.exceptions import Error, is_permission_denied
 from dqlite_py.client.settings import ISOLATION_LEVELS
 from dqlite_py.sqltext import statement_verb
@@ -145,18 +144,9 @@ class DqliteDialect(SQLiteDialect):
 
 
 class SqliteNamedDialect(DqliteDialect):
-    """The dialect ``sqlite+dqlite://``, for programs that test whether a URL starts with "sqlite".
-
-    Such programs often register Python functions on every connection although few of their queries
-    call them, so this dialect accepts and ignores the registration.
-    """
+    """The dialect ``sqlite+dqlite://``, for programs that test whether a URL starts with "sqlite"."""
 
     supports_statement_cache = True
-
-    def create_connect_args(self, url: URL) -> Any:
-        """Return the arguments for ``connect``, with a factory that ignores Python functions."""
-        arguments, _ = super().create_connect_args(url)
-        return arguments, {"factory": FunctionIgnoringConnection}
 
     def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
         """Run a statement, but do not let it set ``PRAGMA case_sensitive_like``.
@@ -168,21 +158,3 @@ class SqliteNamedDialect(DqliteDialect):
         if CASE_SENSITIVE_LIKE in statement and statement_verb(statement) == "PRAGMA":
             statement = f"PRAGMA {CASE_SENSITIVE_LIKE}"
         super().do_execute(cursor, statement, parameters, context)
-
-
-class FunctionIgnoringConnection(Connection):
-    """A connection that accepts and ignores the registration of Python functions and collations."""
-
-    def create_function(
-        self, name: str, narg: int, func: Callable[..., Any] | None, *, deterministic: bool = False
-    ) -> None:
-        """Ignore the function. A statement that calls it fails with "no such function"."""
-
-    def create_aggregate(self, name: str, n_arg: int, aggregate_class: Callable[..., Any] | None) -> None:
-        """Ignore the aggregate. A statement that calls it fails with "no such function"."""
-
-    def create_collation(self, name: str, callback: Callable[[str, str], int] | None) -> None:
-        """Ignore the collation.
-
-        A statement that uses it fails with "no such collation sequence".
-        """

@@ -93,6 +93,13 @@ _IGNORED_PRAGMAS: Final = frozenset(
         "read_uncommitted", "synchronous", "temp_store",
     )
 )  # fmt: skip
+# Pragmas that cannot be changed, with their values on every server. Restating one is accepted.
+_FIXED_PRAGMAS: Final = {
+    "case_sensitive_like": False, "count_changes": False, "empty_result_callbacks": False,
+    "full_column_names": False, "legacy_file_format": False, "reverse_unordered_selects": False,
+    "short_column_names": True, "trusted_schema": False, "writable_schema": False,
+}  # fmt: skip
+_OFF: Final = frozenset(("0", "off", "false", "no"))
 _WITHOUT_EFFECT: Final = "PRAGMA accepted_without_effect"  # SQLite ignores unknown pragmas
 _PRAGMA_SUBSTITUTES: Final = {
     # SQLite would reveal the path of the file on this member.
@@ -121,6 +128,8 @@ def rewrite_for_replication(sql: str) -> str:
     if match[2] and name != "wal_checkpoint":
         if name in _REPORTING_PRAGMAS:
             return _PRAGMA_SUBSTITUTES.get(name, f"PRAGMA {name}")
+        if name in _FIXED_PRAGMAS and sqltext.parse_pragma(sql)[1] in (_ON if _FIXED_PRAGMAS[name] else _OFF):
+            return _WITHOUT_EFFECT
         return _WITHOUT_EFFECT if name in _IGNORED_PRAGMAS else sql
     return _PRAGMA_SUBSTITUTES.get(name, sql)
 

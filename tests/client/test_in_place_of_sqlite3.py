@@ -1,0 +1,236 @@
+"""``import dqlite_py as sqlite3``: the module's names, subclasses, ``mode=ro`` and Python callbacks."""
+
+from __future__ import annotations
+
+import random
+import sqlite3
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from itertools import count
+from typing import Any
+
+import pytest
+
+import dqlite_py
+from tests.kit.processes import addresses
+from tests.kit.products import TOKEN
+
+pytestmark = pytest.mark.process
+
+ENDLESS = "WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n"
+SCHEMA = """
+CREATE TABLE plain(a, b);
+CREATE TABLE other(a);
+CREATE TABLE folded(a TEXT COLLATE NOCASE UNIQUE);
+CREATE TABLE child(a REFERENCES folded(a));
+CREATE TABLE generated(a, b AS ("lower"(a)));
+CREATE TABLE logged(a);
+CREATE TRIGGER log AFTER INSERT ON logged BEGIN INSERT INTO plain VALUES (LOWER /* */ (new.a), 0); END;
+CREATE VIEW lowered AS SELECT lower(a) AS a FROM plain;
+CREATE VIEW "nested view" AS SELECT * FROM [lowered];
+INSERT INTO plain VALUES ('Ab', 1);
+INSERT INTO folded VALUES ('a'), ('B');
+INSERT INTO generated VALUES ('Ab');
+"""
+# Each statement with the one replaced built-in that changes its result or effect, if any.
+STATEMENTS = {
+    "SELECT a FROM plain": "",
+    "SELECT 'lower(a)', a AS lower FROM plain -- lower(a)": "",
+    "INSERT INTO other VALUES ('x')": "",
+    "SELECT lower(a) FROM plain": "lower",
+    'SELECT "LOWER" (a) FROM plain': "lower",
+    "UPDATE plain SET a = lower(a)": "lower",
+    "SELECT * FROM lowered": "lower",
+    "SELECT * FROM main.'nested view'": "lower",
+    "SELECT b FROM generated": "lower",
+    "INSERT INTO logged VALUES ('Cd')": "lower",
+    "SELECT a FROM plain WHERE a LIKE 'a%'": "like",
+    "SELECT a FROM plain WHERE a REGEXP 'A'": "regexp",
+    "SELECT '[1]' ->> 0": "->>",
+    "SELECT a FROM plain WHERE a = 'ab' COLLATE \"NoCase\"": "nocase",
+    "SELECT a FROM folded ORDER BY a": "nocase",
+    "INSERT INTO child VALUES ('A')": "nocase",
+}
+_NUMBERS = count()
+Opener = Callable[..., Any]
+
+
+@pytest.fixture(scope="module")
+def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[dqlite_py.Node, str]]:
+    own = addresses(1, tmp_path_factory.mktemp("node"), proxied=False)[0]
+    urls = {"listen_client_urls": f"http://{own.client}", "listen_peer_urls": f"http://127.0.0.1:{own.real_peer_port}"}
+    node = dqlite_py.Node(str(own.data_dir), name=own.name, token=TOKEN, **urls).start()
+    yield node, own.client
+    node.stop()
+
+
+@pytest.fixture
+def url(member: tuple[dqlite_py.Node, str]) -> str:
+    return f"dqlite://{member[1]}/app{next(_NUMBERS)}?create=true"
+
+
+@pytest.fixture(params=["network", "embedded"])
+def connect(request: pytest.FixtureRequest, member: tuple[dqlite_py.Node, str], url: str) -> Iterator[Opener]:
+    name = f"inside{next(_NUMBERS)}"
+
+    def opened(**settings: Any) -> Any:
+        if request.param == "network":
+            return stack.enter_context(closing(dqlite_py.connect(database=url, **settings)))
+        return stack.enter_context(closing(member[0].connect(name, create=True, **settings)))
+
+    with ExitStack() as stack:
+        yield opened
+
+
+def test_the_module_has_the_names_of_sqlite3() -> None:
+    imported_or_deprecated = {"collections", "datetime", "time", "enable_shared_cache", "version", "version_info"}
+    names = {name for name in dir(sqlite3) if not name.startswith("_")} - imported_or_deprecated
+    assert names - {*dir(dqlite_py)} == {"dbapi2"}
+    assert dqlite_py.dbapi2.connect is dqlite_py.connect
+    assert dqlite_py.SQLITE_CONSTRAINT_UNIQUE == sqlite3.SQLITE_CONSTRAINT_UNIQUE
+    assert dqlite_py.complete_statement("SELECT 1;")
+    assert not hasattr(dqlite_py, "SQLITE_NOTHING")
+
+
+def test_a_subclass_receives_the_arguments_of_sqlite3(connect: Opener) -> None:
+    class Own(dqlite_py.Connection):
+        def __init__(self, database: str, timeout: float, factory: type) -> None:
+            super().__init__(database, timeout, isolation_level=None)
+            self.execute("CREATE TABLE t(a)")
+
+    connection = connect(timeout=7, factory=Own, foreign_keys=True)
+    assert (type(connection), connection.isolation_level) == (Own, None)
+    assert connection.execute("SELECT * FROM pragma_foreign_keys, (SELECT count(*) FROM t)").fetchone() == (1, 0)
+
+
+def test_a_subclass_for_earlier_releases_receives_the_session(connect: Opener) -> None:
+    class Own(dqlite_py.Connection):
+        def __init__(self, session: Any) -> None:
+            super().__init__(session)
+
+    assert connect(timeout=7, factory=Own).execute("SELECT 1").fetchone() == (1,)
+    with pytest.raises(TypeError, match=r"dqlite_py\.Connection"):
+        connect(factory=sqlite3.Connection)
+
+
+def test_the_database_can_be_named_in_every_way(url: str) -> None:
+    server, name = url.removesuffix("?create=true").rsplit("/", 1)
+    for opened in (
+        lambda: dqlite_py.Connection(url, 5),
+        lambda: dqlite_py.connect(url=url),
+        lambda: dqlite_py.connect(server, database=name),
+        lambda: dqlite_py.connect(f"file:{url}?mode=ro", uri=True),
+    ):
+        with closing(opened()) as connection:
+            assert connection.session.settings.database == name
+
+
+def test_mode_ro_refuses_writes_and_creates_nothing(connect: Opener) -> None:
+    with pytest.raises(sqlite3.OperationalError, match="no such database"):
+        connect(mode="ro")
+    connect(mode="rwc").executescript("CREATE TABLE t(a); INSERT INTO t VALUES (x'00')")
+    reader = connect(mode="ro")
+    reader.execute("PRAGMA query_only=OFF")
+    for write in (
+        lambda: reader.execute("WITH v AS (SELECT 1) INSERT INTO t SELECT * FROM v"),
+        lambda: reader.executemany("INSERT INTO t VALUES (?)", [(1,)]),
+        lambda: reader.executescript("DROP TABLE t"),
+        lambda: reader.execute("PRAGMA user_version=1"),
+        lambda: reader.blobopen("t", "a", 1).write(b"x"),
+    ):
+        with pytest.raises(sqlite3.OperationalError, match="attempt to write a readonly database"):
+            write()
+    assert reader.execute("SELECT * FROM t").fetchall() == [(b"\0",)]
+
+
+def test_only_a_statement_that_calls_a_python_function_fails(connect: Opener) -> None:
+    connection = connect()
+    connection.create_function("seldom", 1, str)
+    connection.create_aggregate("gathered", 1, object)
+    connection.create_window_function("moving", 1, object)
+    connection.create_collation("rarely", lambda one, other: 0)
+    connection.execute("CREATE TABLE seldom(a)")
+    connection.execute("INSERT INTO seldom(a) VALUES (1)")
+    for name, expression in (
+        ("seldom", "seldom(a)"),
+        ("gathered", "gathered(a)"),
+        ("moving", "moving(a) OVER ()"),
+        ("rarely", "a < 'b' COLLATE rarely"),
+    ):
+        with pytest.raises(sqlite3.OperationalError, match=rf"{name}.*backup\(\)"):
+            connection.execute(f"SELECT {expression} FROM seldom")
+    connection.commit()
+    assert connection.execute("SELECT a FROM seldom").fetchall() == [(1,)]
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_replaced_built_in_never_runs(connect: Opener, seed: int) -> None:
+    chance, connection = random.Random(seed), connect()
+    connection.create_function("lower", 1, str)
+    connection.execute("SELECT 1")
+    connect().executescript(SCHEMA)  # after the connection has first read the schema
+    for _ in range(4):
+        replaced = {"", *chance.sample(["lower", "like", "regexp", "->>", "nocase"], 3)}
+        for name, argument_count in (("lower", 1), ("like", 2), ("regexp", 2), ("->>", 2)):
+            connection.create_function(name, argument_count, print if name in replaced else None)
+        connection.create_collation("NOCASE", print if "nocase" in replaced else None)
+        connection.execute("INSERT INTO other VALUES (0)")  # in a transaction, nothing runs locally
+        for sql, name in STATEMENTS.items():
+            if name and name in replaced:
+                with pytest.raises(sqlite3.OperationalError, match=f" {name}, "):
+                    connection.execute(sql)
+            elif name != "regexp":  # the server may lack it
+                connection.execute(sql).fetchall()
+        connection.rollback()
+
+
+def test_scripts_batches_and_repeated_queries_do_not_run_a_replaced_built_in(connect: Opener) -> None:
+    connection = connect()
+    connection.executescript(SCHEMA)
+    assert connection.execute("SELECT * FROM lowered").fetchall() == [("ab",)]
+    connection.create_function("lower", 1, str)
+    for refused in (
+        lambda: connection.execute("SELECT * FROM lowered"),
+        lambda: connection.executemany("INSERT INTO other VALUES (lower(?))", [("A",)]),
+        lambda: connection.executescript("BEGIN; INSERT INTO other VALUES (lower('A')); COMMIT"),
+    ):
+        with pytest.raises(sqlite3.OperationalError, match="lower"):
+            refused()
+    assert connection.execute("SELECT * FROM other").fetchall() == []
+
+
+@pytest.mark.parametrize("connect", ["network"], indirect=True)
+def test_the_progress_handler_interrupts_a_long_statement(connect: Opener) -> None:
+    connection, calls = connect(), count(1)
+    connection.execute("CREATE TABLE t(a)")
+    connection.set_progress_handler(lambda: next(calls) >= 2, 1000)
+    for sql in (ENDLESS, f"INSERT INTO t {ENDLESS}"):
+        with pytest.raises(sqlite3.OperationalError, match="interrupted"):
+            connection.execute(sql).fetchall()
+        connection.rollback()
+    assert not [thread for thread in threading.enumerate() if "progress" in thread.name]
+    connection.set_progress_handler(None, 0)
+    assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
+
+
+def test_settings_that_restate_a_default_are_accepted(connect: Opener) -> None:
+    connection = connect()
+    connection.enable_load_extension(True)
+    with pytest.raises(sqlite3.NotSupportedError):
+        connection.load_extension("spellfix")
+    for name, value in (
+        ("count_changes", 0),
+        ("empty_result_callbacks", 0),
+        ("full_column_names", 0),
+        ("reverse_unordered_selects", 0),
+        ("short_column_names", 1),
+        ("trusted_schema", 0),
+        ("writable_schema", 0),
+    ):
+        connection.execute(f"PRAGMA {name} = {'ON' if value else 'OFF'}")
+        assert connection.execute(f"PRAGMA {name}").fetchone() == (value,)
+        with pytest.raises(sqlite3.DatabaseError, match=name):
+            connection.execute(f"PRAGMA {name} = {1 - value}")
+    connection.execute("PRAGMA main.case_sensitive_like('false');")
+    connection.execute("CREATE TABLE t(a, b AS (a LIKE 'x'))")  # SQLite refuses this once the pragma has run
