@@ -68,6 +68,7 @@ nav:
       - kubernetes.md
       - witness.md
       - sql.md
+      - unmodified-programs.md
       - sql-shell.md
       - django.md
       - libraries.md

@@ -1,8 +1,8 @@
 """A Raft-replicated SQLite that serves the etcd v3 API, and SQL to applications.
 
 ``dqlite_py.connect`` and the other PEP 249 names come from ``dqlite_py.client``. ``Node`` comes
-from ``dqlite_py.embedded``. All of them are imported on first access, because every server imports
-this package and none needs the driver.
+from ``dqlite_py.embedded``, and ``redirect`` from ``dqlite_py.redirection``. All of them are imported
+on first access, because every server imports this package and none needs the driver.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ __all__ = [
     "OutcomeUnknown", "PrepareProtocol", "ProgrammingError", "Row", "Time", "TimeFromTicks",
     "Timestamp", "TimestampFromTicks", "Transaction", "TransactionLost", "Warning", "aconnect",
     "adapt", "adapters", "apilevel", "complete_statement", "connect", "converters",
-    "enable_callback_tracebacks", "paramstyle", "register_adapter", "register_converter",
-    "sqlite_version", "sqlite_version_info", "threadsafety",
+    "enable_callback_tracebacks", "paramstyle", "redirect", "register_adapter",
+    "register_converter", "sqlite_version", "sqlite_version_info", "threadsafety",
 ]  # fmt: skip
 if sys.platform == "linux":  # elsewhere only the driver works, and `import *` must not fail
     __all__ += ["Node"]
@@ -29,6 +29,7 @@ if sys.platform == "linux":  # elsewhere only the driver works, and `import *` m
 if TYPE_CHECKING:
     from dqlite_py.client import *  # noqa: F403
     from dqlite_py.embedded import Node as Node
+    from dqlite_py.redirection import redirect as redirect
 
     __version__: str
 else:
@@ -43,6 +44,8 @@ else:
             return [*_STATIC_NAMES, *filter(_is_constant, dir(import_module("sqlite3")))]
         if name == "Node":
             return import_module("dqlite_py.embedded").Node
+        if name == "redirect":
+            return import_module("dqlite_py.redirection").redirect
         if name == "dbapi2":
             return import_module("dqlite_py.client")
         if name == "version_info" or _is_constant(name):  # Python 3.14 has no version_info

@@ -61,7 +61,7 @@ def run_python(*arguments: str | Path, cwd: Path = REPOSITORY) -> str:
 def test_dir_and_star_import_give_the_public_names() -> None:
     imported: dict[str, object] = {}
     exec("from dqlite_py import *", imported)
-    public = {*client.__all__, "Node"}
+    public = {*client.__all__, "Node", "redirect"}
     assert imported.keys() - {"__builtins__"} == public
     assert all(imported[name] is getattr(client, name) for name in client.__all__)
     assert {name for name in dir(dqlite_py) if not name.startswith("__")} == public

@@ -36,10 +36,12 @@ def parse_server_flags(words: Sequence[str]) -> dict[str, str] | None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code; ``arguments`` default to the process's own."""
-    # Otherwise grpcio logs failed connections itself, in addition to our error line.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    words = sys.argv[1:] if arguments is None else list(arguments)
+    if words[:1] != ["run"]:  # its program would inherit the variable
+        # Otherwise grpcio logs failed connections itself, in addition to our error line.
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
-        flags = parse_server_flags(sys.argv[1:] if arguments is None else list(arguments))
+        flags = parse_server_flags(words)
         if flags is None:
             from dqlite_py.cli.commands import run_command
 

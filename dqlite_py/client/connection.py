@@ -315,8 +315,8 @@ class Connection(ConnectionProperties):
     def backup(self, target: sqlite3.Connection | Connection, **how: Any) -> None:
         """Copy a consistent snapshot of the committed database into ``target``.
 
-        ``target`` is a connection of ``sqlite3`` or of this driver. For a ``sqlite3`` target,
-        further keyword arguments are passed to ``sqlite3.Connection.backup``.
+        ``target`` is a connection of ``sqlite3`` or of this driver. Further keyword arguments are
+        those of ``sqlite3.Connection.backup``; ``progress`` covers only the local part of the copy.
         """
         if target is self:
             raise ValueError("target cannot be the same connection instance")
@@ -325,7 +325,7 @@ class Connection(ConnectionProperties):
         self._require_open()
         with self._temporary_copy() as path, closing(sqlite3.connect(path)) as copy:
             if isinstance(target, Connection):
-                target.restore(copy)
+                backup_to_cluster(copy, target, how)
             else:
                 copy.backup(target, **how)
 
@@ -502,6 +502,18 @@ class Connection(ConnectionProperties):
                 self.rollback()
             raise
         return False
+
+
+def backup_to_cluster(source: sqlite3.Connection, target: Connection, options: dict[str, Any]) -> None:
+    """Replace the database of ``target``, with the options of ``sqlite3.Connection.backup``."""
+    if target.in_transaction:
+        raise exceptions.generic_sqlite_error("destination database is in use")  # SQLite's text
+    if not options:
+        target.restore(source)
+        return
+    with closing(sqlite3.connect("")) as staged:  # a temporary file
+        source.backup(staged, **options)
+        target.restore(staged)
 
 
 def _connect_or_close(session: DriverSession) -> None:

@@ -16,8 +16,8 @@ from dqlite_py import sqltext
 from dqlite_py.client import exceptions
 
 T = TypeVar("T")
-# Runs a query on the committed state, outside the connection's transaction, and returns all rows.
-CommittedQuery = Callable[[str], Awaitable[list[tuple[Any, ...]]]]
+# Runs a query at a consistency level, outside the connection's transaction, and returns all rows.
+CommittedQuery = Callable[[str, str], Awaitable[list[tuple[Any, ...]]]]
 
 BUILT_IN_COLLATIONS: Final = frozenset(("nocase", "rtrim"))
 # SQLite calls a function for each of these operators and keywords, without parentheses.
@@ -98,7 +98,7 @@ class FunctionGuard:
                 raise _refusal(callee, "the statement uses")
         if in_schemas := {callee for callee, is_allowed_in_schema in replaced.items() if is_allowed_in_schema}:
             # The schema is read for each statement, because any connection may have changed it.
-            affected = _affected_tables(await self._query(_SCHEMA), in_schemas)
+            affected = _affected_tables(await self._query(_SCHEMA, "linearizable"), in_schemas)
             for word in words:
                 if (name := _unquote(word)) in affected:
                     raise _refusal(affected[name], f"the schema of {name} depends on")
@@ -106,7 +106,7 @@ class FunctionGuard:
     async def _replaced_built_ins(self) -> dict[Callee, bool]:
         """Return the registered names that servers also define, and whether a schema may use each."""
         if self._server_functions is None:
-            rows = await self._query(_SERVER_FUNCTIONS)
+            rows = await self._query(_SERVER_FUNCTIONS, "local")
             self._server_functions = {name: bool(is_allowed) for name, is_allowed in rows}
         built_ins = {"function": self._server_functions, "collation": dict.fromkeys(BUILT_IN_COLLATIONS, True)}
         return {

@@ -858,10 +858,12 @@ CONTROL_HANDLERS = {
 }
 
 
-async def _query_committed(settings: Settings, servers: FailoverClient, sql: str) -> list[tuple[Any, ...]]:
-    """Return all rows of a linearizable query, without affecting the state of any session."""
+async def _query_committed(
+    settings: Settings, servers: FailoverClient, sql: str, consistency: str
+) -> list[tuple[Any, ...]]:
+    """Return all rows of a query, without affecting the state of any session."""
     session = DriverSession(settings.with_changes(autocommit=True), servers)
-    return await (await session.execute(sql, (), "linearizable")).fetch()
+    return await (await session.execute(sql, (), consistency)).fetch()
 
 
 def _no_trace(_statement: str) -> None:

@@ -166,7 +166,7 @@ def encode_value_into(message: sql_pb2.Value, value: object) -> None:
             pass
         case int():
             if not INTEGER_MIN <= value <= INTEGER_MAX:
-                raise IntegerTooLarge(f"{value} is too large for an SQLite INTEGER, which has 64 bits")
+                raise IntegerTooLarge("Python int too large to convert to SQLite INTEGER")  # sqlite3's text
             message.integer = int.__int__(value)  # as sqlite3, ignore a subclass's own __int__
         case str():
             try:

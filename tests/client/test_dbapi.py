@@ -56,7 +56,7 @@ def test_exceptions_follow_pep_249_and_are_attributes_of_connection(name: str) -
 
 
 def test_the_package_exports_every_name_of_the_driver() -> None:
-    assert set(client.__all__) == set(dqlite_py.__all__) - {"Node"}
+    assert set(client.__all__) == set(dqlite_py.__all__) - {"Node", "redirect"}
     assert all(getattr(dqlite_py, name) is getattr(client, name) for name in client.__all__)
 
 

@@ -13,8 +13,10 @@ from typing import Any
 import pytest
 
 import dqlite_py
-from tests.kit.processes import addresses
+from jepsen.nodes.released import COMMITS
+from tests.kit.processes import Cluster, addresses
 from tests.kit.products import TOKEN
+from tests.kit.released import released_server
 
 pytestmark = pytest.mark.process
 
@@ -198,6 +200,16 @@ def test_scripts_batches_and_repeated_queries_do_not_run_a_replaced_built_in(con
         with pytest.raises(sqlite3.OperationalError, match="lower"):
             refused()
     assert connection.execute("SELECT * FROM other").fetchall() == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", COMMITS)
+def test_a_released_server_does_not_run_a_replaced_built_in(commit: str) -> None:
+    with Cluster(released_server(commit), size=1) as cluster, ExitStack() as stack:
+        url = f"dqlite://{cluster.start().endpoints[0]}/app?create=true"
+        test_scripts_batches_and_repeated_queries_do_not_run_a_replaced_built_in(
+            lambda: stack.enter_context(closing(dqlite_py.connect(url)))
+        )
 
 
 @pytest.mark.parametrize("connect", ["network"], indirect=True)

@@ -1,0 +1,1 @@
+"""Unmodified sqlite3 programs on a cluster."""
