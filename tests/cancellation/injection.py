@@ -99,7 +99,7 @@ class SignalAtBlockingCalls(Injector):
         if event not in {"c_call", "c_return"}:
             return False
         name = function.__name__
-        return name in BLOCKING_CALLS or (name, frame.f_code.co_name) == ("acquire", "wait")
+        return name in BLOCKING_CALLS or (name, frame.f_code.co_name) == ("get", "result")  # in PendingCall
 
 
 class SignalAnywhere(SignalAtBlockingCalls):
