@@ -342,6 +342,7 @@ class DriverSession:
         self._savepoints = None
         begin = self._begin_message(self._reads)
         begin.implicit = first is not None and self.isolation_level not in LEVELS_THAT_ISOLATE_READS
+        begin.pipelined = self.settings.pipelined
         transaction = await self._with_new_key(lambda key: self._start(begin, key, first))
         self._transaction_reads, self._reads = self._reads, ReadSet()
         # Set first, so that the caller must roll back if it is lost.
@@ -362,10 +363,10 @@ class DriverSession:
         """
         deferred.require_current()
         begin, with_begin = self._begin_message(deferred.reads), first if deferred.is_empty else None
+        begin.pipelined = self.settings.pipelined and deferred.is_empty
         for left in reversed(range(MAX_REPLAYS)):
             transaction = await self._with_new_key(lambda key: self._start(begin, key, with_begin))
             try:
-                self._keys.observe_database_version(transaction.version)
                 await deferred.transfer_to(transaction)
                 break
             except BaseException as error:
@@ -394,11 +395,14 @@ class DriverSession:
         begin.idempotency_key = key
         started_s = time.monotonic()
         try:
-            return await ClientTransaction.start(self.servers, begin, first)
+            transaction = await ClientTransaction.start(self.servers, begin, first)
         except exceptions.OperationalError as error:
             if exceptions.TIMED_OUT_MESSAGE in str(error):  # the leader did not get the write lock in time
                 raise exceptions.locked_error(time.monotonic() - started_s) from None
             raise
+        if not begin.pipelined:  # a key must not contain a version that may be rolled back
+            self._keys.observe_database_version(transaction.version)
+        return transaction
 
     async def _fence_abandoned_write(self) -> None:
         """Ensure that an earlier write with an unknown outcome cannot take effect after the next
@@ -423,7 +427,6 @@ class DriverSession:
 
     async def _validate_reads(self, begun: ClientTransaction) -> None:
         """Raise TransactionLost if data that was read before the transaction has changed since."""
-        self._keys.observe_database_version(begun.version)
         if not (begun.are_reads_current or self._transaction_reads.all_reads_saw_version(begun.version)):
             begun.is_lost, begun.is_replayable = True, False
             await begun.rollback()  # last, because the caller may be cancelled here

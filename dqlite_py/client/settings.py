@@ -66,6 +66,9 @@ class Settings:
     # read also begins a transaction. None: each statement commits by itself, except after an
     # explicit BEGIN.
     isolation_level: str | None = "DEFERRED"
+    # Begin a transaction while earlier ones are still being replicated. The rowcount and lastrowid of
+    # its writes then hold only if it commits, and a leader change is more likely to abort it.
+    pipelined: bool = False
     # Whether foreign keys are enforced; PRAGMA foreign_keys can change this later. None uses the
     # database's default, which is on if it was created with that option or by the first release.
     foreign_keys: bool | None = None

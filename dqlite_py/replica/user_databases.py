@@ -351,14 +351,15 @@ class UserDatabases:
         return self._pipeline(name).submit(command, size_bytes, busy_deadline_s=busy_deadline_s)
 
     async def begin_transaction(
-        self, name: str, limit_s: float, busy_timeout_s: float = math.inf
+        self, name: str, limit_s: float, busy_timeout_s: float = math.inf, *, is_pipelined: bool = False
     ) -> InteractiveTransaction:
         """On the leader, begin a transaction that spans several requests and holds the database's write lock.
 
         Raises DatabaseNotFound. See ``WriteLockScheduler.begin_transaction`` for the limits and the
         other errors.
         """
-        return await self._pipeline(name).writer_scheduler.begin_transaction(limit_s, busy_timeout_s)
+        scheduler = self._pipeline(name).writer_scheduler
+        return await scheduler.begin_transaction(limit_s, busy_timeout_s, is_pipelined=is_pipelined)
 
     def _pipeline(self, name: str) -> WritePipeline:
         leadership = self._leadership

@@ -236,13 +236,17 @@ class LeaderTransactions:
         limit_s = min(begin.timeout_ms / 1000 or self._limits.transaction_idle_s, self._limits.transaction_idle_s)
         # A replay, or the lookup of a commit's outcome, is not the program's own request for the lock.
         wait_s = math.inf if begin.anew else busy_timeout_s(begin.connection)
+        # The responses to these report a verdict, which must not be provisional.
+        is_pipelined = begin.pipelined and not (begin.anew or begin.reads)
         if not begin.anew:
             await self._replay_priority.wait_for_replay(begin.database)
         try:
             with self.liveness_poller:
                 slot = self._shares.transaction_queue_slot(tenant, wait_s) if tenant.user else nullcontext(wait_s)
                 async with slot as left_s:
-                    return await self._replica.databases.begin_transaction(begin.database, limit_s, left_s)
+                    return await self._replica.databases.begin_transaction(
+                        begin.database, limit_s, left_s, is_pipelined=is_pipelined
+                    )
         finally:
             if begin.anew:
                 self._replay_priority.mark_replayed(begin.database)
@@ -260,9 +264,7 @@ class LeaderTransactions:
         newest, known = writer.database.last_write_index, None
         try:
             if begin.idempotency_key:
-                known = await writer.run(
-                    lambda session: idempotency.find_record(session, begin.idempotency_key, b"", user)
-                )
+                known = await _find_record(writer, begin.idempotency_key, user)
             grant.raise_if_revoked()
             if transaction_id not in self._queued:
                 raise TransactionEnded  # the client aborted while the transaction was queued
@@ -316,6 +318,11 @@ class LeaderTransactions:
         else:
             transaction.grant.raise_if_revoked()
             response = await self._run(transaction, request)
+            if transaction.writer.is_pipelined and not _may_be_provisional(response):
+                try:
+                    await transaction.writer.wait_until_confirmed()
+                except TransactionEnded:
+                    response = rolled_back_response()
             transaction.grant.raise_if_revoked()
         return encode_write_reply(self._replica, response)
 
@@ -383,6 +390,29 @@ class LeaderTransactions:
         except RequestTooLarge:
             return rolled_back_response(TRANSACTION_TOO_LARGE_MESSAGE, SQLITE_TOOBIG)
         return pb.TransactResponse(version=outcome.response.version)
+
+
+async def _find_record(writer: InteractiveTransaction, key: str, user: str) -> tuple[int, bytes] | None:
+    """Look up a transaction's idempotency key. Only the result None may be provisional."""
+    try:
+        known = await writer.run(lambda session: idempotency.find_record(session, key, b"", user))
+    except (idempotency.InvalidKey, idempotency.KeyForgotten):
+        await writer.wait_until_confirmed()
+        raise
+    if known is not None:
+        await writer.wait_until_confirmed()
+    return known
+
+
+def _may_be_provisional(response: pb.TransactResponse) -> bool:
+    """Return whether a pipelined transaction may get this response before earlier writes are committed.
+
+    That holds only for a statement that has changed rows and returns none, because a program acts on
+    such a result after its commit. It may act at once on rows, on an error, or on a count of 0.
+    """
+    if response.HasField("error"):
+        return False
+    return all(result.rows_affected and not result.columns for result in response.results or [response.result])
 
 
 def _run_one(session: SqlConnection, transaction: _OpenTransaction, request: pb.TransactRequest) -> pb.Result:

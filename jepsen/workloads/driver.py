@@ -49,7 +49,7 @@ class Connections:
     """One driver connection per session and isolation level, opened on demand.
 
     As in an application, a connection is kept whatever happens to the servers. It is reopened only
-    when the membership has changed.
+    when the membership has changed. Every second session pipelines its transactions.
     """
 
     def __init__(self, database: str) -> None:
@@ -66,7 +66,7 @@ class Connections:
             connection.close()
         more = {} if level == "DEFERRED" else {"isolation_level": level}
         try:
-            connection = self.connect(session, **more)
+            connection = self.connect(session, pipelined=bool(session.number % 2), **more)
         except dqlite_py.Error:
             self._open.pop(place, None)
             session.stopping.wait(RECONNECT_DELAY_S)

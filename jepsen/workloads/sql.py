@@ -25,6 +25,7 @@ Run = Callable[..., Rows]
 """A function that runs one statement, with its parameters, in the current transaction."""
 
 TRANSACTION_S = 4.0
+PIPELINED_SHARE = 0.7
 LOCK_WAIT_MS = 500
 RETRY_TIMEOUT_S = 8.0
 DISCARDED_RESPONSE_SHARE = 0.2
@@ -111,6 +112,8 @@ class SharedDatabase:
         Raises Aborted if nothing took effect, and RpcFailed if the outcome is unknown.
         """
         begin = sql.TransactRequest.Begin(database=self.name, timeout_ms=LOCK_WAIT_MS, idempotency_key=key)
+        first = sql.TransactRequest(begin=begin)
+        first.begin.pipelined = session.random.random() < PIPELINED_SHARE  # never for a lookup
         with client.transact(TRANSACTION_S) as stream:
 
             def run(text: str, *parameters: Any) -> Rows:
@@ -118,7 +121,7 @@ class SharedDatabase:
                 return _rows(_exchange(stream, request).result.rows)
 
             try:
-                _raise_on_error(_exchange(stream, sql.TransactRequest(begin=begin)))
+                _raise_on_error(_exchange(stream, first))
                 done = work(run)
             except RpcFailed as error:
                 raise Aborted(f"lost before its commit: {error}") from error

@@ -61,6 +61,21 @@ def test_a_writer_that_only_waited_gets_database_is_locked(driver: Driver, isola
     assert holder.execute("SELECT a FROM t").fetchall() == [("holder",), ("waiter",)]
 
 
+def test_pipelined_transactions_behave_like_others(driver: Driver) -> None:
+    first, second = driver.connect(pipelined=True), driver.connect(pipelined=True)
+    first.execute("CREATE TABLE t (a INTEGER PRIMARY KEY)")
+    (version,) = first.execute("PRAGMA data_version").fetchone()
+    assert first.execute("INSERT INTO t DEFAULT VALUES").lastrowid == 1
+    first.commit()
+    assert first.execute("PRAGMA data_version").fetchone() == (version,)
+    second.execute("BEGIN")
+    with pytest.raises(client.IntegrityError):
+        second.execute("INSERT INTO t VALUES (1)")
+    assert second.execute("INSERT INTO t DEFAULT VALUES RETURNING a").fetchall() == [(2,)]
+    second.commit()
+    assert first.execute("PRAGMA data_version").fetchone() != (version,)
+
+
 def test_a_transaction_reads_a_table_of_many_megabytes(driver: Driver) -> None:
     connection = driver.connect()
     connection.execute("CREATE TABLE heap (id INTEGER PRIMARY KEY, piece TEXT)")

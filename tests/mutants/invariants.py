@@ -527,7 +527,9 @@ INVARIANTS: Final[dict[str, tuple[Invariant, ...]]] = {
                 "test_a_new_leader_gives_leases_their_full_ttl_and_an_election_timeout",
             ),
         ),
-        Invariant("10. **Exclusive transaction.**", ("test_replica_transactions",)),
+        Invariant(
+            "10. **Exclusive transaction.**", ("test_replica_transactions", "test_sql_locks", "test_sql_pipelining")
+        ),
         Invariant(
             "11. **Atomic idempotency keys.**",
             (

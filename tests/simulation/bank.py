@@ -9,7 +9,7 @@ from functools import partial
 
 from dqlite_py.errors import DatabaseExists, DqliteError, OutcomeUnknown, RequestRefused, RequestTooLarge
 from dqlite_py.pb import sql_pb2 as pb
-from tests.kit.sql_cluster import NAME, SimTransaction, execute, query, run_query_request, statement
+from tests.kit.sql_cluster import NAME, SimTransaction, execute, plain, query, run_query_request, statement
 from tests.simulation.consensus import require
 from tests.simulation.member import MemberGone, SimServer
 from tests.simulation.world import World
@@ -29,6 +29,7 @@ _MAKE = (
 _TAKE = "UPDATE accounts SET amount = amount - ? WHERE id = ?"
 _NOTE = "INSERT INTO transfers VALUES(?)"
 _REWRITE = "UPDATE sheets SET number = number + 1, text = randomblob(700)"  # many pages at once
+_LATEST = "SELECT name FROM transfers ORDER BY rowid DESC LIMIT 1"
 _WRITTEN = "SELECT min(number) || ' ' || max(number) FROM sheets"
 
 
@@ -45,6 +46,7 @@ class BankClients:
     def __init__(self, world: World) -> None:
         self._world = world
         self._done: set[str] = set()
+        self._seen: set[str] = set()  # the transfers that the auditor has read
         self._open = False
 
     async def run(self) -> None:
@@ -59,6 +61,7 @@ class BankClients:
                 tasks.create_task(self._banker(number))
             tasks.create_task(self._founder())
             tasks.create_task(self._clerk())
+            tasks.create_task(self._auditor())
 
     def _member(self, rng: random.Random) -> SimServer:
         members = self._world.responsive_members()
@@ -102,6 +105,31 @@ class BankClients:
             except (MemberGone, DqliteError):
                 await asyncio.sleep(rng.uniform(0, 0.2))
             await asyncio.sleep(rng.uniform(0, 0.3))
+
+    async def _auditor(self) -> None:
+        """Read in a pipelined transaction while the one before it commits. What it reads must be durable."""
+        rng = random.Random(f"{self._world.seed}/auditor")
+        serial = 0
+        while self._world.active:
+            serial += 1
+            with suppress(MemberGone, DqliteError):
+                leaders = [member for member in self._world.responsive_members() if member.replica.is_leader]
+                member = rng.choice(leaders) if leaders else self._member(rng)
+                await member.request(self._audit(member, f"audit/{serial}"))
+            await asyncio.sleep(rng.uniform(0, 0.5))
+
+    async def _audit(self, member: SimServer, name: str) -> None:
+        writer, reader = SimTransaction(member), SimTransaction(member)
+
+        async def read() -> None:
+            if (await reader.begin(pipelined=True, timeout_ms=500)).open:
+                self._seen.update(map(plain, (await reader.execute(_LATEST)).result.rows))
+                await reader.give_up()
+
+        if (await writer.begin(pipelined=True, timeout_ms=500)).open and (await writer.execute(_NOTE, (name,))).open:
+            for outcome in await asyncio.gather(writer.commit(), read(), return_exceptions=True):
+                if isinstance(outcome, BaseException):
+                    raise outcome
 
     async def _ask_anybody(self, rng: random.Random, sql: str) -> pb.ExecuteResponse:
         member = self._member(rng)
@@ -149,7 +177,7 @@ class BankClients:
         _, version = await member.request(query(member, "SELECT 1"))
         key = f"{version}:{name}"
         source, target = rng.sample(range(ACCOUNTS), 2)
-        work = self._at_once if rng.random() < 0.6 else self._step_by_step
+        work = self._at_once if rng.random() < 0.6 else partial(self._step_by_step, pipelined=rng.random() < 0.5)
         for _ in range(_TRIES):
             try:
                 await work(self._member(rng), key, name, source, target)
@@ -167,9 +195,11 @@ class BankClients:
         answer = await member.request(asked)
         require_done(answer, name)
 
-    async def _step_by_step(self, member: SimServer, key: str, name: str, source: int, target: int) -> None:
+    async def _step_by_step(
+        self, member: SimServer, key: str, name: str, source: int, target: int, *, pipelined: bool
+    ) -> None:
         talk = SimTransaction(member)
-        begun = await member.request(talk.begin(idempotency_key=key, timeout_ms=500))
+        begun = await member.request(talk.begin(idempotency_key=key, timeout_ms=500, pipelined=pipelined))
         if not begun.open:
             return  # an earlier attempt was committed
         for step in (
@@ -189,6 +219,7 @@ class BankClients:
         names, _ = await member.request(query(member, "SELECT name FROM transfers"))
         require(len(names) == len(set(names)), f"{member.name}: a transfer was made twice")
         require(self._done <= set(names), f"{member.name} lost {self._done - set(names)}")
+        require(self._seen <= set(names), f"a transaction read {self._seen - set(names)}, which was rolled back")
         (total,), _ = await member.request(query(member, "SELECT sum(amount) FROM accounts"))
         require(total == ACCOUNTS * AMOUNT, f"{member.name} ends with {total}")
         await self._compare(member, 0)

@@ -18,6 +18,9 @@ class ReplicaLimits:
     max_queue_bytes: int = 64 << 20  # for each queue, and for requests that wait for a leader
     max_waiting_reads: int = 20_000  # linearizable reads that wait for a read barrier
     max_batches_in_flight: int = 2
+    # Pipelined transactions may exceed that number, up to these limits on uncommitted entries.
+    max_pipelined_transactions: int = 64
+    max_pipelined_transaction_bytes: int = 1 << 20
     min_pipelined_batch_commands: int = 80
     # A batch in this size range is also worth pipelining. Larger ones would use too much memory.
     pipelined_batch_bytes_range: tuple[int, int] = (64 << 10, 512 << 10)

@@ -269,10 +269,6 @@ class WritePipeline:
         opens = not self._opened and self._machine.has_derived_state
         if hosted.is_rolling_back or self._gates or not (self._wal_capacity.is_set() or opens):
             return
-        # Allow one more batch, so that commands between two steps do not delay the next step.
-        max_in_flight = self._limits.max_batches_in_flight + bool(self._steps.waiting)
-        if len(hosted.speculation) >= max_in_flight:
-            return
         if scheduler.current_transaction is not None:
             last = scheduler.take_pending_commit(queued)
             if last is not None:
@@ -286,10 +282,14 @@ class WritePipeline:
             self._paused = True
             return
         if scheduler.waiting_transactions and scheduler.is_transaction_next(queued):
-            if not hosted.speculation:
+            if scheduler.may_grant_write_lock():
                 if self._budget is not None:
                     self._budget.reserve()
                 scheduler.grant_write_lock()
+            return
+        # Allow one more batch, so that commands between two steps do not delay the next step.
+        max_in_flight = self._limits.max_batches_in_flight + bool(self._steps.waiting)
+        if len(hosted.speculation) >= max_in_flight:
             return
         batch_requests = self._next_batch()
         if batch_requests:
@@ -565,6 +565,7 @@ class WritePipeline:
     def _on_committed(self, batch: SpeculativeBatch) -> None:
         """Resolve the requests of a batch that has been committed and applied."""
         batch.is_resolved = True
+        self.writer_scheduler.notify_progress()
         hosted, requests = self._hosted, batch.requests
         self._count_finished(hosted.batch_number - (self._executing is not None))
         for request, value in zip(requests, batch.results, strict=True):

@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -28,7 +28,7 @@ from dqlite_py.replica.contract import SqlConnection
 from dqlite_py.replica.core.env import ReplicaEnv
 from dqlite_py.replica.core.limits import ReplicaLimits
 from dqlite_py.replica.core.read_index import ReadBarrier
-from dqlite_py.replica.storage.hosted_database import HostedDatabase, WriteRequest
+from dqlite_py.replica.storage.hosted_database import HostedDatabase, SpeculativeBatch, WriteRequest
 from dqlite_py.replica.write.write_budget import WriteBudget
 from dqlite_py.seams import Clock
 from dqlite_py.sqlite.database import BatchOutcome
@@ -214,7 +214,6 @@ class _WaitingTransaction:
     transaction: InteractiveTransaction
     lock_granted: asyncio.Future[None]
     busy_deadline_s: float
-    is_leader_confirmed: bool = False  # by a read barrier that began after the transaction arrived
 
     def fail(self, error: Exception) -> None:
         """End the wait with ``error``, unless it has already ended."""
@@ -252,16 +251,21 @@ class WriteLockScheduler:
         self.batch_ran_last = True  # a batch has run since the last transaction
         self.current_transaction: InteractiveTransaction | None = None
         self._pending_commit: PendingCommit | None = None
+        self.epoch = 0  # how often the pipeline has stopped
+        self.progress = asyncio.Event()  # see ``notify_progress``
 
     # --- called for clients -----------------------------------------------------------------------
-    async def begin_transaction(self, limit_s: float, busy_timeout_s: float = math.inf) -> InteractiveTransaction:
+    async def begin_transaction(
+        self, limit_s: float, busy_timeout_s: float = math.inf, *, is_pipelined: bool = False
+    ) -> InteractiveTransaction:
         """Wait for the write lock, and begin a transaction that spans several requests of one client.
 
         Once the client has been idle for ``limit_s`` without a break, the transaction is rolled
         back if another writer is waiting. Raises NotLeader, TransactionEnded, TooManyRequests,
         RequestTimeout, or StatementError if the database is still locked after ``busy_timeout_s``.
+        See ``InteractiveTransaction`` for ``is_pipelined``.
         """
-        transaction = InteractiveTransaction(self, self._hosted, limit_s)
+        transaction = InteractiveTransaction(self, self._hosted, limit_s, is_pipelined=is_pipelined)
         lock_granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting = _WaitingTransaction(transaction, lock_granted, self.clock.now_s() + busy_timeout_s)
         self.waiting_transactions.append(waiting)
@@ -272,7 +276,7 @@ class WriteLockScheduler:
         try:
             async with asyncio.timeout(self._limits.request_timeout_s):
                 await lock_granted
-            await transaction.begin(self._max_transaction_bytes())
+            transaction.begin(self._max_transaction_bytes())
         except BaseException as error:
             # The lock may have been granted just before the error.
             if transaction is self.current_transaction:  # pragma: no cover - cancellation race
@@ -283,12 +287,19 @@ class WriteLockScheduler:
         return transaction
 
     def _on_leader_confirmed(self, waiting: _WaitingTransaction, error: Exception | None) -> None:
-        if error is None:
-            waiting.is_leader_confirmed = True
-        else:
+        waiting.transaction.record_barrier(is_confirmed=error is None)
+        if error is not None:
             waiting.fail(error)
+        self.notify_progress()
         # Not immediately: the caller may be in the middle of applying an entry.
         asyncio.get_running_loop().call_soon(self._run_next_batch)
+
+    def notify_progress(self) -> None:
+        """Wake the tasks that wait for ``progress``: a batch has committed, a barrier has ended, or the
+        pipeline has stopped.
+        """
+        self.progress.set()
+        self.progress.clear()
 
     @property
     def is_lock_held(self) -> bool:
@@ -344,8 +355,21 @@ class WriteLockScheduler:
 
     def is_transaction_next(self, queued: int) -> bool:
         """Return whether a waiting interactive transaction gets the write lock before the queued commands do."""
-        is_ready = self.has_waiting_transaction and self.waiting_transactions[0].is_leader_confirmed
-        return is_ready and (self.batch_ran_last or not queued)
+        if not self.has_waiting_transaction:
+            return False
+        first = self.waiting_transactions[0].transaction
+        return (first.is_leader_confirmed or first.is_pipelined) and (self.batch_ran_last or not queued)
+
+    def may_grant_write_lock(self) -> bool:
+        """Return whether the next transaction may begin on top of the batches that are still uncommitted."""
+        speculation, limits = self._hosted.speculation, self._limits
+        if not speculation:
+            return True
+        if not self.waiting_transactions[0].transaction.is_pipelined:
+            return False
+        pages = speculation[-1].wal_position.max_frame - speculation[0].wal_position.max_frame
+        is_small = pages * self._hosted.record.page_size < limits.max_pipelined_transaction_bytes
+        return is_small and len(speculation) < limits.max_pipelined_transactions
 
     def refuse_busy(self) -> None:
         """Fail the waiting transactions whose busy timeout has passed with SQLITE_BUSY."""
@@ -385,6 +409,8 @@ class WriteLockScheduler:
 
         The caller must roll back the database.
         """
+        self.epoch += 1
+        self.notify_progress()
         current, self.current_transaction = self.current_transaction, None
         if current is not None:
             current.mark_ended()
@@ -406,10 +432,23 @@ class InteractiveTransaction:
     read barrier has confirmed the leadership, so it sees only committed state (invariant "exclusive
     transaction"). Each pause between two of the client's requests is limited, but the limit is
     enforced only when another writer is waiting.
+
+    A pipelined transaction waits for neither, so it may see state that is stale or will be rolled
+    back. Its commit succeeds only if that state was valid. Whatever else the caller learns from it is
+    provisional until ``wait_until_confirmed`` returns.
     """
 
-    def __init__(self, scheduler: WriteLockScheduler, hosted: HostedDatabase, limit_s: float) -> None:
+    def __init__(
+        self, scheduler: WriteLockScheduler, hosted: HostedDatabase, limit_s: float, *, is_pipelined: bool
+    ) -> None:
         self._scheduler = scheduler
+        self.is_pipelined = is_pipelined
+        self.is_leader_confirmed = False  # by a read barrier that began after the transaction arrived
+        self._has_barrier_failed = False
+        self._epoch = scheduler.epoch
+        self._predecessor: SpeculativeBatch | None = None  # the newest batch uncommitted at ``begin``
+        self._max_bytes = 0
+        self._has_sqlite_begun = False  # writer thread only
         self._hosted = hosted
         self._idle_limit_s = limit_s
         self._overdue_at_s = math.inf  # finite only while the client is idle
@@ -430,14 +469,47 @@ class InteractiveTransaction:
         """Mark the transaction as ended, so that it accepts no further statements."""
         self.has_ended = True
 
-    async def begin(self, max_bytes: int) -> None:
-        """Begin the SQLite transaction, which may change up to ``max_bytes`` of pages."""
+    def begin(self, max_bytes: int) -> None:
+        """Begin the transaction, which has the write lock and may change up to ``max_bytes`` of pages."""
         if self.has_ended:
             raise TransactionEnded
-        self.database = self._hosted.status()
+        hosted = self._hosted
+        self._predecessor = hosted.speculation[-1] if hosted.speculation else None
+        self.database = replace(hosted.status(), last_write_index=hosted.visible_write_index)
         self.max_replacement_file_bytes = self._scheduler.max_replacement_file_bytes
-        await self._hosted.writer.run(partial(self._hosted.db.begin, max_bytes))
+        self._max_bytes = max_bytes
         self._start_pause()
+
+    def record_barrier(self, *, is_confirmed: bool) -> None:
+        """Record the end of the read barrier that began when the transaction arrived."""
+        # After the pipeline has stopped, the barrier may have been confirmed by another leader.
+        self.is_leader_confirmed = is_confirmed and self._epoch == self._scheduler.epoch
+        self._has_barrier_failed = not self.is_leader_confirmed
+
+    async def wait_until_confirmed(self) -> None:
+        """Wait until the state on which the transaction began is known to be committed and current.
+
+        This also works after the transaction has ended. If that cannot be established, it rolls the
+        transaction back and raises TransactionEnded.
+        """
+        scheduler, predecessor = self._scheduler, self._predecessor
+        while not (self.is_leader_confirmed and (predecessor is None or predecessor.is_resolved)):
+            if self._has_barrier_failed or self._epoch != scheduler.epoch:
+                self.roll_back()
+                raise TransactionEnded
+            self._overdue_at_s = math.inf  # the client is waiting, not idle
+            try:
+                await scheduler.progress.wait()
+            finally:
+                self._start_pause()
+
+    def _run_job(self, job: Callable[[SqlConnection], T]) -> T:
+        """(on the writer thread) Run a job. The first one begins the SQLite transaction, to save a thread hop."""
+        database = self._hosted.db
+        if not self._has_sqlite_begun:
+            self._has_sqlite_begun = True
+            database.begin(self._max_bytes)
+        return database.run_in_transaction(job)
 
     async def run(self, job: Callable[[SqlConnection], T]) -> T:
         """Run ``job`` inside the transaction on the writer thread, and return its result.
@@ -450,7 +522,7 @@ class InteractiveTransaction:
         database = self._hosted.db
         self._overdue_at_s = math.inf
         try:
-            return await self._hosted.writer.run(lambda: database.run_in_transaction(job))
+            return await self._hosted.writer.run(partial(self._run_job, job))
         except asyncio.CancelledError:  # pragma: no cover - cancellation race
             self.roll_back()  # the rollback queues behind the job, which may still be running
             raise
@@ -474,7 +546,7 @@ class InteractiveTransaction:
         NotLeader (no effect) and OutcomeUnknown.
         """
         database = self._hosted.db
-        return self._finish(lambda: (database.run_in_transaction(last), database.commit()))
+        return self._finish(lambda: (self._run_job(last), database.commit()))
 
     def reserve_replacement_space(self, size_bytes: int) -> None:
         """(on the writer thread) Reserve disk space for replacing the database's contents by a file of ``size_bytes``.
@@ -499,7 +571,7 @@ class InteractiveTransaction:
         database = self._hosted.db
 
         def replace() -> tuple[T, BatchOutcome]:
-            result, replacement = database.run_in_transaction(last)
+            result, replacement = self._run_job(last)
             if replacement is not None:
                 return result, database.replace_contents(replacement)
             database.abort_transaction()
