@@ -644,6 +644,7 @@ class TransactRequest(_message.Message):
         ANEW_FIELD_NUMBER: _builtins.int
         PACKS_ROWS_FIELD_NUMBER: _builtins.int
         IMPLICIT_FIELD_NUMBER: _builtins.int
+        PIPELINED_FIELD_NUMBER: _builtins.int
         database: _builtins.str
         timeout_ms: _builtins.int
         """How long the client may be idle while other writers wait; 0 selects the server's limit."""
@@ -657,6 +658,13 @@ class TransactRequest(_message.Message):
         implicit: _builtins.bool
         """The driver began the transaction for its first statement. If that statement does not compile,
         the transaction ends with the error, because Python's sqlite3 would not have begun one.
+        """
+        pipelined: _builtins.bool
+        """Begin without waiting for the commit of earlier writes or for a confirmation of the leader. The
+        response to `begin`, and to a statement that changes rows and returns none, is then provisional:
+        it holds only if the commit succeeds. All other responses wait. Do not put this `version` into
+        an idempotency key, and do not set the field to look up the outcome of a commit. It has no
+        effect with `reads` or `anew`, or on an older leader.
         """
         @_builtins.property
         def connection(self) -> Global___Connection:
@@ -677,10 +685,11 @@ class TransactRequest(_message.Message):
             anew: _builtins.bool = ...,
             packs_rows: _builtins.bool = ...,
             implicit: _builtins.bool = ...,
+            pipelined: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["connection", b"connection"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "connection", b"connection", "database", b"database", "idempotency_key", b"idempotency_key", "implicit", b"implicit", "packs_rows", b"packs_rows", "reads", b"reads", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "connection", b"connection", "database", b"database", "idempotency_key", b"idempotency_key", "implicit", b"implicit", "packs_rows", b"packs_rows", "pipelined", b"pipelined", "reads", b"reads", "timeout_ms", b"timeout_ms"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
