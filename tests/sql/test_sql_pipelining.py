@@ -15,6 +15,7 @@ from dqlite_py.sqlite.user.statements import SQLITE_ABORT_ROLLBACK
 from tests.kit.sim_cluster import SMALL_LIMITS, SimCluster, SimReplica
 from tests.kit.sim_scenarios import assert_identical, isolate, leader_of, others_than, outcome_of
 from tests.kit.sql_cluster import SimTransaction, execute, plain, query, statement
+from tests.sql.test_sql_read_transactions import begin, read
 from tests.sql.test_sql_service import COUNT, play_sql
 
 INSERT = "INSERT INTO t(b) VALUES(0)"
@@ -128,20 +129,25 @@ def test_rows_wait_for_earlier_commits_without_counting_as_idle_time(tmp_path: P
     play_sql(tmp_path, scene)
 
 
-def test_pipelined_transactions_starve_no_other_writer(tmp_path: Path) -> None:
+def test_pipelined_transactions_starve_no_reader_and_no_other_writer(tmp_path: Path) -> None:
     async def scene(cluster: SimCluster) -> None:
         leader = leader_of(cluster)
         follower = others_than(cluster, leader)[0]
         cluster.network.latency_s = lambda *_: 0.01
+        await asyncio.sleep(REPLAY_PRIORITY_S)
         has_finished = asyncio.Event()
 
-        async def write() -> None:
+        async def write(delay_s: float) -> None:
+            await asyncio.sleep(delay_s)  # so that some transaction is always uncommitted
             while not has_finished.is_set():
                 await (await start_commit(leader))
-                await asyncio.sleep(0.003)
 
-        writers = asyncio.gather(*(write() for _ in range(4)))
+        writers = asyncio.gather(*(write(0.005 * number) for number in range(4)))
+        await asyncio.sleep(0.05)
         async with asyncio.timeout(0.5):
+            (count,), _ = await query(leader, COUNT)
+            with begin(leader) as snapshot:
+                assert (await read(snapshot))[0][0] >= count > 0
             assert not (await execute(follower, INSERT)).HasField("error")
             ordinary = SimTransaction(follower)
             assert (await ordinary.begin()).open
