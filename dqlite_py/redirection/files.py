@@ -14,6 +14,10 @@ PLACEHOLDER: Final = (
     b"This file is a placeholder and contains no data. The database is in a dqlite_py cluster.\n"
     b"Start the program with `dqlite-py run`, and make backups with `dqlite-py snapshot`.\n"
 )
+_NO_DIRECT_ACCESS: Final = (
+    "the database is in a dqlite_py cluster, so its file cannot be opened, copied, moved or deleted; "
+    "make backups with Connection.backup() or `dqlite-py snapshot`"
+)
 SQLITE_CANTOPEN: Final = 14
 URL_BY_PATH: Final[dict[str, str]] = {}
 _FILE_NAMES: Final[set[str]] = set()  # the last components of the keys of URL_BY_PATH
@@ -159,9 +163,8 @@ def _redirected_entry(name: str, directory_fd: int | None) -> str | None:
 
 def _refuse(path: str | None, *, creates: bool) -> None:
     if path is not None and (creates or os.path.exists(path)):
-        raise PermissionError(
-            errno.EPERM,
-            "the database is in a dqlite_py cluster, so its file cannot be opened, copied, moved or deleted; "
-            "make backups with Connection.backup() or `dqlite-py snapshot`",
-            path,
-        )
+        import logging  # not needed at the start of every process
+
+        # The program may catch the error without showing its reason, as Trac's hotcopy does.
+        logging.getLogger(__name__).warning("refused access to %s: %s", path, _NO_DIRECT_ACCESS)
+        raise PermissionError(errno.EPERM, _NO_DIRECT_ACCESS, path)
