@@ -404,7 +404,8 @@ class Connection(ConnectionProperties):
 
         Servers cannot run Python code, so a statement that calls the function raises
         OperationalError, even if a built-in function has the same name. Only a connection to an
-        embedded member (``Node.connect``) runs the function, in queries outside a transaction.
+        embedded member (``Node.connect``) runs the function, in queries outside a transaction. Its
+        other statements, and those of ``sqlite+dqlite://``, use a built-in of that name instead.
         """
         if local := self._register("function", name, narg, func):
             local.set_function(name, narg, func, deterministic=deterministic)
@@ -543,20 +544,28 @@ def call_factory(
     """
     given = named_arguments(arguments, keywords)
     factory: Callable[..., Connection] = given.pop("factory", Connection)
-    if factory is Connection or _takes_session(factory):
-        return open_connection(opener(given), factory)
     passed = {key: value for key, value in keywords.items() if key in {*POSITIONAL_ARGUMENTS, "autocommit"}}
+    if factory is Connection or _takes_session(factory, (name, *arguments), passed):
+        return open_connection(opener(given), factory)
     own = {key: value for key, value in keywords.items() if key not in passed}
     target = Target(name)
     target.open_session = lambda settings: opener({**own, **settings})
     return factory(target, *arguments, **passed)
 
 
-def _takes_session(factory: Callable[..., Connection]) -> bool:
-    """Return whether a factory has the signature that releases up to 0.3 required."""
+def _takes_session(factory: Callable[..., Connection], arguments: Sequence[Any], keywords: dict[str, Any]) -> bool:
+    """Return whether a factory was written for 0.2.0, which passed it only the session.
+
+    ``arguments`` and ``keywords`` are what a factory for ``sqlite3`` would receive.
+    """
     if isinstance(factory, type) and not issubclass(factory, Connection):
         raise TypeError(f"factory must be a subclass of dqlite_py.Connection, and {factory.__name__} is not")
-    return next(iter(inspect.signature(factory).parameters), "") == "session"
+    signature = inspect.signature(factory)
+    try:
+        signature.bind(*arguments, **keywords)
+    except TypeError:
+        return True
+    return next(iter(signature.parameters), "") == "session"
 
 
 class CursorState:
@@ -650,8 +659,7 @@ class Cursor(CursorState):
         if self._rows is not NO_ROWS:
             self._reset()
         session = self._session
-        # An embedded session applies the guard itself, because it can run some functions.
-        if session.function_guard.registered and session.app_functions is None:
+        if session.function_guard.registered:
             rows = self._run_guarded(sql, lambda: session.execute(sql, parameters, consistency))
         else:
             rows = self.connection.run_statement(session.execute(sql, parameters, consistency))

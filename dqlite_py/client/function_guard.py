@@ -52,6 +52,9 @@ class FunctionGuard:
 
     def __init__(self, query: CommittedQuery) -> None:
         self.registered: dict[Callee, set[int]] = {}  # with the numbers of arguments
+        # Whether a server may run its built-in in place of a registered function. It is set for the
+        # connections that accepted registrations in 0.2.0, whose programs rely on that.
+        self.allows_built_ins = False
         self._query = query
         # Whether each of the servers' functions may appear in a schema. It is read once.
         self._server_functions: dict[str, bool] | None = None
@@ -66,7 +69,7 @@ class FunctionGuard:
             self.registered.get(callee, set()).discard(argument_count)
             if not self.registered.get(callee):
                 self.registered.pop(callee, None)
-        elif callee == ("collation", "binary"):
+        elif callee == ("collation", "binary") and not self.allows_built_ins:
             raise exceptions.NotSupportedError(f"cannot replace the default collation BINARY: {_REMEDY}")
         else:
             self.registered.setdefault(callee, set()).add(argument_count)
@@ -76,7 +79,8 @@ class FunctionGuard:
 
         Raises OperationalError if it needs a registered function or collation.
         """
-        await self.check(sql)
+        if not self.allows_built_ins:
+            await self._check(sql)
         try:
             return await execute()
         except exceptions.OperationalError as error:
@@ -85,7 +89,7 @@ class FunctionGuard:
                 error.args = (f"{error} (it is registered on this connection, but {_REMEDY})",)
             raise
 
-    async def check(self, sql: str) -> None:
+    async def _check(self, sql: str) -> None:
         """Raise OperationalError if ``sql`` may run a built-in that a registration has replaced."""
         if all(sqltext.statement_verb(part) in _VERBS_WITHOUT_EXPRESSIONS for part in sqltext.split_statements(sql)):
             return

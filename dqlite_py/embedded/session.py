@@ -52,6 +52,7 @@ class InProcessSession(DriverSession):
         self._member = member
         self._read = member.databases.read_on_caller_thread
         self.app_functions = AppFunctions()
+        self.function_guard.allows_built_ins = True
 
     async def execute(self, sql: str, values: ParameterValues, consistency: str | None = None) -> ResultSet:
         """Run one SQL statement and return its result.
@@ -65,10 +66,10 @@ class InProcessSession(DriverSession):
             and level in DIRECT_READ_LEVELS
             and self._can_read_directly(sql, level)
         ):
-            return await self._execute_on_member(sql, values, consistency)
+            return await super().execute(sql, values, consistency)
         types = _value_types(values)
         if not NATIVE_VALUE_TYPES.issuperset(types):
-            return await self._execute_on_member(sql, values, consistency)
+            return await super().execute(sql, values, consistency)
         bound = values
         if any(map(has_adapter, types)):
             bound = _convert_parameters(apply_adapter, sql, values)
@@ -81,11 +82,7 @@ class InProcessSession(DriverSession):
                 return ResultSet.from_local_rows(result.columns, result.rows)
             if self.servers.interruptions != before:
                 raise interrupted_error()
-        return await self._execute_on_member(sql, values, consistency)
-
-    async def _execute_on_member(self, sql: str, values: ParameterValues, consistency: str | None) -> ResultSet:
-        execute = partial(super().execute, sql, values, consistency)
-        return await (self.function_guard.run(sql, execute) if self.function_guard.registered else execute())
+        return await super().execute(sql, values, consistency)
 
     async def _read_directly(self, sql: str, values: ParameterValues) -> DirectQueryResult | None:
         """Run a query in the calling thread, with the SQL functions that the application has
@@ -98,8 +95,6 @@ class InProcessSession(DriverSession):
         message = self.session_state.state_for_query(sql)  # a view may read the counters
         connection_state = DEFAULT_CONNECTION_STATE if message is None else decode_connection_state(message)
         if not names or names.isdisjoint(map(str.lower, sqltext.token_texts(sql))):
-            if names:  # a view or a column's collation may still use one
-                await self.function_guard.check(sql)
             return self._read(self._name, partial(run_direct_query, sql=sql, parameters=values, state=connection_state))
 
         def with_functions(connection: object) -> DirectQueryResult | StatementError | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import sqlite3
 import threading
@@ -11,6 +12,7 @@ from itertools import count
 from typing import Any
 
 import pytest
+from sqlalchemy import create_engine
 
 import dqlite_py
 from jepsen.nodes.released import COMMITS
@@ -111,7 +113,12 @@ def test_a_subclass_for_earlier_releases_receives_the_session(connect: Opener) -
         def __init__(self, session: Any) -> None:
             super().__init__(session)
 
-    assert connect(timeout=7, factory=Own).execute("SELECT 1").fetchone() == (1,)
+    class Renamed(dqlite_py.Connection):
+        def __init__(self, *arguments: Any) -> None:
+            super().__init__(*arguments)
+
+    for factory in (Own, Renamed):
+        assert connect(timeout=7, factory=factory).execute("SELECT 1").fetchone() == (1,)
     with pytest.raises(TypeError, match=r"dqlite_py\.Connection"):
         connect(factory=sqlite3.Connection)
 
@@ -166,6 +173,7 @@ def test_only_a_statement_that_calls_a_python_function_fails(connect: Opener) ->
     assert connection.execute("SELECT a FROM seldom").fetchall() == [(1,)]
 
 
+@pytest.mark.parametrize("connect", ["network"], indirect=True)
 @pytest.mark.parametrize("seed", range(2))
 def test_a_replaced_built_in_never_runs(connect: Opener, seed: int) -> None:
     chance, connection = random.Random(seed), connect()
@@ -177,7 +185,7 @@ def test_a_replaced_built_in_never_runs(connect: Opener, seed: int) -> None:
         for name, argument_count in (("lower", 1), ("like", 2), ("regexp", 2), ("->>", 2)):
             connection.create_function(name, argument_count, print if name in replaced else None)
         connection.create_collation("NOCASE", print if "nocase" in replaced else None)
-        connection.execute("INSERT INTO other VALUES (0)")  # in a transaction, nothing runs locally
+        connection.execute("INSERT INTO other VALUES (0)")
         for sql, name in STATEMENTS.items():
             if name and name in replaced:
                 with pytest.raises(sqlite3.OperationalError, match=f" {name}, "):
@@ -187,6 +195,7 @@ def test_a_replaced_built_in_never_runs(connect: Opener, seed: int) -> None:
         connection.rollback()
 
 
+@pytest.mark.parametrize("connect", ["network"], indirect=True)
 def test_scripts_batches_and_repeated_queries_do_not_run_a_replaced_built_in(connect: Opener) -> None:
     connection = connect()
     connection.executescript(SCHEMA)
@@ -200,6 +209,28 @@ def test_scripts_batches_and_repeated_queries_do_not_run_a_replaced_built_in(con
         with pytest.raises(sqlite3.OperationalError, match="lower"):
             refused()
     assert connection.execute("SELECT * FROM other").fetchall() == []
+
+
+def assert_built_ins_run_without_further_requests(connection: Any) -> None:
+    connection.session.function_guard._query = None  # any request of the guard would fail
+    connection.create_function("floor", 1, math.floor)
+    connection.create_function("lower", 1, str.lower)
+    connection.executescript(SCHEMA)
+    assert connection.execute("SELECT * FROM lowered").fetchall() == [("ab",)]
+    connection.execute("INSERT INTO other VALUES (floor(1.5))")
+    assert connection.execute("SELECT a, lower('A') FROM other").fetchall() == [(1, "a")]
+
+
+@pytest.mark.parametrize("connect", ["embedded"], indirect=True)
+def test_an_embedded_member_falls_back_to_built_ins_as_in_earlier_releases(connect: Opener) -> None:
+    assert_built_ins_run_without_further_requests(connect())
+
+
+def test_the_sqlite_scheme_falls_back_to_built_ins_as_in_earlier_releases(url: str) -> None:
+    engine = create_engine(f"sqlite+{url}")
+    with closing(engine.raw_connection()) as connection:
+        assert_built_ins_run_without_further_requests(connection.dbapi_connection)
+    engine.dispose()
 
 
 @pytest.mark.long
