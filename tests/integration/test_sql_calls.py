@@ -12,6 +12,7 @@ import pytest
 from msgpack import unpackb
 
 from dqlite_py.pb import sql_pb2 as pb
+from dqlite_py.sql.keyspace import KEYSPACE_DATABASE
 from tests.kit.etcd_client import TIMEOUT_S, RpcFailed
 from tests.kit.processes import Cluster
 from tests.kit.sql_client import SqlClient
@@ -52,6 +53,13 @@ def read(client: SqlClient, sql_message: pb.Statement, **fields: Any) -> tuple[A
     return response, list(response.rows)
 
 
+def snapshot(client: SqlClient, sql_message: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
+    request = pb.QueryRequest(database=NAME, statement=sql_message, **fields)
+    *chunks, last = client.bidi_stream("Snapshot", iter([request]))
+    assert last.done
+    return chunks[-1], [row for chunk in chunks for row in chunk.rows]
+
+
 def transact(client: SqlClient, sql_message: pb.Statement, **fields: Any) -> tuple[Any, list[pb.Row]]:
     begin = pb.TransactRequest.Begin(database=NAME, **fields)
     requests = [pb.TransactRequest(begin=begin), pb.TransactRequest(execute=sql_message)]
@@ -67,7 +75,7 @@ def transact_later(client: SqlClient, sql_message: pb.Statement, **fields: Any) 
 
 
 Way = Callable[..., tuple[Any, list[pb.Row]]]
-every_way = pytest.mark.parametrize("way", [execute, query, read, transact, transact_later])
+every_way = pytest.mark.parametrize("way", [execute, query, read, snapshot, transact, transact_later])
 
 
 @every_way
@@ -87,11 +95,12 @@ def test_connection_settings_apply_to_a_call(client: SqlClient, way: Way) -> Non
             assert [plain(row) for row in rows] == [int(value)], name
     counts = dict(zip(COUNTS, (3, 4, 5), strict=True))
     sql_message = statement("SELECT last_insert_rowid(), changes(), total_changes()")
-    _, rows = way(client, sql_message, connection=pb.Connection(**counts))
+    connection = pb.Connection(**counts, qualify_columns=True, own_versions=2, busy_timeout_ms=1000)
+    _, rows = way(client, sql_message, connection=connection)
     assert [plain(row) for row in rows] == [(3, 4, 5)]
 
 
-@pytest.mark.parametrize("way", [execute, query])
+@pytest.mark.parametrize("way", [execute, query, snapshot])
 def test_a_call_is_interrupted_at_its_timeout(client: SqlClient, way: Way) -> None:
     response, _ = way(client, statement(ENDLESS), timeout_ms=50)
     assert response.error.name == "SQLITE_INTERRUPT"
@@ -166,11 +175,26 @@ def test_rows_are_packed_on_request(client: SqlClient) -> None:
     response, _ = transact(client, statement("SELECT ?, ?, ?, ?", VALUES), packs_rows=True)
     packed = response.result.packed_rows
     assert [tuple(row) for chunk in packed for row in unpackb(chunk)] == [VALUES]
-    response, _ = query(client, statement("SELECT ?, ?, ?, ?", VALUES), packs_rows=True)
-    assert [tuple(row) for row in unpackb(response.packed_rows)] == [VALUES]
+    for way in (query, snapshot):
+        response, _ = way(client, statement("SELECT ?, ?, ?, ?", VALUES), packs_rows=True)
+        assert [tuple(row) for row in unpackb(response.packed_rows)] == [VALUES]
 
 
-@pytest.mark.parametrize("way", [query, read])
+def test_a_snapshot_reports_its_reads_and_serves_only_one_user_database(client: SqlClient) -> None:
+    response, _ = snapshot(client, statement("SELECT a FROM item"))
+    assert (response.columns[0].declared_type, list(response.tables.names)) == ("REAL", ["item"])
+    own, other = (pb.QueryRequest(database=name, statement=statement("SELECT 1")) for name in (NAME, KEYSPACE_DATABASE))
+    (referral,) = client.bidi_stream("Snapshot", iter([other]))
+    assert referral.unfinished
+    with pytest.raises(RpcFailed, match=r"ABORTED: .*no longer available"):
+        list(client.bidi_stream("Snapshot", iter([own, other])))
+
+
+def test_a_pipelined_transaction_returns_rows(client: SqlClient) -> None:
+    assert [plain(row) for row in transact(client, statement("SELECT 1"), pipelined=True)[1]] == [1]
+
+
+@pytest.mark.parametrize("way", [query, read, snapshot])
 def test_a_query_can_set_its_consistency_and_row_limit(client: SqlClient, way: Way) -> None:
     ten = ENDLESS.replace("FROM n)", "FROM n LIMIT 10)").replace("max(i)", "i")
     for consistency, staleness_ms in ((pb.BOUNDED, 1000), (pb.LOCAL, 0)):

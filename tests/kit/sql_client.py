@@ -49,10 +49,14 @@ class SqlClient:
 
     def transact(self, requests: Iterator[pb.TransactRequest]) -> Iterator[pb.TransactResponse]:
         """Run an interactive transaction with ``requests``, and yield its responses."""
+        return self.bidi_stream("Transact", requests)
+
+    def bidi_stream(self, name: str, requests: Iterator[Any]) -> Iterator[Any]:
+        """Make a bidirectional streaming call, and yield its responses."""
         call = self._channel.stream_stream(
-            f"/{SERVICE.full_name}/Transact",
-            request_serializer=pb.TransactRequest.SerializeToString,
-            response_deserializer=pb.TransactResponse.FromString,
+            f"/{SERVICE.full_name}/{name}",
+            request_serializer=lambda request: request.SerializeToString(),
+            response_deserializer=GetMessageClass(SERVICE.methods_by_name[name].output_type).FromString,
         )
         try:
             yield from call(requests, timeout=TIMEOUT_S, metadata=self._metadata)
