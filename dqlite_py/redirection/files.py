@@ -89,7 +89,8 @@ def require_no_data(path: str) -> bytes:
     if has_journal or not PLACEHOLDER.startswith(content):
         raise operational_error(
             f"cannot redirect {path}: the file or its journal contains data, which the program would no longer "
-            f'see. Load it with `dqlite-py sql DATABASE -c ".restore {path}"` if you need it, then move it away'
+            f'see. Load it with `dqlite-py sql DATABASE --create -c ".restore {path}"` if you need it, '
+            "then move it away"
         )
     return content
 
