@@ -140,11 +140,11 @@ def test_a_path_that_the_user_cannot_use_is_refused_before_the_service_changes(m
     before = machine.check_output(saved)
     for words, text in {
         f"{BACKUPS} --snapshot-dir {HOME}/pi/backups": f"setfacl -m u:dqlite-py:x '{HOME}/pi'",
-        f"{BACKUPS} --snapshot-mirror {ROOT_HOME}/backups": "may not enter /root;",
+        f"{BACKUPS} --snapshot-mirror {ROOT_HOME}/backups": f"setfacl -m u:dqlite-py:x '{ROOT_HOME}'",
         f"{BACKUPS} --snapshot-dir /mnt": "cannot write to /mnt;",
         "--log-outputs /var/log/dqlite.log": "cannot write to /var/log;",
         "--listen-client-urls https://0.0.0.0:2379,unix:///run/x": "cannot write to /run;",
-        f"--key-file {ROOT_HOME}/key": "may not enter /root;",
+        f"--key-file {ROOT_HOME}/key": f"setfacl -m u:dqlite-py:x '{ROOT_HOME}'",
         "--peer-key-file /srv/key": "cannot read /srv/key;",
         "--client-crl-file /srv/none": "/srv/none does not exist",
     }.items():

@@ -1,27 +1,23 @@
-"""The README's cluster commands, from the first start to replacing a dead machine."""
+"""The manual's cluster commands, from the first start to replacing a dead machine."""
 
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 
 import pytest
 
+from tests.docs.pages import DOCS, code_blocks, member_command
 from tests.kit.machines import Machine, Machines
-from tests.kit.processes import REPOSITORY, eventually
-from tests.kit.requirements import NETWORK_NAMESPACES, requires
+from tests.kit.processes import eventually
+from tests.kit.requirements import ETCD, NETWORK_NAMESPACES, requires
 
 pytestmark = pytest.mark.process
 
-SECTION = re.compile(r"\n## A cluster\n(.*?)\n## ", re.DOTALL)
 
-
-def commands() -> list[str]:
-    """Return the code blocks of the README's cluster section, in order."""
-    found = SECTION.search((REPOSITORY / "README.md").read_text())
-    assert found is not None
-    return re.findall(r"```\n(.*?)```", found.group(1), re.DOTALL)
+def command_with(words: str) -> str:
+    """Return the first command of cluster-management.md that contains these words."""
+    return next(block.text for block in code_blocks(DOCS / "cluster-management.md") if words in block.text)
 
 
 def voters(machine: Machine, count: int) -> bool:
@@ -31,29 +27,25 @@ def voters(machine: Machine, count: int) -> bool:
     return len(members) == count and not any(one["learner"] for one in members)
 
 
-def test_the_cluster_of_the_readme_survives_the_loss_of_a_machine(tmp_path: Path) -> None:
-    requires(NETWORK_NAMESPACES)
-    start, look, remove, grow = commands()
-
-    def line(number: int) -> str:
-        return start.replace("--name n1", f"--name n{number}")
-
+def test_the_cluster_of_the_manual_survives_the_loss_of_a_machine(tmp_path: Path) -> None:
+    requires(ETCD, NETWORK_NAMESPACES)
+    remove, grow = command_with("member remove n3"), command_with("--name n4")
     with Machines(4, tmp_path) as machines:
         first, second, third, fourth = machines.all
         for number in (3, 1, 2):
-            machines.all[number - 1].serve(line(number))
+            machines.all[number - 1].serve(member_command(number))
         for machine in (first, second, third):
             machine.wait_for()
-        looked = first.run(look)
+        looked = first.run("dqlite-py status --cluster && etcdctl --endpoints 10.0.0.2:2379 put greeting hello")
         assert looked.returncode == 0, looked
         assert looked.stdout.endswith("OK\n")
 
         third.lose_disk()
-        third.serve(line(3))
+        third.serve(member_command(3))
         assert "member remove" in third.ended()
         removed = first.run(remove)
         assert removed.returncode == 0, removed
-        third.serve(line(3))
+        third.serve(member_command(3))
         third.wait_for()
         eventually(lambda: voters(first, 3), "three voters again")
 
@@ -61,7 +53,7 @@ def test_the_cluster_of_the_readme_survives_the_loss_of_a_machine(tmp_path: Path
         fourth.wait_for()
         eventually(lambda: voters(first, 4), "four voters")
         first.lose_disk()  # a founding member is as replaceable as the others
-        first.serve(line(1))
+        first.serve(member_command(1))
         assert "member remove" in first.ended()
         got = second.run("etcdctl --endpoints 10.0.0.4:2379 get greeting")
         assert got.stdout == "greeting\nhello\n", got
