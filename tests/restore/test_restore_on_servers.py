@@ -139,7 +139,7 @@ def test_a_member_of_an_older_release_applies_a_restore_but_cannot_lead_one(comm
         older, *upgraded = cluster.start().members
         with closing(connect(cluster.endpoints, "app")) as connection:
             connection.executescript(SMALL)
-            with pytest.raises(dqlite_py.OperationalError, match=r"server.*older version"):
+            with pytest.raises(dqlite_py.OperationalError, match=r"server.*older (release|version)"):
                 connection.restore(path)
         for member in upgraded:
             restart_as(cluster, member, CURRENT_SERVER)
