@@ -114,6 +114,9 @@ class RawNodeConfig:
     defer_commit_notices: bool = False
     disable_proposal_forwarding: bool = False
     disable_conf_change_validation: bool = False
+    # Drop a rejected membership change instead of appending an empty entry in its place, as
+    # etcd-io/raft does. The only empty entries are then those that begin a term.
+    drop_rejected_conf_changes: bool = False
     step_down_on_removal: bool = False
     is_witness: bool = False
     trace: Callable[[TraceEvent], None] | None = None

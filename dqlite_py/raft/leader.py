@@ -46,12 +46,12 @@ def propose(raft: RaftState, entries: Sequence[Entry]) -> None:
     if not entries:
         raft.drop_proposal("the proposal is empty")
     previous_conf_index = raft.pending_conf_index
-    for entry in entries:
-        if entry.kind != _NORMAL:
-            entries = _check_conf_changes(raft, entries)
-            break
     before = raft.log.last_term
     try:
+        for entry in entries:
+            if entry.kind != _NORMAL:
+                entries = _check_conf_changes(raft, entries)
+                break
         appended, size = raft.append_entries(entries)
     except ProposalDropped:
         raft.pending_conf_index = previous_conf_index
@@ -70,7 +70,10 @@ def _handle_proposal(raft: RaftState, message: Message) -> None:
 
 # --- membership changes ---------------------------------------------------------------------------
 def _check_conf_changes(raft: RaftState, proposed: Sequence[Entry]) -> list[Entry]:
-    """Replace each membership change that must not be appended now with an empty entry."""
+    """Replace each membership change that must not be appended now with an empty entry.
+
+    Raises ProposalDropped instead if ``drop_rejected_conf_changes`` is set.
+    """
     checked = []
     for index, entry in enumerate(proposed, raft.log.last + 1):
         if entry.kind != _NORMAL:
@@ -80,6 +83,8 @@ def _check_conf_changes(raft: RaftState, proposed: Sequence[Entry]) -> list[Entr
                 raft.drop_proposal(str(error))
             reason = _rejection_reason(raft, as_v2(change))
             if reason and not raft.config.disable_conf_change_validation:
+                if raft.config.drop_rejected_conf_changes:
+                    raft.drop_proposal(reason)
                 raft.trace("ignoring conf change", change=change, reason=reason, at=raft.configuration)
                 checked.append(Entry(0, 0))
                 continue

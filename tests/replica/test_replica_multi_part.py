@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ import pytest
 
 from dqlite_py.errors import NotLeader, RequestTooLarge
 from dqlite_py.peers.contract import VersionRange
-from dqlite_py.raft import Message
+from dqlite_py.raft import ConfChangeV2, Message, ProposalDropped
 from dqlite_py.replica.assembly import ReplicaSettings
 from dqlite_py.replica.copy.snapshot_receiver import IncomingSnapshot
 from dqlite_py.replica.core.entries import TransactionPartEntry, decode
@@ -389,6 +389,21 @@ def test_other_requests_proceed_while_parts_replicate(tmp_path: Path) -> None:
         assert (await writing) == []
         await leader.replica.databases.drop("app")
         await assert_identical(cluster)
+
+    play(tmp_path, scene)
+
+
+def test_a_rejected_membership_change_between_parts_does_not_abort_the_transaction(tmp_path: Path) -> None:
+    """etcd-io/raft logs such a change as an empty entry, which followers would take for a new leader's no-op."""
+
+    async def scene(cluster: SimCluster) -> None:
+        leader = await fill_database(cluster)
+        writing, follower = await update_begun(cluster, leader)
+        with suppress(ProposalDropped):
+            leader.raw.propose_conf_change(ConfChangeV2())  # leaves a joint configuration, but there is none
+        assert (await writing) == []
+        await assert_identical(cluster)
+        assert await kinds(follower) == ["new"]
 
     play(tmp_path, scene)
 

@@ -29,6 +29,7 @@ def raft_config(env: ReplicaEnv, log: ReplicaLogReader, *, is_witness: bool = Fa
         check_quorum=True,
         pre_vote=limits.pre_vote,
         disable_proposal_forwarding=True,
+        drop_rejected_conf_changes=True,  # an empty entry would abort a multi-part transaction
         step_down_on_removal=True,
         is_witness=is_witness,
     )
