@@ -157,7 +157,7 @@ def test_an_expired_position_fails_with_a_position_to_restart_from(url: str) -> 
         connection.execute("CREATE TABLE t(x)")
         for _ in range(4):
             connection.execute("INSERT INTO t VALUES (zeroblob(400000))")
-        with pytest.raises(dqlite_py.OperationalError, match=r"changes\(\)") as late:
+        with pytest.raises(dqlite_py.OperationalError, match="tables") as late:
             asyncio.run(follow(start))
         _, _, position = str(late.value).rpartition(" ")
         connection.execute("DELETE FROM t WHERE rowid = 1")
