@@ -29,6 +29,7 @@ from dqlite_py.client.transaction import (
 from dqlite_py.client.transport import SNAPSHOT_RPC, CallFailed, CallMetadata, CallStream, Transport
 from dqlite_py.client.values import decode_rows
 from dqlite_py.pb import sql_pb2
+from dqlite_py.sqltext import quote_identifier
 from dqlite_py.transaction_control import TransactionControl
 
 MAX_BUFFERED_RESULT_BYTES = 16 << 20  # the rest of a result is streamed
@@ -300,8 +301,7 @@ class DeferredTransaction:
             await transaction.rollback()
             self.require_current()
         for name in self._savepoints:
-            quoted = name.replace('"', '""')
-            await transaction.send(Request(execute=sql_pb2.Statement(sql=f'SAVEPOINT "{quoted}"')))
+            await transaction.send(Request(execute=sql_pb2.Statement(sql=f"SAVEPOINT {quote_identifier(name)}")))
             await transaction.result()
 
     async def _reads_agree_in(self, transaction: ClientTransaction) -> bool:
