@@ -50,7 +50,16 @@ from dqlite_py.vfs.frames import (
     roll_back_frames,
 )
 from dqlite_py.vfs.overflow import WalOverflow
-from dqlite_py.vfs.wal import CHECKPOINT_LOCK, LOST_PAGE, NO_LIMIT, MainFileOpener, VirtualWal, WalIndex, open_real_file
+from dqlite_py.vfs.wal import (
+    CHECKPOINT_LOCK,
+    LOST_PAGE,
+    NO_LIMIT,
+    MainFileOpener,
+    VirtualWal,
+    WalIndex,
+    open_real_file,
+    require_no_leftover_journals,
+)
 
 __all__ = ["BatchOutcome", "CheckpointResult", "Database", "WalPosition"]
 
@@ -142,7 +151,7 @@ class Database:
         self._damage: CorruptFile | None = None
         self.checksums = checksums or PageChecksums(page_size)
         self._vfs = DatabaseVFS(self._wal, open_main_file or open_real_file, self.checksums, temporary)
-        self._vfs.require_no_leftover_journals(path)
+        require_no_leftover_journals(path)
         self._connections: OpenConnections | None = None
         self._replaying, self._closed = True, False
         # Whether the connections are closed until ``ensure_connections`` runs. Any thread reads it.
@@ -181,7 +190,7 @@ class Database:
             raise CorruptFile(path=self.path, detail=f"{found}, expected {self.page_size}")
         self._index = WalIndex(self._lock_connection, self.page_size)
         # This check also verifies that SQLite did not put the wal-index in a -shm file.
-        self._vfs.require_no_leftover_journals(self.path)
+        require_no_leftover_journals(self.path)
         # The file may be longer than the database on this member only (see ``copy_file``). A log
         # entry must not count the pages beyond the end.
         self._index.initialise(page_count_from_header(header))

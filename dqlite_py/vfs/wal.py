@@ -544,14 +544,16 @@ class VirtualWalVFS(apsw.VFS):
         if not filename.endswith("-wal"):
             super().xDelete(filename, syncdir)
 
-    def require_no_leftover_journals(self, path: str) -> None:
-        """Raise CorruptFile if another program left a WAL, wal-index or journal next to ``path``.
 
-        A WAL may have commits that are not in the Raft log, so it is never removed silently.
-        """
-        for suffix in ("-wal", "-shm", "-journal"):
-            if super().xAccess(path + suffix, apsw.SQLITE_ACCESS_EXISTS):
-                raise CorruptFile(path=path + suffix, detail="another program has opened the database file")
+def require_no_leftover_journals(path: str) -> None:
+    """Raise CorruptFile if another program left a WAL, wal-index or journal next to ``path``.
+
+    A WAL may have commits that are not in the Raft log, so it is never removed silently. This
+    function bypasses the disk seam, because other programs and SQLite's own VFS do so too.
+    """
+    for suffix in ("-wal", "-shm", "-journal"):
+        if os.path.exists(path + suffix) and os.path.getsize(path + suffix):  # SQLite ignores empty ones
+            raise CorruptFile(path=path + suffix, detail="another program has opened the database file")
 
 
 class TemporaryFileFull(apsw.FullError):

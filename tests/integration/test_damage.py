@@ -14,11 +14,12 @@ from zlib import crc32
 import msgpack
 import pytest
 
+from dqlite_py.journal import base_index, token_file
 from dqlite_py.journal import manifest as manifests
-from dqlite_py.journal import token_file
 from dqlite_py.journal.datadir import _document_checksum
+from dqlite_py.journal.undo_file import UndoFile
 from dqlite_py.system.disk import OsDisk
-from tests.kit.processes import Cluster, ServerProcess, run
+from tests.kit.processes import Cluster, ServerProcess, eventually, run
 from tests.kit.products import Dqlite, Options
 
 pytestmark = [pytest.mark.process, pytest.mark.dqlite_only]
@@ -61,10 +62,25 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StoppedServer]:
         server.start()
         for number in range(PUTS):
             server.client.put(key(number), value(number))
-        assert server.terminate() == 0
+        stop_between_checkpoints(server)
         site = StoppedServer(server, folder / "undamaged")
         shutil.copytree(site.data, site.copy)
         yield site
+
+
+def stop_between_checkpoints(server: ServerProcess) -> None:
+    """Stop a server without interrupting a checkpoint, which the next start would have to undo."""
+
+    def is_undo_empty() -> bool:
+        return not undo(server.address.data_dir).stat().st_size
+
+    for _ in range(10):
+        assert server.terminate() == 0
+        if is_undo_empty():
+            return
+        server.start()
+        eventually(is_undo_empty, "the checkpoint is repeated")
+    pytest.fail("every stop interrupted a checkpoint")
 
 
 def key(number: int) -> bytes:
@@ -91,6 +107,18 @@ def database(data: Path) -> Path:
 
 def base(data: Path) -> Path:
     return database(data).with_suffix(".base")
+
+
+def undo(data: Path) -> Path:
+    return database(data).with_suffix(".undo")
+
+
+def add_wal_after_interrupted_checkpoint(wal: Path) -> None:
+    data = wal.parents[2]
+    found = base_index.load(OsDisk(), str(base(data)))
+    assert found is not None
+    UndoFile(OsDisk(), str(undo(data)), PAGE_BYTES).save(found.index, [2], lambda _: b"u" * PAGE_BYTES)
+    wal.write_bytes(b"x")
 
 
 def beside(data: Path, suffix: str) -> Path:
@@ -168,6 +196,7 @@ DAMAGES = {
     "database not SQLite": Damage(database, lambda p: flip(p, 3), "page size"),
     "database page size": Damage(database, lambda p: flip(p, 16), "page size"),
     "foreign WAL": Damage(lambda d: beside(d, "-wal"), lambda p: p.write_bytes(b"x"), "another program"),
+    "foreign WAL, undo": Damage(lambda d: beside(d, "-wal"), add_wal_after_interrupted_checkpoint, "another program"),
     "foreign journal": Damage(lambda d: beside(d, "-journal"), lambda p: p.write_bytes(b"x"), "another program"),
 }
 
@@ -184,7 +213,7 @@ ALWAYS = {
     "base gone",
     "database gone",
     "database cut",
-    "foreign WAL",
+    "foreign WAL, undo",
 }
 
 

@@ -39,6 +39,7 @@ from dqlite_py.sqlite.database import Database
 from dqlite_py.sqlite.temporary_files import TemporaryFiles
 from dqlite_py.vfs.checksums import PageChecksums, StreamingChecksums, page_checksum
 from dqlite_py.vfs.overflow import WalOverflow
+from dqlite_py.vfs.wal import require_no_leftover_journals
 
 T = TypeVar("T")
 
@@ -296,6 +297,7 @@ class DatabaseSet:
             checksums = PageChecksums(record.page_size, None if stored is None else stored[:])
             base = replace(base, entry_metadata=checksum_file.entry_metadata)
             if not path:
+                require_no_leftover_journals(own_path)  # another program's commits must stay recoverable
                 restore_undo_pages(seams.file_disk, own_path, record.page_size, undo.saved_pages(base.index), checksums)
                 if checksum_file.is_durable and checksums.checksums == stored:
                     checksums.unsaved_pages.clear()  # a full disk must not lose the checksums
