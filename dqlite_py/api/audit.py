@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
 from dqlite_py.api.routes import ROOT_LEVELS, CallContext, MethodKind, Route, SendResponse
+from dqlite_py.auth.bearer_tokens import TOKEN_ID_PATTERN
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import InvalidAuthToken, PermissionDenied, UserEmpty, UserNotFound
 from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER
@@ -84,6 +85,11 @@ def _downgrade_fields(request: Any) -> AuditFields:
     return {"action": _enum_name(rpc.DowngradeRequest.DowngradeAction, request.action)}
 
 
+def _token_fields(request: Any) -> AuditFields:
+    # Anything else may be a whole token, sent by mistake.
+    return {"token_id": request.id if TOKEN_ID_PATTERN.fullmatch(request.id) else "invalid"}
+
+
 def _restore_outcome(response: Any) -> AuditOutcome | None:
     return AuditOutcome.OK if response.version else AuditOutcome.FAILED
 
@@ -107,6 +113,9 @@ AUDIT_EVENTS: Final[Mapping[str, AuditEventSpec | None]] = {
     "Auth/RoleRevokePermission": AuditEventSpec(
         "role.revoke-permission", lambda request: {"role": request.role, **_key_range(request)}
     ),
+    "BearerTokens/IssueToken": AuditEventSpec("bearer-token.issue", _copy_fields(target_user="user", ttl_s="ttl_s")),
+    "BearerTokens/RevokeToken": AuditEventSpec("bearer-token.revoke", _token_fields),
+    "BearerTokens/ListTokens": None,
     "Cluster/MemberAdd": AuditEventSpec(
         "member.add", lambda request: {"peer_urls": _join_urls(request.peerURLs), "learner": request.isLearner}
     ),

@@ -164,6 +164,12 @@ STATUS_BY_ERROR: dict[type[errors.DqliteError], tuple[Code, str]] = {
         Code.UNKNOWN,  # etcd behaviour
         "auth: token signing attempted with verify-only key",
     ),
+    refusals.BearerTokenNotFound: (Code.NOT_FOUND, "dqlite: no bearer token has this ID"),
+    refusals.TooManyBearerTokens: (Code.RESOURCE_EXHAUSTED, "dqlite: too many bearer tokens: revoke unused ones"),
+    refusals.TokenDescriptionTooLong: (
+        Code.INVALID_ARGUMENT,
+        "dqlite: the description of a bearer token is limited to 200 characters",
+    ),
     # health checks and joining
     errors.UnknownService: (Code.NOT_FOUND, "unknown service"),
     errors.AuthenticationFailed: (Code.UNAUTHENTICATED, "dqlite: authentication failed"),

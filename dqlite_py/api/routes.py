@@ -37,6 +37,7 @@ __all__ = [
     "SendResponse",
     "as_message_list",
     "make_route",
+    "root_routes",
     "routes_by_path",
     "send_with_timeout",
 ]
@@ -117,6 +118,15 @@ def make_route(
         access=access,
         allowed_on_learner=allowed_on_learner if callable(allowed_on_learner) else lambda _request: allowed_on_learner,
     )
+
+
+def root_routes(service: str, **methods: Callable[[Any, Caller | None], Awaitable[Any]]) -> list[Route]:
+    """Return the routes of unary methods that need root. Each is called with the request and its user."""
+
+    def handler(work: Callable[[Any, Caller | None], Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        return lambda request, call: work(request, call.caller)
+
+    return [make_route(f"/{service}/{name}", handler(work), Access.ROOT_GATE_ONLY) for name, work in methods.items()]
 
 
 async def send_with_timeout(send: SendResponse, message: Message) -> None:

@@ -57,13 +57,14 @@ class WatchAuthorizer:
 
     A new watcher needs a token that is valid at that time. Afterwards only the user's read
     permission matters, because tokens expire routinely and a running watch is not a new request.
+    The revocation of a bearer token does end its watchers.
     """
 
     def __init__(self, gate: AccessGate, call: CallContext) -> None:
         self._gate = gate
         self._auth_cache = gate.auth_cache
         self._call = call
-        self._name = gate.certificate_user(call) or ""
+        self._caller = Caller(gate.certificate_user(call) or "", 0)
         self._last_request: rpc.WatchCreateRequest | None = None
         self._reason = ""
 
@@ -75,7 +76,7 @@ class WatchAuthorizer:
 
         async def check(caller: Caller | None) -> None:
             if caller is not None:
-                self._name = caller.name
+                self._caller = caller
             state = await self._auth_cache.committed_state()
             state.require_read(caller, request.key or SMALLEST_KEY, request.range_end)
 
@@ -98,7 +99,8 @@ class WatchAuthorizer:
             return self._reason
         state = self._auth_cache.state
         try:
-            caller = Caller(self._name, state.revision)
+            state.require_token_not_revoked(self._caller)
+            caller = Caller(self._caller.name, state.revision)
             state.require_read(caller, request.key or SMALLEST_KEY, request.range_end)
         except AuthRefusal as refusal:
             return _format_refusal(refusal)

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 from dqlite_py.auth.cache import AuthCache
 from dqlite_py.auth.refusals import AuthRefusal, PermissionDenied
-from dqlite_py.auth.state import EMBEDDING_PROGRAM_CALLER, AuthState, Caller
+from dqlite_py.auth.state import ANONYMOUS_CALLER, EMBEDDING_PROGRAM_CALLER, AuthState, Caller
 
 # Raises an AuthRefusal unless the state permits the caller's operation.
 PermissionCheck = Callable[[AuthState, Caller | None], None]
@@ -18,8 +18,9 @@ class PermissionRevocationMonitor:
     """A long-running operation's permission, monitored so that its loss is detected.
 
     The grant is revoked when a committed change removes the permission or changes the user's
-    password. Unrelated changes and expired tokens do not revoke it. This class does not replace the
-    permission check at the start of the operation.
+    password. If the caller used a bearer token, that token's revocation counts instead of the
+    password. Unrelated changes and expired tokens do not revoke the grant. This class does not
+    replace the permission check at the start of the operation.
 
     A lagging member may not know yet that the user has the permission. The grant is therefore never
     revoked before this member has seen the permission at least once. Use this class only on the
@@ -37,7 +38,7 @@ class PermissionRevocationMonitor:
         """
         self.is_revoked = False
         self._auth_cache = auth_cache
-        self._name = "" if caller is None else caller.name
+        self._caller = caller or ANONYMOUS_CALLER
         self._require = require
         self._on_revoked = on_revoked
         self._notification: asyncio.Handle | None = None
@@ -69,13 +70,16 @@ class PermissionRevocationMonitor:
     def _is_permitted(self, state: AuthState) -> bool:
         if state.enabled:
             try:
-                self._require(state, Caller(self._name, state.revision))
+                state.require_token_not_revoked(self._caller)
+                self._require(state, Caller(self._caller.name, state.revision))
             except AuthRefusal:
                 return False
         return True
 
     def _same_password(self, before: AuthState, after: AuthState) -> bool:
-        old, new = before.users.get(self._name), after.users.get(self._name)
+        if self._caller.token_id:
+            return True
+        old, new = before.users.get(self._caller.name), after.users.get(self._caller.name)
         return not after.enabled or old is None or (new is not None and old.password == new.password)
 
 

@@ -79,7 +79,7 @@ class AuthNotEnabled(AuthRefusal):
 
 
 class InvalidAuthToken(AuthRefusal):
-    """The login token is unknown, has expired, or has an invalid signature."""
+    """The token is unknown, has expired, or has an invalid signature."""
 
 
 class InvalidAuthManagement(AuthRefusal):
@@ -92,3 +92,15 @@ class AuthOldRevision(AuthRefusal):
 
 class VerifyOnlyKey(AuthRefusal):
     """This member cannot issue a JWT, because it has only the public key that verifies tokens."""
+
+
+class BearerTokenNotFound(AuthRefusal):
+    """No bearer token has this id."""
+
+
+class TooManyBearerTokens(AuthRefusal):
+    """The cluster already has the maximum number of bearer tokens."""
+
+
+class TokenDescriptionTooLong(AuthRefusal):
+    """The description of a bearer token is too long."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from dqlite_py.auth.refusals import AuthOldRevision, PermissionDenied, UserEmpty, UserNotFound
+from dqlite_py.auth.refusals import AuthOldRevision, InvalidAuthToken, PermissionDenied, UserEmpty, UserNotFound
 from dqlite_py.pb import auth_pb2
 
 ROOT_NAME = "root"  # the user that must exist, and the role that may do everything
@@ -29,11 +29,12 @@ class Caller(NamedTuple):
     """The authenticated user of a request.
 
     ``revision`` is etcd's auth revision, the version of users and roles, at the time of
-    authentication.
+    authentication. ``token_id`` identifies the bearer token that the request used, if any.
     """
 
     name: str
     revision: int
+    token_id: str = ""
 
 
 ANONYMOUS_CALLER = Caller("", 0)
@@ -61,13 +62,23 @@ class User:
     roles: tuple[str, ...]  # sorted
 
 
+class BearerToken(NamedTuple):
+    """The stored form of a bearer token. Times are Unix times, and an expiry of 0 means never."""
+
+    user: str
+    sha256: bytes
+    description: str
+    created_s: int
+    expires_s: int
+
+
 @dataclass(frozen=True, slots=True)
 class AuthState:
     """All users and roles at one moment, and whether authentication is enabled.
 
     ``version`` identifies the content: equal versions mean equal states on every member, even after
     uncommitted changes were rolled back. ``revision`` is etcd's auth revision, a counter that every
-    change increments, except for enabling authentication.
+    change increments, except for enabling authentication and issuing a bearer token.
     """
 
     version: bytes = b""
@@ -75,6 +86,7 @@ class AuthState:
     enabled: bool = False
     users: Mapping[str, User] = field(default_factory=dict)
     roles: Mapping[str, tuple[RangePermission, ...]] = field(default_factory=dict)
+    bearer_tokens: Mapping[str, BearerToken] = field(default_factory=dict)  # by id
     # Cache of the keys that each user may read and write. Any thread may fill it.
     _key_sets: dict[str, tuple[KeyRangeSet, KeyRangeSet]] = field(default_factory=dict, compare=False)
 
@@ -104,6 +116,7 @@ class AuthState:
         """
         if not self.enabled:
             return
+        self.require_token_not_revoked(caller)
         user = self.users.get(_require_named(caller).name)
         if user is None:
             raise UserNotFound
@@ -112,8 +125,20 @@ class AuthState:
 
     def require_user(self, caller: Caller | None) -> None:
         """Raise UserEmpty or PermissionDenied unless the caller is an existing user."""
+        self.require_token_not_revoked(caller)
         if self.enabled and _require_named(caller).name not in self.users:
             raise PermissionDenied
+
+    def require_token_not_revoked(self, caller: Caller | None) -> None:
+        """Raise InvalidAuthToken if the caller used a bearer token that has been revoked since.
+
+        A revocation increases the revision. That tells it apart from a token which is missing only
+        because this state is older than the token.
+        """
+        if caller is None or not caller.token_id or caller.token_id in self.bearer_tokens:
+            return
+        if self.enabled and caller.revision < self.revision:
+            raise InvalidAuthToken
 
     def require_no_read_access_lost(self, earlier: AuthState, caller: Caller | None) -> None:
         """Raise an AuthRefusal if the caller can no longer read all that it could read before.
@@ -139,7 +164,7 @@ class AuthState:
         return user is not None and role in user.roles
 
     def _require(self, caller: Caller | None, key: bytes, range_end: bytes, side: int) -> None:
-        name, revision = _require_named(caller)
+        name, revision, _ = _require_named(caller)
         if revision < self.revision:
             raise AuthOldRevision
         user = self.users.get(name)

@@ -18,11 +18,13 @@ from dataclasses import replace
 from typing import Any
 
 from dqlite_py.auth import refusals
-from dqlite_py.auth.state import ROOT_NAME, AuthState, RangePermission, User, is_valid_range
+from dqlite_py.auth.state import ROOT_NAME, AuthState, BearerToken, RangePermission, User, is_valid_range
+from dqlite_py.pb import bearer_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.replica.contract import SqlConnection
 
 MAX_TOKENS_PER_USER = 10_000
+MAX_BEARER_TOKENS = 10_000  # every member holds them in memory
 STATE_VERSION_BYTES = 8
 
 _STATEMENTS = (
@@ -52,6 +54,20 @@ _STATEMENTS = (
         sha256 BLOB PRIMARY KEY,
         user TEXT NOT NULL) WITHOUT ROWID""",
     "CREATE INDEX IF NOT EXISTS auth_tokens_user ON auth_tokens(user)",
+)
+# These run when a bearer token is issued.
+_BEARER_TOKEN_STATEMENTS = (
+    """CREATE TABLE IF NOT EXISTS auth_bearer_tokens(
+        id TEXT PRIMARY KEY,
+        user TEXT NOT NULL,
+        sha256 BLOB NOT NULL,
+        description TEXT NOT NULL,
+        created_s INTEGER NOT NULL,
+        expires_s INTEGER NOT NULL) WITHOUT ROWID""",
+    # A leader of 0.2.0 or earlier does not know this table, but it runs the trigger. Otherwise the
+    # tokens of a user that it deletes would be valid for a new user with the same name.
+    """CREATE TRIGGER IF NOT EXISTS auth_user_deleted AFTER DELETE ON auth_users
+        BEGIN DELETE FROM auth_bearer_tokens WHERE user = old.name; END""",
 )
 
 
@@ -93,7 +109,14 @@ def load_state(session: SqlConnection) -> AuthState:
         name: tuple(permissions.get(name, ()))
         for (name,) in session.execute("SELECT name FROM auth_roles ORDER BY name")
     }
-    return AuthState(version, revision, bool(enabled), users, roles)
+    return AuthState(version, revision, bool(enabled), users, roles, _load_bearer_tokens(session))
+
+
+def _load_bearer_tokens(session: SqlConnection) -> dict[str, BearerToken]:
+    if not list(session.execute("SELECT 1 FROM sqlite_schema WHERE name='auth_bearer_tokens'")):
+        return {}
+    query = "SELECT id, user, sha256, description, created_s, expires_s FROM auth_bearer_tokens"
+    return {token_id: BearerToken(*fields) for token_id, *fields in session.execute(query)}
 
 
 def add_token(session: SqlConnection, sha256: bytes, user: str) -> None:
@@ -198,7 +221,8 @@ def _delete_user(session: SqlConnection, state: AuthState, request: rpc.AuthUser
     _run(session, "DELETE FROM auth_user_roles WHERE user=?", (name,))
     _delete_tokens_of(session, name)
     users = {other: user for other, user in state.users.items() if other != name}
-    return _next_state(state, users=users)
+    bearer_tokens = {token_id: token for token_id, token in state.bearer_tokens.items() if token.user != name}
+    return _next_state(state, users=users, bearer_tokens=bearer_tokens)
 
 
 def _change_password(session: SqlConnection, state: AuthState, request: rpc.AuthUserChangePasswordRequest) -> AuthState:
@@ -289,6 +313,27 @@ def _revoke_permission(
     return _with_role(state, request.role, left)
 
 
+def _store_bearer_token(session: SqlConnection, state: AuthState, request: bearer_pb2.StoreTokenRequest) -> AuthState:
+    info = request.info
+    _user(state, info.user)
+    if len(state.bearer_tokens) >= MAX_BEARER_TOKENS:
+        raise refusals.TooManyBearerTokens
+    token = BearerToken(info.user, request.sha256, info.description, info.created_s, info.expires_s)
+    for statement in _BEARER_TOKEN_STATEMENTS:
+        _run(session, statement)
+    _run(session, "INSERT OR REPLACE INTO auth_bearer_tokens VALUES(?, ?, ?, ?, ?, ?)", (info.id, *token))
+    # The revision stays, because no caller loses a permission and no JWT needs to be replaced.
+    return replace(state, bearer_tokens={**state.bearer_tokens, info.id: token})
+
+
+def _revoke_bearer_token(session: SqlConnection, state: AuthState, request: bearer_pb2.RevokeTokenRequest) -> AuthState:
+    remaining = dict(state.bearer_tokens)
+    if remaining.pop(request.id, None) is None:
+        raise refusals.BearerTokenNotFound
+    _run(session, "DELETE FROM auth_bearer_tokens WHERE id=?", (request.id,))
+    return _next_state(state, bearer_tokens=remaining)
+
+
 _CHANGE_HANDLERS: dict[type, Callable[[SqlConnection, AuthState, Any], AuthState]] = {
     rpc.AuthEnableRequest: _enable,
     rpc.AuthDisableRequest: _disable,
@@ -301,6 +346,8 @@ _CHANGE_HANDLERS: dict[type, Callable[[SqlConnection, AuthState, Any], AuthState
     rpc.AuthRoleDeleteRequest: _delete_role,
     rpc.AuthRoleGrantPermissionRequest: _grant_permission,
     rpc.AuthRoleRevokePermissionRequest: _revoke_permission,
+    bearer_pb2.StoreTokenRequest: _store_bearer_token,
+    bearer_pb2.RevokeTokenRequest: _revoke_bearer_token,
 }
 
 

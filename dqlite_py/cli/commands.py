@@ -38,6 +38,7 @@ COMMAND_SECTIONS = {
     },
     "Manage credentials": {
         "token": ("dqlite_py.cli.token", "Show, generate or rotate the cluster token."),
+        "bearer-token": ("dqlite_py.cli.bearer_token", "Issue, list and revoke the bearer tokens of users."),
         "certificate": ("dqlite_py.cli.certificate", "Issue client certificates, or rotate the CA."),
     },
     "Set up the shell": {

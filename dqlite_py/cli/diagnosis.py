@@ -71,6 +71,7 @@ ADVICE_BY_ERROR: Final = {
     "not enough started members": (
         "the change would break the quorum. Start any stopped members first; the last voter cannot be removed"
     ),
+    "etcdserver: not capable": "the leader runs an older version; upgrade it, or run `dqlite-py leader move`",
     "unhealthy cluster": RUN_STATUS_ADVICE,
     "did not respond in time": RUN_STATUS_ADVICE,
     "etcdserver: no leader": RUN_STATUS_ADVICE,

@@ -135,6 +135,15 @@ def call_first_available(targets: list[ServerTarget], request: Message) -> tuple
     raise refused
 
 
+def call_once(targets: list[ServerTarget], request: Message) -> Any:
+    """Send a change to the first of ``targets`` that is available, and return the response.
+
+    The change is never retried on another server, because it may have succeeded without a response.
+    Raises CallRefused.
+    """
+    return call_on_new_connection(fetch_members(targets)[0], request)
+
+
 def fetch_members(targets: list[ServerTarget]) -> tuple[ServerTarget, list[rpc_pb2.Member]]:
     """Fetch the member list with a linearizable read from the first of ``targets`` that responds.
 

@@ -20,8 +20,8 @@ from google.protobuf.message import DecodeError, Message
 
 from dqlite_py import errors
 from dqlite_py.auth.state import Caller
+from dqlite_py.pb import bearer_pb2, sql_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
-from dqlite_py.pb import sql_pb2
 
 
 class KvCommandKind(IntEnum):
@@ -57,6 +57,8 @@ class KvCommandKind(IntEnum):
     ROLE_REVOKE_PERMISSION = 42
     AUTHENTICATE = 43  # stores a token that a member has issued
     TOKEN_EXPIRE = 44  # deletes tokens that expired by the leader's clock; never forwarded
+    BEARER_TOKEN_STORE = 45
+    BEARER_TOKEN_REVOKE = 46
 
 
 _LEADER_BOUND_KINDS = frozenset(
@@ -233,6 +235,9 @@ _MESSAGE_TYPES: dict[int, tuple[type[Message], type[Message]]] = {
     KvCommandKind.ROLE_GRANT_PERMISSION: (rpc.AuthRoleGrantPermissionRequest, rpc.AuthRoleGrantPermissionResponse),
     KvCommandKind.ROLE_REVOKE_PERMISSION: (rpc.AuthRoleRevokePermissionRequest, rpc.AuthRoleRevokePermissionResponse),
     KvCommandKind.AUTHENTICATE: (rpc.AuthenticateRequest, rpc.AuthenticateResponse),
+    # These need a response only for its header.
+    KvCommandKind.BEARER_TOKEN_STORE: (bearer_pb2.StoreTokenRequest, rpc.AuthenticateResponse),
+    KvCommandKind.BEARER_TOKEN_REVOKE: (bearer_pb2.RevokeTokenRequest, rpc.AuthenticateResponse),
 }
 KIND_BY_REQUEST_TYPE = {request: KvCommandKind(kind) for kind, (request, _) in reversed(_MESSAGE_TYPES.items())}
 _KIND_BY_RESPONSE_TYPE = {response: kind for kind, (_, response) in reversed(_MESSAGE_TYPES.items())}

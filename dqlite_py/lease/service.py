@@ -59,6 +59,7 @@ class LeaseStore:
         """Grant a lease with the id and TTL in the request. Raises LeaseExists or NoSpace."""
         if not self._quota.has_space_for(LEASE_COST_BYTES):
             await self._quota.set_alarm_and_raise_no_space()
+        await self._confirm_bearer_token(caller)
         command = KvCommand(KvCommandKind.LEASE_GRANT, request, caller=caller)
         response: rpc_pb2.LeaseGrantResponse = await self._replica.write(command)
         return response
@@ -67,9 +68,20 @@ class LeaseStore:
         self, request: rpc_pb2.LeaseRevokeRequest, caller: Caller | None = None
     ) -> rpc_pb2.LeaseRevokeResponse:
         """Revoke a lease and delete its keys; raises LeaseNotFound."""
+        await self._confirm_bearer_token(caller)
         command = KvCommand(KvCommandKind.LEASE_REVOKE, request, caller=caller)
         response: rpc_pb2.LeaseRevokeResponse = await self._replica.write(command)
         return response
+
+    async def _confirm_bearer_token(self, caller: Caller | None) -> None:
+        """Raise InvalidAuthToken if the caller's bearer token was revoked while this member lagged.
+
+        The leader cannot notice that: a forwarded command does not name the token, and a command on
+        a lease without keys ignores the auth revision.
+        """
+        if caller is not None and caller.token_id:
+            await self._replica.read_barrier()
+            (await self.machine.auth.committed_state()).require_token_not_revoked(caller)
 
     async def authorize_renewal(self, lease: int, caller: Caller | None) -> None:
         """Raise an AuthRefusal unless the caller may write all keys attached to a lease."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from dqlite_py.api import (
     admin,
     auth,
+    bearer_tokens,
     cluster,
     concurrency,
     health,
@@ -29,6 +30,7 @@ from dqlite_py.api.header import HeaderFiller
 from dqlite_py.api.listeners import REQUEST_OVERHEAD_BYTES
 from dqlite_py.api.routes import Route, routes_by_path
 from dqlite_py.api.watch import WatchAuthorizer
+from dqlite_py.auth.bearer_tokens import BearerTokens
 from dqlite_py.auth.passwords import PasswordHasher
 from dqlite_py.auth.service import AuthService
 from dqlite_py.auth.tokens import SimpleTokens, TokenProvider
@@ -117,6 +119,7 @@ class ServerServices:
         """Build the Auth service: users, roles and auth tokens."""
         settings, replica, clock = self._config.authentication, self._replica, self._world.clock
         auth_cache, commands = self._machine.auth, AuthCommandWriter(replica, self._machine)
+        random = self._world.random
         tokens: TokenProvider
         if settings.jwt is not None:
             # Imported late: it takes 9 MB of memory.
@@ -125,8 +128,8 @@ class ServerServices:
             assert signing is not None  # unusable keys have already failed the start
             tokens = JwtTokens(signing, ttl_s=settings.jwt.ttl_s, wall_s=clock.wall_s)
         else:
-            random = self._world.random
             tokens = SimpleTokens(replica, auth_cache, commands, random, clock.now_s, ttl_s=settings.token_ttl_s)
+        tokens = BearerTokens(tokens, replica, auth_cache, commands, random, clock.wall_s)
         service = AuthService(
             replica,
             auth_cache,
@@ -135,7 +138,7 @@ class ServerServices:
             PasswordHasher(settings.bcrypt_cost),
             trusts_certificates=self._config.security.client.client_cert_auth,
         )
-        self._routes += auth.routes(service, self._headers)
+        self._routes += [*auth.routes(service, self._headers), *bearer_tokens.routes(tokens)]
         self.background_tasks.append(service.run)
         return service
 

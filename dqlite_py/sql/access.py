@@ -84,8 +84,11 @@ def monitor_write_permission(
 
 
 def unpack_caller(packed: Any) -> Caller | None:
-    """Decode the caller's identity from a request that another member has forwarded."""
-    return None if packed is None else Caller(str(packed[0]), int(packed[1]))
+    """Decode the caller's identity from a request that another member has forwarded.
+
+    Members of 0.2.0 and earlier neither send nor read the third field, the id of a bearer token.
+    """
+    return None if packed is None else Caller(str(packed[0]), int(packed[1]), *packed[2:3])
 
 
 def encode_write_reply(replica: ReplicaPort, response: Message) -> bytes:

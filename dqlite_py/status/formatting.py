@@ -16,6 +16,11 @@ def format_date(unix_s: int) -> str:
     return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d}"
 
 
+def format_timestamp(unix_s: float) -> str:
+    """Format a Unix time as in RFC 3339, in UTC and to the second."""
+    return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
 def format_size(size_bytes: float) -> str:
     """Format a size in binary units, such as ``12.3 MiB``."""
     size, unit = float(size_bytes), "B"

@@ -11,6 +11,7 @@ import pytest
 from dqlite_py.api import (
     admin,
     auth,
+    bearer_tokens,
     cluster,
     concurrency,
     health,
@@ -74,6 +75,7 @@ EXPECTED = {
         *(f"etcdserverpb.Cluster/Member{name}" for name in ("Add", "Remove", "Update", "Promote")),
         "etcdserverpb.Maintenance/Downgrade",
         *(f"dqlite.v1.SQL/{name}" for name in ("CreateDatabase", "SetQuota", "DropDatabase")),
+        *(f"dqlite.v1.BearerTokens/{name}" for name in ("IssueToken", "ListTokens", "RevokeToken")),
     },
 }
 ALARM = "/etcdserverpb.Maintenance/Alarm"
@@ -89,6 +91,7 @@ def every_route() -> dict[str, Route]:
         *health.routes(),
         *watch.routes(some),
         *auth.routes(some, some),
+        *bearer_tokens.routes(some),
         *join.join_routes(some),
         *admin.AdminHandlers(some, "", some, some, some, some, some).routes(),
         *sql.routes(some, some),

@@ -16,6 +16,7 @@ import pytest
 from dqlite_py.api.routes import CallContext, MethodKind
 from dqlite_py.auth.refusals import InvalidAuthToken, PermissionDenied, WrongPassword
 from dqlite_py.http.grpc.service import Code, GrpcError
+from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import rpc_pb2 as rpc
 from dqlite_py.pb import sql_pb2 as pb
 from dqlite_py.system import audit
@@ -103,6 +104,7 @@ class RevocationScenario:
         self.has_role = dict.fromkeys(USERS, True)
         self.passwords = {user: f"{SECRET}-{user}" for user in ("root", *USERS)}
         self.tokens: dict[str, str] = {}
+        self.bearer_ids: dict[str, str] = {}  # for the users that use a bearer token now
         self.secrets = {SECRET, "$2a$"}
         self.running: dict[tuple[str, str], Operation] = {}  # by method and database
         self.rows: dict[str, list[str]] = {database: [] for database in DATABASES}
@@ -121,17 +123,26 @@ class RevocationScenario:
         member = member or self.rng.choice(self.cluster.members)
         return await member.routes[method].handler(request, self.call_of(user))
 
-    async def administer(self, method: str, request: Any, event: str, **fields: Any) -> None:
+    async def administer(self, method: str, request: Any, event: str, **fields: Any) -> Any:
         member = leader_of(self.cluster) if event == "leader.move" else None
-        await self.call("root", method, request, member)
+        response = await self.call("root", method, request, member)
         user = "root" if self.tokens else ""
         self.changes.append({"event": event, "outcome": "ok", "user": user, "client": address_of("root"), **fields})
+        return response
 
     async def log_in(self, user: str) -> None:
         request = rpc.AuthenticateRequest(name=user, password=self.passwords[user])
         self.tokens[user] = (await self.call(user, "Auth/Authenticate", request)).token
         self.secrets.add(self.tokens[user].partition(".")[0])
         self.others["login", "ok", user] += 1
+
+    async def switch_to_bearer_token(self, user: str) -> None:
+        request = bearer.IssueTokenRequest(user=user)
+        issued = await self.administer(
+            "BearerTokens/IssueToken", request, "bearer-token.issue", target_user=user, ttl_s=0
+        )
+        self.tokens[user], self.bearer_ids[user] = issued.token, issued.info.id
+        self.secrets.add(issued.token.rpartition("_")[2])
 
     async def add_user(self, user: str) -> None:
         request = add_user(user, self.passwords[user])
@@ -234,18 +245,22 @@ class RevocationScenario:
             await self.administer("Auth/RoleRevokePermission", request, "role.revoke-permission", **fields)
             self.granted[user, database] = set()
         elif choice == 2:
-            self.passwords[user], loses_login = f"{SECRET}-{self.rng.random()}", True
+            self.passwords[user], loses_login = f"{SECRET}-{self.rng.random()}", user not in self.bearer_ids
             request = rpc.AuthUserChangePasswordRequest(name=user, password=self.passwords[user])
             await self.administer("Auth/UserChangePassword", request, "user.change-password", target_user=user)
         elif choice == 3:
             request, loses_login = rpc.AuthUserDeleteRequest(name=user), True
             await self.administer("Auth/UserDelete", request, "user.delete", target_user=user)
             await self.add_user(user)
+        elif choice == 4 and user in self.bearer_ids:
+            request, loses_login = bearer.RevokeTokenRequest(id=self.bearer_ids[user]), True
+            await self.administer("BearerTokens/RevokeToken", request, "bearer-token.revoke", token_id=request.id)
         else:
             await self.grant(user, database, self.rng.choice([READ, WRITE, READWRITE, READWRITE]))
         await self.expect_revocations(all_of=user if loses_login else "")
         if loses_login:
-            await self.log_in(user)
+            self.bearer_ids.pop(user, None)
+            await self.rng.choice([self.log_in, self.switch_to_bearer_token])(user)
 
     async def expect_revocations(self, all_of: str = "") -> None:
         """Require that exactly the operations whose rights are gone have ended."""
@@ -318,6 +333,7 @@ class RevocationScenario:
 
     async def run(self) -> None:
         await self.set_up()
+        await self.switch_to_bearer_token(USERS[0])
         steps = [self.start_any, self.use_transaction, self.change_rights, self.fail, self.move_leader]
         for step in self.rng.choices(steps, [10, 5, 6, 2, 0.5], k=STEPS):
             await step()

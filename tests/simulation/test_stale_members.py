@@ -27,6 +27,7 @@ from dqlite_py.cluster.join_protocol import (
     make_join_prover,
 )
 from dqlite_py.http.grpc.service import GrpcError
+from dqlite_py.pb import bearer_pb2 as bearer
 from dqlite_py.pb import election_pb2 as election
 from dqlite_py.pb import join_pb2, lock_pb2
 from dqlite_py.pb import rpc_pb2 as rpc
@@ -391,6 +392,41 @@ async def users(leader: ServedReplica) -> Change:
     return change
 
 
+async def bearer_tokens(leader: ServedReplica) -> Change:
+    await create(leader, "app")
+    await grant_lease(leader, OLD_LEASE)
+    await enable_auth(leader)
+    root, issue = await log_in(leader, "root"), bearer.IssueTokenRequest(user="root")
+    old = await leader.call("BearerTokens/IssueToken", issue, root)
+
+    async def change(member: ServedReplica, _stale: ServedReplica) -> Sequence[Row]:
+        revoke = bearer.RevokeTokenRequest(id=old.info.id)
+        await member.call("BearerTokens/RevokeToken", revoke, root)
+        new = await member.call("BearerTokens/IssueToken", issue, root)
+        requests = {
+            "SQL/Execute": execute("app", "SELECT 1"),
+            "SQL/Read": query("app"),
+            "SQL/ListDatabases": pb.ListDatabasesRequest(),
+            "KV/Put": put(b"k"),
+            "KV/Range": rpc.RangeRequest(key=b"k"),
+            "Lease/LeaseGrant": rpc.LeaseGrantRequest(TTL=LEASE_TTL_S),
+            "Lease/LeaseRevoke": rpc.LeaseRevokeRequest(ID=OLD_LEASE),
+            "Auth/UserList": rpc.AuthUserListRequest(),
+            "BearerTokens/IssueToken": issue,
+        }
+        return [
+            *(Row(route, request, refusals.InvalidAuthToken, old.token) for route, request in requests.items()),
+            Row("SQL/Transact", begin("app"), refusals.InvalidAuthToken, old.token),
+            # A query that is already waiting ends with PermissionDenied.
+            *(Row("SQL/Query", query(name), refusals.AuthRefusal, old.token) for name in ("app", "etcd")),
+            Row("SQL/Query", query("app"), succeeded, new.token),
+            Row("BearerTokens/RevokeToken", revoke, refusals.BearerTokenNotFound, root),
+            Row("BearerTokens/ListTokens", bearer.ListTokensRequest(), lambda got: got.tokens == [new.info], root),
+        ]
+
+    return change
+
+
 async def enabling_auth(leader: ServedReplica) -> Change:
     del leader
 
@@ -409,7 +445,11 @@ async def enabling_auth(leader: ServedReplica) -> Change:
     return change
 
 
-SCENARIOS = (*(databases, members, keys_and_leases, maintenance), *(locks_and_elections, users, enabling_auth))
+SCENARIOS = (
+    *(databases, members, keys_and_leases, maintenance),
+    *(locks_and_elections, users, enabling_auth),
+    bearer_tokens,
+)
 
 
 async def cut_off(cluster: ServedCluster, role: str) -> tuple[Any, Any]:
