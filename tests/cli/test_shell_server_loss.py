@@ -45,7 +45,13 @@ def shell(server: ServerProcess) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-@pytest.mark.parametrize("statement", ["SELECT 2;", "INSERT INTO item VALUES (2);", ".tables"])
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "INSERT INTO item VALUES (2);",
+        *(pytest.param(read, marks=pytest.mark.long) for read in ("SELECT 2;", ".tables")),
+    ],
+)
 def test_the_shell_reports_a_lost_server_and_exits(server: ServerProcess, statement: str) -> None:
     with shell(server) as process:
         server.terminate()

@@ -21,7 +21,7 @@ from dqlite_py.pb import rpc_pb2 as rpc
 from tests.conformance.etcdctl_commands import FORMS, NOT_COMPARED, TOPICS, EtcdctlCommand
 from tests.kit.etcdctl import FollowedCommand, comparable, etcdctl, etcdctl_ok
 from tests.kit.processes import Cluster, WaitTimeout, eventually
-from tests.kit.products import NEWER_ETCD, OLDER_ETCD, VERSIONS, Etcd, EtcdVersion, Options, under_test
+from tests.kit.products import NEWER_ETCD, OLDER_ETCD, Etcd, EtcdVersion, Options, under_test
 from tests.kit.requirements import not_applicable, real_etcd, requires
 
 pytestmark = pytest.mark.process
@@ -119,7 +119,7 @@ def _masked(text: str, line: EtcdctlCommand) -> str:
     return "\n".join(sorted(re.split(r"[\n,\"{}\[\]]+", text))) if line.unordered else text
 
 
-@pytest.fixture(scope="module", params=VERSIONS)
+@pytest.fixture(scope="module", params=[OLDER_ETCD, pytest.param(NEWER_ETCD, marks=pytest.mark.long)])
 def version(request: pytest.FixtureRequest) -> EtcdVersion:
     """The version of etcd and its etcdctl."""
     requires(real_etcd(request.param))

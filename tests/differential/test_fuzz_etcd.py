@@ -20,7 +20,7 @@ from tests.differential.search import DifferenceSearch
 from tests.differential.servers import Servers
 from tests.differential.steps import Step
 from tests.differential.strategies import sequences
-from tests.kit.products import OLDER_ETCD, VERSIONS
+from tests.kit.products import NEWER_ETCD, OLDER_ETCD
 from tests.kit.requirements import real_etcd, requires
 
 pytestmark = pytest.mark.process
@@ -54,7 +54,7 @@ class RunningSearch:
         return self.search.pair
 
 
-@pytest.fixture(scope="module", params=VERSIONS)
+@pytest.fixture(scope="module", params=[OLDER_ETCD, pytest.param(NEWER_ETCD, marks=pytest.mark.long)])
 def running(request: pytest.FixtureRequest) -> Iterator[RunningSearch]:
     requires(real_etcd(request.param))
     with Servers(request.param) as servers:

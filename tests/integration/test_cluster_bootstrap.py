@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -91,7 +90,9 @@ def comes_back_without_its_data(lost: ServerProcess, other: ServerProcess) -> No
     assert member_id not in {f"{one.ID:x}" for one in other.client.members().members}
 
 
-@pytest.mark.parametrize("order", list(itertools.permutations(range(3)))[1::2])
+@pytest.mark.parametrize(
+    "order", [(2, 1, 0), *(pytest.param(order, marks=pytest.mark.long) for order in [(0, 2, 1), (1, 2, 0)])]
+)
 def test_servers_bootstrap_one_cluster_in_any_start_order(cluster: Cluster, order: Sequence[int]) -> None:
     for number in order[:-1]:
         cluster.members[number].start(wait=False)

@@ -95,7 +95,7 @@ def generation(member: ServerProcess) -> int:
     return max(int(path.name) for path in directory.iterdir() if path.name.isdigit())
 
 
-@pytest.mark.parametrize("victim", ["receiver", "sender"])
+@pytest.mark.parametrize("victim", ["receiver", pytest.param("sender", marks=pytest.mark.long)])
 def test_a_kill_during_snapshot_transfer_loses_nothing(slow_cluster: Cluster, victim: str) -> None:
     behind, writers = far_behind(slow_cluster)
     before = generation(behind)

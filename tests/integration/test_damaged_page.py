@@ -58,7 +58,7 @@ def kept(server: ServerProcess) -> list[Path]:
     return list((server.address.data_dir / "damaged").glob("*"))
 
 
-@pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
+@pytest.mark.parametrize("leads", [pytest.param(False, marks=pytest.mark.long), True], ids=["follower", "leader"])
 def test_a_server_replaces_its_damaged_file_with_a_peers_copy(tmp_path: Path, leads: bool) -> None:
     options = Options(snapshot_count=40)
     with Cluster(Dqlite(), size=3, options=options, directory=tmp_path) as cluster:

@@ -92,6 +92,7 @@ def test_a_survivor_keeps_its_writes_and_old_members_rejoin_as_new_ones() -> Non
         cluster.members[1].client.put(b"after", b"the survivor")
 
 
+@pytest.mark.long
 def test_a_reset_killed_at_any_step_leaves_one_cluster_or_the_other() -> None:
     with Cluster(size=3) as cluster:
         cluster.start()

@@ -128,6 +128,7 @@ def test_a_single_server_that_moved_can_be_joined() -> None:
         second.client.put(b"k", b"v")
 
 
+@pytest.mark.long
 def test_released_members_find_a_member_that_moves_during_its_upgrade() -> None:
     released = released_server()
     with Cluster(released) as cluster:

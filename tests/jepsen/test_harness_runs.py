@@ -61,7 +61,7 @@ class AllSql(Workload):
         ("kv", "kill-one", FEW_SECONDS),
         ("kv", "upgrade", SECONDS),
         ("register", "partition-leader", FEW_SECONDS),
-        ("rewind", "outage", SECONDS),
+        pytest.param("rewind", "outage", SECONDS, marks=pytest.mark.long),
         pytest.param("rewind", "disasters", 150.0, marks=pytest.mark.long),
         ("lock", "pause-leader", FEW_SECONDS),
         ("auth-tls", "certificates", FEW_SECONDS),
