@@ -64,6 +64,13 @@ class Machine:
             check=False,
         )
 
+    def spawn(self, text: str) -> subprocess.Popen[str]:
+        """Start shell commands with pipes for their input and output. The caller ends them."""
+        pipe = subprocess.PIPE
+        return subprocess.Popen(
+            [*self._inside, text], cwd=self.folder, env=self._environment, stdin=pipe, stdout=pipe, text=True
+        )
+
     def serve(self, text: str) -> None:
         """Start a server in the background from a shell command."""
         assert self._server is None or self._server.poll() is not None
