@@ -27,7 +27,13 @@ for start in range(0, count, at_once):
         for number in range(start, start + at_once)
     ]
     body = json.dumps({"success": puts}).encode()
-    urllib.request.urlopen("http://127.0.0.1:2379/v3/kv/txn", body, 60).read()
+    for attempts_left in reversed(range(5)):
+        try:
+            urllib.request.urlopen("http://127.0.0.1:2379/v3/kv/txn", body, 60).read()
+            break
+        except urllib.error.HTTPError as error:
+            if error.code != 503 or not attempts_left:  # 503: the member that was cut off was the leader
+                raise
 """
 FETCH_SCRIPT = """
 import sys, urllib.request
@@ -49,17 +55,17 @@ def _hash(machine: Machine) -> tuple[str, str]:
     return told["header"]["revision"], str(told["hash"])
 
 
-def _sent_bytes(machine: Machine) -> int:
-    """Return the number of bytes that a server has sent to its peers."""
+def _received_bytes(machine: Machine) -> int:
+    """Return the number of bytes that a server has received from its peers."""
     text = _python(machine, FETCH_SCRIPT, "http://127.0.0.1:2381/metrics", "")
-    sent = [line for line in text.splitlines() if line.startswith("etcd_network_peer_sent_bytes")]
-    return sum(int(float(line.split()[-1])) for line in sent)
+    lines = [line for line in text.splitlines() if line.startswith("etcd_network_peer_received_bytes")]
+    return sum(int(float(line.split()[-1])) for line in lines)
 
 
 def _catches_up(machines: Machines, links: SlowLinks, what: str) -> int:
-    """Reconnect the third member over a bad link; return the bytes sent until it caught up."""
+    """Reconnect the third member over a bad link; return the bytes it received until it caught up."""
     near, far = machines.all[:2], machines.all[2]
-    before_bytes = sum(map(_sent_bytes, near))
+    before_bytes = _received_bytes(far)
     began_s = time.monotonic()
     links.be(ONE_WAY_MS, LOSS_PERCENT)
     wanted = _hash(near[0])
@@ -67,9 +73,9 @@ def _catches_up(machines: Machines, links: SlowLinks, what: str) -> int:
         assert time.monotonic() < began_s + CATCH_UP_TIMEOUT_S, f"{what}: {_hash(far)} is not {wanted}"
         time.sleep(0.5)
     took_s = time.monotonic() - began_s
-    sent_bytes = sum(map(_sent_bytes, near)) - before_bytes
-    print(f"{what}: {sent_bytes / 1e6:.1f} MB in {took_s:.0f} s")
-    return sent_bytes
+    received_bytes = _received_bytes(far) - before_bytes
+    print(f"{what}: {received_bytes / 1e6:.1f} MB in {took_s:.0f} s")
+    return received_bytes
 
 
 @pytest.mark.long
