@@ -150,7 +150,12 @@ class CaRotation:
             return
         (new,) = proposed
         servers = members.server_urls_with_ca_key(new)
-        keys = [None] if self._witness else ca_status.fetch_keys_from_any(servers, self._token, [new])
+        try:
+            keys = [None] if self._witness else ca_status.fetch_keys_from_any(servers, self._token, [new])
+        except EnrollmentFailed:
+            if new in _new_cas(self._survey(tolerated=EnrollmentFailureReason.UNREACHABLE)):
+                raise
+            return  # its creator has withdrawn it after a conflict, so the caller tries again
         self._directory.add_ca(new, keys[0])
 
     def reissue_certificates(self) -> CaSurvey:

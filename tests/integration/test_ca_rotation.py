@@ -196,6 +196,28 @@ def test_machines_that_start_a_rotation_at_once_agree_on_one_ca(tmp_path: Path) 
 
 
 @pytest.mark.long
+def test_a_new_ca_that_is_withdrawn_before_its_key_is_fetched_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with machines(tmp_path, 2) as cluster:
+        install(cluster)
+        old = shutil.copytree(cluster[0].certs, tmp_path / "old")
+        other, created = CertificateDirectory(str(cluster[1].certs)), signing.random_ca()
+        other.add_ca(created.certificate, created.key)
+        fetch = ca_status.fetch_keys_from_any
+
+        def withdraw_and_fetch(*arguments: Any) -> Any:
+            monkeypatch.undo()
+            other.drop_new_ca()
+            return fetch(*arguments)
+
+        monkeypatch.setattr(ca_status, "fetch_keys_from_any", withdraw_and_fetch)
+        rotate(cluster)
+        assert ca_status.fetch_keys_from_any is fetch
+        assert_rotated(cluster, old)
+
+
+@pytest.mark.long
 def test_different_new_cas_block_the_next_step_until_one_is_withdrawn(tmp_path: Path) -> None:
     with machines(tmp_path, 2) as cluster:
         install(cluster)
