@@ -13,6 +13,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+import apsw
+
 from dqlite_py.errors import ServerStopped
 
 T = TypeVar("T")
@@ -100,19 +102,36 @@ def run_virtual(
     """Run ``main()`` on a new virtual loop; raise TimeoutError after ``limit_s`` of virtual time.
 
     Errors that asyncio would only log, such as a failed callback or an unretrieved exception, fail
-    the run.
+    the run. SQLite's random numbers are the same in every run.
     """
+    _seed_sqlite()
     loop = VirtualLoop(start_s)
     unhandled: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _, context: unhandled.append(context))
     try:
         result = loop.run_until_complete(_limited(main, limit_s))
     finally:
+        apsw.randomness(0)  # SQLite takes its next seed from the operating system
         _cancel_all(loop)
         loop.close()
     for context in unhandled:
         raise AssertionError(context["message"]) from context.get("exception")
     return result
+
+
+class _ConstantSeedVFS(apsw.VFS):
+    def xRandomness(self, numbytes: int) -> bytes:  # noqa: N802
+        return bytes(numbytes)
+
+
+def _seed_sqlite() -> None:
+    """Give SQLite's generator, which ``randomblob`` and the WAL's salts use, a constant seed."""
+    default = apsw.vfs_names()[0]
+    vfs = _ConstantSeedVFS("constant-seed", "", makedefault=True)
+    apsw.randomness(0)  # discards the seed; the next call reads one from the default VFS
+    apsw.randomness(1)
+    apsw.set_default_vfs(default)
+    vfs.unregister()
 
 
 async def _limited(main: Callable[[], Coroutine[Any, Any, T]], limit_s: float | None) -> T:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
+import apsw
 import pytest
 
 from dqlite_py.errors import ServerStopped, StartRefused
@@ -210,3 +211,12 @@ def test_the_same_seed_gives_the_same_trace(seed: int) -> None:
 
 def test_another_seed_gives_another_trace() -> None:
     assert _busy_cluster(1) != _busy_cluster(2)
+
+
+def test_sqlite_is_deterministic_only_during_a_virtual_run() -> None:
+    async def main() -> bytes:
+        return apsw.randomness(16)
+
+    runs = [(run_virtual(main), apsw.randomness(16)) for _ in range(2)]
+    assert runs[0][0] == runs[1][0]
+    assert runs[0][1] != runs[1][1]
