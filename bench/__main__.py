@@ -3,6 +3,7 @@
 - ``run``: throughput and cost of three members of this server and of etcd, interleaved.
 - ``growth``: operations on many keys, and their effect on concurrent small requests.
 - ``sql``: SQL throughput compared with plain sqlite3.
+- ``sql-peers``: SQL throughput and CPU time compared with Canonical's dqlite.
 - ``http``: SQL over HTTP compared with etcd's puts, under h2load.
 - ``transfers``: moving a gigabyte in and out, and the latency of concurrent requests.
 - ``rewind``: point-in-time recovery of a gigabyte from a bucket.
@@ -25,7 +26,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from bench import fast_paths, growth, links, over_http, products, rewind, sql, transfers
+from bench import fast_paths, growth, links, over_http, products, rewind, sql, sql_peers, transfers
 from bench.calls import REPETITIONS, call_report
 from bench.failures import CannotMeasure
 from bench.fast_path_switch import PATCHES
@@ -160,6 +161,9 @@ def write_report(results: Result, directory: Path) -> None:
     if "rows_per_s" in results:
         stem += "-sql"
         text = sql.markdown(results)
+    elif "sql_peers" in results:
+        stem += "-sql-peers"
+        text = sql_peers.markdown(results)
     elif "over_http" in results:
         stem += "-http"
         text = over_http.markdown(results)
@@ -214,6 +218,16 @@ def run_sql(arguments: argparse.Namespace) -> int:
     results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s per load, rows of 100 bytes")
     try:
         sql.measure(arguments.rounds, arguments.seconds, results, log_progress)
+    finally:
+        write_report(results, arguments.out)
+    return 1 if results["failed"] else 0
+
+
+def run_sql_peers(arguments: argparse.Namespace) -> int:
+    results = result_header(f"{arguments.rounds} rounds of {arguments.seconds:g} s per load, rows of 100 bytes")
+    plan = arguments.rounds, arguments.seconds, arguments.only, arguments.earlier
+    try:
+        run_recording_failure("SQL", "loads", results, partial(sql_peers.measure, *plan, results, log_progress))
     finally:
         write_report(results, arguments.out)
     return 1 if results["failed"] else 0
@@ -360,6 +374,15 @@ def add_growth_arguments(subparser: argparse.ArgumentParser, results: Path) -> N
     subparser.add_argument("--out", type=Path, default=results)
 
 
+def add_sql_peers_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
+    subparser.set_defaults(command=run_sql_peers)
+    subparser.add_argument("--rounds", type=int, default=5)
+    subparser.add_argument("--seconds", type=float, default=1.5, help="duration of each load")
+    subparser.add_argument("--only", nargs="+", choices=sql_peers.OPERATIONS, default=sql_peers.OPERATIONS)
+    subparser.add_argument("--earlier", type=Path, help="a checkout of an earlier version, also measured")
+    subparser.add_argument("--out", type=Path, default=results)
+
+
 def add_rewind_arguments(subparser: argparse.ArgumentParser, results: Path) -> None:
     subparser.set_defaults(command=run_rewind)
     subparser.add_argument("--megabytes", type=int, default=1024, help="size of the cluster")
@@ -386,6 +409,7 @@ def build_parser() -> argparse.ArgumentParser:
     subparser.add_argument("--rounds", type=int, default=5)
     subparser.add_argument("--seconds", type=float, default=0.4, help="duration of each load")
     subparser.add_argument("--out", type=Path, default=results)
+    add_sql_peers_arguments(commands.add_parser("sql-peers", help="compare SQL with Canonical's dqlite"), results)
     subparser = commands.add_parser("http", help="compare SQL over HTTP with etcd's puts")
     add_etcd_argument(subparser)
     subparser.set_defaults(command=run_http)

@@ -1,0 +1,3 @@
+module sqlload
+
+go 1.19
